@@ -525,7 +525,7 @@ fn what_the_kernel_keeps_of_an_ended_node_is_named_with_what_removes_it() {
         assert!(quiet.status.success() && quiet.stderr.is_empty(), "it has isolated no pods: {quiet:?}");
         std::fs::write(node.agent().join("cgroup"), "").expect("written");
         let said = refused(&down());
-        assert!(said.starts_with("n1 has ended, but something of it stays on this machine: "), "{said}");
+        assert!(said.starts_with("n1 has stopped, but its cleanup on this machine is incomplete: "), "{said}");
         assert!(said.contains(&format!("`phalanx down --dir {}` removes it", dir.display())), "{said}");
     }
 }
@@ -739,8 +739,8 @@ async fn strangers_with_garbage_keep_nobody_out() {
 
     // The join endpoint, which is open to unauthenticated clients.
     for (body, code, wanted) in [
-        (b"garbage".to_vec(), 400, "not a join request"),
-        (br#"{"tokenId": 7}"#.to_vec(), 400, "not a join request"),
+        (b"garbage".to_vec(), 400, "invalid join request"),
+        (br#"{"tokenId": 7}"#.to_vec(), 400, "invalid join request"),
         (vec![b' '; 1024 * 1024], 413, "too large"),
     ] {
         let mut client = fixture::Client::connect(api, &root, None, "http/1.1").await.expect("connected");

@@ -1,11 +1,10 @@
-//! The local control socket of a member: one JSON line asks, one JSON line answers.
+//! A member's local admin socket. Each connection carries one JSON request line and one JSON response line.
 //!
-//! A member has a second to say anything at all, however long its work may take. For work that takes longer a second question, asked beside the
-//! first, tells whether the member still lives.
+//! A member must respond within a second. During a long-running request, the client sends concurrent status requests to
+//! check that the member is still alive.
 //!
-//! It works when the network does not (a partition is healed through it), and whoever may open the node's directory may
-//! use it: the socket is readable and writable by its owner only. Must never block the member. Served by `cluster`,
-//! called by the commands that run a local cluster.
+//! The socket works without the network, so it can heal a partition. Only its owner may read and write it. Requests
+//! never block the member.
 
 pub(crate) mod handler;
 pub mod status;
@@ -34,172 +33,175 @@ use super::layout::NodeDir;
 use phalanx_node::ShutdownGrace;
 use phalanx_security::TokenRole;
 
-/// Longest line, in bytes.
+/// The maximum line length, in bytes.
 const LINE_BYTES_MAX: u64 = 1024 * 1024;
-/// Callers served at once; more wait in the socket's own queue.
+/// The maximum number of concurrent clients. Others wait in the listen backlog.
 const CALLERS_MAX: usize = 32;
-/// How many may wait there. The kernel has a lower limit of its own (`net.core.somaxconn`).
-const WAITING_MAX: i32 = i32::MAX;
-/// A caller that says nothing is dropped after this time.
+/// The listen backlog, which the kernel caps at `net.core.somaxconn`.
+const BACKLOG: i32 = i32::MAX;
+/// The timeout for a client to send its request.
 const IDLE: Duration = Duration::from_secs(30);
-/// A member that lives answers a question about itself within this: nobody waits longer for one that is frozen or hangs.
+/// The timeout for quick requests. A member that exceeds it counts as frozen or hung.
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
-/// What has to be agreed on with others, or signed, must be done within this, while the member goes on answering.
-const WORK_DEADLINE: Duration = Duration::from_secs(60);
-/// A large store on a slow disk takes its time.
-const BACKUP_DEADLINE: Duration = Duration::from_secs(900);
+/// The timeout for requests that need consensus or signing.
+const WORK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for a backup, which allows for a large store on a slow disk.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// What can be asked.
+/// A request to the admin socket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case")]
 pub enum AdminRequest {
-    /// Who are you?
+    /// Returns the node's status.
     Status,
-    /// The same, of whoever leads: it may have joined from elsewhere, and only it keeps leases.
+    /// Returns the status of the leader, which has the lease table and may be on another machine.
     Leader,
-    /// The supervision tree.
+    /// Returns the supervision tree.
     Tree,
-    /// Credentials of the cluster's administrator, from a server.
+    /// Returns an administrator's kubeconfig. Servers only.
     Kubeconfig,
-    /// Stop in order; with `pods`, stop what the node runs, too.
+    /// Stops the node gracefully.
     Stop {
-        /// Else containers go on running and are adopted at the next start.
+        /// Whether to stop the containers too. Otherwise they keep running, and the next start adopts them.
         pods: bool,
-        /// It stops with all others, and is back with them: until that is overdue, its pods are not replaced. Earlier versions do not say it.
+        /// Whether the whole cluster is stopping. The node's pods are then replaced only if its return is overdue.
+        /// Older versions omit this field.
         #[serde(default)]
         returns: bool,
     },
-    /// The node is about to stop with what it runs: have all its pods end, each within its own grace. Answers at once who has not ended yet, and is
-    /// asked again until nobody is left. That is answered when the control plane knows it, or half a second later.
+    /// Terminates all pods before a stop, each within its grace period. Returns the pods that are still terminating;
+    /// the client polls until none is left. The last response waits up to half a second for the control plane to get
+    /// the pods' final status.
     Halt {
-        /// Without any grace.
+        /// Whether to skip the grace periods.
         at_once: bool,
     },
-    /// The machine is about to end: end its pods in order, and take no more.
+    /// Terminates the pods gracefully and accepts no new ones, before the machine is powered off.
     Shutdown {
-        /// How long they have.
+        /// The grace periods.
         grace: ShutdownGrace,
     },
-    /// Make a join token.
+    /// Creates a join token.
     Token {
-        /// What for.
+        /// The role that the token grants.
         role: TokenRole,
-        /// For how long, in seconds.
+        /// The token's lifetime, in seconds.
         ttl_s: u64,
     },
-    /// Let a server vote, or follow without a vote.
+    /// Promotes or demotes a server.
     Vote {
-        /// Its name.
+        /// The server's name.
         name: String,
-        /// Whether it is to vote.
+        /// Whether the server should vote.
         votes: bool,
     },
-    /// Write all that the cluster knows to a file in the server's directory.
+    /// Writes a backup to a file in the server's directory.
     Backup,
-    /// Say what is encrypted, and with which key.
+    /// Reports what is encrypted, and with which key.
     Encryption {
-        /// Remove before what no key opens any more.
+        /// Whether to first delete the objects that no key can decrypt.
         forget: bool,
     },
-    /// Go one step further towards another authority of the cluster at once, and say how far that is.
+    /// Takes the next step of a CA replacement, and returns the progress.
     ReplaceAuthority {
-        /// Begin, with a root that is made now.
+        /// Whether to start over with a new root.
         anew: bool,
-        /// Leave out members that are lost.
+        /// Whether to continue without lost members.
         without_lost: bool,
     },
-    /// Have another key sign the tokens of service accounts.
+    /// Replaces the signing key of service account tokens.
     ReplaceTokenKey {
-        /// For how many seconds the earlier ones are still believed; 0: not any more.
+        /// How many seconds earlier tokens stay valid. 0 revokes them at once.
         keep_s: u32,
-        /// Do it although members are lost.
+        /// Whether to continue without lost members.
         without_lost: bool,
     },
-    /// Take a member out of the cluster for good.
+    /// Removes a member permanently.
     RemoveMember {
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// Also if it lives.
+        /// Whether to remove it even if it is alive.
         force: bool,
     },
-    /// Cut the node off from all others.
+    /// Partitions the node from all others.
     Partition,
-    /// Delay everything that the node sends, in milliseconds.
+    /// Delays all outgoing messages.
     Delay {
-        /// By how much.
+        /// The delay, in milliseconds.
         ms: u64,
     },
-    /// The disk of the server's store counts as full.
+    /// Simulates a full disk for the server's store.
     FillDisk,
-    /// End every partition and delay, and give the disk its room back.
+    /// Heals partitions, delays and a simulated full disk.
     Heal,
-    /// Kill what runs of a pod, as a crash would. Answers with the names of those containers: none where the node does not run the pod.
+    /// Kills a pod's containers to simulate a crash. Returns their names, or an empty list if the pod is not on this
+    /// node.
     Crash {
-        /// Of the pod.
+        /// The pod's namespace.
         namespace: String,
-        /// Its name.
+        /// The pod's name.
         pod: String,
-        /// Only this container.
+        /// The only container to kill, if given.
         container: Option<String>,
     },
-    /// Kill one actor of the node's supervision tree, as a panic would.
+    /// Kills one actor of the node's supervision tree, as a panic would.
     CrashActor {
-        /// Its path in the tree.
+        /// The actor's path in the tree.
         path: String,
     },
 }
 
 impl AdminRequest {
-    /// How long it may take to do it; `None` for what takes no time by itself.
+    /// Returns the timeout of a long-running request, or `None` for a quick one.
     fn work(&self) -> Option<Duration> {
         match self {
-            Self::Shutdown { grace } => Some(WORK_DEADLINE + seconds(grace.total_s)),
-            Self::Backup => Some(BACKUP_DEADLINE),
+            Self::Shutdown { grace } => Some(WORK_TIMEOUT + seconds(grace.total_s)),
+            Self::Backup => Some(BACKUP_TIMEOUT),
             Self::Token { .. }
             | Self::Kubeconfig
             | Self::RemoveMember { .. }
             | Self::Vote { .. }
             | Self::Encryption { .. }
             | Self::ReplaceAuthority { .. }
-            | Self::ReplaceTokenKey { .. } => Some(WORK_DEADLINE),
+            | Self::ReplaceTokenKey { .. } => Some(WORK_TIMEOUT),
             _ => None,
         }
     }
 }
 
-/// What is answered.
+/// A response from the admin socket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AdminResponse {
-    /// Done, with what was asked for.
+    /// The result of a successful request.
     Ok(Value),
-    /// Not done: one line for people.
+    /// A one-line error message.
     Error(String),
 }
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// Nobody serves the socket.
+    /// No process is listening on the socket.
     #[error("no node runs in {}; {}", dir.display(), remedy(dir))]
     NotRunning {
         /// The node's directory.
         dir: PathBuf,
     },
-    /// It hung up, or said nonsense, or said nothing.
+    /// The node closed the connection, sent an invalid response, or timed out.
     #[error("the node in {} did not answer: {why}", dir.display())]
     NoAnswer {
         /// The node's directory.
         dir: PathBuf,
-        /// What happened.
+        /// The cause.
         why: String,
     },
-    /// It said no, or is another user's.
+    /// The node rejected the request, or belongs to another user.
     #[error("{0}")]
     Refused(String),
 }
 
-/// How a node is started that does not run.
+/// Explains how to start the stopped node in `dir`.
 fn remedy(dir: &Path) -> String {
     match NodeDir(dir.into()).known_alone() {
         Some(node) => format!("`{}` starts it", node.command(dir)),
@@ -207,17 +209,17 @@ fn remedy(dir: &Path) -> String {
     }
 }
 
-/// What is said of a request that cannot be read.
+/// The prefix of the error for a malformed request.
 const INVALID: &str = "the request is not valid: ";
-/// The same of a request that only later versions have, as all versions say it. They go on with all that they know.
+/// The prefix with which every version rejects a request that it does not know. Must not change.
 const UNKNOWN: &str = "the request is not valid: unknown variant";
 
-/// Opens the socket of a node's directory. A socket file left by a process that died is replaced.
+/// Opens the admin socket in a node's directory, replacing a stale socket file.
 pub fn listen(dir: &NodeDir) -> io::Result<UnixListener> {
     listen_at(&dir.admin_socket())
 }
 
-/// The same for another socket that only the owner of this process may use.
+/// Opens a Unix socket that only this process's user may connect to.
 pub(super) fn listen_at(path: &Path) -> io::Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
@@ -226,10 +228,10 @@ pub(super) fn listen_at(path: &Path) -> io::Result<UnixListener> {
     let (_open, short) = short_path(path)?;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    // Linux makes the file with the socket's own mode, so at no moment may others open it.
+    // Linux creates the file with the socket's mode, so other users never have access.
     fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     net::bind(&socket, &SocketAddrUnix::new(&short)?)?;
-    net::listen(&socket, WAITING_MAX)?;
+    net::listen(&socket, BACKLOG)?;
     UnixListener::from_std(socket.into())
 }
 
@@ -268,7 +270,7 @@ where
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     // Most likely out of file descriptors, which is temporary.
-                    tracing::warn!(%error, "the admin socket cannot accept");
+                    tracing::warn!(%error, "the admin socket cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -278,7 +280,7 @@ where
             requests.spawn(async move {
                 let _permit = permit;
                 if let Err(error) = answer(stream, handler.as_ref()).await {
-                    tracing::debug!(%error, "a caller of the admin socket went away");
+                    tracing::debug!(%error, "a client of the admin socket disconnected");
                 }
             });
         }
@@ -303,8 +305,8 @@ where
     write.write_all(&text).await
 }
 
-/// Asks the member that runs in `dir`. One that is frozen or hangs is given up after [`ANSWER_DEADLINE`], also while it is at
-/// something that may take longer.
+/// Sends a request to the member in `dir`. Fails after [`ANSWER_DEADLINE`] if the member is frozen or hung, even during
+/// a long-running request.
 pub async fn call(dir: &NodeDir, request: &AdminRequest) -> Result<Value, AdminError> {
     match request.work() {
         None => exchange(dir, request, ANSWER_DEADLINE).await,
@@ -315,8 +317,11 @@ pub async fn call(dir: &NodeDir, request: &AdminRequest) -> Result<Value, AdminE
     }
 }
 
-/// Asks that one of several members which answers first, and the next when it cannot do it: one that is frozen holds up nobody. Who holds no lease
-/// may be cut off: it would wait for a majority, and say that there is none. It is asked last, and not at all where another one has refused.
+/// Sends a request to the member that responds first, and tries the next one on failure, so a frozen member causes no
+/// delay.
+///
+/// Members without a lease may be partitioned, and would wait in vain for a quorum. They are tried last, and not at all
+/// if another member has rejected the request.
 pub async fn call_any(dirs: Vec<NodeDir>, request: &AdminRequest) -> Result<Value, AdminError> {
     let alive = dirs.into_iter().map(|dir| async move {
         let answer = call(&dir, &AdminRequest::Status).await;
@@ -335,7 +340,7 @@ pub async fn call_any(dirs: Vec<NodeDir>, request: &AdminRequest) -> Result<Valu
         };
         match done {
             Ok(value) => return Ok(value),
-            Err(error) => why = telling(why, error),
+            Err(error) => why = most_informative(why, error),
         }
     }
     if matches!(why, Some(AdminError::Refused(_))) {
@@ -344,27 +349,27 @@ pub async fn call_any(dirs: Vec<NodeDir>, request: &AdminRequest) -> Result<Valu
     for dir in fenced {
         match call(&dir, request).await {
             Ok(value) => return Ok(value),
-            Err(error) => why = telling(why, error),
+            Err(error) => why = most_informative(why, error),
         }
     }
     Err(why.unwrap_or_else(|| AdminError::Refused("the cluster has no server".into())))
 }
 
-/// Of two failures the one to tell: what a member says tells more than the silence of another.
-fn telling(known: Option<AdminError>, error: AdminError) -> Option<AdminError> {
+/// Picks the more informative of two errors. A rejection beats a timeout.
+fn most_informative(known: Option<AdminError>, error: AdminError) -> Option<AdminError> {
     match known {
         Some(AdminError::Refused(_)) => known,
         _ => Some(error),
     }
 }
 
-/// Resolves when the member that runs in `dir` answers no more.
+/// Resolves when the member in `dir` stops responding.
 async fn silence(dir: &NodeDir) -> AdminError {
     loop {
         match exchange(dir, &AdminRequest::Status, ANSWER_DEADLINE).await {
             Ok(_) => tokio::time::sleep(ANSWER_DEADLINE).await,
             Err(silent @ AdminError::NoAnswer { .. }) => return silent,
-            // It ends. What it was asked before ends with it, and tells how.
+            // The member is exiting, so the original request will fail with its own error.
             Err(_) => return std::future::pending().await,
         }
     }
@@ -398,21 +403,21 @@ async fn exchange(dir: &NodeDir, request: &AdminRequest, deadline: Duration) -> 
     };
     let line = tokio::time::timeout(deadline, exchange)
         .await
-        .map_err(|_| no_answer(format!("nothing within {} s; it is frozen, or hangs", deadline.as_secs())))??;
+        .map_err(|_| no_answer(format!("no response within {} s; it is frozen or hung", deadline.as_secs())))??;
     match serde_json::from_str(&line) {
         Ok(AdminResponse::Ok(value)) => Ok(value),
         Ok(AdminResponse::Error(message)) if message.starts_with(UNKNOWN) => Err(AdminError::Refused(format!(
-            "the node in {} runs an earlier version, which does not know this command: put the new program in its place, and start it again",
+            "the node in {} runs an earlier version, which does not support this command: replace its binary with the new one and restart it",
             dir.0.display()
         ))),
         Ok(AdminResponse::Error(message)) => Err(AdminError::Refused(message)),
-        Err(_) if line.is_empty() => Err(no_answer("it hung up".into())),
+        Err(_) if line.is_empty() => Err(no_answer("it closed the connection".into())),
         Err(error) => Err(no_answer(error.to_string())),
     }
 }
 
-/// A socket's path may have 107 bytes (unix(7)); a cluster's directory may be deeper. So the directory is opened and the
-/// socket is named through `/proc/self/fd`, for as long as the returned file lives.
+/// Returns a path through `/proc/self/fd`, because socket paths are limited to 107 bytes (unix(7)). The path is valid
+/// until the returned file is dropped.
 pub(super) fn short_path(path: &Path) -> io::Result<(std::fs::File, PathBuf)> {
     let dir = std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?;
     let name = path.file_name().unwrap_or_default();
@@ -458,7 +463,7 @@ mod tests {
     async fn a_node_that_does_not_know_a_command_yet_is_named() {
         let (_root, dir) = deep();
         let listener = listen(&dir).expect("listen");
-        // As every version reads what it is asked.
+        // Every version parses requests this way.
         let unknown = serde_json::from_value::<AdminRequest>(json!({"op": "dance"})).expect_err("unknown");
         let said = serde_json::to_string(&AdminResponse::Error(format!("{INVALID}{unknown}"))).expect("JSON");
         let (asked, answered) = tokio::join!(call(&dir, &AdminRequest::Heal), async {
@@ -500,7 +505,7 @@ mod tests {
         }
         let (_root, dir) = deep();
         let _listener = listen(&dir).expect("listen");
-        // What a thread's file system user may not, nobody else on this machine notices.
+        // The file system UID is per thread, so this affects no other test.
         let asked = std::thread::spawn(move || {
             nix::unistd::setfsuid(nix::unistd::Uid::from_raw(65_534));
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -524,7 +529,7 @@ mod tests {
         server.abort();
     }
 
-    /// A socket that accepts, as the kernel does for a frozen process, and says nothing.
+    /// A socket that accepts connections and never responds, like that of a frozen process.
     fn frozen() -> (tempfile::TempDir, NodeDir, UnixListener) {
         let (root, dir) = deep();
         let listener = listen(&dir).expect("listen");
@@ -544,7 +549,7 @@ mod tests {
                 "{request:?}: {:?}",
                 begun.elapsed()
             );
-            assert!(error.to_string().contains("did not answer: nothing within 1 s"), "{error}");
+            assert!(error.to_string().contains("did not answer: no response within 1 s"), "{error}");
         }
     }
 
@@ -582,7 +587,7 @@ mod tests {
                     if request != AdminRequest::Status {
                         return AdminResponse::Error(says.into());
                     }
-                    // Who is cut off answers first.
+                    // The partitioned member responds first.
                     match fenced {
                         true => answered.cancel(),
                         false => answered.cancelled().await,

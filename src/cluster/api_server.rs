@@ -1,6 +1,6 @@
-//! A server's HTTPS face, and what it asks of the member: letting machines join, and showing the cluster. Also what every member answers about itself.
+//! Connects the HTTPS gateway to a server: joins, the cluster status, and requests that are forwarded to nodes.
 //!
-//! Must never answer for a node that it has not asked. Opened by `member`.
+//! Also defines the status, tree and usage requests that every member answers about itself.
 
 pub(crate) mod fail_fast;
 pub(crate) mod kubelet_port;
@@ -51,10 +51,10 @@ use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, Returning}
 use phalanx_security::renewal::now_s;
 use phalanx_security::{GivenCertificate, certificates};
 
-/// How often a machine is let in anew whose certificate comes from a root of before.
+/// How often an admission is retried because the roots changed during it.
 const ROOTS_TRIES_MAX: usize = 8;
-/// How long a node may take to say what is used on it; it looks twice, see `node::usage`.
-const USAGE_DEADLINE: Duration = Duration::from_secs(4);
+/// The timeout for a node's resource usage. The node takes two samples, see `node::usage`.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Asks a node for its supervision tree.
 #[derive(Serialize, Deserialize)]
@@ -62,11 +62,11 @@ pub struct TreeRequest;
 
 impl Remote for TreeRequest {
     const NAME: &'static str = "Tree";
-    /// JSON, which a neighbouring version with more fields can still read.
+    /// JSON, so that versions with different fields stay compatible.
     type Reply = String;
 }
 
-/// Asks a node for its view of itself.
+/// Asks a node for its status.
 #[derive(Serialize, Deserialize)]
 pub struct StatusRequest;
 
@@ -76,7 +76,7 @@ impl Remote for StatusRequest {
     type Reply = String;
 }
 
-/// Asks a node for what it and its containers use.
+/// Asks a node for the resource usage of its machine and containers.
 #[derive(Serialize, Deserialize)]
 pub struct UsageRequest;
 
@@ -86,7 +86,7 @@ impl Remote for UsageRequest {
     type Reply = String;
 }
 
-/// Asks a node for what its machine used within the last hour.
+/// Asks a node for its machine's resource usage over the last hour.
 #[derive(Serialize, Deserialize)]
 pub struct PastUsageRequest;
 
@@ -96,7 +96,7 @@ impl Remote for PastUsageRequest {
     type Reply = String;
 }
 
-/// Asks a node for what a kubelet says of that at length.
+/// Asks a node for its stats summary, in the kubelet's format.
 #[derive(Serialize, Deserialize)]
 pub struct SummaryRequest;
 
@@ -106,8 +106,8 @@ impl Remote for SummaryRequest {
     type Reply = String;
 }
 
-/// Answers [`StatusRequest`] to every member, since one that joins asks before it is known, and [`TreeRequest`] to servers: it names pods. Called on
-/// every member.
+/// Registers the status and tree handlers on a member. Any peer may send [`StatusRequest`], because a joining member
+/// needs it before it is known. Only servers may send [`TreeRequest`], because the tree reveals pod names.
 pub(super) fn serve_status(member: &Shared, system: &System) {
     let (of, system, servers) = (member.clone(), system.clone(), member.roster.servers());
     member.transport.serve(MEMBERSHIP_PATH, move |_, StatusRequest| {
@@ -147,17 +147,18 @@ pub fn serve_usage(transport: &Transport, agent: &Arc<Agent>, servers: &watch::R
     });
 }
 
-/// What a request fails with when the node that it is about cannot be asked.
+/// Returns the error for a request whose node is unreachable.
 pub(super) fn unreachable(node: &str, why: &dyn std::fmt::Display) -> Status {
     Status::service_unavailable(format!("node {node}: {why}"), 1)
 }
 
-/// How long to wait for a node's answer: [`ANSWER_DEADLINE`], and the way there and back with one packet lost.
+/// Returns the timeout for a node's response: [`ANSWER_DEADLINE`], plus a round trip with one lost packet.
 fn answer_deadline(transport: &Transport, node: &str) -> Duration {
     ANSWER_DEADLINE + transport.round_trip(node).unwrap_or_default() * 3
 }
 
-/// Does what may take its time at another node, for as long as that one answers at all: else it is given up after [`ANSWER_DEADLINE`].
+/// Runs a long request to another node, and fails if that node does not answer a status probe within
+/// [`ANSWER_DEADLINE`].
 pub(super) async fn while_it_answers<T>(
     transport: &Transport,
     node: &str,
@@ -185,7 +186,7 @@ pub(super) fn open(
     let (mut essential, mut tasks) = (Vec::new(), Vec::new());
     let credentials = &member.me.credentials;
     let (identity, view) = (credentials.identity(), Arc::new(member.view()));
-    let face = GatewayConfig {
+    let config = GatewayConfig {
         listen: Listen::Bound(listener),
         shared: server.shared_api.map(|address| {
             let serving = watch::Sender::new(true);
@@ -206,7 +207,7 @@ pub(super) fn open(
         registry: server.registry_of_clients(member.leases.clone()),
         node_access: view.clone(),
         cluster_view: view,
-        join: Arc::new(Door {
+        join: Arc::new(Admission {
             own: member.me.record(),
             roster: member.roster.clone(),
             credentials: credentials.clone(),
@@ -221,7 +222,7 @@ pub(super) fn open(
     }
     let issuers = Issuers::open(&member.me.dir.authentication())?;
     let extras = Extras { audit, issuers, ..Extras::default() };
-    let (gateway, loops) = Gateway::prepare(face, credentials.clock.clone(), extras)?;
+    let (gateway, loops) = Gateway::prepare(config, credentials.clock.clone(), extras)?;
     credentials.serve_https(gateway.certificates())?;
     kubelet_port::serve(&member.transport, gateway.kubelets());
     for one in loops {
@@ -232,55 +233,55 @@ pub(super) fn open(
     Ok((gateway, subtree(escalating("api-server", essential))))
 }
 
-/// Lets machines in.
-struct Door {
-    /// This server, and where it is.
+/// Handles join requests.
+struct Admission {
+    /// This server's record.
     own: MemberRecord,
     /// Where the others are.
     roster: Arc<Roster>,
-    /// Signs the newcomers' certificates.
+    /// Signs the certificates of new members.
     credentials: Arc<Credentials>,
-    /// Admits them.
+    /// Admits new members.
     membership: Membership,
-    /// Frees the names of machines that are gone.
+    /// Frees the names of lost machines whose Node was deleted.
     removal: Removal,
 }
 
-impl Door {
-    /// Whoever replaces the authority asks the members that there are at that moment. Who is let in meanwhile is none of them, and has to be given
-    /// what counts after it: so the roots have to be the same before and after that.
+impl Admission {
+    /// Admits a machine, and retries if the roots changed in the meantime. A concurrent CA replacement does not know
+    /// the new member, which must therefore get the current roots here.
     async fn admit(
         &self,
         request: &JoinRequest,
         returning: &Returning,
         peer: IpAddr,
     ) -> Result<JoinResponse, MembershipError> {
-        // Who returns was a member from there, and an earlier version does not say where it listens now.
+        // Skip the check for a returning member: it was reachable before, and older versions do not send their address.
         if returning.previous_pem.is_none()
             && let Some(why) = self.apart(request, peer)
         {
-            // That is told to nobody without a token.
+            // Reveal the reason only to a client with a valid token.
             self.membership.check_token(request, now_s(&self.credentials.clock)).await?;
             return Err(MembershipError::Refused(why));
         }
         for _ in 0..ROOTS_TRIES_MAX {
             let roots = RootsNow::read(&self.membership, &self.credentials).await?;
-            let answer = self.let_in(request, returning, &roots).await?;
+            let answer = self.admit_with(request, returning, &roots).await?;
             if RootsNow::read(&self.membership, &self.credentials).await?.as_of == roots.as_of {
                 return Ok(JoinResponse { roots_pem: roots.roots_pem, roots_as_of: roots.as_of, ..answer });
             }
         }
-        Err(MembershipError::Refused("the cluster's authority is being replaced; join again when that is done".into()))
+        Err(MembershipError::Refused("the cluster's CA is being replaced; join again when that is done".into()))
     }
 
-    /// Why a machine that asks from there would never be heard of again.
+    /// Explains why a machine that joins from `peer` could never connect to the cluster, if that is certain.
     fn apart(&self, request: &JoinRequest, peer: IpAddr) -> Option<String> {
         let members = self.roster.members();
         let members = members.borrow();
         if ports::is_elsewhere(peer) { ports::apart(request, &self.own, &members) } else { None }
     }
 
-    async fn let_in(
+    async fn admit_with(
         &self,
         request: &JoinRequest,
         returning: &Returning,
@@ -302,9 +303,9 @@ impl Door {
 }
 
 #[async_trait]
-impl JoinHandler for Door {
+impl JoinHandler for Admission {
     async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<Value, Status> {
-        let not_one = |e: serde_json::Error| Status::bad_request(format!("not a join request: {e}"));
+        let not_one = |e: serde_json::Error| Status::bad_request(format!("invalid join request: {e}"));
         let request: JoinRequest = serde_json::from_slice(&body).map_err(not_one)?;
         let returning: Returning = serde_json::from_slice(&body).map_err(not_one)?;
         match self.admit(&request, &returning, peer.ip()).await {
@@ -314,7 +315,7 @@ impl JoinHandler for Door {
             }
             Err(error) => {
                 let message = in_one_line(&error);
-                tracing::warn!(node = request.node, %peer, error = message, "refused to let a machine join");
+                tracing::warn!(node = request.node, %peer, error = message, "rejected a join request");
                 Err(match error {
                     MembershipError::Token(_) => {
                         let mut status = Status::unauthorized();
@@ -332,18 +333,18 @@ impl JoinHandler for Door {
     }
 }
 
-/// Shows the cluster as this server sees it.
+/// The gateway's access to the cluster's status and nodes.
 pub struct View {
     pub(super) cluster: String,
     pub(super) roster: Arc<Roster>,
     pub(super) transport: Transport,
     pub(super) leases: LeaseEndpoint,
-    /// On servers.
+    /// Set on servers.
     pub(super) removal: Option<Removal>,
 }
 
 impl View {
-    /// How the leader's autoscalers ask nodes what is used there.
+    /// Returns the function with which autoscalers query a node's resource usage.
     pub(super) fn meter(self) -> Meter {
         let view = Arc::new(self);
         let usage = move |node: String| -> BoxFuture<'static, Option<NodeUsage>> {
@@ -353,13 +354,13 @@ impl View {
         Arc::new(usage)
     }
 
-    /// What a node says of what is used there.
+    /// Sends a usage request to a node and parses the response.
     async fn measured<T: DeserializeOwned>(
         &self,
         node: &str,
         request: &impl Remote<Reply = String>,
     ) -> Result<T, Status> {
-        let asked = self.transport.ask(node, MEMBERSHIP_PATH, request, USAGE_DEADLINE);
+        let asked = self.transport.ask(node, MEMBERSHIP_PATH, request, USAGE_TIMEOUT);
         let text =
             while_it_answers(&self.transport, node, async { asked.await.map_err(|e| unreachable(node, &e)) }).await?;
         serde_json::from_str(&text).map_err(Status::internal)
@@ -395,7 +396,7 @@ impl ClusterView for View {
                 }
             }
         });
-        // All were asked.
+        // Every member was queried, so none counts as elsewhere.
         Ok(merge(&self.cluster, &futures::future::join_all(asked).await, |_| false))
     }
 
@@ -415,14 +416,14 @@ impl ClusterView for View {
         Ok(json!({"nodes": nodes}))
     }
 
-    /// As its own lease says: no leader grants one without a majority.
+    /// Resolves when this server holds its lease, which implies a leader with a quorum.
     async fn in_touch(&self) {
         let mut lease = self.leases.status();
-        // It fails only when the member has ended.
+        // Fails only if the member has stopped.
         let _ = lease.wait_for(fencing::is_in_touch).await;
     }
 
-    /// None while this member has not started yet.
+    /// Returns `None` while this member is still starting.
     async fn figures(&self) -> Option<String> {
         NodeAccess::figures(self, self.transport.node()).await.ok()
     }
@@ -462,7 +463,7 @@ impl NodeAccess for View {
     }
 
     async fn figures(&self, node: &str) -> Result<String, Status> {
-        let asked = self.transport.ask(node, MEMBERSHIP_PATH, &MetricsRequest, USAGE_DEADLINE);
+        let asked = self.transport.ask(node, MEMBERSHIP_PATH, &MetricsRequest, USAGE_TIMEOUT);
         asked.await.map_err(|error| unreachable(node, &error))
     }
 

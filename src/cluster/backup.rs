@@ -41,7 +41,7 @@ use super::member::identity;
 use super::member::{MemberError, Shared};
 use super::membership::sole_server::{Alone, cast_out, leave_alone, members};
 use super::membership::{API_NAMES, CLUSTER_KEY, ClusterRecord, MembershipError, ROOTS_KEY};
-use super::pki::credentials::{believe_anew, write_trusted};
+use super::pki::credentials::{reset_roots_revision, write_trusted};
 use phalanx_gateway::FRONT_PROXY_KEY;
 use phalanx_objects::ACCOUNT_KEY;
 use phalanx_security::at_rest::EncryptionFile;
@@ -482,7 +482,7 @@ impl Left {
         }
         let peer = Peer { id: me.server_id.unwrap_or_default(), name: name.clone(), addr: me.transport.clone() };
         copy.begin(&node.cluster_id, peer, &next).await.map_err(failed("write", &next))?;
-        believe_anew(&own.pki())?;
+        reset_roots_revision(&own.pki())?;
         if ClusterDir(dir.into()).load()?.is_some() {
             let mut cluster = LocalCluster::open(dir).map_err(|error| refused(in_one_line(&error)))?;
             cluster.give_up(&gone).await?;

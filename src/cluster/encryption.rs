@@ -80,7 +80,7 @@ pub(super) async fn refuse_fault(dir: &NodeDir) -> Result<(), MemberError> {
 ///
 /// # Errors
 /// Fails if a key is unavailable. The store then keeps its current keys and adds the available ones.
-pub(super) async fn take_up(dir: &NodeDir, store: &ReplicatedStore) -> Result<Covered, String> {
+pub(super) async fn load_keys(dir: &NodeDir, store: &ReplicatedStore) -> Result<Covered, String> {
     let Loaded { keys, missing, covered } = read(&dir.encryption()).await?;
     let held = match missing {
         None => store.hold_keys(keys).await,
@@ -115,7 +115,7 @@ pub(super) async fn follow(member: Shared) {
 async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
     let server = member.as_server()?;
     let store = &server.store;
-    let taken = take_up(&member.me.dir, store).await;
+    let taken = load_keys(&member.me.dir, store).await;
     *server.encryption.lock() = fault(&taken).cloned();
     // Announce first, so that this server is not made leader for a key that it had before a restart.
     let told = match taken {
@@ -172,7 +172,7 @@ pub(super) fn lacks_key(store: &ReplicatedStore) -> Value {
 /// decrypted.
 pub(super) async fn tell(member: &Shared, forget: bool) -> Result<Value, String> {
     let store = &member.as_server()?.store;
-    let taken = take_up(&member.me.dir, store).await;
+    let taken = load_keys(&member.me.dir, store).await;
     let removed = match (forget, &taken) {
         (false, _) => Vec::new(),
         // The key may be only temporarily unavailable.

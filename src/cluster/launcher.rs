@@ -1,7 +1,7 @@
-//! A whole cluster of separate processes on this machine, in one directory: what `phalanx up` makes.
+//! Runs a cluster of separate processes on this machine, in one directory. This implements `phalanx up`.
 //!
-//! Each node is a process of this same binary, with its own directory, ports chosen by the system, and a log file. Must
-//! never signal a process that is not a node of its directory. Called by the CLI, the demo and the benchmarks.
+//! Each node is a process of the same binary, with its own directory, ephemeral ports and log file. Only processes that
+//! belong to the cluster's directory are ever signaled.
 
 mod down;
 mod leftovers;
@@ -38,49 +38,49 @@ use phalanx_node::has_isolated;
 use phalanx_security::TokenRole;
 use phalanx_store::free_bytes;
 
-/// A node must be ready within this time.
+/// The timeout for a node to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
-/// One that was killed is gone within this time, or is not waited for.
+/// The timeout for a killed node to exit.
 const KILL_DEADLINE: Duration = Duration::from_secs(5);
-/// A started cluster waits this long for its last node to be granted its lease.
+/// How long `up` waits for all nodes to get their leases.
 const SETTLE_DEADLINE: Duration = Duration::from_secs(10);
 const SETTLE_POLL: Duration = Duration::from_millis(10);
-/// How long the tokens that `up` uses for its own nodes count, in seconds.
+/// The lifetime of the join tokens that `up` uses for its own nodes, in seconds.
 const OWN_TOKEN_TTL_S: u64 = 300;
-/// Lines of a failed node's log that are shown.
+/// The number of log lines shown for a failed node.
 const LOG_TAIL_LINES: usize = 5;
-/// With less room than this on its disk, a log may lack what its node said last.
+/// With less free space than this, a log may be missing its last lines.
 const LOG_ROOM_BYTES: u64 = 64 * 1024;
 
-/// What to start.
+/// Options for [`LocalCluster::up`].
 #[derive(Clone, Debug)]
 pub struct UpOptions {
     /// The cluster's directory.
     pub dir: PathBuf,
-    /// All nodes. Ignored when the directory holds a cluster already.
+    /// The total number of nodes. Ignored for an existing cluster.
     pub nodes: u32,
-    /// Servers among them. Ignored likewise.
+    /// How many of the nodes are servers. Ignored for an existing cluster.
     pub servers: u32,
-    /// Name of a new cluster.
+    /// The name of a new cluster.
     pub cluster: String,
-    /// What runs the pods that name no runtime class. A cluster that the directory holds already keeps its own with `Auto`.
+    /// The runtime for pods without a runtime class. With `Auto`, an existing cluster keeps its setting.
     pub runtime: DefaultRuntime,
-    /// Ranges of addresses of a new cluster; `None`: the first usual ones that are free.
+    /// The pod and Service ranges of a new cluster. `None` picks the first free default ranges.
     pub network: Option<ClusterNetwork>,
-    /// Where clients of Ingresses come in. Ignored likewise.
+    /// The ports for Ingress traffic. Ignored for an existing cluster.
     pub ingress: IngressPorts,
-    /// Where its first node answers as a kubelet does, and each other one port above the one before it. Ignored likewise.
+    /// The kubelet port of the first node; further nodes use the following ports. Ignored for an existing cluster.
     pub kubelet_port: Option<u16>,
-    /// Addresses for services of type LoadBalancer; `None`: those that the cluster knows.
+    /// The address pool for LoadBalancer Services. `None` keeps the cluster's current pool.
     pub load_balancer: Option<AddressPool>,
-    /// Where its nodes send traces until it is started anew; `None`: where their environment says.
+    /// The trace endpoint, until the next `up`. `None` leaves it to the nodes' environment.
     pub traces: Option<String>,
-    /// The binary to run; `None` is this one.
+    /// The binary to run. Defaults to the current executable.
     pub binary: Option<PathBuf>,
 }
 
 impl UpOptions {
-    /// A new cluster whose pods are processes, and which leaves the machine's network alone.
+    /// Returns options for a cluster that runs pods as plain processes and does not change the machine's network.
     pub fn of_processes(dir: PathBuf, cluster: &str, nodes: u32, servers: u32) -> UpOptions {
         UpOptions {
             dir,
@@ -98,22 +98,22 @@ impl UpOptions {
     }
 }
 
-/// What happens while the cluster starts.
+/// A progress event of [`LocalCluster::up`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UpProgress {
-    /// The directory holds a cluster, which is resumed.
+    /// An existing cluster is being resumed.
     Resuming {
-        /// Its nodes.
+        /// The number of nodes.
         nodes: usize,
     },
-    /// A process is being started.
+    /// A node's process is starting.
     Starting {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
-    /// It is part of the cluster and serves.
+    /// A node has joined the cluster and is serving.
     Ready {
-        /// Which node.
+        /// The node's name.
         node: String,
     },
 }
@@ -121,19 +121,19 @@ pub enum UpProgress {
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Part of the control plane.
+    /// Whether the node is part of the control plane.
     pub server: bool,
-    /// Its process; `None` while it does not run.
+    /// The node's process ID, if it is running.
     pub pid: Option<i32>,
-    /// Its directory.
+    /// The node's directory.
     pub dir: PathBuf,
     /// `https://host:port`, servers only.
     pub api_url: Option<String>,
 }
 
-/// Why a local cluster did not do what it was asked.
+/// An error from a local cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
     /// The directory cannot be used.
@@ -145,46 +145,48 @@ pub enum LocalError {
     /// A node did not start.
     #[error("node {node} did not start: {why} (its log: {})", log.display())]
     Start {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// What it said.
+        /// The cause.
         why: String,
-        /// Its log file.
+        /// The node's log file.
         log: PathBuf,
     },
-    /// Something that an ended node had of the machine cannot be taken back.
-    #[error("{node} has ended, but something of it stays on this machine: {why}; once that is mended, `phalanx down --dir {}` removes it, and so does a restart of the machine", dir.display())]
+    /// The mounts or network state of a stopped node cannot be removed.
+    #[error("{node} has stopped, but its cleanup on this machine is incomplete: {why}; once that is fixed, `phalanx down --dir {}` removes it, and so does a reboot", dir.display())]
     Left {
-        /// Which node.
+        /// The node's name.
         node: String,
-        /// What stays, and what the system said.
+        /// What remains, and the cause.
         why: String,
-        /// Where it is looked for.
+        /// The directory to pass to `phalanx down`.
         dir: PathBuf,
     },
-    /// The address that the servers share cannot be used.
-    #[error("cannot listen on {addr}, where kubectl looks for this cluster: {source}; stop what has it")]
+    /// The shared API address cannot be bound.
+    #[error(
+        "cannot listen on {addr}, the address in this cluster's kubeconfig: {source}; stop the process that uses it"
+    )]
     Listen {
-        /// Which address.
+        /// The address.
         addr: SocketAddr,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// Nobody knows what to run for a node.
+    /// The current executable cannot be located.
     #[error("cannot find the path of this program: {0}")]
     Binary(#[source] std::io::Error),
-    /// Anything else; the text says it all.
+    /// Any other error, with its message.
     #[error("{0}")]
     Other(String),
 }
 
 impl LocalError {
-    /// `up` stops what it has started when one node does not start; those who can do without that one are told how.
+    /// Adds advice on starting nodes individually, because `up` stops all nodes if one fails to start.
     fn of_several(self, several: bool) -> Self {
         match self {
             Self::Start { node, why, log } if several => {
                 let why = format!(
-                    "{why}; the others were stopped again, and `phalanx chaos start NODE` starts each by itself"
+                    "{why}; the other nodes were stopped again, and `phalanx chaos start NODE` starts them individually"
                 );
                 Self::Start { node, why, log }
             }
@@ -199,29 +201,27 @@ pub struct LocalCluster {
     dir: ClusterDir,
     file: ClusterFile,
     binary: PathBuf,
-    /// What its servers are told of addresses when this starts them.
+    /// The load balancer address pool to pass to starting servers.
     load_balancer: Option<AddressPool>,
 }
 
 impl LocalCluster {
-    /// Starts a new cluster, or resumes the one in the directory. When a node does not start, those that this call started
-    /// are stopped again.
+    /// Starts a new cluster, or resumes the one in the directory. If a node fails to start, the others are stopped
+    /// again.
     pub async fn up(options: UpOptions, progress: impl Fn(UpProgress)) -> Result<Self, LocalError> {
         let dir = ClusterDir(options.dir.clone());
         let binary = match options.binary.clone() {
             Some(binary) => binary,
             None => own_binary()?,
         };
-        // What cannot be is refused before anything is made.
+        // Validate the options before anything is created.
         if dir.load()?.is_none() {
             plan(&options)?;
         }
         make_directory(&dir.0)?;
         let Some(mut turn) = Turn::take(&dir)? else {
             let dir = dir.0.display();
-            return Err(LocalError::Other(format!(
-                "the cluster in {dir} is being started, or run, by another process"
-            )));
+            return Err(LocalError::Other(format!("another process is starting or running the cluster in {dir}")));
         };
         if let Some(left) = turn.left.clone() {
             Self { dir: dir.clone(), file: left, binary: binary.clone(), load_balancer: None }.vanish().await;
@@ -237,7 +237,7 @@ impl LocalCluster {
             file.runtime = options.runtime;
         }
         let running = file.nodes.iter().any(|n| running(&dir.node(&n.name)).is_some());
-        // Held until the servers listen, so that nobody else is given it.
+        // Hold the port until the servers listen on it, so that no other process gets it.
         let _held = if running { None } else { Some(hold_api(&mut file)?) };
         let cluster = Self { dir, file, binary, load_balancer: options.load_balancer };
         if let Some(node) = cluster.nodes().into_iter().find(|n| n.pid.is_some()) {
@@ -254,7 +254,7 @@ impl LocalCluster {
             if options.network.is_some_and(|wanted| known.is_some_and(|known| wanted != known.network)) {
                 let dir = cluster.dir.0.display();
                 return Err(LocalError::Other(format!(
-                    "the cluster in {dir} keeps the ranges that it began with; leave out --pod-cidr and --service-cidr"
+                    "the address ranges of the cluster in {dir} cannot be changed; omit --pod-cidr and --service-cidr"
                 )));
             }
             progress(UpProgress::Resuming { nodes: cluster.file.nodes.len() });
@@ -275,7 +275,7 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Ends what an `up` that was given up has started in a directory, as a power cut would.
+    /// Kills the nodes that a canceled `up` has started in `dir`.
     pub async fn abandon(dir: &Path) {
         let nodes = std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten();
         for node in nodes {
@@ -287,29 +287,29 @@ impl LocalCluster {
         }
     }
 
-    /// Ends all nodes as a power cut would, and takes back what they have in the machine's network.
+    /// Kills all nodes and removes their network state.
     async fn vanish(&self) {
         for node in &self.file.nodes {
             self.kill_processes(&node.name);
-            // What cannot be taken back now, the next agent collects.
+            // The next agent cleans up whatever fails here.
             let _ = self.forget(&node.name).await;
         }
     }
 
-    /// What the first start of a cluster has left running in a directory, when it was killed before it was done.
+    /// Returns the cluster of an interrupted first start in `dir`, if any.
     pub fn unfinished(dir: &Path) -> Option<Self> {
         let dir = ClusterDir(dir.into());
         let file = dir.begun().ok()??;
         Some(Self { dir, file, binary: own_binary().ok()?, load_balancer: None })
     }
 
-    /// The cluster that `up` made in a directory.
+    /// Opens the cluster that `up` created in `dir`.
     pub fn open(dir: &Path) -> Result<Self, LocalError> {
         let dir = ClusterDir(dir.into());
         let Some(file) = dir.load()? else {
             dir.refuse_member()?;
             return Err(LocalError::Other(format!(
-                "there is no cluster in {}; make one with `phalanx up --dir {}`",
+                "there is no cluster in {}; create one with `phalanx up --dir {}`",
                 dir.0.display(),
                 dir.0.display()
             )));
@@ -317,37 +317,37 @@ impl LocalCluster {
         Ok(Self { dir, file, binary: own_binary()?, load_balancer: None })
     }
 
-    /// Its name.
+    /// Returns the cluster's name.
     pub fn name(&self) -> &str {
         &self.file.cluster
     }
 
-    /// Its directory from the root, by which people tell it from others: most have the same name.
+    /// Returns the cluster's absolute directory, which identifies it better than its name.
     pub fn place(&self) -> PathBuf {
         std::path::absolute(&self.dir.0).unwrap_or_else(|_| self.dir.0.clone())
     }
 
-    /// `https://host:port` that all its servers answer together.
+    /// Returns the API URL (`https://host:port`) that all servers share.
     pub fn shared_api_url(&self) -> Option<String> {
         self.file.api.map(|api| format!("https://{api}"))
     }
 
-    /// Its kubeconfig.
+    /// Returns the path of the cluster's kubeconfig.
     pub fn kubeconfig_path(&self) -> PathBuf {
         self.dir.kubeconfig()
     }
 
-    /// A node's directory.
+    /// Returns a node's directory.
     pub fn node_dir(&self, name: &str) -> NodeDir {
         self.dir.node(name)
     }
 
-    /// All nodes, as the directory and the process table know them.
+    /// Returns all nodes, according to the directory and the process table.
     pub fn nodes(&self) -> Vec<LocalNode> {
         self.file.nodes.iter().map(|node| self.local(node)).collect()
     }
 
-    /// One node.
+    /// Returns the node with this name.
     pub fn node(&self, name: &str) -> Result<LocalNode, LocalError> {
         let found = self.file.nodes.iter().find(|n| n.name == name).map(|n| self.local(n));
         found.ok_or_else(|| {
@@ -356,23 +356,25 @@ impl LocalCluster {
         })
     }
 
-    /// As [`LocalCluster::cut_power`], and leaves the cluster proof of it: all pods of the node are replaced as soon as it is lost.
+    /// Like [`LocalCluster::cut_power`], and leaves proof of the kill. All of the node's pods are then replaced as soon
+    /// as it is declared lost.
     pub fn kill(&self, name: &str) -> Result<usize, LocalError> {
         self.cut_power(name).inspect(|_| self.dir.node(name).mark_killed())
     }
 
-    /// SIGKILL to the node and everything that it runs, and nobody is told. Returns how many processes died.
+    /// Sends SIGKILL to the node and everything that it runs, without informing the cluster. Returns the number of
+    /// killed processes.
     pub fn cut_power(&self, name: &str) -> Result<usize, LocalError> {
         self.node(name)?;
-        self.check_power(name)?;
+        self.check_permission(name)?;
         Ok(self.kill_processes(name))
     }
 
-    /// Takes back what a node that runs no more has of the machine, as its loss would: its part of the network, which other nodes use, too, and what is
-    /// mounted for its pods.
+    /// Removes a stopped node's pod mounts and its part of the machine's shared network, as the loss of a real machine
+    /// would.
     pub async fn forget(&self, name: &str) -> Result<(), LocalError> {
         let dir = self.dir.node(name);
-        // It may have isolated its pods before it was started as it is now.
+        // The node may have isolated its pods under an earlier runtime setting.
         if (self.file.runtime != DefaultRuntime::Process || has_isolated(&dir.agent()))
             && let Some(known) = dir.load(name)?
         {
@@ -381,7 +383,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub async fn restart(&self, name: &str) -> Result<(), LocalError> {
         let node = self.node(name)?;
         if let Some(pid) = node.pid {
@@ -390,15 +392,16 @@ impl LocalCluster {
         self.start(name, node.server, None).await
     }
 
-    /// Takes a node out of the cluster for good, with what is left of it on this machine; with `force` also one that lives. Its directory stays.
+    /// Removes a node from the cluster permanently and cleans up after it, keeping its directory. A live node requires
+    /// `force`.
     pub async fn remove(mut self, name: &str, force: bool) -> Result<(), LocalError> {
         let servers = self.nodes().into_iter().filter(|node| node.server);
         let (own, others): (Vec<LocalNode>, Vec<LocalNode>) = servers.partition(|node| node.name == name);
-        // The only one says why it has to stay.
+        // If it is the only server, ask it, so that it explains why it cannot be removed.
         let asked = if others.is_empty() { own } else { others };
         let request = AdminRequest::RemoveMember { name: name.to_owned(), force };
         admin::call_any(asked.into_iter().map(|node| NodeDir(node.dir)).collect(), &request).await?;
-        // Others may have joined from elsewhere.
+        // The node may be on another machine.
         if self.file.nodes.iter().any(|node| node.name == name) {
             let ended = self.stop(name).await;
             return self.strike_out(name, ended);
@@ -406,14 +409,14 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Asks one node something.
+    /// Sends an admin request to one node.
     pub async fn ask(&self, name: &str, request: &AdminRequest) -> Result<Value, LocalError> {
         self.node(name)?;
         Ok(admin::call(&self.dir.node(name), request).await?)
     }
 
-    /// Waits a while until every node holds its lease, so that what is done next finds the cluster whole. One that takes longer
-    /// is no reason to stop the others.
+    /// Waits until every node holds its lease, so that the next command sees a complete cluster. A timeout only logs a
+    /// warning.
     async fn settle(&self) {
         let settled = async {
             loop {
@@ -442,8 +445,9 @@ impl LocalCluster {
         }
     }
 
-    /// Refuses directories of nodes that are not of one cluster: such a node would run alone, and nobody would know.
-    /// So is one that was emptied: its name is not given twice, and the first node would begin another cluster. Answers with the first that is known.
+    /// Checks that all node directories belong to one cluster, because a foreign node would silently run alone. Also
+    /// rejects an emptied directory: its name cannot be reused, and an empty first node would create a new cluster.
+    /// Returns the first node's identity, if any.
     fn check_nodes(&self, resumed: bool) -> Result<Option<NodeFile>, LocalError> {
         let mut first: Option<NodeFile> = None;
         let mut emptied = Vec::new();
@@ -467,7 +471,7 @@ impl LocalCluster {
         }
         match emptied.into_iter().next() {
             Some((node, dir)) if resumed || first.is_some() => Err(LocalError::Other(format!(
-                "{} no longer holds the node {}, whose name is given to no other; put that very directory back, or start the others with `phalanx chaos start NODE`",
+                "{} no longer holds the node {}, whose name cannot be reused; restore that directory, or start the other nodes with `phalanx chaos start NODE`",
                 dir.0.display(),
                 node.name
             ))),
@@ -475,7 +479,7 @@ impl LocalCluster {
         }
     }
 
-    /// Asks any server that runs. One that has much to do while the others start is given time.
+    /// Sends an admin request to any running server. Retries timeouts, because servers are busy while nodes start.
     async fn ask_server(&self, request: &AdminRequest) -> Result<Value, LocalError> {
         let busy = |error: &AdminError| matches!(error, AdminError::NoAnswer { .. });
         let ask = || {
@@ -494,7 +498,7 @@ impl LocalCluster {
         for (at, group) in starts(&self.file.nodes, new).into_iter().enumerate() {
             let all = group.iter().map(|node| async move {
                 progress(UpProgress::Starting { node: node.name.clone() });
-                // Who begins a cluster needs no token, and neither does a machine that has joined before.
+                // The first node needs no token, and neither does a node that has joined before.
                 let token = match self.dir.node(&node.name).load(&node.name)? {
                     None if at > 0 => Some(self.token(node.server).await?),
                     _ => None,
@@ -514,14 +518,14 @@ impl LocalCluster {
         Ok(answer["token"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Starts a node's process and waits for its word that it is ready.
+    /// Starts a node's process and waits until it reports that it is ready.
     async fn start(&self, name: &str, server: bool, token: Option<String>) -> Result<(), LocalError> {
         let dir = self.dir.node(name);
         let log = dir.log();
         let failed = |why: String| LocalError::Start { node: name.into(), why, log: log.clone() };
         std::fs::create_dir_all(&dir.0).map_err(|e| failed(e.to_string()))?;
         let file = OpenOptions::new().create(true).append(true).open(&log).map_err(|e| failed(e.to_string()))?;
-        let said_before = file.metadata().map(|m| m.len()).unwrap_or(0);
+        let log_start = file.metadata().map(|m| m.len()).unwrap_or(0);
         let mut command = std::process::Command::new(&self.binary);
         command.arg(if server { "server" } else { "agent" });
         command.arg("--dir").arg(&dir.0).args(["--name", name, "--runtime", self.file.runtime.name()]);
@@ -547,11 +551,12 @@ impl LocalCluster {
             }
         }
         if let Some(token) = token {
-            // Not on the command line, which everybody on the machine can read.
+            // Not on the command line, which every user can read.
             command.env("PHALANX_JOIN", token);
         }
-        // A Ctrl-C at the terminal is for `up`, which stops its nodes in order. And where each session has its share of the processor, nodes do not
-        // share that of whoever started them. Not on the command line either, where a program of an earlier version would refuse it.
+        // In its own session, the node is not hit by Ctrl-C, which `up` handles by stopping it gracefully. It also gets
+        // its own CPU share under autogroup scheduling. This is an environment variable because older binaries would
+        // reject a flag.
         command.env("PHALANX_OWN_SESSION", "true").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(file);
         let mut command = tokio::process::Command::from(command);
         let mut child = command.spawn().map_err(|e| failed(format!("cannot run {}: {e}", self.binary.display())))?;
@@ -566,35 +571,35 @@ impl LocalCluster {
         let line = tokio::time::timeout(READY_DEADLINE, first_line).await;
         let word: Value = line.as_ref().ok().and_then(|line| serde_json::from_str(line).ok()).unwrap_or_default();
         if word["ready"] == true {
-            // Reaped when it ends, for as long as this process lives; else by init.
+            // Reap the node if it exits while this process is alive; otherwise init does.
             tokio::spawn(async move { child.wait().await });
             return Ok(());
         }
         let why = word["why"].as_str().map(str::to_owned);
         if why.is_some() {
-            // It ends by itself, and its log is to have that, too.
+            // The node exits on its own. Wait, so that the error reaches its log too.
             let _ = tokio::time::timeout(KILL_DEADLINE, child.wait()).await;
         }
         let _ = child.start_kill();
-        // The kernel may take its time, too, with one that waits for a disk.
+        // A process that is blocked on a disk may take a while to die.
         let _ = tokio::time::timeout(KILL_DEADLINE, child.wait()).await;
-        let said = why.or_else(|| log_tail(&log, said_before));
+        let said = why.or_else(|| log_tail(&log, log_start));
         Err(failed(match line {
-            Ok(_) => said.unwrap_or_else(|| without_a_word(free_bytes(&dir.0))),
+            Ok(_) => said.unwrap_or_else(|| silent_exit(free_bytes(&dir.0))),
             Err(_) => {
-                let last = said.map_or("it has said nothing".into(), |said| format!("it said last: {said}"));
+                let last = said.map_or("its log is empty".into(), |said| format!("its log ends with: {said}"));
                 format!("it was not ready after {} s, and was killed; {last}", READY_DEADLINE.as_secs())
             }
         }))
     }
 }
 
-/// Chooses the address that the servers share, or sees that the known one is free.
+/// Reserves the shared API address: a new one, or the recorded one if it is free.
 fn hold_api(file: &mut ClusterFile) -> Result<TcpSocket, LocalError> {
     let wanted = file.api.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     let held = || {
         if wanted.port() != 0 {
-            // The servers' own sockets would share it with whoever has it.
+            // Probe without `SO_REUSEPORT`, which would silently share the port with its current user.
             drop(std::net::TcpListener::bind(wanted)?);
         }
         let socket = TcpSocket::new_v4()?;
@@ -635,17 +640,17 @@ fn plan(options: &UpOptions) -> Result<ClusterFile, LocalError> {
     Ok(ClusterFile { format, cluster, api, runtime, network, ingress, kubelet_port, traces, nodes })
 }
 
-/// Why a node may have ended that said nothing: on a full disk its log takes no words.
-fn without_a_word(free_bytes: Option<u64>) -> String {
+/// Explains a node that exited without output. A full disk may have kept it from logging.
+fn silent_exit(free_bytes: Option<u64>) -> String {
     match free_bytes {
         Some(free) if free < LOG_ROOM_BYTES => {
-            "it ended, and the disk of its log is too full for its words; make room there".into()
+            "it exited, and its disk is too full to log the reason; free up space there".into()
         }
-        _ => "it ended without a word".into(),
+        _ => "it exited without a message".into(),
     }
 }
 
-/// What a process said last, in one line; `None` when it said nothing.
+/// Returns the error or the last lines that a process logged after the offset `from`, as one line.
 fn log_tail(log: &Path, from: u64) -> Option<String> {
     let text = std::fs::read(log).unwrap_or_default();
     let from = usize::try_from(from).unwrap_or(usize::MAX).min(text.len());
@@ -669,17 +674,17 @@ mod tests {
         UpOptions::of_processes("/nowhere".into(), "c", nodes, servers)
     }
 
-    /// A program for nodes that does what the script says, called as `phalanx` would be.
+    /// Writes a shell script that stands in for the `phalanx` binary.
     fn node_program(dir: &Path, script: &str) -> PathBuf {
         let program = dir.join("node");
-        // By another process: a child of another test may hold open what this one writes, and nobody could run it.
+        // Write it from another process: a child of another test could inherit the open file, causing ETXTBSY.
         let mut write = std::process::Command::new("sh");
         write.args(["-c", "printf '#!/bin/sh\\n%s\\n' \"$1\" > \"$0\" && chmod 755 \"$0\""]).arg(&program).arg(script);
         assert!(write.status().expect("run").success());
         program
     }
 
-    // In virtual time: a runtime that only waits is at its next deadline at once.
+    // Paused time makes the timeouts expire at once.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_hangs_at_its_start_is_given_up_and_named_with_its_log() {
         let place = tempfile::tempdir().expect("tempdir");
@@ -690,13 +695,16 @@ mod tests {
         let why = failed.expect_err("hangs").to_string();
         assert!(begun.elapsed() < READY_DEADLINE + KILL_DEADLINE * 2, "{:?}", begun.elapsed());
         let log = dir.join("nodes/n1/log");
-        assert!(why.starts_with("node n1 did not start: it was not ready after 60 s, and was killed; it "), "{why}");
+        assert!(
+            why.starts_with("node n1 did not start: it was not ready after 60 s, and was killed; its log "),
+            "{why}"
+        );
         assert!(why.ends_with(&format!("(its log: {})", log.display())) && log.exists(), "{why}");
         let me = std::process::id().cast_signed();
         while processes::table().into_values().any(|p| p.parent == me && p.args == ["sleep", "600"]) {
             std::thread::yield_now();
         }
-        // It is no cluster, and none is in the way of the next one, whose numbers may be others.
+        // No cluster remains, so the next `up` may use a different size.
         assert!(LocalCluster::open(&dir).is_err());
         let binary = Some(place.path().join("node"));
         let failed = LocalCluster::up(UpOptions { dir: dir.clone(), binary, ..options(1, 1) }, |_| ()).await;
@@ -724,10 +732,10 @@ mod tests {
     #[test]
     fn a_node_that_a_full_disk_keeps_from_saying_why_is_not_a_riddle() {
         for free in [0, LOG_ROOM_BYTES - 1] {
-            let why = without_a_word(Some(free));
-            assert!(why.ends_with("too full for its words; make room there"), "{why}");
+            let why = silent_exit(Some(free));
+            assert!(why.ends_with("too full to log the reason; free up space there"), "{why}");
         }
-        assert_eq!([Some(LOG_ROOM_BYTES), None].map(without_a_word), ["it ended without a word"; 2]);
+        assert_eq!([Some(LOG_ROOM_BYTES), None].map(silent_exit), ["it exited without a message"; 2]);
     }
 
     #[tokio::test]
@@ -747,7 +755,7 @@ mod tests {
     #[tokio::test]
     async fn a_cluster_has_another_runtime_from_the_start_at_which_one_is_named() {
         let place = tempfile::tempdir().expect("tempdir");
-        // There are no addresses for this number, so nobody looks in this machine's network for what it has left.
+        // This index has no pod range, so the cleanup does not touch the machine's network.
         let member = MemberRecord { name: "n1".into(), index: u32::MAX, ..Default::default() };
         let dir = ClusterDir(place.path().into());
         let binary = Some(node_program(place.path(), "echo \"error: called with $*\" >&2"));

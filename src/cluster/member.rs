@@ -53,7 +53,7 @@ use super::member::identity::NodeIdentity;
 use super::member::roles::api_address;
 use super::member::server::Server;
 use super::membership::enroll::Entry;
-use super::membership::removal::{self, Fate};
+use super::membership::removal::{self, RemovalWatcher};
 use super::membership::roster::{self, Roster};
 use super::pki::renewal::{self, Renewing};
 use super::pki::{ca_rotation, roots};
@@ -70,54 +70,55 @@ use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, system_clock};
 use phalanx_security::{JoinToken, TokenRole};
 
-/// How long containers may take to end when their node is stopped with them.
+/// The grace period for containers when their node stops with them.
 const CONTAINER_GRACE: Duration = Duration::from_secs(10);
-/// How long a new cluster may take for what every cluster has, before it is ready all the same, and between two looks.
-const FURNISHED_WITHIN: Duration = Duration::from_secs(10);
-const FURNISHED_LOOK: Duration = Duration::from_millis(10);
+/// How long a new cluster waits for its initial objects before it reports ready anyway, and the poll interval.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+const BOOTSTRAP_POLL: Duration = Duration::from_millis(10);
 
-/// How a member is started.
+/// The configuration of a member.
 #[derive(Clone)]
 pub struct MemberConfig {
-    /// Its name, unique in the cluster.
+    /// The member's name, which is unique in the cluster.
     pub name: String,
-    /// Its directory.
+    /// The member's directory.
     pub dir: NodeDir,
-    /// Server, agent, or witness, which [`super::member::witness::Witness`] runs. A known member keeps what it is.
+    /// Server, agent or witness (see [`super::member::witness::Witness`]). An existing member keeps its role.
     pub role: TokenRole,
-    /// For the first start of a machine that joins. A server without one begins a new cluster.
+    /// The token for the first start of a joining machine. A server without one creates a new cluster.
     pub join: Option<JoinToken>,
-    /// Name of a new cluster.
+    /// The name of a new cluster.
     pub cluster: String,
-    /// Ranges of addresses of a new cluster; `None`: the first usual ones that are free.
+    /// The pod and Service ranges of a new cluster. `None` picks the first free default ranges.
     pub network: Option<ClusterNetwork>,
-    /// Address of its transport; port 0 picks one, which is kept for later starts. `None`: where it was before, and at first where `ports` says.
+    /// The transport's listen address. Port 0 picks a port, which later starts reuse. `None` means the previous
+    /// address, or a default at the first start.
     pub transport: Option<SocketAddr>,
-    /// Address of its HTTPS face, servers only; likewise.
+    /// The API server's listen address, with the same rules as `transport`. Servers only.
     pub api: Option<SocketAddr>,
-    /// An address that all servers of this machine answer together, servers only.
+    /// An API address that all servers on this machine share. Servers only.
     pub shared_api: Option<SocketAddr>,
-    /// How its containers are run.
+    /// The container runtimes.
     pub containers: Containers,
-    /// When its machine counts as short of something, and pods have to go.
+    /// The thresholds for node-pressure eviction.
     pub eviction: eviction::Settings,
-    /// Plugins that make the interfaces of its isolated pods; `None`: they have Phalanx's own.
+    /// The CNI plugins for isolated pods. `None` uses the built-in pod network.
     pub cni: Option<CniDirs>,
-    /// Where clients of Ingresses come in.
+    /// The ports for Ingress traffic.
     pub ingress: IngressPorts,
-    /// Where it answers as a kubelet does; `None`: nowhere.
+    /// The kubelet port, or `None` to disable it.
     pub kubelet_port: Option<u16>,
-    /// Where the manifests of its static pods are; `None`: in its own directory.
+    /// The directory of static pod manifests. Defaults to one in the member's directory.
     pub manifests: Option<PathBuf>,
-    /// Where a containerd listens; `None`: where it usually does, if there is one. For a program that brings a runtime for it.
+    /// The socket of containerd, for programs that include that runtime. `None` uses the default socket if it exists.
     pub containerd: Option<PathBuf>,
-    /// Addresses for services of type LoadBalancer, on servers; `None`: those that the cluster knows.
+    /// The address pool for LoadBalancer Services. `None` keeps the cluster's current pool. Servers only.
     pub load_balancer: Option<AddressPool>,
-    /// What a message between two servers takes there and back where they are far apart.
+    /// The expected round-trip time between distant servers.
     pub round_trip: Duration,
-    /// Schedulers of the program around it, on servers.
+    /// The custom schedulers of an embedding program. Servers only.
     pub profiles: Vec<Profile>,
-    /// Whether `phalanx up` has started it, which its node says.
+    /// Whether `phalanx up` started the member, which is recorded as a label on its Node.
     pub of_up: bool,
 }
 
@@ -128,51 +129,52 @@ pub struct Member {
     gateway: Option<GatewayHandle>,
     stopping: watch::Sender<Option<bool>>,
     agent: Arc<Agent>,
-    /// The packet filter of its services, where it isolates pods.
+    /// The packet filter for Services, if the node isolates pods.
     filter: Option<ServiceFilter>,
-    fate: Fate,
+    removal_watcher: RemovalWatcher,
 }
 
-/// The parts of a member, for who deals with it as a whole: its start and end, its administration, a program that embeds it. Actors and handlers
-/// are given the parts that they use.
+/// Handles to a member's parts, for code that manages the member as a whole. Actors and handlers get only the parts
+/// that they use.
 #[derive(Clone)]
 pub struct Shared {
-    /// Who it is.
+    /// The member's identity.
     pub me: Arc<NodeIdentity>,
-    /// Who the others are.
+    /// The known members of the cluster.
     pub roster: Arc<Roster>,
-    /// What it has if it is a server.
+    /// The server's parts, if the member is a server.
     pub server: Option<Arc<Server>>,
-    /// Its vote, if it is a witness.
+    /// The witness's Raft replica, if the member is a witness.
     pub witness: Option<Arc<phalanx_store::Witness>>,
-    /// Messages to others.
+    /// The transport to other members.
     pub transport: Transport,
-    /// Its lease, and on the leader everybody's.
+    /// The member's lease and, on the leader, the lease table.
     pub leases: LeaseEndpoint,
-    /// Where its parts count.
+    /// The member's metrics registry.
     pub figures: Metrics,
-    /// Why pods wait there, where it cannot isolate them any more.
+    /// Why the node accepts no pods, if it can no longer isolate them.
     pub(super) pods_wait: Arc<OnceLock<String>>,
-    /// Why pods are plain processes there, where it was to isolate them.
+    /// Why pods run as plain processes, if they should be isolated.
     pub(super) pods_plain: Arc<OnceLock<String>>,
-    /// Why pod traffic does not pass between it and other nodes.
+    /// Why pod traffic to other nodes fails, if it does.
     pub(super) pod_network: Arc<Mutex<Option<String>>>,
-    /// Whether its pods were ended for good, as before its machine is switched off. It takes no others until its next start.
+    /// Whether `phalanx shutdown` has terminated the pods. The node accepts no new ones until its next start.
     pub(super) shut_down: Arc<AtomicBool>,
 }
 
 impl Member {
-    /// Starts a member; returns when it is part of its cluster and serves.
+    /// Starts a member, and returns once it has joined its cluster and is serving.
     pub async fn start(config: MemberConfig) -> Result<Member, MemberError> {
         Self::start_by(config, system_clock()).await
     }
 
-    /// The same, with all certificates held against another clock.
+    /// Like [`Member::start`], with a custom clock for certificates.
     pub fn start_by(config: MemberConfig, clock: Clock) -> BoxFuture<'static, Result<Member, MemberError>> {
         Self::start_with(config, None, clock)
     }
 
-    /// The same for a member that advertises something else from now on. Not `async`, so that a member is compiled here, and not by whoever starts one.
+    /// Like [`Member::start_by`], and replaces the advertised addresses if they are given. Returns a boxed future, so
+    /// that it is compiled here and not in each calling crate.
     pub fn start_with(
         config: MemberConfig,
         advertised: Option<Advertised>,
@@ -186,7 +188,7 @@ impl Member {
         if limit < phalanx_sys::open_files::RECOMMENDED_MIN {
             tracing::warn!(
                 limit,
-                "few open files are allowed, which limits connections: raise LimitNOFILE or ulimit -Hn"
+                "the open file limit is low, which limits connections; raise LimitNOFILE or ulimit -Hn"
             );
         }
         let (me, entry, transport) = appear(&config, advertised, clock).await?;
@@ -194,7 +196,7 @@ impl Member {
         let outcome = Self::assemble(config, me, entry, transport).await;
         let member = unfinished.over(outcome).await?;
         if entry == Entry::Founds {
-            member.shared().furnished().await;
+            member.shared().bootstrapped().await;
         }
         Ok(member)
     }
@@ -205,7 +207,7 @@ impl Member {
         entry: Entry,
         transport: Transport,
     ) -> Result<Member, MemberError> {
-        // Ports first: if one is taken, nothing has been started yet.
+        // Bind the ports first, so that nothing has started yet if one is in use.
         let https = match me.node.member.server_id {
             Some(_) => Some(ports::https(&config, &me.node, entry).await?),
             None => None,
@@ -216,11 +218,11 @@ impl Member {
         };
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let startup = Startup::new(me, entry, transport)?;
-        let (shared, fate) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;
+        let (shared, removal_watcher) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;
         let mut supervision = Supervision::new(shared.name())?;
         shared.serve_peers(supervision.system());
 
-        supervision.start(tree::infra(&shared, &fate, &supervision)).await?;
+        supervision.start(tree::infra(&shared, &removal_watcher, &supervision)).await?;
         let (mut gateway, mut rejoins) = (None, false);
         if let (Some(server), Some((_, listener))) = (&shared.server, https) {
             let (handle, api_server) = api_server::open(&shared, server, listener, &supervision)?;
@@ -231,7 +233,7 @@ impl Member {
                 never = reachability.watch() => match never {},
                 takes_part = server.take_part(&shared.me, entry, &shared.roster, &shared.transport) => !takes_part?,
                 // A removed node still starts its agent, in order to stop its containers below.
-                () = fate.removed() => false,
+                () = removal_watcher.removed() => false,
             };
         }
 
@@ -260,9 +262,9 @@ impl Member {
 
         let others = shared.roster.servers().borrow().iter().any(|server| server != shared.name());
         if entry == Entry::Returns && others {
-            fate.first_word().await;
+            removal_watcher.first_verdict().await;
         }
-        let member = Member { shared, supervision, gateway, stopping, agent, filter, fate };
+        let member = Member { shared, supervision, gateway, stopping, agent, filter, removal_watcher };
         match member.removed() {
             Some(why) => {
                 member.stop(true).await;
@@ -272,22 +274,23 @@ impl Member {
         }
     }
 
-    /// Says so if somebody has removed it from its cluster. It asks to be stopped then, with its pods, which run elsewhere by now.
+    /// Returns an error if the member was removed from its cluster. It should then be stopped with its pods, which have
+    /// been replaced.
     pub fn removed(&self) -> Option<MemberError> {
-        self.fate.is_removed().then(|| self.shared.cast_out())
+        self.removal_watcher.is_removed().then(|| self.shared.cast_out())
     }
 
-    /// Who it is, and where.
+    /// Returns the member's record.
     pub fn record(&self) -> &MemberRecord {
         &self.shared.me.node.member
     }
 
-    /// The actors.
+    /// Returns the member's actor system.
     pub fn system(&self) -> &System {
         self.supervision.system()
     }
 
-    /// The parts.
+    /// Returns the handles to the member's parts.
     pub fn shared(&self) -> &Shared {
         &self.shared
     }
@@ -298,7 +301,7 @@ impl Member {
         let mut stopping = self.stopping.subscribe();
         tokio::select! {
             biased;
-            () = self.fate.removed() => true,
+            () = self.removal_watcher.removed() => true,
             Ok(pods) = stopping.wait_for(Option::is_some) => pods.unwrap_or(false),
         }
     }
@@ -314,23 +317,24 @@ impl Member {
         self.supervision.crashed()
     }
 
-    /// Resolves with the new address when its machine has another one: it is to be stopped without its pods, and its next start listens there.
+    /// Resolves with the new address when the machine's address has changed. Restart the member, without stopping its
+    /// pods, to listen there.
     pub async fn moved(&self) -> IpAddr {
         addresses::moved(&self.shared.me, &self.shared.roster).await
     }
 
-    /// Its agent.
+    /// Returns the member's agent.
     pub fn agent(&self) -> &Arc<Agent> {
         &self.agent
     }
 
-    /// Says before a stop that its next start follows at once: until that is overdue, its pods are not replaced.
+    /// Announces a restart before a stop. The node's pods are then replaced only if its return is overdue.
     pub fn leave(&self) {
         self.shared.leases.leave();
     }
 
-    /// Stops in order: hands over the leadership, has clients go to other servers, closes connections, leaves no sign of running behind. Containers
-    /// go on running, for the next start to adopt, unless `pods` says that they end, too.
+    /// Stops the member gracefully: transfers leadership, drains clients, closes connections, and removes its sockets
+    /// and run file. Unless `pods` is set, containers keep running and the next start adopts them.
     pub async fn stop(self, pods: bool) {
         if tokio::time::timeout(self.supervision.stop_timeout(), self.stop_in_order(pods)).await.is_err() {
             tracing::warn!("the node did not stop in time after its failure; abandoning it");
@@ -338,22 +342,24 @@ impl Member {
     }
 
     async fn stop_in_order(mut self, pods: bool) {
-        if pods && self.fate.is_removed() {
-            // Its removal counts as proof that they have ended, and their successors are about to start.
+        if pods && self.removal_watcher.is_removed() {
+            // Kill the pods at once: the removal counts as proof that they are dead, and their replacements are
+            // starting.
             self.agent.halt(self.system(), true);
         }
         if pods {
-            // For the next start. The control plane was told before, while there was one for certain: see `administration`.
+            // Record the outcome for the next start. `AdminRequest::Halt` has already informed the control plane.
             self.agent.halted(self.system()).await;
         } else {
             self.shared.leases.secure_restart().await;
         }
         if let Some(server) = &self.shared.server {
-            // While all of it still runs: until there is another leader no node has a lease, and nothing is replaced.
+            // Transfer leadership while everything still runs: without a leader, no lease is renewed and no pod is
+            // replaced.
             server.store.hand_over().await;
         }
         let others = self.shared.roster.servers().borrow().iter().any(|server| server != self.shared.name());
-        // Who ends its pods most often ends with all others.
+        // Skip the drain if the pods stop too, which usually means that the whole cluster is stopping.
         if let Some(gateway) = self.gateway.as_mut().filter(|_| others && !pods) {
             gateway.leave().await;
         }
@@ -379,7 +385,7 @@ impl Member {
         let _ = std::fs::remove_file(dir.run_file());
     }
 
-    /// Ends as if the process had died.
+    /// Stops the member abruptly, as if its process had died.
     pub async fn abort(self) {
         self.shared.transport.abort();
         if let Some(server) = &self.shared.server {
@@ -390,27 +396,28 @@ impl Member {
 }
 
 impl Shared {
-    /// Its name.
+    /// Returns the member's name.
     pub fn name(&self) -> &str {
         self.me.name()
     }
 
-    /// The objects, over the store; servers only.
+    /// Returns the object registry. Servers only.
     pub fn registry(&self) -> Option<Registry> {
         self.server.as_ref().map(|server| server.registry())
     }
 
-    /// Waits until a new cluster has what every cluster has from its first moment: who hears that it is ready may create something at once.
-    async fn furnished(&self) {
+    /// Waits until a new cluster has its initial objects, so that clients can create objects as soon as it reports
+    /// ready.
+    async fn bootstrapped(&self) {
         let Some(registry) = self.registry() else { return };
         let namespaces = registry.api::<Namespace>();
         let made = async {
             while namespaces.get_local(None, "default").await.is_err() {
-                tokio::time::sleep(FURNISHED_LOOK).await;
+                tokio::time::sleep(BOOTSTRAP_POLL).await;
             }
         };
-        // A disk as slow as that is told of elsewhere.
-        let _ = tokio::time::timeout(FURNISHED_WITHIN, made).await;
+        // A disk that is this slow is reported elsewhere.
+        let _ = tokio::time::timeout(BOOTSTRAP_TIMEOUT, made).await;
     }
 
     /// An administrator's kubeconfig, with a new certificate; servers only.
@@ -419,14 +426,14 @@ impl Shared {
         self.me.credentials.kubeconfig(&self.me.node.cluster, &server).map_err(|error| in_one_line(&error))
     }
 
-    /// Writes it into the server's directory, where kubectl and this program's own commands find it. What people have written there stays.
+    /// Writes an administrator's kubeconfig to the server's directory, preserving the user's edits.
     pub fn write_kubeconfig(&self) -> Result<(), String> {
         let (server, path) = (self.as_server()?.url(), self.me.dir.0.join("kubeconfig"));
         let written = self.me.credentials.write_kubeconfig(&path, &self.me.node.cluster, &server);
         written.map_err(|error| in_one_line(&error))
     }
 
-    /// What is said to a member that somebody has removed.
+    /// Returns the error for a member that was removed.
     pub(super) fn cast_out(&self) -> MemberError {
         let NodeIdentity { node, dir, .. } = &*self.me;
         let (command, role) = match node.member.role() {
@@ -438,13 +445,13 @@ impl Shared {
         MemberError::Removed { name, cluster, dir: dir.0.display().to_string(), command, role }
     }
 
-    /// What only a server can do.
+    /// Returns the server's parts, or an error if the member is not a server.
     pub(super) fn as_server(&self) -> Result<&Server, String> {
         let what = if self.witness.is_some() { "a witness" } else { "an agent" };
         self.server.as_deref().ok_or_else(|| format!("{} is {what}; ask a server", self.name()))
     }
 
-    /// The cluster as this member sees it.
+    /// Returns the gateway's view of the cluster.
     pub(super) fn view(&self) -> View {
         let (cluster, roster, transport) = (self.me.node.cluster.clone(), self.roster.clone(), self.transport.clone());
         let removal = self.server.as_ref().map(|server| server.removal(self.name(), &self.me.credentials));
@@ -461,11 +468,11 @@ impl Shared {
             roots::serve(transport, &me.credentials, &server.membership());
             removal::serve(transport, &me.credentials);
         } else if self.witness.is_none() {
-            roster::tell_where(transport, self.roster.voters());
+            roster::serve_whereabouts(transport, self.roster.voters());
         }
     }
 
-    /// What its credentials are made anew with.
+    /// Returns the dependencies of credential renewal.
     pub(super) fn renewing(&self) -> Arc<Renewing> {
         Arc::new(Renewing {
             me: self.me.clone(),
@@ -481,20 +488,20 @@ async fn open_parts(
     startup: Startup,
     config: &MemberConfig,
     api: Option<SocketAddr>,
-) -> Result<(Shared, Fate), MemberError> {
+) -> Result<(Shared, RemovalWatcher), MemberError> {
     let Some((id, api)) = startup.me.node.member.server_id.zip(api) else { return startup.finish(None) };
     let settings = startup.store_config(id, config).await;
     let (store, faults) = server::open_store(&startup.me, &startup.roster, settings).await?;
     let replica = store.clone();
     let heard: Heard = Arc::new(move || replica.heard_ago());
-    let (shared, fate) = startup.finish(Some(heard))?;
+    let (shared, removal_watcher) = startup.finish(Some(heard))?;
     let Shared { me, roster, transport, leases, figures, .. } = &shared;
     store.before_handover(leases.giving_up());
     // Tokens and kubeconfigs contain these addresses, so they must not be the unspecified address.
     let endpoint = me.addresses.advertised.api.as_ref().map(|endpoint| endpoint.authority(api.port()));
     let addresses = (api_address(&me.record()).unwrap_or(api), config.shared_api, endpoint);
     let server = Server::start((store, faults), addresses, me.node.network, roster, transport, leases, figures);
-    Ok((Shared { server: Some(Arc::new(server)), ..shared }, fate))
+    Ok((Shared { server: Some(Arc::new(server)), ..shared }, removal_watcher))
 }
 
 #[cfg(test)]
@@ -510,7 +517,7 @@ mod tests {
         let server = world.found("n1").await;
         let (transport, join) = (&server.shared().transport, token(&server, TokenRole::Server, 1).await);
         let mut events = transport.events();
-        // It is let into Raft over this connection, so it cannot be done when the connection is there.
+        // It joins Raft over this connection, so the start cannot have finished when the connection comes up.
         tokio::select! {
             biased;
             up = async { while !matches!(events.recv().await, Ok(PeerEvent::Up { .. })) {} } => up,

@@ -202,7 +202,7 @@ fn a_frozen_server_holds_up_no_command_and_is_shown_as_such() {
         assert!(listed.status.success(), "{}", String::from_utf8_lossy(&listed.stderr));
     }
     let refused = at_once(cluster, &["chaos", "delay", &frozen]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("did not answer: nothing within 1 s"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("did not answer: no response within 1 s"));
 
     // A frozen node is resumed so that it can shut down, both when it is stopped alone and when the cluster is stopped.
     cluster.must(&["chaos", "stop", &frozen]);
@@ -375,7 +375,7 @@ fn a_server_without_its_store_is_refused_and_the_others_go_on() {
     std::fs::remove_dir_all(cluster.dir().join("nodes/n2")).expect("removed");
     cluster.must(&["down"]);
     let refused = cluster.refused(&["up", "--detach"]);
-    assert!(refused.contains("nodes/n2 no longer holds the node n2, whose name is given to no other"), "{refused}");
+    assert!(refused.contains("nodes/n2 no longer holds the node n2, whose name cannot be reused"), "{refused}");
 }
 
 #[test]
@@ -626,5 +626,5 @@ fn bad_input_gets_one_clear_line() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("there is no cluster in"));
     let output =
         Command::new(PHALANX).args(["agent", "--name", "a", "--dir"]).arg(nowhere.path()).output().expect("run");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("knows no cluster: join one with --join TOKEN"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("belongs to no cluster: join one with --join TOKEN"));
 }

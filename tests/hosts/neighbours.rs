@@ -66,7 +66,7 @@ fn gets_ranges_that_are_free_and_keeps_them(cluster: &Cluster<'_>) {
     let with = |pods| [&up[..], &["--pod-cidr", pods, "--service-cidr", "10.112.0.0/12"]].concat();
     let refused = cluster.world.run_in(0, &cluster.dir, &with("10.244.0.0/14"));
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("keeps the ranges that it began with"), "{said}");
+    assert!(!refused.status.success() && said.contains("cannot be changed; omit --pod-cidr"), "{said}");
     cluster.phalanx(&with("10.240.0.0/14"));
     cluster.phalanx(&["down"]);
 }

@@ -168,7 +168,7 @@ fn default_interface(routes: &str) -> Option<&str> {
 
 /// Returns the address to announce for a socket bound to `bound`. A wildcard address is replaced by the source address
 /// of the route to the servers, or by [`reached`] on the first server. Sends no packet.
-pub(crate) fn told(bound: SocketAddr, members: &[MemberRecord]) -> SocketAddr {
+pub(crate) fn announced(bound: SocketAddr, members: &[MemberRecord]) -> SocketAddr {
     announced_by(bound, members, reached)
 }
 

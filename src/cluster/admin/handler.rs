@@ -1,6 +1,6 @@
-//! How a member is administered: what it does for who may open its control socket, and what it says of itself.
+//! Handles a member's admin requests, and builds its status report.
 //!
-//! Must never take longer to say that it lives than a moment, whatever else it is doing. The socket is `admin`'s. Made by `member`.
+//! A status request must return quickly whatever else the member is doing, because clients use it as a liveness check.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,28 +25,28 @@ use phalanx_failover::lease::LeaseState;
 use phalanx_node::Agent;
 use phalanx_store::Store;
 
-/// How long the control plane may take to hear how pods have ended. Less than [`ANSWER_DEADLINE`].
-const TOLD_WITHIN: Duration = Duration::from_millis(500);
+/// How long to wait for the control plane to get the pods' final status. Less than [`ANSWER_DEADLINE`].
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// The handler of a member's admin socket.
 #[derive(Clone)]
 pub(crate) struct Administration {
     pub member: Shared,
     pub system: System,
     pub agent: Arc<Agent>,
-    /// Where somebody's wish is noted that the member stop; true: its pods, too.
+    /// Receives stop requests. True means that the pods stop too.
     pub stopping: watch::Sender<Option<bool>>,
 }
 
 impl Administration {
     pub async fn answer(self, request: AdminRequest) -> AdminResponse {
-        match self.carry_out(request).await {
+        match self.execute(request).await {
             Ok(done) => AdminResponse::Ok(done),
             Err(why) => AdminResponse::Error(why),
         }
     }
 
-    async fn carry_out(&self, request: AdminRequest) -> Result<Value, String> {
+    async fn execute(&self, request: AdminRequest) -> Result<Value, String> {
         let (member, faults) = (&self.member, self.member.transport.faults());
         Ok(match request {
             AdminRequest::Status => member.status_as_written().await,
@@ -54,7 +54,7 @@ impl Administration {
             AdminRequest::Tree => serde_json::to_value(self.system.tree()).map_err(|e| e.to_string())?,
             AdminRequest::Stop { pods, returns } => {
                 if returns {
-                    // Before it begins to end: the leader may run for longer than it takes to call this node lost.
+                    // Announce the return first: the leader may outlive this node for long enough to declare it lost.
                     member.leases.leave();
                 }
                 self.stopping.send_replace(Some(pods));
@@ -63,13 +63,13 @@ impl Administration {
             AdminRequest::Halt { at_once } => {
                 let left = self.agent.halt(&self.system, at_once);
                 if left.is_empty() {
-                    hear_out(self.agent.halt_told(&self.system), self.member.leases.status()).await;
+                    await_report(self.agent.halt_told(&self.system), self.member.leases.status()).await;
                 }
                 serde_json::to_value(left).map_err(|e| e.to_string())?
             }
             AdminRequest::Shutdown { grace } => {
                 member.shut_down.store(true, Ordering::Relaxed);
-                // How many pods there were, and how many of them still ran when their time was over.
+                // The number of pods, and of those still running after their grace period.
                 let (pods, late) = self.agent.shut_down(&self.system, grace).await;
                 json!({"pods": pods, "late": late})
             }
@@ -138,24 +138,24 @@ pub(crate) fn crash_actor(system: &System, path: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the control plane was `told` how the pods have ended, while all servers still run: whoever hears that none is left stops them next, all
-/// at about the same time. Not for long, and not where nobody leads.
-async fn hear_out(told: impl Future<Output = ()>, mut lease: watch::Receiver<LeaseStatus>) {
+/// Waits until the pods' final status has been `reported`, because the client stops all servers next. Gives up after a
+/// short time, or if there is no leader.
+async fn await_report(reported: impl Future<Output = ()>, mut lease: watch::Receiver<LeaseStatus>) {
     tokio::select! {
-        () = told => {}
+        () = reported => {}
         _ = lease.wait_for(|status| !is_in_touch(status)) => {}
-        () = tokio::time::sleep(TOLD_WITHIN) => {}
+        () = tokio::time::sleep(REPORT_TIMEOUT) => {}
     }
 }
 
 impl Shared {
-    /// As [`Self::status`], with a node called lost once that is written down: until then it cannot be removed. `castOut` names the members that
-    /// can never come back.
+    /// Like [`Self::status`], but shows a node as lost only once that is committed, because it cannot be removed
+    /// earlier. Adds `castOut`, the members that can never rejoin.
     pub async fn status_as_written(&self) -> Value {
         let mut status = self.status();
         let Some(server) = &self.server else { return status };
         let membership = server.membership();
-        // A server that has not caught up would take any cluster for an old one.
+        // Only on the leader: a lagging server would mistake any cluster for an old one.
         if !self.leases.leases().is_empty() {
             status["inheritsFencing"] = server.registry().inherits_fencing().await.unwrap_or(false).into();
         }
@@ -169,15 +169,15 @@ impl Shared {
         status
     }
 
-    /// What the leader says of itself, and of everybody's lease.
+    /// Returns the leader's status, including its lease table.
     async fn status_of_leader(&self) -> Result<Value, String> {
         let leader = self.leases.status().borrow().leader.clone();
-        let (leader, _) = leader.ok_or("nobody leads")?;
+        let (leader, _) = leader.ok_or("there is no leader")?;
         let answer = self.transport.ask(&leader, MEMBERSHIP_PATH, &StatusRequest, ANSWER_DEADLINE).await;
         serde_json::from_str(&answer.map_err(|e| e.to_string())?).map_err(|e| e.to_string())
     }
 
-    /// What `phalanx status` shows of this member; on the leader also everybody's lease.
+    /// Returns this member's report for `phalanx status`. On the leader, it includes the lease table.
     pub fn status(&self) -> Value {
         let (node, server) = (&self.me.node, self.server.as_ref());
         let lease = self.leases.status().borrow().clone();
@@ -240,7 +240,7 @@ impl Shared {
         })
     }
 
-    /// Whether another authority is to take the place of the old one at once, and has not yet. Servers alone know.
+    /// Returns whether a CA replacement is in progress. Always false except on servers.
     fn is_replacing_authority(&self) -> bool {
         let credentials = &self.me.credentials;
         credentials.roots().is_some_and(|roots| matches!(roots.haste(&credentials.clock), Ok(Some(_))))
@@ -298,19 +298,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_says_that_none_of_its_pods_is_left_once_the_leader_knows_how_they_ended() {
         let lease = watch::Sender::new(LeaseStatus { leader: Some(("n1".into(), 1)), fenced: false, lapses: 0 });
-        let (tell, told) = oneshot::channel::<()>();
-        let mut heard = pin!(hear_out(told.map(drop), lease.subscribe()));
+        let (tell, reported) = oneshot::channel::<()>();
+        let mut heard = pin!(await_report(reported.map(drop), lease.subscribe()));
         assert!(heard.as_mut().now_or_never().is_none(), "the leader has not heard it");
         tell.send(()).unwrap();
         let began = Instant::now();
         heard.await;
         assert!(began.elapsed().is_zero());
-        // One that does not answer is not waited for, and none at all not even for a moment.
-        hear_out(pending(), lease.subscribe()).await;
+        // The wait is short if the leader does not respond, and is skipped without a leader.
+        await_report(pending(), lease.subscribe()).await;
         let waited = began.elapsed();
-        assert!(waited >= TOLD_WITHIN && waited < ANSWER_DEADLINE);
+        assert!(waited >= REPORT_TIMEOUT && waited < ANSWER_DEADLINE);
         lease.send_replace(LeaseStatus::default());
-        hear_out(pending(), lease.subscribe()).await;
+        await_report(pending(), lease.subscribe()).await;
         assert_eq!(began.elapsed(), waited);
     }
 }

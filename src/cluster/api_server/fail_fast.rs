@@ -22,13 +22,13 @@ const LEADERLESS_MS: u64 = 5_000;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A store that fails fast during a long loss of quorum.
-pub(crate) struct PromptStore {
+pub(crate) struct FailFastStore {
     store: ReplicatedStore,
     /// Returns how long this server has been without its lease, in milliseconds.
     lapsed_ms: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
-impl PromptStore {
+impl FailFastStore {
     pub fn new(store: ReplicatedStore, lapsed_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self { store, lapsed_ms: Box::new(lapsed_ms) }
     }
@@ -55,7 +55,7 @@ impl PromptStore {
 }
 
 #[async_trait]
-impl Store for PromptStore {
+impl Store for FailFastStore {
     async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<KeyValue>, Revision), StoreError> {
         self.check_leader_for(consistency).await?;
         self.store.get(key, consistency).await
@@ -111,7 +111,7 @@ mod tests {
         let config = StoreConfig::new("test", 1, "s1", "memory", dir.path(), network.transport(1));
         config.faults.virtual_time();
         let (store, second) = (config.start().await.expect("a store"), Duration::from_secs(1));
-        let lapsed = |lapsed_ms: u64| PromptStore::new(store.clone(), move || lapsed_ms);
+        let lapsed = |lapsed_ms: u64| FailFastStore::new(store.clone(), move || lapsed_ms);
 
         // There is no leader, because the store belongs to no cluster yet.
         for (lapsed_ms, waits) in [(LEADERLESS_MS - 1, 5 * second), (LEADERLESS_MS, PROBE_TIMEOUT)] {

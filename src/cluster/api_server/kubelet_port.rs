@@ -1,10 +1,10 @@
-//! The port where monitoring looks for a kubelet on each node: 10250. Opened where the operator asks for it.
+//! The optional kubelet port (usually 10250), which monitoring tools scrape on each node.
 //!
 //! ```text
-//! client ──TCP──▶ node ──a stream of the transport──▶ a server ── gateway::Kubelets: TLS, who asks, may they? ──▶ answer
+//! client ──TCP──▶ node ──transport stream──▶ server: `gateway::Kubelets` does TLS, authentication and authorization
 //! ```
-//! The node carries bytes that it cannot read, and knows no tokens. Anybody may connect, so it must never take the streams that the node's own agent
-//! needs, nor keep a place for who does not hang up. Called by `member`.
+//! The node only forwards encrypted bytes, and sees no tokens. Connections are unauthenticated at this point, so their
+//! number is limited to leave streams for the node's agent, and a client cannot hold a slot by staying connected.
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -25,18 +25,18 @@ use crate::membership::enroll::Entry;
 use crate::retry::retry;
 
 const KUBELETS_PATH: &str = "server/kubelets";
-/// Connections that a node carries at once; more wait in the socket's queue. At most half of the streams that the transport opens to one server: the
-/// session and the feed of the node's agent are streams, too.
+/// The maximum number of concurrent connections. Others wait in the listen backlog. This is at most half of the
+/// transport's streams to one server, because the agent's session and feed need streams too.
 const CONNECTIONS_MAX: usize = 32;
-/// What is read of a client at once, in bytes: requests are short.
+/// The size of the read buffer. Requests are short.
 const PIECE_BYTES: usize = 4 << 10;
-/// How long a process that was killed may hold the port, and how often it is tried.
-const LAST_LIFE_MAX: Duration = Duration::from_secs(3);
+/// How long, and at which interval, a bind is retried while a killed process still holds the port.
+const REBIND_TIMEOUT: Duration = Duration::from_secs(3);
 const LISTEN_RETRY: Duration = Duration::from_millis(10);
-/// The pause after a connection that could not be taken, most often for want of descriptors.
+/// The delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Answers what the members carry here, each for itself. Called on servers.
+/// Serves the kubelet connections that members forward. Called on servers.
 pub(crate) fn serve(transport: &Transport, kubelets: Kubelets) {
     transport.serve_stream(KUBELETS_PATH, move |peer, header, send, recv| {
         let kubelets = kubelets.clone();
@@ -49,20 +49,21 @@ pub(crate) fn serve(transport: &Transport, kubelets: Kubelets) {
     });
 }
 
-/// Binds the port where others reach the member.
+/// Binds the port on the member's transport address.
 ///
 /// # Errors
-/// It is taken. After a start that was not the first one, only if it stays so: the process before may not have let go of it yet.
+/// Fails if the port is in use. A restarting member retries for a while, because its previous process may still hold
+/// the port.
 pub(crate) async fn bind(member: &MemberRecord, port: u16, entry: Entry) -> Result<TcpListener, MemberError> {
     let transport = member.transport.parse::<SocketAddr>();
     let addr = SocketAddr::new(transport.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |at| at.ip()), port);
-    let patience = if entry == Entry::Returns { LAST_LIFE_MAX } else { Duration::ZERO };
+    let retry_for = if entry == Entry::Returns { REBIND_TIMEOUT } else { Duration::ZERO };
     let is_taken = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-    let bound = retry((patience, LISTEN_RETRY), is_taken, || TcpListener::bind(addr)).await;
+    let bound = retry((retry_for, LISTEN_RETRY), is_taken, || TcpListener::bind(addr)).await;
     bound.map_err(|source| MemberError::Listen { addr, what: "kubelet", source, flag: "--kubelet-port" })
 }
 
-/// Binds the same port where pods reach the machine, if that is another address. Monitoring looks there.
+/// Also binds the port on the address at which pods reach the node, if that differs. In-cluster monitoring uses it.
 pub(crate) async fn bind_inside(outside: &TcpListener, node_ip: IpAddr) -> Option<TcpListener> {
     let at = outside.local_addr().ok()?;
     let inside = SocketAddr::new(node_ip, at.port());
@@ -70,48 +71,49 @@ pub(crate) async fn bind_inside(outside: &TcpListener, node_ip: IpAddr) -> Optio
         return None;
     }
     let bound = TcpListener::bind(inside).await;
-    bound.inspect_err(|error| tracing::warn!(%inside, %error, "pods cannot reach the port of this node's kubelet")).ok()
+    bound.inspect_err(|error| tracing::warn!(%inside, %error, "pods cannot reach this node's kubelet port")).ok()
 }
 
-/// Carries whoever comes to that port, for as long as the member runs.
+/// Accepts and forwards connections for as long as the member runs.
 pub(crate) async fn listen(member: Shared, listener: Arc<TcpListener>) {
-    let (room, mut connections) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), JoinSet::new());
-    while let Ok(place) = Arc::clone(&room).acquire_owned().await {
+    let (permits, mut connections) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), JoinSet::new());
+    while let Ok(place) = Arc::clone(&permits).acquire_owned().await {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((tcp, client)) => {
                 let member = member.clone();
                 connections.spawn(async move {
                     let _place = place;
-                    if let Err(error) = carry(&member, tcp, client).await {
-                        tracing::debug!(%client, %error, "a connection for a kubelet broke off");
+                    if let Err(error) = forward(&member, tcp, client).await {
+                        tracing::debug!(%client, %error, "a connection to the kubelet port was interrupted");
                     }
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection for a kubelet cannot be taken");
+                tracing::warn!(%error, "cannot accept a connection on the kubelet port");
                 tokio::time::sleep(ACCEPT_RETRY).await;
             }
         }
     }
 }
 
-/// Carries a connection to the first server that takes it.
-async fn carry(member: &Shared, tcp: TcpStream, client: SocketAddr) -> io::Result<()> {
-    // Only a matter of speed.
+/// Forwards a connection to the first server that accepts it.
+async fn forward(member: &Shared, tcp: TcpStream, client: SocketAddr) -> io::Result<()> {
+    // Only an optimization, so errors are ignored.
     let _ = tcp.set_nodelay(true);
     for server in &preference(member) {
         let opened = member.transport.open_stream(server, KUBELETS_PATH, Bytes::from(client.to_string()));
         let opened = async { opened.await.map_err(|error| unreachable(server, &error)) };
         match while_it_answers(&member.transport, server, opened).await {
             Ok((send, recv)) => return between(tcp, send, recv).await,
-            Err(status) => tracing::debug!(%status, "a server does not answer for a kubelet"),
+            Err(status) => tracing::debug!(%status, "cannot forward a kubelet connection to a server"),
         }
     }
     Err(io::ErrorKind::NotConnected.into())
 }
 
-/// The servers as a member asks them: itself, then those that it is connected to, from a place that differs from member to member.
+/// Returns the servers in order of preference: this member itself, then the connected ones. The order differs between
+/// members, to spread the load.
 fn preference(member: &Shared) -> Vec<String> {
     let mut servers = member.roster.servers().borrow().clone();
     let first = member.me.node.member.index as usize % servers.len().max(1);
@@ -125,7 +127,7 @@ fn preference(member: &Shared) -> Vec<String> {
     all
 }
 
-/// Carries bytes both ways until the server has ended the connection, whatever the client does then, or the client is gone.
+/// Copies bytes in both directions until the server closes the connection or the client fails.
 async fn between(
     mut tcp: TcpStream,
     mut send: impl AsyncWrite + Unpin,
@@ -136,13 +138,13 @@ async fn between(
         let mut piece = vec![0; PIECE_BYTES];
         loop {
             let count = from_client.read(&mut piece).await?;
-            // A server that has said its last word takes no more.
+            // A server that has finished its response stops reading.
             if count == 0 || send.write_all(&piece[..count]).await.is_err() {
                 break;
             }
         }
         let _ = send.shutdown().await;
-        // The answer may still be on its way.
+        // The response may still be in flight.
         std::future::pending::<io::Result<()>>().await
     };
     let answered = async {
@@ -181,7 +183,7 @@ mod tests {
         assert!(taken.contains("choose another with --kubelet-port"), "{taken}");
         let listening = tokio::spawn(listen(worker.shared().clone(), Arc::new(listener)));
 
-        // The same certificates, and another address.
+        // The same certificates, with another address.
         let text = std::fs::read_to_string(server.shared().me.dir.0.join("kubeconfig")).expect("a kubeconfig");
         let mut admin: Value = serde_json::from_str(&text).expect("JSON");
         admin["clusters"][0]["cluster"]["server"] = format!("https://{address}").into();
@@ -225,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_leave_the_agent_half_of_its_streams() {
+    fn untrusted_clients_leave_the_agent_half_of_its_streams() {
         assert!(CONNECTIONS_MAX * 2 <= Limits::default().streams_open as usize);
     }
 }

@@ -1,12 +1,13 @@
-//! The sockets of the address that the servers of `up` share. Each server has those of the others, too, and takes what comes to any of them: one that is
-//! frozen (SIGSTOP) holds up no new connection.
+//! Shares the listening sockets of the common API address between the servers of `up`. Each server accepts on all of
+//! them, so a frozen server (SIGSTOP) blocks no new connection.
 //!
 //! ```text
-//!   n1 ── listens on ──▶ socket ── handed over nodes/n1/api.sock ──▶ n2 and n3 listen on the same
+//!   n1 ── listens on ──▶ socket ── passed over nodes/n1/api.sock ──▶ n2 and n3 accept on the same socket
 //! ```
-//! A server without a leader hands over none, even while it answers at the address: so the others know that clients cannot be left to it.
+//! A server without a leader passes no sockets, even while it still accepts on them. That tells the others not to rely
+//! on it for serving clients.
 //!
-//! Must never hand a socket to another user, nor keep one when this server has left the address. Used by `front`.
+//! Sockets are passed only to the same user, and a server that leaves the address closes all of them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -32,18 +33,18 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::admin::{listen_at, short_path};
 use crate::layout::NodeDir;
 
-/// One for each server that was started while it found no other one.
+/// The maximum number of sockets. Each server that starts without finding another one creates one.
 const SOCKETS_MAX: usize = 16;
-/// How long another server may take to hand over its own.
-const PATIENCE: Duration = Duration::from_millis(200);
+/// The timeout for another server to pass its sockets.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Those that one server has.
+/// The shared sockets that one server holds.
 pub(crate) struct Sockets {
     dir: NodeDir,
     address: SocketAddr,
-    /// By the kernel's numbers for them.
+    /// By inode number.
     held: Mutex<BTreeMap<u64, OwnedFd>>,
-    /// Whether the others may leave clients to this server.
+    /// Whether the other servers can rely on this one to serve clients.
     is_able: AtomicBool,
 }
 
@@ -52,13 +53,13 @@ impl Sockets {
         Arc::new(Self { dir: dir.clone(), address, held: Mutex::default(), is_able: AtomicBool::new(true) })
     }
 
-    /// Says whether the others may leave clients to this server from now on.
+    /// Sets whether the other servers can rely on this one to serve clients.
     pub(crate) fn vouch(&self, is_able: bool) {
         self.is_able.store(is_able, Ordering::Relaxed);
     }
 
-    /// Whether another server answers at the address to which clients may be left. Where the directories of servers do not lie beside each other
-    /// nobody can say, and the others are trusted.
+    /// Returns whether another server can serve clients at the address. Outside a cluster directory that cannot be
+    /// checked, and the result is true.
     pub(crate) async fn others_answer(&self) -> bool {
         for other in self.dir.neighbours() {
             if !self.offered(&other).await.is_empty() {
@@ -68,19 +69,19 @@ impl Sockets {
         !self.dir.is_in_cluster()
     }
 
-    /// What another server hands over.
+    /// Fetches another server's sockets.
     async fn offered(&self, other: &NodeDir) -> Vec<TcpListener> {
-        let Ok(Ok(mut came)) = tokio::time::timeout(PATIENCE, ask(other)).await else { return Vec::new() };
+        let Ok(Ok(mut came)) = tokio::time::timeout(HANDOVER_TIMEOUT, ask(other)).await else { return Vec::new() };
         came.retain(|socket| socket.local_addr().is_ok_and(|at| at == self.address));
         came
     }
 
-    /// Hands them to the others whenever they ask.
+    /// Passes this server's sockets to the others on request.
     pub(crate) async fn give(self: Arc<Self>) {
         let asked: UnixListener = match listen_at(&self.dir.api_socket()) {
             Ok(asked) => asked,
             Err(error) => {
-                tracing::warn!(%error, "while this server is frozen, clients of the shared address may have to wait");
+                tracing::warn!(%error, "cannot share the API socket; clients may have to wait if this server freezes");
                 return;
             }
         };
@@ -88,11 +89,11 @@ impl Sockets {
             match asked.accept().await {
                 Ok((stream, _)) => {
                     if let Err(error) = self.hand(&stream) {
-                        tracing::debug!(%error, "the sockets of the shared address were not handed over");
+                        tracing::debug!(%error, "cannot pass the sockets of the shared address to another server");
                     }
                 }
-                // Out of open files, most likely: it passes.
-                Err(_) => tokio::time::sleep(PATIENCE).await,
+                // Most likely out of file descriptors, which is temporary.
+                Err(_) => tokio::time::sleep(HANDOVER_TIMEOUT).await,
             }
         }
     }
@@ -104,7 +105,7 @@ impl Sockets {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         if !sockets.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&sockets)) {
-            return Err(io::Error::other("there are too many"));
+            return Err(io::Error::other("too many sockets"));
         }
         sendmsg(stream, &[IoSlice::new(b"s")], &mut control, SendFlags::NOSIGNAL)?;
         Ok(())
@@ -151,7 +152,7 @@ fn receive(stream: &UnixStream) -> io::Result<Vec<TcpListener>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
-    // No container gets one.
+    // Close-on-exec, so that no container inherits a socket.
     recvmsg(stream, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let mut came = Vec::new();
     for message in control.drain() {
@@ -168,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// Asks until it gets one: the other may not be listening yet, or be late.
+    /// Retries until it gets a socket, because the other server may not be listening yet.
     async fn taken(by: &Sockets) -> TcpListener {
         loop {
             if let Some(taken) = by.take().await.pop() {
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(from, client.local_addr().expect("an address"));
 
         second.let_go();
-        // It may come back.
+        // The server can return.
         taken(&second).await;
         giving.abort();
     }
@@ -213,7 +214,7 @@ mod tests {
         assert!(first.hold(&listener) && !second.others_answer().await, "it does not run");
 
         let giving = tokio::spawn(first.clone().give());
-        // It may not be listening yet, or be late.
+        // The other server may not be listening yet.
         while !second.others_answer().await {
             tokio::task::yield_now().await;
         }
@@ -232,7 +233,7 @@ mod tests {
         let [killed, second, third] = dirs.map(|dir| Sockets::new(&dir, address));
         assert!(killed.hold(&listener));
 
-        // Right after it had handed it over: what a client has sent there by then is answered.
+        // Killed right after passing the socket: a client that has already connected is served.
         let (ours, theirs) = UnixStream::pair().expect("connected");
         killed.hand(&ours).expect("sent");
         let client = TcpStream::connect(address).expect("connected");
@@ -243,7 +244,7 @@ mod tests {
         let (_, from) = came.accept().expect("accepted");
         assert_eq!(from, client.local_addr().expect("an address"));
 
-        // Right before: whoever has asked goes on with the next server.
+        // Killed right before: the requester moves on to the next server.
         let asked = listen_at(&killed.dir.api_socket()).expect("listens");
         let dies = tokio::spawn(async move { drop(asked.accept().await.expect("asked")) });
         assert!(second.hold(&came));

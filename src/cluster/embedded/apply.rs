@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::ClusterError;
-use super::calls::CALL_DEADLINE;
+use super::calls::CALL_TIMEOUT;
 use phalanx_api::custom::{self, Source};
 use phalanx_api::patch::three_way;
 use phalanx_api::{FieldValidation, Kind, Kinds, Object, Patch, Status, conform_object, meta, yaml};
@@ -111,7 +111,7 @@ async fn served(registry: &Registry, kind: &Kind) -> Result<Arc<Kind>, Status> {
             kinds = registry.served_after(&kinds).await;
         }
     };
-    let found = tokio::time::timeout(CALL_DEADLINE, found).await;
+    let found = tokio::time::timeout(CALL_TIMEOUT, found).await;
     found.map_err(|_| no_matches(&kind.kind, &kind.api_version()))
 }
 

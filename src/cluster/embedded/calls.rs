@@ -13,7 +13,7 @@ use phalanx_api::Status;
 use phalanx_objects::Registry;
 
 /// The total timeout of a request, across all servers.
-pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between attempts.
 pub(super) const CALL_RETRY: Duration = Duration::from_millis(20);
 
@@ -92,7 +92,7 @@ impl Inner {
             };
             let why = match outcome {
                 Some(Ok(done)) => return (unsure, Ok(done)),
-                Some(Err(status)) if is_passing(&status) => {
+                Some(Err(status)) if is_transient(&status) => {
                     unsure |= status.http_code() == 504;
                     status.to_string()
                 }
@@ -102,8 +102,8 @@ impl Inner {
                     format!("{} is stopped or partitioned", server.name)
                 }
             };
-            if begun.elapsed() >= CALL_DEADLINE {
-                return (unsure, Err(ClusterError::Unavailable { after: CALL_DEADLINE, why }));
+            if begun.elapsed() >= CALL_TIMEOUT {
+                return (unsure, Err(ClusterError::Unavailable { after: CALL_TIMEOUT, why }));
             }
             self.avoid(&server.name);
             tokio::time::sleep(CALL_RETRY).await;
@@ -127,6 +127,6 @@ impl Inner {
 }
 
 /// Returns whether the error is transient, so that a retry may succeed.
-pub(super) fn is_passing(status: &Status) -> bool {
+pub(super) fn is_transient(status: &Status) -> bool {
     matches!(status.http_code(), 503 | 504)
 }

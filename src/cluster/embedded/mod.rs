@@ -1,13 +1,12 @@
-//! A whole cluster inside this process: for programs that bring their own, and for tests.
+//! Runs a whole cluster inside the current process, for applications and tests. Start with [`Cluster`].
 //!
 //! ```text
-//!   Cluster ── Inner ──┬─ Node n1 ── Member, threads of its own      killed and started by name
-//!                      ├─ Node n2 ── ...
-//!                      └─ calls: any living server's Registry; another one when that is gone
+//!   Cluster ──┬─ node n1: a member with its own threads, killed and started by name
+//!             ├─ node n2 ...
+//!             └─ requests go directly to a running server, and fail over to another
 //! ```
-//! It is the same member as in a process of its own (`Member::start`), with disk, certificates, QUIC and HTTPS; only the way
-//! in is shorter. Must never need anything process-wide: several clusters live in one process. Called by whoever embeds
-//! Phalanx.
+//! Each node is the same member that `phalanx server` or `phalanx agent` runs, with its disk, certificates, QUIC and
+//! HTTPS. Only the program's own requests skip HTTPS. Clusters share no state, so one process can run several.
 
 mod apply;
 mod builder;
@@ -35,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::apply::{DEFAULT_NAMESPACE, Intent};
 use self::builder::{Home, Settings};
-use self::calls::{CALL_DEADLINE, CALL_RETRY};
+use self::calls::{CALL_RETRY, CALL_TIMEOUT};
 use self::node::{Access, End, Node};
 use super::admin::{self, AdminRequest};
 use super::launcher::node_set::{starts, stops};
@@ -51,22 +50,26 @@ pub use self::builder::ClusterBuilder;
 pub use self::error::ClusterError;
 pub use self::watch::{Watch, WatchEvent};
 
-/// A cluster that was started must accept writes, and its nodes pods, within this time.
-const READY_DEADLINE: Duration = Duration::from_secs(30);
-/// How long the tokens by which its own nodes join count, in seconds.
+/// The timeout for a new cluster to accept writes and for its nodes to become Ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The lifetime of the join tokens for the cluster's own nodes, in seconds.
 const OWN_TOKEN_TTL_S: u64 = 300;
-/// How long dropping a cluster may wait for its nodes to die.
-const DROP_DEADLINE: Duration = Duration::from_secs(5);
+/// How long dropping a cluster waits for its nodes to be killed.
+const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many failures a subscriber of [`Cluster::failures`] may lag behind.
 const FAILURES_KEPT: usize = 64;
 
-/// A cluster of any number of nodes, inside this process.
+/// A Kubernetes-compatible cluster that runs inside this process.
 ///
-/// It is the whole thing: a replicated store on disk, certificates, leases, a scheduler, controllers, an agent on every
-/// node, and the Kubernetes API over HTTPS for `kubectl` and every other client ([`Cluster::kubeconfig`]). Methods take
-/// and give the types of [`k8s_openapi`]. Each node has threads of its own, so that [`Cluster::kill_node`] is what the
-/// death of a machine would be. A server that a fault in Phalanx has ended starts again by itself. A namespace may be
-/// given as `"name"` or as `None`, which means `default`; for lists and watches it means all.
+/// The cluster is complete: it has a replicated store on disk, a scheduler, controllers, an agent on every node, and
+/// the Kubernetes API over HTTPS for `kubectl` and other clients ([`Cluster::kubeconfig`]). Each node has its own
+/// threads, so [`Cluster::kill_node`] can simulate the loss of a machine. A node that fails is restarted automatically
+/// ([`Cluster::failures`]).
+///
+/// Methods take and return the types of [`k8s_openapi`]. A namespace argument is either `"name"` or `None`. `None`
+/// means all namespaces for lists and watches, and `default` otherwise.
+///
+/// # Examples
 ///
 /// ```no_run
 /// # mod phalanx { pub use {k8s_openapi, phalanx_cluster::embedded::Cluster, phalanx_runtime::task::TaskContext}; }
@@ -111,9 +114,11 @@ const FAILURES_KEPT: usize = 64;
 /// # }
 /// ```
 ///
-/// A cluster that is dropped dies: its nodes are killed, its temporary directory is removed. That blocks the thread for
-/// some milliseconds; [`Cluster::shutdown`] is the civil way.
-#[must_use = "a cluster that is dropped dies"]
+/// # Shutdown
+///
+/// Call [`Cluster::shutdown`] to stop the cluster gracefully. Dropping it kills its nodes and removes its temporary
+/// directory, which blocks the current thread for some milliseconds.
+#[must_use = "dropping a cluster kills its nodes"]
 pub struct Cluster {
     inner: Arc<Inner>,
 }
@@ -122,28 +127,28 @@ struct Inner {
     name: String,
     dir: ClusterDir,
     nodes: Vec<Node>,
-    /// Those that every cluster serves; see [`Inner::kinds`].
+    /// The built-in kinds; see [`Inner::kinds`].
     builtin: Arc<Kinds>,
-    /// The node that the next request goes to, if it is a server that runs.
+    /// The index of the node that gets the next request, if it is a running server.
     preferred: Mutex<usize>,
-    /// Cancelled when the cluster ends: nothing waits for it any more.
+    /// Canceled when the cluster shuts down, which ends all pending calls.
     ended: CancellationToken,
     failures: broadcast::Sender<NodeFailure>,
     home: Mutex<Option<(File, Option<TempDir>)>>,
 }
 
-/// A node, as [`Cluster::nodes`] shows it.
+/// The state of one node, as returned by [`Cluster::nodes`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Part of the control plane.
+    /// Whether the node is part of the control plane.
     pub server: bool,
-    /// Whether it runs.
+    /// Whether the node is running.
     pub running: bool,
-    /// Whether it leads the servers.
+    /// Whether the node is the current leader.
     pub leader: bool,
-    /// `https://host:port` of a server that runs.
+    /// The API URL (`https://host:port`), if the node is a running server.
     pub api_url: Option<String>,
 }
 
@@ -157,21 +162,21 @@ pub struct NodeFailure {
     pub reason: String,
 }
 
-/// Which part of a container's output [`Cluster::logs`] reads.
+/// Options for [`Cluster::logs`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// May be left out where the pod has one container.
+    /// The container's name. Optional if the pod has only one container.
     pub container: Option<String>,
-    /// Of the run before the last restart.
+    /// Whether to read the log of the container's previous run.
     pub previous: bool,
-    /// Only this many lines at the end.
+    /// If set, returns only this many lines from the end of the log.
     pub tail_lines: Option<u64>,
-    /// With the time in front of every line.
+    /// Whether to prefix each line with its timestamp.
     pub timestamps: bool,
 }
 
 impl Cluster {
-    /// Begins the description of a cluster: by default one node, in a temporary directory, without any tasks.
+    /// Returns a builder. The default is one node in a temporary directory, with no tasks.
     pub fn builder() -> ClusterBuilder {
         ClusterBuilder::default()
     }
@@ -205,13 +210,13 @@ impl Cluster {
                 cluster.inner.dir.begin(&file).map_err(|e| ClusterError::Directory(in_one_line(&e)))?;
             }
             cluster.start_all(new).await?;
-            // Written when all are members: what is left of a first start that failed is not resumed.
+            // Save only after all nodes have joined, so that a failed first start is not resumed.
             cluster.inner.dir.save(&file).map_err(|e| ClusterError::Directory(in_one_line(&e)))?;
             cluster.until_ready().await?;
             cluster.make_runtime_classes(settings.runtime_names()).await
         };
         if let Err(error) = started.await {
-            // What went wrong first is what matters.
+            // Report the original error, not one from the cleanup.
             let _ = cluster.end(End::Kill).await;
             return Err(error);
         }
@@ -221,7 +226,7 @@ impl Cluster {
     async fn start_all(&self, new: bool) -> Result<(), ClusterError> {
         for (at, group) in starts(&self.inner.nodes, new).into_iter().enumerate() {
             let all = group.iter().map(|node| async move {
-                // Who begins a cluster needs no token, and neither does a machine that has joined before.
+                // The first node needs no token, and neither does a node that has joined before.
                 let token = match at > 0 && !node.is_known() {
                     true => Some(self.inner.token(node).await?),
                     false => None,
@@ -233,14 +238,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets pods ask for each runtime of this cluster by its name.
+    /// Creates a RuntimeClass for each runtime.
     async fn make_runtime_classes(&self, runtimes: Vec<&'static str>) -> Result<(), ClusterError> {
         let made = self.inner.call(move |registry| {
             let runtimes = runtimes.clone();
             async move {
                 for runtime in runtimes {
                     match registry.ensure_runtime_class(runtime).await {
-                        // It has a name that no pod could say, and is the default, or nobody's.
+                        // The runtime's name is not a valid object name, so it is usable only as the default.
                         Err(status) if status.http_code() == 422 => {}
                         made => made?,
                     }
@@ -251,18 +256,18 @@ impl Cluster {
         made.await
     }
 
-    /// Waits until a leader has made the first objects, and every node may be given pods.
+    /// Waits until the leader has created the initial objects and every node is Ready.
     async fn until_ready(&self) -> Result<(), ClusterError> {
-        let look = || async {
+        let poll = || async {
             match self.not_ready().await {
                 Ok(None) => Ok(()),
                 Ok(Some(why)) | Err(ClusterError::Unavailable { why, .. }) => {
-                    Err(ClusterError::Unavailable { after: READY_DEADLINE, why })
+                    Err(ClusterError::Unavailable { after: READY_TIMEOUT, why })
                 }
                 Err(error) => Err(error),
             }
         };
-        retry((READY_DEADLINE, CALL_RETRY), ClusterError::may_pass, look).await
+        retry((READY_TIMEOUT, CALL_RETRY), ClusterError::may_pass, poll).await
     }
 
     async fn not_ready(&self) -> Result<Option<String>, ClusterError> {
@@ -284,17 +289,17 @@ impl Cluster {
         Ok(self.inner.introduce())
     }
 
-    /// The cluster's name.
+    /// Returns the cluster's name.
     pub fn name(&self) -> &str {
         &self.inner.name
     }
 
-    /// Where it lives.
+    /// Returns the cluster's directory.
     pub fn dir(&self) -> &Path {
         &self.inner.dir.0
     }
 
-    /// What a pod's container has written so far.
+    /// Returns the current log of a pod's container.
     pub async fn logs<'a>(
         &self,
         namespace: impl Into<Option<&'a str>>,
@@ -341,14 +346,15 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&bytes.await?).into_owned())
     }
 
-    /// Kills a node as if its machine had lost power: nothing is written, and its tasks and processes die with it. The cluster
-    /// detects that by itself, and then replaces all of its pods at once.
-    /// Returns when nothing of it runs any more. Its directory stays, for [`Cluster::start_node`].
+    /// Kills a node with its tasks and processes, as if its machine had lost power.
+    ///
+    /// The cluster detects the loss and then replaces all of the node's pods at once. This method returns when nothing
+    /// of the node is running. Its directory is kept for [`Cluster::start_node`].
     pub async fn kill_node(&self, name: &str) -> Result<(), ClusterError> {
         self.end_node(name, End::Kill).await
     }
 
-    /// Stops a node in order: a leader hands over, tasks are asked to stop.
+    /// Stops a node gracefully. A leader transfers leadership first, and tasks are asked to stop.
     pub async fn stop_node(&self, name: &str) -> Result<(), ClusterError> {
         self.end_node(name, End::Stop).await
     }
@@ -360,22 +366,22 @@ impl Cluster {
         }
     }
 
-    /// Starts a node that was killed or stopped. Returns when it serves again.
+    /// Restarts a killed or stopped node, and returns once it is serving.
     pub async fn start_node(&self, name: &str) -> Result<(), ClusterError> {
         self.inner.node(name)?.start(None).await
     }
 
-    /// Cuts a node's network: nothing reaches it from the others, and nothing the others from it.
+    /// Partitions a node from all other nodes, in both directions.
     pub fn partition_node(&self, name: &str) -> Result<(), ClusterError> {
         self.inner.node(name)?.cut(true)
     }
 
-    /// Ends what [`Cluster::partition_node`] began.
+    /// Heals a partition created by [`Cluster::partition_node`].
     pub fn heal_node(&self, name: &str) -> Result<(), ClusterError> {
         self.inner.node(name)?.cut(false)
     }
 
-    /// All nodes, in the order of their names.
+    /// Returns the state of all nodes, starting with `n1`.
     pub fn nodes(&self) -> Vec<NodeInfo> {
         let leader = self.inner.leader();
         let info = |node: &Node| {
@@ -392,29 +398,30 @@ impl Cluster {
         self.inner.nodes.iter().map(info).collect()
     }
 
-    /// The server that leads; waits for an election to end.
+    /// Returns the leader's name, waiting for an election if necessary.
     ///
     /// # Errors
-    /// [`ClusterError::Unavailable`] when there is none for 10 s, which means that there is no majority.
+    /// Returns [`ClusterError::Unavailable`] if there is no leader for 10 seconds, which means that there is no quorum.
     pub async fn leader(&self) -> Result<String, ClusterError> {
-        let look = || {
+        let poll = || {
             std::future::ready(match self.inner.leader() {
                 _ if self.inner.ended.is_cancelled() => Err(ClusterError::ShutDown),
                 Some(leader) => Ok(leader),
                 None if self.inner.server().is_none() => Err(ClusterError::NoServer),
-                None => Err(ClusterError::Unavailable { after: CALL_DEADLINE, why: "no server leads".into() }),
+                None => Err(ClusterError::Unavailable { after: CALL_TIMEOUT, why: "there is no leader".into() }),
             })
         };
-        retry((CALL_DEADLINE, CALL_RETRY), ClusterError::may_pass, look).await
+        retry((CALL_TIMEOUT, CALL_RETRY), ClusterError::may_pass, poll).await
     }
 
-    /// The objects as a living server sees them, for what the other methods do not do. It ends with that server.
+    /// Returns the object registry of a running server, for operations that the other methods do not cover. It stops
+    /// working when that server stops.
     pub fn registry(&self) -> Result<Registry, ClusterError> {
         let server = self.inner.server().ok_or(ClusterError::NoServer)?;
         server.shared.registry().ok_or(ClusterError::NoServer)
     }
 
-    /// Administrator's credentials for `kubectl` and other clients, at a server that runs now.
+    /// Returns an administrator's kubeconfig for `kubectl` and other clients. It points to a currently running server.
     pub async fn kubeconfig(&self) -> Result<String, ClusterError> {
         let server = self.inner.server().ok_or(ClusterError::NoServer)?;
         let answer = admin::call(&server.shared.me.dir, &AdminRequest::Kubeconfig).await;
@@ -422,18 +429,17 @@ impl Cluster {
         Ok(text.as_str().unwrap_or_default().to_owned())
     }
 
-    /// A client of the `kube` crate that reaches the cluster through the HTTPS face of a server that runs now, as any
-    /// operator would.
+    /// Returns a [`kube::Client`] that connects over HTTPS to a currently running server.
     pub async fn client(&self) -> Result<kube::Client, ClusterError> {
-        let invalid = |e: &dyn fmt::Display| ClusterError::Invalid(format!("no client can be made: {e}"));
+        let invalid = |e: &dyn fmt::Display| ClusterError::Invalid(format!("cannot create a client: {e}"));
         let kubeconfig = crate::kubeconfig::parse(&self.kubeconfig().await?).map_err(|e| invalid(&e))?;
         let config = crate::kubeconfig::way(kubeconfig).await.map_err(|e| invalid(&e))?;
-        // Where a program has several providers, as `reqwest` brings another one, and has chosen none, kube would panic.
+        // kube panics if the program links several crypto providers (as with `reqwest`) and has not chosen one.
         let _ = rustls::crypto::ring::default_provider().install_default();
         kube::Client::try_from(config).map_err(|e| invalid(&e))
     }
 
-    /// The supervision tree of every node that runs, by the node's name: each actor's path, state, uptime, restarts and last
+    /// Returns the supervision tree of each running node, with every actor's path, state, uptime, restarts and last
     /// exit.
     pub fn tree(&self) -> BTreeMap<String, Vec<ActorInfo>> {
         self.inner.nodes.iter().filter_map(|node| Some((node.name.clone(), node.tree()?))).collect()
@@ -445,10 +451,10 @@ impl Cluster {
         self.inner.failures.subscribe()
     }
 
-    /// Stops everything in order, agents before servers, and removes what is temporary.
+    /// Stops all nodes gracefully, agents first, and removes the temporary directory.
     ///
     /// # Errors
-    /// When the temporary directory cannot be removed.
+    /// Fails if the temporary directory cannot be removed.
     pub async fn shutdown(self) -> Result<(), ClusterError> {
         self.end(End::Stop).await
     }
@@ -457,7 +463,7 @@ impl Cluster {
         self.inner.ended.cancel();
         for group in stops(&self.inner.nodes, |node| node.server) {
             if how == End::Stop {
-                // Their next start is that of all. Until then no server is to call those lost that ended before it.
+                // Announce the stop, so that the remaining servers do not declare these nodes lost.
                 group.iter().filter_map(|node| node.access()).for_each(|node| node.shared.leases.leave());
             }
             futures::future::join_all(group.into_iter().map(|node| node.end(how))).await;
@@ -483,7 +489,7 @@ impl Drop for Cluster {
             let _ = self.inner.leave();
             return;
         }
-        // Killing waits for threads, which must not be done on one that drives a runtime.
+        // Killing a node joins its threads, which is not allowed on a runtime's thread.
         let (inner, (done, dead)) = (self.inner.clone(), std::sync::mpsc::channel());
         let killer = std::thread::Builder::new().name("cluster-drop".into()).spawn(move || {
             std::thread::scope(|scope| {
@@ -492,13 +498,13 @@ impl Drop for Cluster {
                 }
             });
             if let Err(error) = inner.leave() {
-                tracing::warn!(%error, "a dropped cluster leaves something behind");
+                tracing::warn!(%error, "cannot clean up after a dropped cluster");
             }
             let _ = done.send(());
         });
         match killer {
-            Ok(_) => drop(dead.recv_timeout(DROP_DEADLINE)),
-            Err(error) => tracing::warn!(%error, "a dropped cluster cannot be ended"),
+            Ok(_) => drop(dead.recv_timeout(DROP_TIMEOUT)),
+            Err(error) => tracing::warn!(%error, "cannot kill the nodes of a dropped cluster"),
         }
     }
 }
@@ -511,14 +517,14 @@ impl Inner {
         })
     }
 
-    /// All kinds that are served now, with those of definitions, as a server that runs knows them.
+    /// Returns the kinds that a running server serves, including custom resources.
     fn kinds(&self) -> Arc<Kinds> {
         let registry = self.server().and_then(|server| server.shared.registry());
         registry.map_or_else(|| Arc::clone(&self.builtin), |registry| registry.served())
     }
 
-    /// Makes every node know all others; says what is missing. A server that knows only who was there when it joined could
-    /// neither vote for nor follow one that came later, if the one that let both in were killed now.
+    /// Ensures that every node knows all others, or returns what is still missing. A server that missed a later member
+    /// could neither vote for it nor follow it if the first server were killed now.
     fn introduce(&self) -> Option<String> {
         let running: Vec<Access> = self.nodes.iter().filter_map(Node::access).collect();
         let (servers, agents): (Vec<&Access>, Vec<&Access>) =
@@ -536,7 +542,7 @@ impl Inner {
         }
         let members = servers.first()?.shared.roster.members().borrow().clone();
         for agent in agents {
-            // It would ask a server in its own time.
+            // Otherwise the agent would learn them only with its next poll.
             agent.shared.roster.learn(members.clone());
         }
         None
@@ -560,7 +566,7 @@ impl Inner {
         applied.await
     }
 
-    /// Gives the directory back; once.
+    /// Unlocks the directory, and removes it if it is temporary. Later calls do nothing.
     fn leave(&self) -> Result<(), ClusterError> {
         match self.home.lock().take() {
             Some((_lock, Some(temporary))) => {

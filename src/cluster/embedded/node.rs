@@ -1,12 +1,12 @@
-//! One node of a cluster in this process: its member and the threads that are its own.
+//! One node of an embedded cluster: its member and its threads.
 //!
 //! ```text
-//!   Node ── Running ──┬─ control   tokio runtime: member, store, HTTPS    (the transport and the actors bring their threads)
+//!   Node ── Running ──┬─ control   tokio runtime: member, store, HTTPS (the transport and actors have their own threads)
 //!                     └─ tasks     tokio runtime: the functions that pods run
 //! ```
-//! A runtime of its own is what makes it mortal: when it is shut down nothing of the node is left, as if a process had died,
-//! and a function that blocks its thread stops neither other nodes nor its own node's lease. Must never be dropped while it
-//! runs without its threads being told to end.
+//! Separate runtimes make a node killable: shutting them down leaves nothing running, as if its process had died. They
+//! also keep a blocking task from stalling other nodes or its own node's lease. Dropping a running node shuts its
+//! runtimes down.
 //!
 //! A node that gives up is reported to the program and restarted ([`Node::keep`]).
 
@@ -39,27 +39,27 @@ use phalanx_runtime::task::TaskRuntime;
 use phalanx_security::{JoinToken, TokenRole};
 use phalanx_store::Store;
 
-/// Threads of each of a node's two runtimes.
+/// The number of worker threads in each of a node's two runtimes.
 const WORKERS: usize = 2;
-/// A node must be part of its cluster and serve within this time.
-const START_DEADLINE: Duration = Duration::from_secs(60);
-/// A dying node is given up after this time: its threads are told to end, and not waited for.
-const KILL_DEADLINE: Duration = Duration::from_secs(5);
-/// The same for a node that stops in order.
-const STOP_DEADLINE: Duration = Duration::from_secs(40);
-/// What tasks that are left when their node stops get to end in.
+/// The timeout for a node to join its cluster and start serving.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for killing a node. Its runtimes are then shut down regardless.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a graceful stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
+/// The grace period for tasks that are still running when their node stops.
 const TASK_GRACE: Duration = Duration::from_secs(2);
-/// How long threads that were told to end are waited for.
-const THREADS_DEADLINE: Duration = Duration::from_secs(1);
+/// The timeout for a runtime's threads to exit.
+const THREADS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a node ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// At once, as if its process had died.
+    /// Immediately, as if its process had died.
     Kill,
-    /// In order, with what it runs.
+    /// Gracefully, with its containers.
     Stop,
-    /// In order after a fault in the program, without what its next start can adopt.
+    /// Gracefully after a failure, leaving containers that the next start can adopt.
     Crash,
 }
 
@@ -69,15 +69,15 @@ pub(super) struct Node {
     pub server: bool,
     dir: NodeDir,
     cluster: String,
-    /// The ranges that the cluster was told to have.
+    /// The pod and Service ranges, if they were specified.
     network: Option<ClusterNetwork>,
     settings: Settings,
-    /// Held by whoever starts or ends it.
+    /// Serializes starts and stops.
     turn: Arc<tokio::sync::Mutex<()>>,
     running: Mutex<Option<Running>>,
-    /// The last boot that has given up, and why.
+    /// The last incarnation that gave up, and the reason.
     crashed: watch::Sender<(u64, String)>,
-    /// Whether it is down after such a fault only until it is started again.
+    /// Whether the node is down after a failure and waiting for its restart.
     returns: AtomicBool,
 }
 
@@ -88,7 +88,7 @@ struct Running {
     tasks: Threads,
 }
 
-/// A tokio runtime that may be dropped anywhere.
+/// A tokio runtime that can be dropped in an async context.
 struct Threads(Option<Runtime>);
 
 impl Threads {
@@ -108,7 +108,7 @@ impl Drop for Threads {
     }
 }
 
-/// A running node, for a while: it may end at any time.
+/// A handle to a running node, which may stop at any time.
 #[derive(Clone)]
 pub(super) struct Access {
     pub name: String,
@@ -117,7 +117,7 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// Runs something on the node's own threads; `None` when the node ended before it was done.
+    /// Runs `work` on the node's runtime. Returns `None` if the node stops first.
     pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         match Spawned(self.on.spawn(work)).wait().await {
             Ok(done) => Some(done),
@@ -126,19 +126,19 @@ impl Access {
         }
     }
 
-    /// The node knows that it is cut off from the leader.
+    /// Returns whether the node's lease has expired.
     pub fn fenced(&self) -> bool {
         self.shared.leases.status().borrow().fenced
     }
 
-    /// The Raft term in which it leads, if it does.
+    /// Returns the Raft term if the node is the leader.
     pub fn leads(&self) -> Option<u64> {
         let office = self.shared.server.as_ref()?.store.leadership().borrow().clone();
         office.is_self.then_some(office.term)
     }
 }
 
-/// A task that ends with whoever waits for it.
+/// A task that is aborted on drop.
 struct Spawned<T>(tokio::task::JoinHandle<T>);
 
 impl<T> Spawned<T> {
@@ -169,12 +169,12 @@ impl Node {
         }
     }
 
-    /// Whether it was part of the cluster before.
+    /// Returns whether the node has joined the cluster before.
     pub fn is_known(&self) -> bool {
         matches!(self.dir.load(&self.name), Ok(Some(_)))
     }
 
-    /// Starts it; returns when it is part of the cluster and serves.
+    /// Starts the node, and returns once it has joined the cluster and is serving.
     pub async fn start(&self, join: Option<JoinToken>) -> Result<(), ClusterError> {
         let _turn = self.turn.lock().await;
         if self.running.lock().is_some() {
@@ -206,7 +206,7 @@ impl Node {
                 .runtimes(task_runtime.clone())
                 .map_or(Containers::Own(DefaultRuntime::Process), Containers::Given),
             eviction: eviction::Settings::local(),
-            // Ports that others know are no business of a library.
+            // A library should not bind well-known ports.
             ingress: IngressPorts::Off,
             kubelet_port: None,
             manifests: None,
@@ -218,8 +218,8 @@ impl Node {
         let start = |config| {
             let starting = Spawned(on.spawn(Member::start(config)));
             async {
-                let started = tokio::time::timeout(START_DEADLINE, starting.wait()).await;
-                let started = started.map_err(|_| failed(format!("it hung for {} s", START_DEADLINE.as_secs())))?;
+                let started = tokio::time::timeout(START_TIMEOUT, starting.wait()).await;
+                let started = started.map_err(|_| failed(format!("timed out after {} s", START_TIMEOUT.as_secs())))?;
                 started.map_err(|e| failed(in_one_line(&e)))
             }
         };
@@ -227,7 +227,7 @@ impl Node {
         if let Err(MemberError::Listen { .. }) = &started
             && self.forget_ports()
         {
-            // Somebody took the port while the node was down. The others are told where it is now.
+            // Another process took the port while the node was down. The node announces its new address.
             started = start(config).await?;
         }
         let member = started.map_err(|e| failed(in_one_line(&e)))?;
@@ -238,7 +238,7 @@ impl Node {
         Ok(())
     }
 
-    /// Lets the system choose ports anew; false if that cannot help.
+    /// Resets the recorded ports, so that the next start picks new ones. Returns false if that fails.
     fn forget_ports(&self) -> bool {
         let Ok(Some(mut file)) = self.dir.load(&self.name) else { return false };
         file.member.transport = "127.0.0.1:0".into();
@@ -260,7 +260,7 @@ impl Node {
         }
     }
 
-    /// False if somebody has ended it since the fault.
+    /// Stops a failed node. Returns false if it has been stopped or restarted since the failure.
     async fn end_crashed(&self, boot: u64, reason: String, failures: &broadcast::Sender<NodeFailure>) -> bool {
         let turn = self.turn.clone().lock_owned().await;
         let now = self.access().map(|access| access.shared.me.incarnation);
@@ -273,7 +273,8 @@ impl Node {
         self.end_in_turn(turn, End::Crash).await
     }
 
-    /// False if it has to be tried again. Whoever has started or ended it meanwhile has settled it, too.
+    /// Restarts a failed node, unless the program has started or stopped it in the meantime. Returns false to be
+    /// retried.
     async fn start_again(&self) -> bool {
         let _turn = self.turn.lock().await;
         if !self.returns.load(Ordering::SeqCst) {
@@ -281,18 +282,18 @@ impl Node {
         }
         let started = self.start_in_turn(None).await;
         if let Err(error) = &started {
-            tracing::error!("{error}; it is tried again");
+            tracing::error!("{error}; retrying");
         }
         started.is_ok()
     }
 
-    /// Ends it, and returns when nothing of it is left; false if it did not run, nor was about to be started again.
+    /// Stops the node and waits until it is gone. Returns false if it was neither running nor waiting for a restart.
     pub async fn end(&self, how: End) -> bool {
         let turn = self.turn.clone().lock_owned().await;
         self.end_in_turn(turn, how).await
     }
 
-    /// The same, and leaves the cluster proof that nothing runs here any more.
+    /// Like [`Node::end`], and leaves proof for the cluster that the node's pods are dead.
     pub async fn end_with_proof(&self, how: End) -> bool {
         let (turn, dir) = (self.turn.clone().lock_owned().await, self.dir.clone());
         self.end_then(turn, how, move || dir.mark_killed()).await
@@ -304,7 +305,7 @@ impl Node {
 
     async fn end_then(&self, turn: OwnedMutexGuard<()>, how: End, then: impl FnOnce() + Send + 'static) -> bool {
         let Some(end) = self.ending(how) else { return false };
-        // Waiting for threads blocks. Who gives that up leaves the turn with them until they have ended.
+        // Joining threads blocks. The blocking task keeps the lock even if the caller is canceled.
         let ended = tokio::task::spawn_blocking(move || {
             end();
             then();
@@ -314,14 +315,14 @@ impl Node {
         true
     }
 
-    /// Kills it from a thread that may block.
+    /// Kills the node. Blocks.
     pub fn kill_blocking(&self) {
         if let Some(end) = self.ending(End::Kill) {
             end();
         }
     }
 
-    /// What blocks until nothing of it is left; `None` if there is nothing.
+    /// Returns a blocking closure that stops the node, or `None` if there is nothing to stop.
     fn ending(&self, how: End) -> Option<Box<dyn FnOnce() + Send>> {
         let returned = self.returns.swap(how == End::Crash, Ordering::SeqCst);
         let running = self.running.lock().take();
@@ -333,19 +334,19 @@ impl Node {
             if let Some(running) = running {
                 running.end(how);
             }
-            // Also those that a fault has left for its next start.
+            // Includes the containers that a failed node left for its next start.
             if let Some(containers) = containers {
                 kill_node_processes(&containers);
             }
         }))
     }
 
-    /// Whether nothing of it is left, and nobody is about to start it again.
+    /// Returns whether the node is neither running nor waiting for a restart.
     pub fn is_down(&self) -> bool {
         self.running.lock().is_none() && !self.returns.load(Ordering::SeqCst)
     }
 
-    /// Where its processes are kept, if it has any.
+    /// Returns the directory of the node's process containers, if they are enabled.
     fn containers(&self) -> Option<PathBuf> {
         self.settings.has_processes().then(|| Layout::new(self.dir.agent()).containers())
     }
@@ -357,12 +358,12 @@ impl Node {
         Some(Access { name: self.name.clone(), shared: running.member.as_ref()?.shared().clone(), on })
     }
 
-    /// Its actors, while it runs.
+    /// Returns the node's actors, if it is running.
     pub fn tree(&self) -> Option<Vec<ActorInfo>> {
         Some(self.running.lock().as_ref()?.member.as_ref()?.system().tree())
     }
 
-    /// Cuts it off from all others, or ends that.
+    /// Partitions the node from all others, or heals the partition.
     pub fn cut(&self, cut: bool) -> Result<(), ClusterError> {
         let access = self.access().ok_or_else(|| ClusterError::NotRunning(self.name.clone()))?;
         let faults = access.shared.transport.faults();
@@ -375,22 +376,22 @@ impl Node {
 }
 
 impl Running {
-    /// Blocks until nothing of the node runs but its processes.
+    /// Stops everything except the node's container processes. Blocks.
     fn end(mut self, how: End) {
         let (control, tasks) = (self.control.0.take(), self.tasks.0.take());
         if let (Some(runtime), Some(member)) = (&control, self.member.take()) {
             let task_runtime = &self.task_runtime;
             runtime.block_on(async {
                 let done = match how {
-                    End::Kill => tokio::time::timeout(KILL_DEADLINE, member.abort()).await,
-                    End::Stop => tokio::time::timeout(STOP_DEADLINE, member.stop(true)).await,
+                    End::Kill => tokio::time::timeout(KILL_TIMEOUT, member.abort()).await,
+                    End::Stop => tokio::time::timeout(STOP_TIMEOUT, member.stop(true)).await,
                     End::Crash => {
                         member.leave();
-                        tokio::time::timeout(STOP_DEADLINE, member.stop(false)).await
+                        tokio::time::timeout(STOP_TIMEOUT, member.stop(false)).await
                     }
                 };
                 if done.is_err() {
-                    tracing::warn!("a node did not end in time; its threads are told to end");
+                    tracing::warn!("a node did not stop in time; shutting down its runtimes");
                 }
                 match how {
                     End::Kill => task_runtime.kill(),
@@ -399,7 +400,7 @@ impl Running {
             });
         }
         for runtime in [tasks, control].into_iter().flatten() {
-            runtime.shutdown_timeout(THREADS_DEADLINE);
+            runtime.shutdown_timeout(THREADS_TIMEOUT);
         }
     }
 }

@@ -18,7 +18,7 @@ use futures::Stream;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::calls::is_passing;
+use super::calls::is_transient;
 use super::node::Access;
 use super::{ClusterError, Inner};
 use phalanx_api::{Kind, Object, meta};
@@ -197,7 +197,7 @@ impl<K: ApiObject> Follow<K> {
         match opened {
             Some(Ok(watch)) => Ok(watch),
             Some(Err(status)) if status.http_code() == 410 => Err(Next::List),
-            Some(Err(status)) if !is_passing(&status) => {
+            Some(Err(status)) if !is_transient(&status) => {
                 let _ = self.events.send(Err(status.into())).await;
                 Err(Next::Over)
             }

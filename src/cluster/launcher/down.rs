@@ -34,7 +34,7 @@ impl LocalCluster {
     /// Stops a node and its pods gracefully.
     pub async fn stop(&self, name: &str) -> Result<(), LocalError> {
         self.node(name)?;
-        self.check_power(name)?;
+        self.check_permission(name)?;
         self.end_pods(&[name.to_owned()], pending(), |_| ()).await;
         self.stop_node(name, false).await.inspect(|()| self.dir.node(name).mark_killed())
     }
@@ -63,11 +63,11 @@ impl LocalCluster {
 
     /// Checks that the current user may signal every running node.
     pub fn may_stop(&self) -> Result<(), LocalError> {
-        self.file.nodes.iter().try_for_each(|node| self.check_power(&node.name))
+        self.file.nodes.iter().try_for_each(|node| self.check_permission(&node.name))
     }
 
     /// Checks that the current user may signal one node.
-    pub(super) fn check_power(&self, name: &str) -> Result<(), LocalError> {
+    pub(super) fn check_permission(&self, name: &str) -> Result<(), LocalError> {
         let Some((pid, _)) = identity::running(&self.dir.node(name))? else { return Ok(()) };
         match kill(Pid::from_raw(pid), None) {
             Err(Errno::EPERM) => Err(LocalError::Other(format!(

@@ -1,6 +1,6 @@
-//! A member's agent: what it is told when it starts, and who may ask it for what.
+//! Configures and starts a member's agent, and registers its request handlers.
 //!
-//! Must never decide how pods are run: that is `containers`' and the agent's own. Called by `member`.
+//! `containers` and the agent itself decide how pods are run.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use phalanx_node::{Agent, AgentConfig, PodNetwork};
 use phalanx_sessions::agent::session::RemoteControlPlane;
 use phalanx_sessions::server::session::SERVER_LABEL;
 
-/// Starts it. Answers also with the packet filter of its services, where it isolates pods.
+/// Starts the agent. Also returns the packet filter for Services, if the node isolates pods.
 pub(crate) async fn start(
     member: &Shared,
     supervision: &mut Supervision,
@@ -31,7 +31,7 @@ pub(crate) async fn start(
     let address = node.member.transport.parse::<SocketAddr>().map(|transport| transport.ip());
     let base = AgentConfig::new(member.name(), dir.agent());
     let host_ip = address.ok().filter(|ip| !ip.is_unspecified()).unwrap_or(base.host_ip);
-    // The first is what `kubectl get nodes` shows as ROLES.
+    // `kubectl get nodes` shows the first label as ROLES.
     let of_servers = ["node-role.kubernetes.io/control-plane", SERVER_LABEL].map(|key| (key.to_owned(), String::new()));
     let of_up = config.of_up.then(|| (STARTED_BY.to_owned(), "up".to_owned()));
     let Isolation { runtimes, privileges, network } =
@@ -48,7 +48,7 @@ pub(crate) async fn start(
             let _ = member.pods_plain.set(why.clone());
         }
     }
-    // An ordinary user's pods are in a network that the machine itself does not reach.
+    // Rootless pods are in a network that the host cannot reach.
     let near = network.as_ref().filter(|network| !network.reach.is_apart());
     let config = AgentConfig {
         host_ip,
@@ -59,7 +59,7 @@ pub(crate) async fn start(
         ingress: config.ingress,
         kubelet_port: config.kubelet_port,
         manifests: Some(config.manifests.clone().unwrap_or_else(|| dir.manifests())),
-        // An ordinary user has no say in the machine's own directories.
+        // A rootless node cannot write the system's seccomp directory.
         seccomp: if nix::unistd::geteuid().is_root() { base.seccomp.clone() } else { seccomp(&dir.0) },
         pod_network: pod_network(&node.cluster_id, node.member.index),
         privileges,
@@ -93,8 +93,8 @@ pub(crate) async fn start(
     Ok((agent, filter))
 }
 
-/// The loopback addresses of a member's pods. Clusters on one machine begin at different places, so that their pods do
-/// not get in each other's way.
+/// Returns the loopback range for a member's pods. Its offset depends on the cluster ID, so that clusters on one
+/// machine are unlikely to collide.
 fn pod_network(cluster_id: &str, index: u32) -> PodNetwork {
     let start = cluster_id.bytes().fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(u32::from(byte)));
     PodNetwork::loopback((start.wrapping_add(index) % u32::from(u16::MAX)) as u16)

@@ -1,9 +1,10 @@
-//! How a member runs containers: from images, isolated by the kernel, or as plain processes of the machine.
+//! Chooses how a member runs containers: isolated from images, or as plain processes.
 //!
-//! Isolation is tried, not assumed: the machine is prepared before the agent starts. Where that is refused, or a range of addresses is in use, pods
-//! run as processes, and the node says why. A node that has isolated its pods once keeps to that: it starts, for it may be a server, and they wait.
+//! The machine is prepared for isolation before the agent starts. If that fails, or an address range is in use, pods
+//! run as plain processes and the node reports why. A node that has isolated pods before never falls back: it still
+//! starts, because it may be a server, but its pods wait.
 //!
-//! Must never touch the machine's network unless the member isolates. Called by `member` when it starts its agent.
+//! The machine's network is changed only if the member isolates pods.
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,32 +35,32 @@ use phalanx_runtime::added::{self, AddedRuntime};
 use phalanx_runtime::oci::{OciRuntime, Privileges};
 use phalanx_runtime::process::ProcessRuntime;
 
-/// How often a node tries to isolate its pods that has done so before: what was refused once may be allowed a moment later.
+/// The number of isolation attempts on a node that has isolated pods before. A failure may be transient.
 const ISOLATION_TRIES: u32 = 5;
-/// The pause between two tries.
+/// The delay between attempts.
 const ISOLATION_RETRY: Duration = Duration::from_secs(1);
-/// How often, and how long apart, is looked whether an ended node has let go of its part of the network. One that was killed does so with the last of
-/// its threads, which a busy machine or a slow disk may hold up.
-const END_LOOKS: u32 = 100;
-const END_LOOK: Duration = Duration::from_millis(10);
-/// Who answers the pods of a machine: the gateway of all of them, on each of their interfaces.
+/// How many times, and at which interval, to check whether a stopped node has released its network claim. A killed
+/// process releases it with its last thread, which load or a slow disk can delay.
+const EXIT_POLLS: u32 = 100;
+const EXIT_POLL: Duration = Duration::from_millis(10);
+/// The default gateway on every pod's interface.
 pub(crate) const GATEWAY: [u8; 4] = [169, 254, 1, 1];
 
-/// What runs the pods that name no runtime class.
+/// The runtime for pods without a runtime class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum DefaultRuntime {
-    /// From images where this user may, else as processes
+    /// Isolated containers from images if this user is allowed to, otherwise plain processes
     #[default]
     Auto,
-    /// From images, each pod with a network, files and limits of its own
+    /// Containers from images, each pod with its own network, file system and limits
     Oci,
-    /// As plain processes of this machine
+    /// Plain processes on this machine
     Process,
 }
 
 impl DefaultRuntime {
-    /// As `--runtime` takes it.
+    /// Returns the value for `--runtime`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",
@@ -69,24 +70,24 @@ impl DefaultRuntime {
     }
 }
 
-/// The ranges of a new cluster: those that it was told to have, or else the first usual ones that are free.
+/// Returns the pod and Service ranges of a new cluster: the configured ones, or else the first free defaults.
 ///
 /// # Errors
-/// This machine uses what it was told. That is refused before anything is made: by itself the cluster would run its pods as processes, which is not
-/// what somebody wants who chooses their addresses.
+/// Fails if a configured range is in use on this machine. A user who chooses ranges does not want the fallback to plain
+/// processes.
 pub(crate) async fn ranges(config: &MemberConfig) -> Result<ClusterNetwork, MemberError> {
     use NetworkError::{ClusterHere, RangeTaken, ServicesTaken};
-    // An ordinary user's pods are in a network where nobody else has any.
+    // Rootless pods have a private network, so no range can conflict.
     if !config.containers.are_isolated() || !nix::unistd::geteuid().is_root() {
         return Ok(config.network.unwrap_or_default());
     }
-    if let Some(told) = config.network {
-        check_free(config, &told).await?;
-        return Ok(told);
+    if let Some(configured) = config.network {
+        check_free(config, &configured).await?;
+        return Ok(configured);
     }
     for usual in ClusterNetwork::usual() {
         let free = check_free(config, &usual).await;
-        // What else may be wrong is so with any ranges, and is told when the node begins to isolate pods.
+        // Other errors do not depend on the ranges, and are reported when the node sets up isolation.
         if !matches!(free, Err(RangeTaken { .. } | ServicesTaken { .. } | ClusterHere { .. })) {
             return Ok(usual);
         }
@@ -96,16 +97,16 @@ pub(crate) async fn ranges(config: &MemberConfig) -> Result<ClusterNetwork, Memb
 
 async fn check_free(config: &MemberConfig, plan: &ClusterNetwork) -> Result<(), NetworkError> {
     match pods::check_free(plan).await {
-        // A bridge that CNI plugins have made outlives its cluster, and takes no other addresses.
+        // A bridge created by CNI plugins outlives its cluster, and cannot change its addresses.
         Err(NetworkError::RangeTaken { .. }) if config.cni.is_some() => Ok(()),
         checked => checked,
     }
 }
 
-/// Why something cannot be had on this machine.
+/// The reason why this machine does not support something.
 pub(crate) type Refusal = Box<dyn std::error::Error + Send + Sync>;
 
-/// Where an operator has plugins that make pods' interfaces, and says which.
+/// The directories of the CNI network configuration and plugin binaries.
 #[derive(Clone, Debug)]
 pub struct CniDirs {
     pub networks: PathBuf,
@@ -115,25 +116,25 @@ pub struct CniDirs {
 /// How a member runs containers.
 #[derive(Clone)]
 pub enum Containers {
-    /// With the runtimes that this program brings.
+    /// With the built-in runtimes.
     Own(DefaultRuntime),
-    /// With those of the program that embeds it.
+    /// With the runtimes of an embedding program.
     Given(Runtimes),
 }
 
 impl Containers {
-    /// Whether pods that name no runtime class are to be isolated, at least where that is possible.
+    /// Returns whether pods without a runtime class should be isolated if possible.
     fn are_isolated(&self) -> bool {
         matches!(self, Self::Own(DefaultRuntime::Auto | DefaultRuntime::Oci))
     }
 }
 
-/// All that a member found out about isolation on its machine: how its agent runs pods, and what connects them.
+/// The result of preparing the machine: the agent's runtimes and pod network.
 pub(crate) struct Isolation {
     pub runtimes: Runtimes,
-    /// What its user cannot give to isolated pods.
+    /// The features that this user cannot provide to isolated pods.
     pub privileges: Privileges,
-    /// What isolated pods have of the network; else why there is nothing, where the node should say so.
+    /// The network of isolated pods, or else the reason to report, if any.
     pub network: Result<IsolatedNetwork, Option<String>>,
 }
 
@@ -141,24 +142,24 @@ pub(crate) struct Isolation {
 pub(crate) struct IsolatedNetwork {
     pub isolated: Arc<Isolated>,
     pub policies: PolicyFilter,
-    /// The packet filter of its services.
+    /// The packet filter for Services.
     pub filter: ServiceFilter,
-    /// Who makes services true: the filter, and what stands beside it.
+    /// Implements Services: the packet filter, plus a proxy on rootless nodes.
     pub table: Arc<dyn ServiceTable>,
     pub reach: PodReach,
 }
 
 impl Isolation {
-    /// Pods have the network of their node, and the userspace proxy.
+    /// No isolation: pods use the host network and the userspace proxy.
     fn none(runtimes: Runtimes, why: Option<String>) -> Self {
         Self { runtimes, privileges: Privileges::default(), network: Err(why) }
     }
 }
 
-/// Prepares a member's machine for its pods. `node_ip` is where others reach it.
+/// Prepares the machine for a member's pods. `node_ip` is the node's address.
 ///
 /// # Errors
-/// Isolation was asked for, and this machine or user does not allow it.
+/// Fails if isolation is required, but this machine or user does not allow it.
 pub(crate) async fn prepare(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result<Isolation, Refusal> {
     let wanted = match &config.containers {
         Containers::Given(runtimes) => return Ok(Isolation::none(runtimes.clone(), None)),
@@ -174,7 +175,7 @@ pub(crate) async fn prepare(config: &MemberConfig, node: &NodeFile, node_ip: IpA
                 keep_cgroups_in(&config.dir.agent(), &groups)?;
                 let oci = host.iter().fold(oci, OciRuntime::kept_by_pods);
                 let runtimes = Runtimes::new(Arc::new(oci)).with(process);
-                // containerd is root's, and so is the network that it gives pods.
+                // containerd and its pod network require root.
                 let runtimes = match added::runtime().filter(|_| host.is_none()) {
                     Some(added) => with_added(runtimes, added, config, &network.isolated)?,
                     None => runtimes,
@@ -189,23 +190,24 @@ pub(crate) async fn prepare(config: &MemberConfig, node: &NodeFile, node_ip: IpA
     Ok(Isolation::none(runtimes, Some(refusal)))
 }
 
-/// Whether pods are isolated there unless something is wrong. Of some users nobody expects it: they may not, and have plain processes.
+/// Returns whether isolation is expected here. It is not for users who are not allowed to isolate pods at all.
 pub(crate) fn are_to_be_isolated(config: &MemberConfig) -> bool {
     config.containers.are_isolated() && host(&config.dir.0).is_ok()
 }
 
-/// What runs pods that cannot be isolated, and why. Those that were so far do not become processes: they wait, and what still runs of them is found.
+/// Returns the runtimes and the message for a node that cannot isolate pods. If it has done so before, its pods wait
+/// instead of becoming plain processes, and running ones are adopted.
 fn unisolated(agent: &Path, process: Arc<ProcessRuntime>, refusal: String) -> std::io::Result<(Runtimes, String)> {
     if !has_isolated(agent) {
         return Ok((Runtimes::new(process), refusal));
     }
     let why = format!(
-        "pods cannot be isolated as before: {refusal}. Remove that cause, if it has not gone by itself, and start this node's agent again: it looks only then. With --runtime process nothing isolates them"
+        "pods cannot be isolated as before: {refusal}. Fix the cause if it persists, and start this node's agent again, because it checks only at startup. --runtime process runs pods without isolation"
     );
     Ok((Runtimes::new(Arc::new(OciRuntime::new()?)).with(process), why))
 }
 
-/// With the runtime that this program brings, if this machine has what it needs.
+/// Adds the program's additional runtime, if this machine supports it.
 fn with_added(
     runtimes: Runtimes,
     added: &dyn AddedRuntime,
@@ -217,7 +219,7 @@ fn with_added(
     Ok(opened.into_iter().fold(runtimes, Runtimes::with))
 }
 
-/// Where pods have their network: `None` for the machine's own, which only root may change.
+/// Returns the rootless pod host, or `None` if root uses the machine's own network.
 fn host(dir: &Path) -> Result<Option<PodHost>, Refusal> {
     match PodHost::find(&pod_host(dir)) {
         Ok(host) => Ok(Some(host)),
@@ -226,7 +228,7 @@ fn host(dir: &Path) -> Result<Option<PodHost>, Refusal> {
     }
 }
 
-/// Does something in the pods' network, which need not be the machine's.
+/// Runs `work` in the pods' network namespace, if they have a separate one.
 async fn beside_pods<T: Send, F: Future<Output = Result<T, Refusal>>>(
     network: Option<&PodSide>,
     work: impl FnOnce() -> F + Send,
@@ -246,7 +248,7 @@ async fn isolate_as_before(
         tries -= 1;
         match isolate(config, node, node_ip).await {
             Err(refusal) if tries > 0 => {
-                tracing::info!(%refusal, "pods cannot be isolated yet; trying again");
+                tracing::info!(%refusal, "pods cannot be isolated yet; retrying");
                 tokio::time::sleep(ISOLATION_RETRY).await;
             }
             done => return done,
@@ -254,7 +256,7 @@ async fn isolate_as_before(
     }
 }
 
-/// Prepares the machine, or what an ordinary user has for one, for isolated pods. Nothing has changed where that is refused.
+/// Prepares the machine, or the rootless pod host, for isolated pods. Changes nothing on failure.
 async fn isolate(
     config: &MemberConfig,
     node: &NodeFile,
@@ -262,7 +264,7 @@ async fn isolate(
 ) -> Result<(IsolatedNetwork, Option<PodHost>), Refusal> {
     let Some(host) = host(&config.dir.0)? else { return Ok((open(config, node, node_ip).await?, None)) };
     if config.cni.is_some() {
-        return Err("only root may have CNI plugins make pods' interfaces".into());
+        return Err("CNI plugins require root".into());
     }
     let side = PodSide::new(host.network()?);
     let inside = beside_pods(Some(&side), || open(config, node, node_ip)).await?;
@@ -295,15 +297,15 @@ async fn open(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result
     Ok(IsolatedNetwork { isolated: Arc::new(isolated), policies, filter, table, reach: PodReach::default() })
 }
 
-/// Where it is written what CNI plugins have made for a node's pods.
+/// Returns the directory that records what CNI plugins have set up for a node's pods.
 fn plugin_records(dir: &NodeDir) -> PathBuf {
     dir.agent().join("cni")
 }
 
-/// Takes back what the node has in the machine's network, when it and its pods stop for good. The next start makes it anew.
+/// Removes the node's network state when it stops with its pods. The next start recreates it.
 pub(crate) async fn disconnect(agent: &Agent, filter: &ServiceFilter) {
     let complain =
-        |error: &dyn std::fmt::Display| tracing::warn!(%error, "something of the node stays in the machine's network");
+        |error: &dyn std::fmt::Display| tracing::warn!(%error, "cannot remove all network state of the node");
     if let Err(error) = filter.remove().await {
         complain(&error);
     }
@@ -320,17 +322,16 @@ pub(crate) async fn disconnect(agent: &Agent, filter: &ServiceFilter) {
     }
 }
 
-/// The same for a node that runs no more, and had `dir`: it may have been killed, and nobody else knows what it had. What is still mounted for its pods
-/// goes, too, and what CNI plugins have made for them.
+/// Removes the network state, pod mounts and CNI resources of the stopped or killed node in `dir`.
 pub(crate) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
     let Ok(host) = host(dir) else { return Ok(()) };
     let network = host.as_ref().map(PodHost::network).transpose()?.map(PodSide::new);
     if beside_pods(network.as_ref(), || lives_elsewhere(node)).await? {
-        tracing::info!(dir = %dir.display(), "a copy of a living node's directory has nothing of the machine");
+        tracing::info!(dir = %dir.display(), "skipping the cleanup: this directory is a copy of a running node's");
         return Ok(());
     }
     let (undone, unmounted) = match &host {
-        // Whatever the pods of an ordinary user mount ends with them, and they have no plugins.
+        // Rootless mounts disappear with their pods, and rootless nodes use no plugins.
         Some(_) => (Ok(()), Ok(())),
         None => {
             let dir = NodeDir(dir.into());
@@ -344,13 +345,13 @@ pub(crate) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
     Ok(undone?)
 }
 
-/// Whether the node lives, and its directory is another one: nobody runs in the one that is asked about.
+/// Returns whether the node is still running, which means that it runs from another directory.
 async fn lives_elsewhere(node: &NodeFile) -> Result<bool, Refusal> {
-    for _ in 0..END_LOOKS {
+    for _ in 0..EXIT_POLLS {
         if !pods::is_alive(&node.cluster_id, node.member.index)? {
             return Ok(false);
         }
-        tokio::time::sleep(END_LOOK).await;
+        tokio::time::sleep(EXIT_POLL).await;
     }
     Ok(true)
 }
@@ -380,7 +381,7 @@ mod tests {
             let process = Arc::new(ProcessRuntime::new().expect("this program"));
             let (runtimes, why) = unisolated(agent.path(), process, "there is no nftables".to_owned()).expect("found");
             assert!(runtimes.select(Some("process")).is_some() && why.contains("there is no nftables"), "{why}");
-            // The cause may have gone by itself, and the pods wait still.
+            // The pods keep waiting even if the cause has gone away.
             (runtimes.default_name(), why.contains("start this node's agent again"))
         };
         assert_eq!(refused(), ("process", false), "a new node");

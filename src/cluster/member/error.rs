@@ -1,4 +1,4 @@
-//! Why a member does not start, in one line for people. Must never name what a reader cannot act upon. Given by `member`.
+//! The errors of a member. Each message is one line that the operator can act on.
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use phalanx_security::AuthorityError;
 use phalanx_security::join::JoinError;
 use phalanx_store as store;
 
-/// Why a member did not start, or cannot renew its certificates. With its causes, as `phalanx_sys::errors::in_one_line` says them, it is one
-/// line for people.
+/// Why a member did not start, has stopped, or cannot renew its certificates. `phalanx_sys::errors::in_one_line`
+/// formats it with its causes.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
     /// The directory cannot be used.
@@ -22,80 +22,80 @@ pub enum MemberError {
     /// Keys or certificates cannot be used.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// The cluster did not let it in.
+    /// The cluster rejected the join.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The members' records cannot be read or written, or do not have it.
+    /// The membership records cannot be read or written, or do not include this member.
     #[error(transparent)]
     Membership(#[from] MembershipError),
     /// The cluster's roots cannot be read or changed.
-    #[error("the cluster's roots")]
+    #[error("cannot read or update the cluster's root certificates")]
     Roots(#[source] MembershipError),
-    /// It is to record requests, and cannot.
+    /// The audit log cannot be set up.
     #[error(transparent)]
     Audit(#[from] gateway::AuditError),
-    /// It is to believe the tokens of others, and cannot.
+    /// The OIDC configuration is invalid.
     #[error(transparent)]
     Authentication(#[from] gateway::AuthenticationError),
-    /// It is to encrypt what it stores, and cannot.
-    #[error("{0}; mend that, or remove the file to store all in plain text")]
+    /// Encryption at rest cannot be set up.
+    #[error("{0}; fix that, or remove the file to store everything in plain text")]
     Encryption(String),
-    /// An agent needs a cluster.
+    /// An agent was started for the first time without a join token.
     #[error(
-        "{dir} knows no cluster: join one with --join TOKEN (from `phalanx token create` on a server), or begin one with `phalanx server`"
+        "{dir} belongs to no cluster: join one with --join TOKEN (from `phalanx token create` on a server), or create one with `phalanx server`"
     )]
     NoCluster {
         /// The directory.
         dir: String,
     },
-    /// A member was started with a token of another cluster, or of its own with an authority that it has never heard of.
+    /// The join token is for another cluster, or for a CA that this member has never seen.
     #[error(
-        "{dir} belongs to {found}, not to the cluster of the join token; start it without the token, or choose another directory with --dir for a new node. If it is the same cluster, and its authority was replaced while this node was off, only the latter helps, after `phalanx node remove {name}` on a server"
+        "{dir} belongs to {found}, not to the cluster of the join token; start it without the token, or choose another directory with --dir for a new node. If it is the same cluster and its CA was replaced while this node was down, run `phalanx node remove {name}` on a server and join from a new directory"
     )]
     OtherCluster {
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// Its directory.
+        /// The member's directory.
         dir: String,
-        /// Who it is.
+        /// The directory's owner.
         found: String,
     },
-    /// Its certificate ended while it was off, and nothing on this machine may give it another.
+    /// The certificate expired while the member was down, and no local CA key can renew it.
     #[error(
-        "the certificate of node {name} ended on {date}, while it was off; join again, and it keeps its name: `phalanx {command} --dir {dir} --name {name} --join TOKEN`, with a token from `phalanx token create` on a server"
+        "the certificate of node {name} expired on {date}, while it was down; join again, and it keeps its name: `phalanx {command} --dir {dir} --name {name} --join TOKEN`, with a token from `phalanx token create` on a server"
     )]
     Ended {
-        /// What starts such a member.
+        /// The subcommand that starts the member.
         command: &'static str,
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// When.
+        /// The expiry date.
         date: String,
-        /// Its directory.
+        /// The member's directory.
         dir: String,
     },
-    /// Somebody has taken it out of its cluster.
+    /// The member was removed from its cluster.
     #[error(
-        "{name} was removed from the cluster {cluster}, and its certificate counts no more; to take part again it joins as a new node. On a server run `phalanx node remove {name}` if `phalanx status` still shows it there, and then `phalanx token create --role {role}`; with that token run `phalanx {command} --dir NEW --name {name} --join TOKEN` here, where NEW is another directory than {dir}"
+        "{name} was removed from the cluster {cluster}, and its certificate is revoked; it can only join again as a new node. On a server, run `phalanx node remove {name}` if `phalanx status` still shows it, and then `phalanx token create --role {role}`. With that token, run `phalanx {command} --dir NEW --name {name} --join TOKEN` here, where NEW is a directory other than {dir}"
     )]
     Removed {
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// Its cluster's.
+        /// The cluster's name.
         cluster: String,
-        /// Its directory.
+        /// The member's directory.
         dir: String,
-        /// What starts such a member.
+        /// The subcommand that starts the member.
         command: &'static str,
-        /// What the token is for: `server`, `agent` or `witness`.
+        /// The role for the token: `server`, `agent` or `witness`.
         role: &'static str,
     },
-    /// A fault in the program has ended its store.
+    /// The store panicked.
     #[error(
-        "the store of {name} has ended by a fault in Phalanx, which this server's log names; start the server again: its data is whole, and its pods run on"
+        "the store on {name} panicked, see this server's log; start the server again: its data is intact, and its pods keep running"
     )]
     Crashed {
-        /// Its name.
+        /// The member's name.
         name: String,
     },
     /// A root supervisor has exited, or a part has failed that cannot be restarted in place.
@@ -106,99 +106,99 @@ pub enum MemberError {
         /// What failed.
         reason: String,
     },
-    /// A member has been started twice.
-    #[error("{name} runs already from {dir} (process {pid})")]
+    /// The member is already running.
+    #[error("{name} is already running from {dir} (process {pid})")]
     Running {
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// Its directory.
+        /// The directory of the running process.
         dir: String,
-        /// Its process.
+        /// The ID of the running process.
         pid: i32,
     },
-    /// An address cannot be used.
+    /// An address cannot be bound.
     #[error("cannot listen on {addr} ({what}): {source}; choose another with {flag}")]
     Listen {
-        /// Which address.
+        /// The address.
         addr: SocketAddr,
-        /// What for.
+        /// The listener's purpose.
         what: &'static str,
-        /// What the system said.
+        /// The cause.
         source: io::Error,
-        /// How to choose another.
+        /// The flag that sets the address.
         flag: &'static str,
     },
-    /// The cluster keeps the ranges of addresses that it began with: pods, services and certificates have them.
+    /// The configured pod or Service range differs from the cluster's, which cannot change.
     #[error(
-        "the cluster {cluster} has its pods in {pods} and its services in {services}, and keeps them; leave out --pod-cidr and --service-cidr"
+        "the cluster {cluster} has its pods in {pods} and its services in {services}, which cannot be changed; omit --pod-cidr and --service-cidr"
     )]
     OtherRanges {
-        /// Its name.
+        /// The cluster's name.
         cluster: String,
-        /// Where its pods are.
+        /// The cluster's pod range.
         pods: String,
-        /// Where its services are.
+        /// The cluster's Service range.
         services: String,
     },
-    /// The cluster is newer.
-    #[error("the cluster has ranges of addresses that this version cannot read")]
+    /// The cluster's ranges were written by a newer version.
+    #[error("the cluster has address ranges that this version cannot read")]
     UnknownRanges(#[source] serde_json::Error),
-    /// The ranges that a new cluster was told to have are in use.
+    /// A range configured for a new cluster is in use.
     #[error(transparent)]
     Network(#[from] NetworkError),
     /// The transport did not start.
     #[error(transparent)]
     Transport(#[from] phalanx_transport::StartError),
-    /// The transport does not take whom this member is to trust.
+    /// The transport rejected the certificate or the trusted roots.
     #[error(transparent)]
     Trust(#[from] phalanx_transport::IdentityError),
     /// A server's store did not start.
     #[error("{source}{}", advice.map(|advice| format!("; {advice}")).unwrap_or_default())]
     Store {
-        /// What is wrong with it.
+        /// The cause.
         source: store::StartError,
-        /// What may be done today, where it is damaged, without losing what the cluster has acknowledged.
+        /// For a damaged store, how to recover without losing acknowledged writes.
         advice: Option<&'static str>,
     },
-    /// The HTTPS face did not start, or does not take its certificate.
+    /// The API server did not start, or rejected its certificate.
     #[error(transparent)]
     Https(#[from] gateway::StartError),
-    /// The other servers did not make it one of theirs.
-    #[error("the cluster did not let {name} in as a server")]
+    /// The other servers did not add this server to Raft.
+    #[error("the cluster did not admit {name} as a server")]
     NotLetIn {
-        /// Its name.
+        /// The member's name.
         name: String,
-        /// What was said last.
+        /// The error of the last attempt.
         source: Status,
     },
-    /// No server gave this member its next certificate; what was said last.
+    /// No server renewed this member's certificate. Holds the last error.
     #[error("{0}")]
     NotSigned(String),
-    /// Its actors did not start.
+    /// The actors did not start.
     #[error("cannot start actors")]
     Actors(#[source] Box<dyn Error + Send + Sync>),
-    /// Its agent did not start.
+    /// The agent did not start.
     #[error("cannot start the agent")]
     Agent(#[source] Box<dyn Error + Send + Sync>),
-    /// Nobody could talk to it.
-    #[error("cannot make the control socket in {dir}")]
+    /// The admin socket cannot be created.
+    #[error("cannot create the control socket in {dir}")]
     Socket {
-        /// Its directory.
+        /// The member's directory.
         dir: String,
-        /// What the system said.
+        /// The cause.
         source: io::Error,
     },
 }
 
 impl MemberError {
-    /// Why a server's store did not start. `servers` are all that the cluster has, with this one.
+    /// Adds advice to a store's start error. `servers` is the number of servers, including this one.
     pub(crate) fn of_store(source: store::StartError, servers: usize) -> Self {
         let advice = match (&source, servers) {
             (store::StartError::Damaged { .. }, 0 | 1) => Some(
-                "it was the only server, so what the cluster knew is there alone: restore a backup, see `phalanx restore`, or put back a copy of the whole directory that was made while the server was stopped. What came later is lost",
+                "it was the only server, so there is no other copy of the cluster's state: restore a backup, see `phalanx restore`, or put back a copy of the whole directory that was made while the server was stopped. Later writes are lost",
             ),
             (store::StartError::Damaged { .. }, _) => Some(
-                "while more than half of all servers run without it, nothing is lost: replace it, see `phalanx node remove --help`. Otherwise keep this directory and start the others; only if too few of them are left, see `phalanx recover`",
+                "as long as more than half of all servers run without it, nothing is lost: replace it, see `phalanx node remove --help`. Otherwise keep this directory and start the others; only if too few of them are left, see `phalanx recover`",
             ),
             _ => None,
         };

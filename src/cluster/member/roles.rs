@@ -1,6 +1,7 @@
-//! The actors of a member: one keeps it acquainted with the others, one (on servers) takes and leaves the lead.
+//! Two of a member's actors: [`Refresh`] keeps the roster current, and [`Leadership`] runs the control plane while this
+//! server is the leader.
 //!
-//! Must never hold state that a restart would miss: each begins from the store, the transport and the disk.
+//! Both rebuild their state from the store, the transport and the disk, so a restart loses nothing.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -37,28 +38,28 @@ use phalanx_sessions::server::node::{Look, NodeActor, NodeDeps, Standing, Standi
 use phalanx_sessions::server::session::{Desk, Registered};
 use phalanx_store::{Consistency, Leadership as Office, Store, prefix_end};
 
-/// How often a member asks a server for news of the others.
+/// How often a member polls a server for the member list.
 const HELLO_EVERY: Duration = Duration::from_secs(2);
-/// While nobody has answered yet.
+/// The retry delay after a failure.
 const HELLO_RETRY: Duration = Duration::from_millis(100);
-/// How long it waits for the answer.
+/// The timeout of a poll.
 const HELLO_DEADLINE: Duration = Duration::from_secs(2);
-/// The same while there is no connection: as often an agent asks others where the servers are.
+/// The timeout without a connection, which is also how often an agent asks its peers for the servers' addresses.
 const SEEK_DEADLINE: Duration = Duration::from_millis(500);
 
-/// Says hello to a server now and then: where this member is, and who is there.
+/// The actor that periodically reports this member's addresses to a server and fetches the member list.
 pub struct Refresh {
     me: MemberRecord,
     roster: Arc<Roster>,
     transport: Transport,
     leases: LeaseEndpoint,
     next: usize,
-    /// What the roster has.
+    /// The checksum of the roster's list.
     known: Known,
 }
 
 impl Refresh {
-    /// For one member.
+    /// Creates the actor for one member.
     pub fn new(me: MemberRecord, roster: Arc<Roster>, transport: Transport, leases: LeaseEndpoint) -> Self {
         let known = Known::new(roster.members());
         Self { me, roster, transport, leases, next: 0, known }
@@ -67,14 +68,14 @@ impl Refresh {
     fn hello(&mut self, ctx: &mut Ctx<Self>) {
         let servers = self.roster.servers().borrow().clone();
         let leader = self.leases.status().borrow().leader.clone().map(|(name, _)| name);
-        // The leader knows most; when it does not answer, another is asked next time, and then whoever leads by then.
+        // Prefer the leader, which is most up to date. After a failure, alternate between it and the other servers.
         let server = match leader.filter(|_| self.next.is_multiple_of(2)) {
             Some(leader) => leader,
             None if servers.is_empty() => return,
             None => servers[self.next.div_ceil(2) % servers.len()].clone(),
         };
         let (transport, api, knows) = (self.me.transport.clone(), self.me.api.clone(), Some(self.known.checksum()));
-        // A witness that a restored cluster does not know must not become one of its workers.
+        // A witness sends no index, so that a restored cluster does not readmit it as an agent.
         let hello = Hello { transport, api, index: self.me.agent.then_some(self.me.index), knows };
         let is_near = self.transport.is_connected(&server);
         if !is_near {
@@ -92,7 +93,7 @@ impl Refresh {
                     HELLO_EVERY
                 }
                 Err(error) => {
-                    tracing::debug!(server, %error, "no news of the members");
+                    tracing::debug!(server, %error, "cannot fetch the member list");
                     this.next += 1;
                     HELLO_RETRY
                 }
@@ -101,7 +102,8 @@ impl Refresh {
         });
     }
 
-    /// A server may be somewhere else by now. One that was begun from a backup finds the agents that were there by then; they tell the others.
+    /// Asks another agent for the servers' addresses. A restored server may have moved, and contacts only the agents in
+    /// its backup.
     fn seek(&self, ctx: &mut Ctx<Self>) {
         let neighbours = self.roster.neighbours();
         if neighbours.is_empty() || self.me.server_id.is_some() || !self.me.agent {
@@ -113,8 +115,8 @@ impl Refresh {
         ctx.spawn(async move {
             match answer.await {
                 Ok(places) => roster.look_at(&places),
-                // One of an earlier version does not know the question.
-                Err(error) => tracing::debug!(%error, "another agent does not say where the servers are"),
+                // Older versions do not know this request.
+                Err(error) => tracing::debug!(%error, "cannot get the servers' addresses from another agent"),
             }
         });
     }
@@ -140,16 +142,17 @@ impl Handler<Again> for Refresh {
     }
 }
 
-/// Between two tries to write down who is lost: a full disk refuses each at once.
+/// The retry delay for recording lost nodes. A full disk rejects each attempt at once.
 const MARKS_RETRY: Duration = Duration::from_secs(1);
-/// A leader that no majority answers for so long has most likely been replaced, and stops its controllers. Its term begins again if one does answer.
+/// A leader that has no quorum for this long has probably been replaced, and stops its controllers. They restart if the
+/// quorum returns.
 const ISOLATED_MAX: Duration = Duration::from_secs(1);
-/// Restarts of the leader's parts before this server begins its term anew.
+/// The restart limit of the control plane's children, after which this server restarts its whole term.
 const CONTROL_INTENSITY: u32 = 10;
 const CONTROL_PERIOD: Duration = Duration::from_secs(10);
 
-/// Follows Raft: leads the leases and runs the control plane while this server leads, and follows whoever else does. Meanwhile it reads ahead what
-/// the control plane begins with: with many objects that takes longer than all else together.
+/// The actor that runs the lease table and the control plane while this server is the Raft leader. As a follower it
+/// keeps a warm cache of the controllers' objects, because loading many objects would dominate the failover time.
 ///
 /// ```text
 /// leadership
@@ -163,56 +166,56 @@ pub struct Leadership {
     server: Arc<Server>,
     roster: Arc<Roster>,
     leases: LeaseEndpoint,
-    /// The certificates by which pods know the API, PEM.
+    /// The CA bundle that pods use to verify the API, as PEM.
     root: watch::Receiver<Arc<str>>,
-    /// Asks nodes what is used there.
+    /// Queries the resource usage of nodes.
     meter: Meter,
-    /// Schedulers of the program around it.
+    /// The custom schedulers of an embedding program.
     profiles: Vec<Profile>,
-    /// Where everything runs that is no actor.
+    /// The runtime for tasks that are not actors.
     runtime: Handle,
-    /// This server's directory, beside which those of killed nodes may lie.
+    /// This server's directory. Killed local nodes leave their proof of death next to it.
     dir: Option<NodeDir>,
     leading: Option<u64>,
-    /// While it leads and no majority answers: the timer that stops its controllers.
+    /// The timer that stops the controllers of a leader without a quorum.
     isolated: Option<TimerRef>,
-    /// Who led last, as far as this server has heard.
+    /// The last known leader.
     leader: Option<u64>,
-    /// How many terms it has begun. One of Raft's may begin twice, each time with a lease table of its own.
+    /// Counts the started [`Term`]s. One Raft term can start several, each with its own lease table.
     nth: u64,
     term: Option<Term>,
-    /// While this server follows: what its next term begins with, and the task that reads it.
+    /// On a follower: the warm cache for its next term, and the task that fills it.
     ahead: Option<(ReadAhead, AbortOnDropHandle<()>)>,
-    /// Of the last term, which may still be ending.
+    /// The supervisor of the previous term, which may still be stopping.
     ending: Option<SupervisorRef>,
-    /// Where the servers that hold their lease answer HTTPS: what the service `default/kubernetes` leads to.
+    /// The API addresses of the servers that hold their lease: the endpoints of the Service `default/kubernetes`.
     apis: watch::Sender<BTreeSet<SocketAddr>>,
-    /// Whether this server, as it leads, has made sure of what every cluster has.
+    /// Whether this leader has ensured that the initial objects exist.
     is_made: watch::Receiver<bool>,
-    /// Sees to that, for as long as this server leads: where leaders change often, each term would else leave one that asks and asks.
-    /// `None` while its controllers are stopped.
+    /// The task that creates the initial objects. It is canceled with the term, so that frequent elections leak no
+    /// tasks. `None` while the controllers are stopped.
     making: Option<TaskRef>,
 }
 
-/// What runs for one term of leadership.
+/// The state of one term of leadership.
 struct Term {
-    /// [`Leadership::nth`], with this one.
+    /// The value of [`Leadership::nth`] for this term.
     nth: u64,
     control: SupervisorRef,
     standings: Standings,
-    /// Nodes that end in order, and are expected back.
+    /// The nodes that are stopping gracefully and are expected back.
     leaving: BTreeSet<String>,
     marks: Marks,
-    /// They are to be written again after a pause.
+    /// Whether a retry of the marks is scheduled.
     marks_due: bool,
     deps: NodeDeps,
-    /// Feeds all of it; ends when it is dropped.
+    /// The watches that feed the controllers. They stop on drop.
     _watches: Watches,
     _registering: AbortOnDropHandle<()>,
 }
 
 impl Leadership {
-    /// For one server.
+    /// Creates the actor for one server.
     pub fn new(
         server: Arc<Server>,
         roster: Arc<Roster>,
@@ -244,7 +247,7 @@ impl Leadership {
         }
     }
 
-    /// For a server that runs in this directory.
+    /// Sets the server's directory, so that the leader finds the proofs of death of local nodes.
     #[must_use]
     pub fn in_directory(self, dir: NodeDir) -> Self {
         Self { dir: Some(dir), ..self }
@@ -263,8 +266,8 @@ impl Leadership {
             self.isolated = Some(ctx.send_after(ISOLATED_MAX, Isolated));
         }
         if office.in_office {
-            // A leader that does not hear from its quorum for a moment goes on, but grants no leases: what it writes needs
-            // the quorum anyway, and beginning its term anew would cost more than the moment.
+            // A leader that briefly loses its quorum keeps running but grants no leases. Its writes need the quorum
+            // anyway, and restarting the term would take longer than the gap.
             self.leases.quorum(office.is_self);
             if self.leading != Some(office.term) || office.is_self && self.making.is_none() {
                 self.leading = Some(office.term);
@@ -273,7 +276,7 @@ impl Leadership {
             return;
         }
         if self.leading.take().is_some() {
-            tracing::info!("this server leads no more");
+            tracing::info!("this server is no longer the leader");
             self.step_down();
         }
         let members = self.roster.members();
@@ -294,7 +297,7 @@ impl Leadership {
         self.stop_control();
     }
 
-    /// Kills the controllers: they keep no state, and the store refuses whatever they would still write.
+    /// Kills the controllers. They keep no state, and the store rejects their late writes.
     fn stop_control(&mut self) {
         if let Some(making) = self.making.take() {
             making.cancel();
@@ -309,15 +312,15 @@ impl Leadership {
     }
 
     fn lead(&mut self, term: u64, ctx: &mut Ctx<Self>) {
-        // A term that follows its own predecessor.
+        // This server may have led the previous term too.
         self.step_down();
-        tracing::info!(term, "this server leads");
+        tracing::info!(term, "this server is the leader");
         let (registry, is_made) = (self.server.registry().unasked(), watch::Sender::new(false));
         self.is_made = is_made.subscribe();
-        // Each leader does it anew: the one before may not have come to its end.
+        // Every leader does this, because the previous one may not have finished.
         let making = ctx.spawn(async move {
             while let Err(error) = registry.ensure_bootstrap().await {
-                tracing::warn!(%error, "cannot make the first namespaces; trying again");
+                tracing::warn!(%error, "cannot create the initial namespaces; retrying");
                 tokio::time::sleep(HELLO_RETRY).await;
             }
             is_made.send_replace(true);
@@ -326,8 +329,8 @@ impl Leadership {
         self.take_over(term, ctx);
     }
 
-    /// Begins a term as soon as a majority has said what there is. If too many servers die before that, what was read ahead stays at hand until some
-    /// are back.
+    /// Starts a term after a linearizable read of the members. If the quorum is lost first, the warm cache is kept
+    /// until it returns.
     fn take_over(&mut self, term: u64, ctx: &mut Ctx<Self>) {
         let (membership, ending) = (self.server.membership(), self.ending.clone());
         let (server, leases) = (self.server.clone(), self.leases.clone());
@@ -335,9 +338,9 @@ impl Leadership {
             if let Some(control) = ending {
                 control.stop().await;
             }
-            // What is read after this, and all that the watches begin with, has everything that was acknowledged before.
+            // After this read, local reads and new watches include every acknowledged write.
             let members = membership.members(Consistency::Linearizable).await;
-            // Only then: all nodes are read for it.
+            // Only during the startup grace period, because this reads all Nodes.
             if let Ok(members) = &members
                 && leases.start_left_ms() > 0
             {
@@ -346,19 +349,19 @@ impl Leadership {
             (members, membership.lost().await)
         };
         ctx.pipe(known, move |this, (members, lost), ctx| {
-            // An office that was lost for a moment of this term has begun it twice.
+            // A brief loss of the quorum can trigger two takeovers in one term.
             if this.leading != Some(term) || this.making.is_none() || this.term.is_some() {
                 return;
             }
             let (members, lost) = match (members, lost) {
                 (Ok(members), Ok(lost)) => (members, lost),
                 (Err(MembershipError::Store(error)), _) | (_, Err(MembershipError::Store(error))) => {
-                    tracing::warn!(term, %error, "cannot read the members; trying again");
+                    tracing::warn!(term, %error, "cannot read the members; retrying");
                     ctx.send_after(HELLO_RETRY, TakeOver(term));
                     return;
                 }
                 (Err(error), _) | (_, Err(error)) => {
-                    // The supervisor starts this actor anew, and it begins with the present office.
+                    // The supervisor restarts this actor, which then reads the current leadership.
                     return ctx.stop(Exit::Error(format!("cannot read the members: {}", in_one_line(&error))));
                 }
             };
@@ -386,7 +389,7 @@ impl Leadership {
         let (registry, runtime) = (self.server.registry_in(term).with_read_ahead(ahead), self.runtime.clone());
         let recorder = {
             let _entered = runtime.enter();
-            // What has happened may still be told when another one leads.
+            // Not tied to the term, so that events can still be recorded after a leader change.
             Recorder::start(self.server.registry())
         };
         let (children, watches) = control_children(&ControlDeps {
@@ -453,10 +456,10 @@ impl Leadership {
             _watches: watches,
             _registering: registering,
         });
-        self.tell_apis(members);
+        self.publish_apis(members);
     }
 
-    fn tell_apis(&self, members: &[MemberRecord]) {
+    fn publish_apis(&self, members: &[MemberRecord]) {
         let Some(term) = &self.term else { return };
         let held = |member: &&MemberRecord| term.standings.is(&member.name) == Standing::Held;
         let stays = |member: &&MemberRecord| held(member) && !term.leaving.contains(&member.name);
@@ -471,7 +474,7 @@ impl Leadership {
         });
     }
 
-    /// Has Raft look for voters where they say that they are: one may have moved, or was begun from a backup at another address.
+    /// Updates Raft's addresses of voters that have moved or were restored at another address.
     fn follow_moved(&self, ctx: &mut Ctx<Self>) {
         if self.leading.is_none() {
             return;
@@ -487,14 +490,14 @@ impl Leadership {
         ctx.spawn(async move {
             for (id, name, at) in moved {
                 if let Err(error) = store.add_server(id, &name, &at).await {
-                    // Once more with the next change of a member, or by the next leader.
-                    tracing::warn!(name, at, error = in_one_line(&error), "cannot note where a server has moved to");
+                    // Retried at the next membership change, or by the next leader.
+                    tracing::warn!(name, at, error = in_one_line(&error), "cannot record a server's new address");
                 }
             }
         });
     }
 
-    /// Nodes that have left the cluster are none to wait for.
+    /// Drops the leases, sessions and actors of removed nodes.
     fn forget_departed(&mut self, ctx: &mut Ctx<Self>) {
         let Some(term) = &mut self.term else { return };
         let members = self.roster.members();
@@ -511,7 +514,7 @@ impl Leadership {
             let nodes = ctx.system().supervisor(&format!("{}/nodes", term.control.path()));
             ctx.spawn(async move {
                 if let Some(nodes) = nodes {
-                    // Fails when it has none, which is as well.
+                    // Errors mean that the node has no actor.
                     let _ = nodes.terminate_child(&lease.node).await;
                     let _ = nodes.delete_child(&lease.node).await;
                 }
@@ -519,7 +522,7 @@ impl Leadership {
         }
     }
 
-    /// Writes down who is lost, one write after the other, until all is written.
+    /// Writes the pending lost and returned marks, one transaction at a time.
     fn write_marks(&mut self, ctx: &mut Ctx<Self>) {
         let (Some(number), Some(term)) = (self.leading, &mut self.term) else { return };
         let Some(marks) = term.marks.begin() else { return };
@@ -535,9 +538,9 @@ impl Leadership {
                     this.write_marks(ctx);
                 }
                 Err(error) => {
-                    tracing::warn!(error = in_one_line(&error), "cannot write down which nodes are lost; trying again");
+                    tracing::warn!(error = in_one_line(&error), "cannot record which nodes are lost; retrying");
                     term.marks.failed();
-                    // One at a time, however often nodes come and go meanwhile.
+                    // Schedule at most one retry, however often nodes change.
                     if !mem::replace(&mut term.marks_due, true) {
                         ctx.send_after(MARKS_RETRY, MarksDue);
                     }
@@ -551,13 +554,13 @@ impl Leadership {
         term.leaving.remove(node);
         let Some(term) = &self.term else { return };
         term.standings.set(node, standing);
-        self.tell_apis(&self.roster.members().borrow());
+        self.publish_apis(&self.roster.members().borrow());
         let path = format!("{}/nodes/{node}", term.control.path());
         let system = ctx.system();
         if system.named::<NodeActor>(&path).tell(Look).is_ok() {
             return;
         }
-        // A node that is new, or whose actor is being restarted: that one finds the standing by itself.
+        // The node is new or its actor is restarting. A starting actor reads the standing itself.
         let (nodes, child) = (format!("{}/nodes", term.control.path()), node_child(node, &term.deps));
         ctx.spawn(async move {
             if let Some(nodes) = system.supervisor(&nodes) {
@@ -570,7 +573,7 @@ impl Leadership {
     }
 }
 
-/// Where pods reach the API. A server that answers on its own machine alone is of use where no other does, as on a cluster of one machine.
+/// Returns the API addresses for pods. Loopback addresses are used only if there are no others, as on a single machine.
 fn api_addresses<'a>(members: impl Iterator<Item = &'a MemberRecord>) -> BTreeSet<SocketAddr> {
     let servers = members.filter(|member| member.server_id.is_some());
     let mut apis: BTreeSet<SocketAddr> = servers.filter_map(api_address).collect();
@@ -580,7 +583,7 @@ fn api_addresses<'a>(members: impl Iterator<Item = &'a MemberRecord>) -> BTreeSe
     apis
 }
 
-/// Where others reach a server's HTTPS face. One that listens on all addresses is reached where its transport is.
+/// Returns a server's API address. A wildcard address is replaced by the IP of its transport.
 pub fn api_address(member: &MemberRecord) -> Option<SocketAddr> {
     let mut api: SocketAddr = member.api.as_deref()?.parse().ok()?;
     if api.ip().is_unspecified() {
@@ -589,7 +592,7 @@ pub fn api_address(member: &MemberRecord) -> Option<SocketAddr> {
     (!api.ip().is_unspecified()).then_some(api)
 }
 
-/// The beginning of this term was put off.
+/// Retries the start of this term.
 struct TakeOver(u64);
 
 impl Message for TakeOver {
@@ -605,7 +608,7 @@ impl Handler<TakeOver> for Leadership {
     }
 }
 
-/// No majority has answered this leader for [`ISOLATED_MAX`].
+/// This leader has had no quorum for [`ISOLATED_MAX`].
 struct Isolated;
 
 impl Message for Isolated {
@@ -615,14 +618,14 @@ impl Message for Isolated {
 impl Handler<Isolated> for Leadership {
     fn handle(&mut self, _: Isolated, _: &mut Ctx<Self>) -> Reply<()> {
         if self.isolated.is_some() {
-            tracing::info!("no majority answers: this server stops its controllers");
+            tracing::info!("this server has lost its quorum; stopping its controllers");
             self.stop_control();
         }
         ().into()
     }
 }
 
-/// What the lease table of a term says.
+/// An event from a term's lease table.
 struct Changed {
     /// [`Term::nth`].
     nth: u64,
@@ -670,8 +673,8 @@ impl Actor for Leadership {
     }
 }
 
-/// The members as they are now. A store that is still catching up shows how they once were: who believed that would know none of the servers
-/// that it needs for the rest.
+/// Returns the current members, with a linearizable read. A lagging store could return an old list without the servers
+/// that it needs to catch up.
 async fn present(membership: &Membership) -> Vec<MemberRecord> {
     loop {
         match membership.members(Consistency::Linearizable).await {
@@ -690,7 +693,7 @@ impl Message for Learned {
 
 impl Handler<Learned> for Leadership {
     fn handle(&mut self, _: Learned, ctx: &mut Ctx<Self>) -> Reply<()> {
-        self.tell_apis(&self.roster.members().borrow());
+        self.publish_apis(&self.roster.members().borrow());
         self.forget_departed(ctx);
         self.follow_moved(ctx);
         ().into()
@@ -712,7 +715,7 @@ impl Handler<OfficeChanged> for Leadership {
 
 impl Handler<Changed> for Leadership {
     fn handle(&mut self, Changed { nth, event }: Changed, ctx: &mut Ctx<Self>) -> Reply<()> {
-        // Of a term that is over: its successor has its own table.
+        // Ignore events of a previous term, because each term has its own table.
         let Some(now) = self.term.as_mut().filter(|term| term.nth == nth) else { return ().into() };
         note(&self.server.figures, &event);
         match event {
@@ -728,7 +731,7 @@ impl Handler<Changed> for Leadership {
             NodeEvent::Away { node } => self.node_stands(&node, Standing::Away, ctx),
             NodeEvent::Leaving { node } => {
                 now.leaving.insert(node);
-                self.tell_apis(&self.roster.members().borrow());
+                self.publish_apis(&self.roster.members().borrow());
             }
         }
         self.write_marks(ctx);
@@ -736,7 +739,7 @@ impl Handler<Changed> for Leadership {
     }
 }
 
-/// Some were not written.
+/// Retries a failed write of the marks.
 struct MarksDue;
 
 impl Message for MarksDue {

@@ -1,7 +1,4 @@
-//! What a server has beside its agent: its replica of the store, what it serves to the nodes from there, and where it answers HTTPS. Also how its
-//! replica becomes one of several.
-//!
-//! Must never exist on an agent, which asks a server. Made by `member`.
+//! The parts that only a server has: its store replica and the services built on it. Also joins the replica to Raft.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +13,7 @@ use tokio::runtime::Handle;
 
 use super::identity::NodeIdentity;
 use super::{MemberError, Shared};
-use crate::api_server::fail_fast::PromptStore;
+use crate::api_server::fail_fast::FailFastStore;
 use crate::api_server::{View, unreachable, while_it_answers};
 use crate::encryption;
 use crate::layout::{LayoutError, NodeDir};
@@ -43,45 +40,45 @@ use phalanx_store::{
     sync_time,
 };
 
-/// A new server is let into Raft within this time, or its start fails.
+/// The timeout for a new server to join Raft.
 const ADD_SERVER_DEADLINE: Duration = Duration::from_secs(30);
-/// The pause before all servers are asked again.
+/// The delay before all servers are tried again.
 const ADD_SERVER_RETRY: Duration = Duration::from_millis(50);
-/// How long one of them may take.
+/// The timeout for one server's response.
 const ADD_SERVER_ATTEMPT: Duration = Duration::from_secs(10);
-/// The number in Raft of who begins a cluster, see `enrol`.
+/// The Raft ID of a cluster's first server, see `enroll`.
 const FIRST_SERVER: u64 = 1;
 
-/// See the module.
+/// A server's store replica and the services built on it.
 pub struct Server {
-    /// Its replica.
+    /// The server's store replica.
     pub store: ReplicatedStore,
     /// Serves the agents while this server leads.
     pub sessions: SessionServer,
-    /// What is wrong with its disk, for who tries that out.
+    /// The injected disk faults.
     pub(crate) faults: StoreFaults,
-    /// Where others find its HTTPS face.
+    /// The API address that others use.
     pub(crate) api: SocketAddr,
-    /// Where it answers together with others.
+    /// The API address shared with other local servers.
     pub(crate) shared_api: Option<SocketAddr>,
     /// `host:port` of a load balancer or a DNS name, for kubeconfigs and join tokens.
     endpoint: Option<String>,
     network: ClusterNetwork,
-    /// Are asked about what is written through it.
+    /// The admission webhooks for writes through this server.
     webhooks: Arc<Webhooks>,
-    /// Asks API servers of others for metrics.
+    /// Reads metrics from aggregated API servers.
     metrics: Arc<MetricsReader>,
-    /// The member's.
+    /// The member's metrics registry.
     pub(crate) figures: Metrics,
-    /// What is wrong with the backups that are to be made; nothing where none are.
+    /// The current problem with scheduled backups, if any.
     pub(crate) backups: Mutex<Option<String>>,
-    /// Why it does not follow its file that says what is encrypted; nothing where it does.
+    /// The current problem with `encryption.yaml`, if any.
     pub(crate) encryption: Mutex<Option<String>>,
-    /// Tells all agents of services.
+    /// Publishes Services and endpoints to all agents.
     feed: FeedServer,
 }
 
-/// A new server asks to be let into Raft.
+/// A server's or witness's request to join Raft.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AddServer {
     pub transport: String,
@@ -92,7 +89,8 @@ impl Remote for AddServer {
     type Reply = ();
 }
 
-/// How the replica of a member is opened that has the number `id` in Raft. Messages between servers take up to `round_trip` there and back.
+/// Returns the configuration of the replica with the Raft ID `id`. `round_trip` is the expected round-trip time between
+/// servers.
 pub(crate) async fn store_config(
     me: &NodeIdentity,
     id: u64,
@@ -108,13 +106,13 @@ pub(crate) async fn store_config(
     let mut config = StoreConfig::new(cluster, id, &member.name, &member.transport, me.dir.store(), network);
     config.figures = figures.clone();
     config.log_keys = me.credentials.log_keys();
-    // Who it is was written down behind its store.
+    // The identity is saved after the store, so a returning member must have a store.
     config.known = entry == Entry::Returns;
     let place = me.dir.0.clone();
     let sync = tokio::task::spawn_blocking(move || sync_time(&place)).await;
-    // What cannot be measured has the usual time. A disk that takes nothing shows at once.
+    // If the measurement fails, use the default timings. An unwritable disk fails right afterwards.
     config.timings = ElectionTimings::for_pace(sync.ok().and_then(Result::ok).unwrap_or_default(), round_trip);
-    // Whatever the others measure, they are silent for as long.
+    // The same on all servers, whatever timings they measured.
     config.leader_silence_ms = Some(ElectionTimings::default().max_ms);
     config
 }
@@ -128,8 +126,8 @@ pub(crate) async fn open_store(
     let faults = config.faults.clone();
     let store = config.start().await;
     let store = store.map_err(|error| MemberError::of_store(error, roster.voters().borrow().len()))?;
-    // Before anybody reads through it. What is wrong is said by `follow`, which tries again.
-    let _ = encryption::take_up(&me.dir, &store).await;
+    // Load the keys before the first read. `encryption::follow` reports errors and retries.
+    let _ = encryption::load_keys(&me.dir, &store).await;
     Ok((store, faults))
 }
 
@@ -145,7 +143,7 @@ impl Server {
         figures: &Metrics,
     ) -> Self {
         let (registry, leases) = (Registry::new(Kinds::builtin(), Arc::new(store.clone())), leases.clone());
-        // Through the nodes: a server may run no pods itself.
+        // Reach pods through their nodes, because a server may have no pod network.
         let access = View {
             cluster: String::new(),
             roster: roster.clone(),
@@ -159,7 +157,7 @@ impl Server {
         let (members, status) = (roster.members(), leases.status());
         let held = move || -> Vec<String> {
             let members = members.borrow();
-            // Witnesses have no tables of services.
+            // Witnesses have no Service tables.
             let idle: Vec<&str> = members.iter().filter(|one| !one.agent).map(|one| one.name.as_str()).collect();
             let held = leases.leases().into_iter().filter(|of| of.state == LeaseState::Held).map(|of| of.node);
             held.filter(|node| !idle.contains(&node.as_str())).collect()
@@ -193,32 +191,32 @@ impl Server {
         self.feed.clone().run(Registry::new(Kinds::builtin(), Arc::new(self.store.clone()))).await;
     }
 
-    /// How autoscalers ask API servers of others.
+    /// Returns the autoscalers' access to aggregated metrics APIs.
     pub(crate) fn adapters(&self, runtime: &Handle) -> Adapters {
         self.metrics.adapters(runtime)
     }
 
-    /// The members, over the store.
+    /// Returns the membership records.
     pub fn membership(&self) -> Membership {
         Membership::new(Arc::new(self.store.clone()))
     }
 
-    /// The same for what the leader decides: it writes nothing in another term.
+    /// Like [`Server::membership`], but writes succeed only in the Raft term `term`.
     pub fn membership_in(&self, term: u64) -> Membership {
         Membership::new(Arc::new(self.store.in_term(term)))
     }
 
-    /// The objects, over the store, with the cluster's plan of addresses.
+    /// Returns the object registry, configured with the cluster's Service ranges.
     pub fn registry(&self) -> Registry {
         self.registry_over(Arc::new(self.store.clone()))
     }
 
-    /// The same for clients of the API, who are told soon where nobody has led for long.
+    /// Like [`Server::registry`], for API clients. It fails fast during a long loss of quorum.
     pub(crate) fn registry_of_clients(&self, leases: LeaseEndpoint) -> Registry {
-        self.registry_over(Arc::new(PromptStore::new(self.store.clone(), move || leases.lapsed_ms())))
+        self.registry_over(Arc::new(FailFastStore::new(self.store.clone(), move || leases.lapsed_ms())))
     }
 
-    /// The same for what the leader decides: it writes nothing in another term.
+    /// Like [`Server::registry`], but writes succeed only in the Raft term `term`.
     pub fn registry_in(&self, term: u64) -> Registry {
         self.registry_over(Arc::new(self.store.in_term(term)))
     }
@@ -232,24 +230,24 @@ impl Server {
             .with_runtime(phalanx_runtime::added::runtime().map(|added| added.name()))
     }
 
-    /// What takes members out of the cluster.
+    /// Returns the handle for removing members.
     pub(crate) fn removal(&self, me: &str, credentials: &Arc<Credentials>) -> Removal {
         Removal {
             me: me.to_owned(),
             store: self.store.clone(),
-            // No machine stays in the cluster because a webhook is away.
+            // Skip webhooks, so that an unavailable one cannot block a removal.
             registry: self.registry().unasked(),
             membership: self.membership(),
             credentials: credentials.clone(),
         }
     }
 
-    /// Where clients find it: at the endpoint that it advertises, else at the address that it shares with others, if there is one.
+    /// Returns the URL for clients: the advertised endpoint, or else the shared address, or else the server's own.
     pub(crate) fn url(&self) -> String {
         format!("https://{}", self.endpoint.clone().unwrap_or_else(|| self.shared_api.unwrap_or(self.api).to_string()))
     }
 
-    /// Makes a join token.
+    /// Creates a join token.
     pub(crate) async fn create_token(
         &self,
         credentials: &Credentials,
@@ -260,12 +258,12 @@ impl Server {
         let expires_s = now_s(&credentials.clock).saturating_add(i64::try_from(ttl_s).unwrap_or(i64::MAX));
         let address = self.endpoint.clone().unwrap_or_else(|| self.api.to_string());
         let mut token = self.membership().create_token(&address, &signing, role, expires_s).await?;
-        // The root that signs may be another when the token is used.
+        // The signing root may change before the token is used.
         token.roots_sha256 = other_roots;
         Ok(token.render())
     }
 
-    /// Lets a server vote, or takes its vote.
+    /// Promotes or demotes a server.
     pub(crate) async fn set_vote(&self, name: &str, votes: bool) -> Result<(), MembershipError> {
         let membership = self.membership();
         let members = membership.members(Consistency::Linearizable).await?;
@@ -273,7 +271,7 @@ impl Server {
         let server = may_vote(name, votes, &members, &voteless, &membership.lost().await?);
         let server = server.map_err(MembershipError::Refused)?;
         let id = server.server_id.unwrap_or_default();
-        // First, so that its next start finds it.
+        // Record it first, so that it survives a restart of that server.
         membership.set_vote(name, votes).await?;
         match votes {
             true => self.store.add_server(id, name, &server.transport).await?,
@@ -282,12 +280,12 @@ impl Server {
         Ok(())
     }
 
-    /// Lets new servers and witnesses into Raft.
+    /// Registers the handler that adds servers and witnesses to Raft.
     fn serve_newcomers(&self, roster: &Arc<Roster>, transport: &Transport) {
         let (store, membership, roster) = (self.store.clone(), self.membership(), roster.clone());
         transport.serve(MEMBERSHIP_PATH, move |peer, request: AddServer| {
             let (store, membership, roster) = (store.clone(), membership.clone(), roster.clone());
-            // Not to stop half way when the asker gives up.
+            // Spawned, so that it completes even if the requester gives up.
             async move {
                 let work = tokio::spawn(async move {
                     let members = membership.members(Consistency::Linearizable).await;
@@ -296,7 +294,8 @@ impl Server {
                     let record = record.filter(|record| record.raft_id().is_some());
                     let record = record.ok_or_else(|| format!("{} did not join as a server", peer.node))?;
                     roster.learn(members);
-                    // It has come: from now on its store makes promises, and nobody may begin anew in its place.
+                    // Recording the address completes the join. From now on its store votes, and the join cannot be
+                    // repeated.
                     let came =
                         membership.update_addresses(&record.name, &request.transport, record.api.as_deref()).await;
                     came.map_err(|error| in_one_line(&error))?;
@@ -304,7 +303,7 @@ impl Server {
                     let voteless = membership.voteless().await.map_err(|error| in_one_line(&error))?;
                     let votes = !voteless.contains(&record.name);
                     let members = store.status().members;
-                    // Who follows without a vote is not to have one for a moment at each start.
+                    // A demoted server must not become a voter briefly at each start.
                     if votes || !members.iter().any(|one| one.id == id && one.addr == request.transport) {
                         let added = store.add_server(id, &record.name, &request.transport).await;
                         added.map_err(|error| in_one_line(&error))?;
@@ -313,7 +312,7 @@ impl Server {
                         store.take_vote(id).await.map_err(|error| in_one_line(&error))?;
                     }
                     match membership.member(&record.name).await {
-                        // Removed meanwhile: nobody else would take its vote back.
+                        // The member was removed in the meantime, and nothing else would remove it from Raft.
                         Ok(None) => {
                             store.remove_server(id).await.map_err(|error| in_one_line(&error))?;
                             Err(format!("{} was removed from the cluster", record.name))
@@ -326,8 +325,8 @@ impl Server {
         });
     }
 
-    /// Sees that the replica is one of its cluster: it begins a new one, or is let into Raft by the others, unless it was before. False: the others
-    /// have still to take it back, see [`come_back`], and it goes on meanwhile.
+    /// Bootstraps a new cluster, or joins Raft unless the replica already has. Returns false if the server can start
+    /// now but must still be re-added in the background; see [`come_back`].
     pub(crate) async fn take_part(
         &self,
         me: &NodeIdentity,
@@ -336,7 +335,7 @@ impl Server {
         transport: &Transport,
     ) -> Result<bool, MemberError> {
         let membership = self.membership();
-        // An earlier start may have ended before it came to this.
+        // An earlier first start may have been interrupted before the bootstrap.
         let (servers, nobody) =
             (self.store.status().members, membership.members(Consistency::Local).await.is_ok_and(|all| all.is_empty()));
         let first = me.node.member.server_id == Some(FIRST_SERVER) && servers.len() < 2;
@@ -348,7 +347,7 @@ impl Server {
         } else if !servers.iter().any(|server| server.name == me.name()) {
             enter_raft(me, roster, transport).await?;
         } else {
-            // Without a vote it is missed by nobody, but what runs on its machine is.
+            // Do not wait for a leader: the quorum does not need a non-voter, but its pods need their node.
             return Ok(
                 servers.iter().any(|server| server.voter && server.name == me.name()) && !has_moved(me, &servers)
             );
@@ -366,7 +365,7 @@ impl Server {
     }
 }
 
-/// What needs room on this member's own disk: once its store `takes_nothing`, nobody waits for it.
+/// Runs `work`, but fails at once if the store's disk rejects writes (`takes_nothing`).
 pub(crate) async fn unless_full(
     dir: &NodeDir,
     takes_nothing: impl Future<Output = StoreError>,
@@ -381,25 +380,26 @@ pub(crate) async fn unless_full(
     }
 }
 
-/// Whether Raft knows this member at another address. The others would dial that one after their next start.
+/// Returns whether Raft has an outdated address for this member, which the others would dial after a restart.
 pub(crate) fn has_moved(me: &NodeIdentity, servers: &[phalanx_store::Member]) -> bool {
     servers.iter().any(|server| server.name == me.name() && server.addr != me.record().transport)
 }
 
-/// Has the others take back a server that has moved or has no vote, as soon as somebody leads: it may be given a vote by now.
+/// Retries until the leader has re-added a server that has moved or has no vote. It may have been promoted in the
+/// meantime.
 pub(crate) async fn come_back(member: Shared) {
     while let Err(error) = enter_raft(&member.me, &member.roster, &member.transport).await {
-        tracing::debug!(error = in_one_line(&error), "nobody has taken this server back into Raft yet; trying again");
+        tracing::debug!(error = in_one_line(&error), "cannot rejoin Raft yet; retrying");
     }
 }
 
-/// Asks one server after the other until the leader has let this one in.
+/// Tries each server in turn until the leader has added this member to Raft.
 pub(crate) async fn enter_raft(me: &NodeIdentity, roster: &Roster, transport: &Transport) -> Result<(), MemberError> {
     let (request, servers) = (AddServer { transport: me.record().transport }, roster.servers());
     let ask_all = || async {
         let mut last = Status::service_unavailable("no server is known", 1);
         let servers = servers.borrow().clone();
-        // The only server has nobody but itself to tell that it has moved.
+        // A sole server reports its new address to itself.
         for server in servers.iter().filter(|server| *server != me.name() || servers.len() == 1) {
             let asked = transport.ask(server, MEMBERSHIP_PATH, &request, ADD_SERVER_ATTEMPT);
             let added = async { asked.await.map_err(|error| unreachable(server, &error)) };

@@ -1,6 +1,4 @@
-//! What an operator says when a server starts, and the cluster keeps as objects that can be changed there later.
-//!
-//! Started by `member`, once for each start.
+//! Writes a server's start flags to cluster objects, where they can be edited later. Runs once per start.
 use std::time::Duration;
 
 use serde_json::json;
@@ -10,13 +8,13 @@ use phalanx_controllers::loadbalancers::{POOL, POOL_KEY, POOL_NAMESPACE};
 use phalanx_network::load_balancer::AddressPool;
 use phalanx_objects::{Registry, WriteOptions};
 
-/// The pause before a write is tried again.
+/// The delay before a write is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Stores the operator's address pool for load balancers, retrying until the write succeeds.
 pub(crate) async fn keep_addresses(registry: Registry, pool: AddressPool) {
     while let Err(status) = write(&registry, &pool).await {
-        tracing::debug!(%status, "the addresses for load balancers cannot be written yet");
+        tracing::debug!(%status, "cannot write the load balancer address pool yet");
         tokio::time::sleep(RETRY).await;
     }
 }

@@ -17,7 +17,7 @@ use crate::addresses::{self, AddressFile, Advertised, ports};
 use crate::layout::make_directory;
 use crate::membership::check_name;
 use crate::membership::enroll::{self, Entry};
-use crate::membership::removal::Fate;
+use crate::membership::removal::RemovalWatcher;
 use crate::membership::roster::Roster;
 use crate::pki::credentials::Credentials;
 
@@ -28,7 +28,7 @@ pub(super) struct Startup {
     entry: Entry,
     transport: Transport,
     metrics: Metrics,
-    fate: Fate,
+    removal_watcher: RemovalWatcher,
 }
 
 impl Startup {
@@ -37,12 +37,12 @@ impl Startup {
         // Subscribe first, so that the reply of the first server is not missed.
         let events = transport.events();
         let roster = Arc::new(Roster::open(&me.dir, &me.record(), &transport)?);
-        let fate = Fate::new(&me, events, roster.servers());
+        let removal_watcher = RemovalWatcher::new(&me, events, roster.servers());
         match entry {
             Entry::Returns => me.dir.entered()?,
             Entry::Founds | Entry::Joins => me.dir.enter()?,
         }
-        Ok(Self { me, roster, entry, transport, metrics: Metrics::default(), fate })
+        Ok(Self { me, roster, entry, transport, metrics: Metrics::default(), removal_watcher })
     }
 
     /// Returns the configuration of this member's replica, whose Raft id is `id`.
@@ -53,8 +53,8 @@ impl Startup {
 
     /// Saves the identity and starts renewing the lease. Call it only after the store is open: a saved identity implies that the store exists.
     /// `heard` is given on servers.
-    pub fn finish(self, heard: Option<Heard>) -> Result<(Shared, Fate), MemberError> {
-        let Self { me, roster, entry, transport, metrics, fate } = self;
+    pub fn finish(self, heard: Option<Heard>) -> Result<(Shared, RemovalWatcher), MemberError> {
+        let Self { me, roster, entry, transport, metrics, removal_watcher } = self;
         me.dir.save(&me.node)?;
         me.dir.entered()?;
         // A member with a vote learns from its own Raft which server leads.
@@ -76,7 +76,7 @@ impl Startup {
             pod_network: Arc::default(),
             shut_down: Arc::default(),
         };
-        Ok((shared, fate))
+        Ok((shared, removal_watcher))
     }
 }
 
@@ -90,7 +90,7 @@ pub(super) async fn appear(
     make_directory(&config.dir.0)?;
     refuse_second(config)?;
     config.dir.unmark_killed().map_err(|error| MemberError::Agent(error.into()))?;
-    // What it was writing when it was killed. There may be a key in it.
+    // Remove the temporary files of a killed process, which may contain keys.
     for dir in [&config.dir.0, &config.dir.pki()] {
         remove_unfinished(dir);
     }
@@ -101,13 +101,13 @@ pub(super) async fn appear(
     if matches!(config.containers, Containers::Own(_)) {
         predecessors::stop(&config.dir, &node).await?;
     }
-    node.member.transport = ports::told(transport.local_addr(), &config.dir.members()?).to_string();
+    node.member.transport = ports::announced(transport.local_addr(), &config.dir.members()?).to_string();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
     let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
     Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned }, entry, transport))
 }
 
-/// The transport of a member whose start is not over. When that is given up half way the transport ends, which its own handlers hold.
+/// Aborts the transport if a start is canceled. The transport's own handlers would otherwise keep it alive.
 pub(super) struct Unfinished(Option<Transport>);
 
 impl Unfinished {
@@ -115,7 +115,7 @@ impl Unfinished {
         Self(Some(transport.clone()))
     }
 
-    /// The start is over. If it has failed the transport is closed first.
+    /// Completes the start, and closes the transport if it failed.
     pub(super) async fn over<T>(mut self, outcome: Result<T, MemberError>) -> Result<T, MemberError> {
         let transport = self.0.take().filter(|_| outcome.is_err());
         if let Some(transport) = transport {

@@ -37,7 +37,7 @@ use crate::admin::{self, AdminRequest, AdminResponse};
 use crate::api_server::kubelet_port;
 use crate::failover::fencing::{self, Fencer};
 use crate::kubeconfig::contexts;
-use crate::membership::removal::{self, Fate};
+use crate::membership::removal::{self, RemovalWatcher};
 use crate::pki::csr_signer::Signing;
 use crate::pki::renewal::Renewal;
 use crate::{backup, encryption};
@@ -50,7 +50,7 @@ const INTENSITY: u32 = 10;
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// The root `infra`, with the children that do not depend on the agent.
-pub(super) fn infra(member: &Shared, fate: &Fate, supervision: &Supervision) -> SupervisorSpec {
+pub(super) fn infra(member: &Shared, removal_watcher: &RemovalWatcher, supervision: &Supervision) -> SupervisorSpec {
     let (transport, leases) = (member.transport.clone(), member.leases.clone());
     let mut children = vec![
         supervision.monitor("transport", Fatal::Part("the transport"), move || {
@@ -61,7 +61,7 @@ pub(super) fn infra(member: &Shared, fate: &Fate, supervision: &Supervision) -> 
             let leases = leases.clone();
             async move { leases.ended().await }
         }),
-        task("removal", fate.clone(), Fate::listen),
+        task("removal", removal_watcher.clone(), RemovalWatcher::listen),
     ];
     if let Some(witness) = member.witness.clone() {
         children.push(supervision.monitor("store", Fatal::Store, move || {

@@ -1,12 +1,12 @@
-//! A witness, put together: a machine that votes, so that two others which keep everything bear the loss of either.
+//! A witness: a member that only votes, so that a cluster with two servers tolerates the loss of either.
 //!
 //! ```text
-//!   directory ── who am I? ──▶ join with a token │ known          enrol, identity
-//!        └─▶ transport ─▶ roster, its lease ─▶ vote               roster, `store::Witness`
-//!                    └─▶ certificates, control socket             renewal, admin
+//!   directory ──▶ load the identity, or join with a token          enroll, identity
+//!        └─▶ transport ─▶ roster, lease ─▶ Raft vote               roster, `store::Witness`
+//!                    └─▶ certificate renewal, admin socket         renewal, admin
 //! ```
-//! It holds a lease, so that the others know whether it lives, and tells nodes who leads. It has no agent, no HTTPS face, no authority and no keys.
-//! Must never be asked for what is stored: it does not know. Started by the CLI's `server --witness`.
+//! A witness holds a lease like any member, and tells nodes which server is the leader. It has no agent, API server, CA
+//! key or encryption keys, and cannot read the stored data. `phalanx server --witness` starts one.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::addresses::{self, Advertised};
 use crate::admin::handler::crash_actor;
 use crate::admin::{AdminRequest, AdminResponse};
 use crate::membership::enroll::Entry;
-use crate::membership::removal::Fate;
+use crate::membership::removal::RemovalWatcher;
 
 /// A running witness.
 pub struct Witness {
@@ -37,16 +37,17 @@ pub struct Witness {
     store: Arc<store::Witness>,
     supervision: Supervision,
     stopping: watch::Sender<bool>,
-    fate: Fate,
+    removal_watcher: RemovalWatcher,
 }
 
 impl Witness {
-    /// Starts a witness; returns when it votes. Of `config` only its name, directory, token, transport and round trip count.
+    /// Starts a witness, and returns once it votes. Uses only the name, directory, token, transport and round trip of
+    /// `config`.
     pub async fn start(config: MemberConfig) -> Result<Witness, MemberError> {
         Self::start_by(config, system_clock()).await
     }
 
-    /// The same, with all certificates held against another clock.
+    /// Like [`Witness::start`], with a custom clock for certificates.
     pub fn start_by(config: MemberConfig, clock: Clock) -> BoxFuture<'static, Result<Witness, MemberError>> {
         Self::start_with(config, None, clock)
     }
@@ -74,24 +75,24 @@ impl Witness {
         transport: Transport,
     ) -> Result<Witness, MemberError> {
         let Some(id) = me.node.member.witness_id else {
-            // `appear` lets nobody else come so far.
+            // Unreachable in practice: `appear` rejects other roles.
             return Err(MemberError::NoCluster { dir: me.dir.0.display().to_string() });
         };
         let startup = Startup::new(me, entry, transport)?;
         let store = startup.store_config(id, config).await.start_witness().await;
         let store = store.map_err(|error| MemberError::of_store(error, startup.roster.voters().borrow().len()))?;
         let store = Arc::new(store);
-        let (shared, fate) = startup.finish(None)?;
+        let (shared, removal_watcher) = startup.finish(None)?;
         let shared = Shared { witness: Some(store.clone()), ..shared };
         let mut supervision = Supervision::new(shared.name())?;
         shared.serve_peers(supervision.system());
 
-        supervision.start(tree::infra(&shared, &fate, &supervision)).await?;
+        supervision.start(tree::infra(&shared, &removal_watcher, &supervision)).await?;
         let votes = store.status().members.iter().any(|one| one.voter && one.name == shared.name());
         if entry != Entry::Returns || !votes {
             let full = async {
                 match entry {
-                    // It has been here before, and goes on once there is room again.
+                    // A returning witness waits until the disk has space again.
                     Entry::Returns => std::future::pending().await,
                     Entry::Founds | Entry::Joins => store.takes_nothing().await,
                 }
@@ -101,7 +102,7 @@ impl Witness {
             tokio::select! {
                 never = reachability.watch() => match never {},
                 entered = server::unless_full(&shared.me.dir, full, enters) => entered?,
-                () = fate.removed() => {}
+                () = removal_watcher.removed() => {}
             }
         }
 
@@ -115,9 +116,9 @@ impl Witness {
         identity::record_running(&shared.me.dir)?;
 
         if entry == Entry::Returns {
-            fate.first_word().await;
+            removal_watcher.first_verdict().await;
         }
-        let witness = Witness { shared, store, supervision, stopping, fate };
+        let witness = Witness { shared, store, supervision, stopping, removal_watcher };
         match witness.removed() {
             Some(why) => {
                 witness.stop().await;
@@ -127,12 +128,12 @@ impl Witness {
         }
     }
 
-    /// Says so if somebody has removed it from its cluster. It asks to be stopped then.
+    /// Returns an error if the witness was removed from its cluster. It should then be stopped.
     pub fn removed(&self) -> Option<MemberError> {
-        self.fate.is_removed().then(|| self.shared.cast_out())
+        self.removal_watcher.is_removed().then(|| self.shared.cast_out())
     }
 
-    /// Who it is, and where.
+    /// Returns the witness's member record.
     pub fn record(&self) -> &MemberRecord {
         &self.shared.me.node.member
     }
@@ -141,7 +142,7 @@ impl Witness {
     pub async fn stop_requested(&self) {
         let mut stopping = self.stopping.subscribe();
         tokio::select! {
-            () = self.fate.removed() => {}
+            () = self.removal_watcher.removed() => {}
             _ = stopping.wait_for(|stop| *stop) => {}
         }
     }
@@ -156,7 +157,7 @@ impl Witness {
         addresses::moved(&self.shared.me, &self.shared.roster).await
     }
 
-    /// Stops in order.
+    /// Stops the witness gracefully.
     pub async fn stop(self) {
         let Self { shared, store, supervision, .. } = self;
         let in_order = async {
@@ -173,7 +174,7 @@ impl Witness {
     }
 }
 
-/// What it does for who may open its control socket.
+/// Handles an admin request.
 fn answer(shared: &Shared, system: &System, stopping: &watch::Sender<bool>, request: &AdminRequest) -> AdminResponse {
     AdminResponse::Ok(match request {
         AdminRequest::Status => shared.status(),
@@ -189,13 +190,14 @@ fn answer(shared: &Shared, system: &System, stopping: &watch::Sender<bool>, requ
             Ok(()) => Value::Null,
             Err(error) => return AdminResponse::Error(error),
         },
-        // It never has any.
+        // A witness has no pods.
         AdminRequest::Shutdown { .. } => json!({"pods": 0, "late": 0}),
         _ => return AdminResponse::Error(format!("{} is a witness, which only votes; ask a server", shared.name())),
     })
 }
 
-/// Has it know by name who leads: nodes ask here, too, and a new leader declares nobody lost before a majority has said that it follows.
+/// Passes the current leader to the lease endpoint. Nodes ask witnesses for the leader too, and a new leader declares
+/// no node lost until a quorum follows it.
 pub(super) async fn follow(shared: Shared, mut offices: watch::Receiver<store::Leadership>) {
     let mut members = shared.roster.members();
     loop {

@@ -270,7 +270,7 @@ fn certify_names(
         return Ok(());
     }
     let places = ports::places(config, &node.member);
-    let told = ports::told(places[0], &config.dir.members()?).ip();
+    let told = ports::announced(places[0], &config.dir.members()?).ip();
     let here =
         places.into_iter().filter_map(reached).chain([told]).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
     let always = [Ipv4Addr::LOCALHOST, node.network.api_service()].map(IpAddr::from);

@@ -1,13 +1,14 @@
-//! Taking a member out of the cluster for good, and what the others and the member itself make of that.
+//! Removes a member permanently, and makes the other members and the removed one act on it.
 //!
 //! ```text
-//!   may it go? ─▶ cast out, without a vote, lost ─▶ its pods, its Node ─▶ its name is free
+//!   safety checks ─▶ revoke certificates, remove from Raft, wait until lost ─▶ delete pods and Node ─▶ free the name
 //! ```
-//! Each step may be repeated, and the record of the member goes last: whoever is interrupted asks again, and it goes on from there. From "cast out" on
-//! the member is refused by everybody, so it cannot come back half way. It learns why, ends what it runs, and ends.
+//! Every step is idempotent and the member's record is deleted last, so an interrupted removal can be repeated. Once
+//! its certificates are revoked, all members reject it, so it cannot return halfway. It learns the reason, stops its
+//! pods and exits.
 //!
-//! Must never free a name whose machine may still run pods that must not run twice: a member that lives is cast out first, and its lease lapses.
-//! Who may ask: whoever may open the control socket of a server (`administration`), and administrators over HTTPS (`front`).
+//! A name is freed only after the member's lease has expired, so no exclusive pod runs twice. A removal can be
+//! requested through a server's admin socket, or by an administrator over HTTPS.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,17 +36,19 @@ use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::now_s;
 use phalanx_store::{Consistency, ReplicatedStore, Store, StoreError, prefix_end};
 
-/// How long a member that is cast out may keep its lease. It ends soon: agents hear of it within [`LOOK_EVERY`], servers at once. But after a power cut
-/// one that is silent has [`RESTART_MS`] until it is lost.
-const LOST_DEADLINE: Duration = Duration::from_millis(RESTART_MS + 15_000);
-const LOST_LOOK: Duration = Duration::from_millis(20);
-/// How often an agent asks whose certificates count no more.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-const LOOK_DEADLINE: Duration = Duration::from_secs(1);
-/// The pause after a watch that ended.
+/// The timeout for a revoked member to be declared lost. That is usually quick: servers learn of the revocation at
+/// once, and agents within [`POLL_INTERVAL`]. After a power failure, however, a silent member has a grace period of
+/// [`RESTART_MS`].
+const LOST_TIMEOUT: Duration = Duration::from_millis(RESTART_MS + 15_000);
+const LOST_POLL: Duration = Duration::from_millis(20);
+/// How often an agent polls for revocations.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay before a watch is reopened.
 const RETRY: Duration = Duration::from_millis(100);
-/// How long a member that starts again waits for a first word of the others. Longer than it takes to connect, and short where nobody runs.
-const FIRST_WORD: Duration = Duration::from_millis(500);
+/// How long a restarting member waits for a server to accept or reject it. Long enough to connect, but short if no
+/// server is running.
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a server needs to remove a member.
 pub(crate) struct Removal {
@@ -57,17 +60,17 @@ pub(crate) struct Removal {
 }
 
 impl Removal {
-    /// Removes a member; with `force` also one that lives.
+    /// Removes a member. A live one requires `force`.
     pub async fn remove(&self, name: &str, force: bool) -> Result<(), MembershipError> {
         let members = self.membership.members(Consistency::Linearizable).await.map_err(|error| match error {
             MembershipError::Store(StoreError::Unavailable { .. }) => MembershipError::Refused(
-                "this needs a server that leads, and none does; `phalanx status` says why, and what to do".into(),
+                "this needs a leader, and there is none; `phalanx status` shows why, and what to do".into(),
             ),
             error => error,
         })?;
         let is_there = members.iter().any(|member| member.name == name);
         if !is_there && self.membership.last_of(name).await?.revision > 0 {
-            // Somebody was faster, or asks again.
+            // Already removed, by a concurrent or earlier request.
             return Ok(());
         }
         let lost = self.membership.lost().await?;
@@ -79,7 +82,7 @@ impl Removal {
         }
         let living = lives(member, &lost);
         if living {
-            // While it is there: the others may need it to agree on that.
+            // Remove its vote before revoking it, because the quorum for that change may need it.
             self.take_vote(member).await?;
         }
         if !self.membership.cast_out(member, now_s(&self.credentials.clock)).await? {
@@ -87,12 +90,12 @@ impl Removal {
         }
         match living {
             true => wait_until_lost(&self.membership, name).await?,
-            // It cannot come back in between any more.
+            // After the revocation, so that it cannot return in between.
             false => self.take_vote(member).await?,
         }
         self.clear(name).await.map_err(|status| {
             MembershipError::Refused(format!(
-                "{name} is cast out, and not all of it is cleared: {}; repeat the command",
+                "the certificates of {name} are revoked, but its pods or Node are not all deleted: {}; repeat the command",
                 status.message
             ))
         })?;
@@ -101,10 +104,10 @@ impl Removal {
         Ok(())
     }
 
-    /// Makes room for a machine that joins by the name of another one: an administrator has deleted the Node, and the leader says that it is lost.
+    /// Frees a name for a joining machine if its previous owner is lost and an administrator has deleted the Node.
     pub async fn give_way(&self, name: &str) -> Result<bool, MembershipError> {
         if self.membership.member(name).await?.is_some_and(|member| member.witness_id.is_some()) {
-            // It never has a Node, so that nobody has said by that that it is gone.
+            // A witness never has a Node, so a missing one proves nothing.
             return Ok(false);
         }
         let lost = self.membership.lost().await?;
@@ -123,7 +126,7 @@ impl Removal {
         }
     }
 
-    /// Deletes what the API has of the node. Its lease has lapsed, so that nothing runs there that must not run twice.
+    /// Deletes the node's pods and its Node. Its lease has expired, so its exclusive pods have stopped.
     async fn clear(&self, name: &str) -> Result<(), Status> {
         let pods = self.registry.api::<Pod>();
         let field = FieldSelector::parse(pods.kind()?, &format!("spec.nodeName={name}"))?;
@@ -151,18 +154,18 @@ impl Removal {
 }
 
 async fn wait_until_lost(membership: &Membership, name: &str) -> Result<(), MembershipError> {
-    let look = || async {
+    let poll = || async {
         match membership.lost().await?.iter().any(|lost| lost == name) {
             true => Ok(()),
             false => Err(MembershipError::Refused(format!(
-                "{name} is cast out, and has not let go of its lease yet; repeat the command"
+                "the certificates of {name} are revoked, but its lease has not expired yet; repeat the command"
             ))),
         }
     };
-    retry((LOST_DEADLINE, LOST_LOOK), |_| true, look).await
+    retry((LOST_TIMEOUT, LOST_POLL), |_| true, poll).await
 }
 
-/// An agent asks whose certificates count no more.
+/// An agent's request for the revocation cutoffs.
 #[derive(Serialize, Deserialize)]
 struct OutdatedRequest;
 
@@ -180,38 +183,38 @@ pub(crate) fn serve(transport: &Transport, credentials: &Arc<Credentials>) {
     });
 }
 
-/// Keeps this member from letting in who was removed: servers see it in the store, agents ask a server.
+/// Keeps this member's revocation list current. Servers watch the store, and agents poll the leader.
 pub(crate) async fn keep_out(member: Shared) {
     let (credentials, transport) = (&member.me.credentials, &member.transport);
     let Some(server) = &member.server else {
         loop {
             let leader = member.leases.status().borrow().leader.clone();
             if let Some((leader, _)) = leader
-                && let Ok(outdated) = transport.ask(&leader, MEMBERSHIP_PATH, &OutdatedRequest, LOOK_DEADLINE).await
+                && let Ok(outdated) = transport.ask(&leader, MEMBERSHIP_PATH, &OutdatedRequest, POLL_TIMEOUT).await
             {
                 credentials.outdate(outdated, transport);
                 member.leave_alone();
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let membership = server.membership();
-    let look = || async {
+    let poll = || async {
         match membership.outdated().await {
             Ok(outdated) => {
                 credentials.outdate(outdated, transport);
                 member.leave_alone();
             }
-            Err(error) => tracing::warn!(error = in_one_line(&error), "cannot read who was removed"),
+            Err(error) => tracing::warn!(error = in_one_line(&error), "cannot read the removed members"),
         }
     };
     loop {
         let watch = server.store.watch(REMOVED_PREFIX.into(), prefix_end(REMOVED_PREFIX), 0);
-        look().await;
+        poll().await;
         if let Ok(mut watch) = watch {
-            // Also now and then without news: a member is struck off after it was cast out.
-            while let Ok(Some(Ok(_))) | Err(_) = tokio::time::timeout(LOOK_EVERY, watch.next()).await {
-                look().await;
+            // Also poll, because a member's record is deleted some time after its revocation.
+            while let Ok(Some(Ok(_))) | Err(_) = tokio::time::timeout(POLL_INTERVAL, watch.next()).await {
+                poll().await;
             }
         }
         tokio::time::sleep(RETRY).await;
@@ -219,7 +222,7 @@ pub(crate) async fn keep_out(member: Shared) {
 }
 
 impl Shared {
-    /// Looks no more for machines that were removed.
+    /// Stops dialing removed members.
     fn leave_alone(&self) {
         let members = self.roster.members();
         let members = members.borrow();
@@ -231,20 +234,20 @@ impl Shared {
     }
 }
 
-/// What the servers make of this member.
+/// The servers' verdict on this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Word {
+enum Verdict {
     None,
     Welcome,
-    /// It was removed. That is never taken back, so one of them is enough.
+    /// The member was removed. That is permanent, so one server's verdict is enough.
     Removed,
 }
 
-/// Hears whether this member was removed, or is kept out as an older copy of itself.
+/// Detects that this member was removed, or is rejected as an older copy of itself.
 #[derive(Clone)]
-pub(crate) struct Fate {
-    word: watch::Sender<Word>,
-    /// Shared by all clones, so that a restart of [`Fate::listen`] loses no event.
+pub(crate) struct RemovalWatcher {
+    verdict: watch::Sender<Verdict>,
+    /// Shared by all clones, so that a restart of [`RemovalWatcher::listen`] loses no event.
     events: Arc<tokio::sync::Mutex<broadcast::Receiver<PeerEvent>>>,
     servers: watch::Receiver<Vec<String>>,
     me: String,
@@ -252,47 +255,48 @@ pub(crate) struct Fate {
     kept_out: Arc<Mutex<Option<(NodeName, String)>>>,
 }
 
-impl Fate {
+impl RemovalWatcher {
     pub fn new(
         me: &NodeIdentity,
         events: broadcast::Receiver<PeerEvent>,
         servers: watch::Receiver<Vec<String>>,
     ) -> Self {
-        let (word, events) = (watch::Sender::new(Word::None), Arc::new(events.into()));
-        Self { word, events, servers, me: me.name().to_owned(), boot: me.incarnation, kept_out: me.kept_out.clone() }
+        let (verdict, events) = (watch::Sender::new(Verdict::None), Arc::new(events.into()));
+        Self { verdict, events, servers, me: me.name().to_owned(), boot: me.incarnation, kept_out: me.kept_out.clone() }
     }
 
     /// Processes the transport's events. Only servers are trusted. Never returns.
     pub async fn listen(self) {
-        let Self { word: to, events, servers, me, boot, kept_out } = self;
+        let Self { verdict: to, events, servers, me, boot, kept_out } = self;
         let mut events = events.lock().await;
         loop {
             let is_server = |node: &str| node != me && servers.borrow().iter().any(|server| server == node);
             match events.recv().await {
                 Ok(PeerEvent::Up { node, .. }) if is_server(&node) => {
-                    // Since it was started anew it has seen no later boot.
+                    // That server has restarted and forgotten the later incarnation.
                     kept_out.lock().take_if(|(server, _)| *server == node);
-                    to.send_if_modified(|word| {
-                        *word == Word::None && {
-                            *word = Word::Welcome;
+                    to.send_if_modified(|verdict| {
+                        *verdict == Verdict::None && {
+                            *verdict = Verdict::Welcome;
                             true
                         }
                     });
                 }
                 Ok(PeerEvent::Refused { node: Some(node), reason, .. }) if is_server(&node) => {
                     if reason.revokes_ours(&me) {
-                        to.send_replace(Word::Removed);
+                        to.send_replace(Verdict::Removed);
                         return std::future::pending().await;
                     }
-                    // That is no reason to end: each further start would count, until the others let in an old store.
+                    // Do not exit: each restart would increase the incarnation, until the others accepted the outdated
+                    // store.
                     if let Some(newest) = reason.newer_than(boot) {
                         let mut kept_out = kept_out.lock();
                         if kept_out.is_none() {
                             let why = format!(
-                                "the others have seen its boot {newest}, and this is boot {boot}: its directory is an older copy. Start it from the newest one, or replace it, see `phalanx node remove`"
+                                "other members have seen its start number {newest}, and this is number {boot}: its directory is an older copy. Start it from the newest one, or replace it, see `phalanx node remove`"
                             );
                             tracing::error!("{me} is kept out of the cluster: {why}");
-                            // Nobody else says so.
+                            // Recorded for `phalanx status`, because no other member reports it.
                             *kept_out = Some((node, why));
                         }
                     }
@@ -303,26 +307,26 @@ impl Fate {
         }
     }
 
-    /// Resolves when it was removed.
+    /// Resolves when the member has been removed.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut word = self.word.subscribe();
+        let mut verdict = self.verdict.subscribe();
         async move {
-            if word.wait_for(|word| *word == Word::Removed).await.is_err() {
+            if verdict.wait_for(|verdict| *verdict == Verdict::Removed).await.is_err() {
                 std::future::pending().await
             }
         }
     }
 
-    /// Waits a moment for what the others say to a member that comes back.
-    pub async fn first_word(&self) {
-        let mut word = self.word.subscribe();
-        // Without a word it goes on, and hears it later.
-        let _ = tokio::time::timeout(FIRST_WORD, word.wait_for(|word| *word != Word::None)).await;
+    /// Waits briefly for the servers' verdict on a restarting member.
+    pub async fn first_verdict(&self) {
+        let mut verdict = self.verdict.subscribe();
+        // On a timeout, the member starts anyway and gets the verdict later.
+        let _ = tokio::time::timeout(VERDICT_TIMEOUT, verdict.wait_for(|verdict| *verdict != Verdict::None)).await;
     }
 
-    /// Whether it was removed.
+    /// Returns whether the member has been removed.
     pub fn is_removed(&self) -> bool {
-        *self.word.borrow() == Word::Removed
+        *self.verdict.borrow() == Verdict::Removed
     }
 }
 

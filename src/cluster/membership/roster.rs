@@ -174,7 +174,7 @@ pub(crate) fn serve(transport: &Transport, membership: &Membership) {
 }
 
 /// Answers [`Whereabouts`] with the addresses of the connected servers. Called on agents.
-pub(crate) fn tell_where(transport: &Transport, voters: watch::Receiver<Vec<String>>) {
+pub(crate) fn serve_whereabouts(transport: &Transport, voters: watch::Receiver<Vec<String>>) {
     let own = transport.clone();
     transport.serve(MEMBERSHIP_PATH, move |_, Whereabouts| {
         let place = |name: &String| Some((name.clone(), own.connected_at(name)?.to_string()));

@@ -411,7 +411,7 @@ fn saved(pki: &Path) -> Result<(Revision, String), MemberError> {
 }
 
 /// Resets the revision of the saved roots after a recovery, because the recovered store may be at an older revision.
-pub(crate) fn believe_anew(pki: &Path) -> Result<(), MemberError> {
+pub(crate) fn reset_roots_revision(pki: &Path) -> Result<(), MemberError> {
     let (_, roots_pem) = saved(pki)?;
     if roots_pem.is_empty() { Ok(()) } else { write_trusted(pki, &roots_pem, 0) }
 }
@@ -466,7 +466,7 @@ mod tests {
             assert_eq!(certificates(&text).expect("PEM"), [root.certificate().expect("a root")]);
         }
         write_trusted(dir.path(), root.cert_pem(), 7).expect("written");
-        believe_anew(dir.path()).expect("written");
+        reset_roots_revision(dir.path()).expect("written");
         assert_eq!(saved(dir.path()).expect("read").0, 0);
     }
 

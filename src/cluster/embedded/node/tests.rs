@@ -1,4 +1,4 @@
-//! A node whose store a fault in the program has ended.
+//! Tests the restart of embedded nodes after a failure.
 
 use std::path::Path;
 
@@ -10,24 +10,24 @@ use phalanx_runtime::{Container, ContainerSpec, Runtime, RuntimeError};
 use super::*;
 use crate::embedded::Cluster;
 
-/// Nothing here takes a tenth of it on an idle machine.
+/// Over ten times what any step takes on an idle machine.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// The runtime `sim`, but a later agent finds its last container.
+/// The `sim` runtime, extended so that a later agent can adopt its last container.
 #[derive(Default)]
-struct Lasting {
+struct Adoptable {
     sim: SimRuntime,
     last: Mutex<Option<Arc<dyn Container>>>,
 }
 
 #[async_trait]
-impl Runtime for Lasting {
+impl Runtime for Adoptable {
     fn name(&self) -> &'static str {
         "lasting"
     }
 
     async fn start(&self, spec: ContainerSpec) -> Result<Arc<dyn Container>, RuntimeError> {
-        // By this the agent knows that it has begun.
+        // The directory tells the agent that the container has started.
         std::fs::create_dir_all(&spec.dir).expect("made");
         let container = self.sim.start(spec).await?;
         *self.last.lock() = Some(container.clone());
@@ -50,7 +50,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn a_server_that_a_fault_has_ended_returns_to_its_pods_unless_it_is_stopped() {
-    let runtime = Arc::new(Lasting::default());
+    let runtime = Arc::new(Adoptable::default());
     let builder = Cluster::builder().runtime(runtime.clone()).default_runtime("lasting");
     let cluster = builder.start().await.expect("started");
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: none}]}}";
@@ -73,7 +73,7 @@ async fn a_server_that_a_fault_has_ended_returns_to_its_pods_unless_it_is_stoppe
     let second = boot();
     crash().await;
     until("it has ended", || boot() != second).await;
-    // After a second fault it is down for a while.
+    // After a second failure, the restart is delayed.
     cluster.kill_node("n1").await.expect("it was to return");
     assert!(node.start_again().await && node.is_down(), "it stays down");
     cluster.start_node("n1").await.expect("started by hand");

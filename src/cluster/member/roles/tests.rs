@@ -7,7 +7,7 @@ use crate::member::Member;
 use crate::pki::renewal::tests::{World, eventually, token};
 use phalanx_security::TokenRole;
 
-/// Waits until the server has it of the node `w1`.
+/// Waits until the Node `w1` satisfies `holds` on the server.
 async fn until(server: &Member, what: &str, holds: fn(&Node) -> bool) {
     let nodes = server.shared().registry().expect("a server").api::<Node>();
     eventually(what, || async { nodes.get_local(None, "w1").await.is_ok_and(|node| holds(&node)) }).await;
@@ -25,7 +25,7 @@ async fn after_a_power_cut_nobody_is_sent_to_a_machine_that_is_not_back() {
     let join = token(&server, TokenRole::Agent, 1).await;
     let worker = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
     until(&server, "it takes pods", takes_pods).await;
-    // In this order nobody hears that the worker ends.
+    // In this order, no server sees the worker stop.
     server.stop(true).await;
     worker.stop(true).await;
 
@@ -99,7 +99,7 @@ async fn a_leader_runs_controllers_only_while_a_majority_answers() {
     let controls = |server: &Member| server.system().tree().iter().any(|actor| actor.path.ends_with("/controllers"));
     eventually("both vote", || async { n1.shared().roster.voters().borrow().len() == 2 }).await;
     eventually("the first one runs the controllers", || async {
-        // Under load an election may have moved them.
+        // Under load, an election may have moved the controllers.
         n2.shared().as_server().expect("a server").store.hand_over().await;
         controls(&n1)
     })

@@ -61,7 +61,7 @@ async fn a_member_whose_store_meets_a_fault_asks_to_be_started_again() {
     let start = |token: Option<&str>| Witness::start_by(world.config("w", TokenRole::Witness, token), world.clock());
     let witness = start(Some(&votes)).await.expect("joins");
     witness.store.crash().await;
-    assert!(witness.crashed().await.to_string().starts_with("the store of w has ended by a fault in Phalanx"));
+    assert!(witness.crashed().await.to_string().starts_with("the store on w panicked"));
     witness.stop().await;
     let witness = start(None).await.expect("starts again");
 

@@ -280,7 +280,7 @@ async fn who_has_lost_the_number_of_its_boots_comes_back_and_an_older_copy_says_
     let kept_out = || copy.shared().status()["keptOut"].as_str().map(str::to_owned);
     eventually("it says why", || async { kept_out().is_some() }).await;
     let why = kept_out().unwrap_or_default();
-    assert!(why.ends_with(", see `phalanx node remove`") && why.contains("this is boot 3: "), "{why}");
+    assert!(why.ends_with(", see `phalanx node remove`") && why.contains("this is number 3: "), "{why}");
     // A restarted server has forgotten the later incarnation.
     server.stop(true).await;
     let server = world.start("n1", TokenRole::Server, None).await.expect("comes back");

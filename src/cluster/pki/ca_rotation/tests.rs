@@ -114,7 +114,7 @@ async fn another_authority_takes_over_at_once_and_no_connection_is_lost() {
     assert!(refused.contains("has another root certificate since"), "{refused}");
     let next = token(&n1, TokenRole::Agent, 1).await;
     let refused = world.start("gone", TokenRole::Agent, Some(&next)).await.err().expect("left out").to_string();
-    assert!(refused.contains("was replaced while this node was off") && refused.contains("remove gone`"), "{refused}");
+    assert!(refused.contains("was replaced while this node was down") && refused.contains("remove gone`"), "{refused}");
     let w2 = world.start("w2", TokenRole::Agent, Some(&next)).await.expect("joins");
     for member in [w2, w1, n1] {
         member.stop(true).await;

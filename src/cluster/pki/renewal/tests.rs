@@ -1,4 +1,4 @@
-//! Whole members in this process that live for years: the clock that certificates are held against is the test's.
+//! Tests renewal with complete in-process members, over years of a simulated certificate clock.
 
 use std::future::Future;
 use std::path::Path;
@@ -59,7 +59,7 @@ impl World {
         self.clock.0.load(Ordering::SeqCst)
     }
 
-    /// Some seconds more, so that what is to be done soon is done.
+    /// Advances the clock by `days`, plus a few seconds so that short timers fire.
     fn pass(&self, days: u64) {
         self.clock.0.fetch_add(days * DAY + 5, Ordering::SeqCst);
     }
@@ -96,25 +96,25 @@ impl World {
         Ok(member)
     }
 
-    /// A server that begins a cluster and writes a kubeconfig, as the command does.
+    /// Starts a server that creates a cluster and writes a kubeconfig, as `phalanx server` does.
     pub async fn found(&self, path: &str) -> Member {
         let server = self.start(path, TokenRole::Server, None).await.expect("a new cluster");
         server.shared().write_kubeconfig().expect("written");
         server
     }
 
-    /// Lets time pass; returns when every certificate that is due has been renewed, and written down.
+    /// Advances the clock, and waits until every due certificate has been renewed and saved.
     pub async fn live(&self, days: u64, members: &[&Member]) {
         self.pass(days);
         for member in members {
             check(member);
         }
-        // Of a certificate that is renewed in time so much is left at least.
+        // A certificate that is renewed in time has at least this much validity left.
         let least = NODE_CERT_DAYS.unsigned_abs() * DAY / 2;
         for member in members {
             let shared = member.shared();
             let renewed = || async {
-                // Time goes on: what failed is tried again.
+                // Advance the clock, so that failed renewals are retried.
                 self.clock.0.fetch_add(1, Ordering::SeqCst);
                 let ends = shared.transport.identity_expires_secs();
                 let kept = ClientIdentity::load(&shared.me.dir.pki()).expect("whole").life().expect("a certificate");
@@ -124,13 +124,13 @@ impl World {
         }
     }
 
-    /// Asks the server that the kubeconfig in `dir` names, as kubectl does.
+    /// Sends a request with the kubeconfig in `dir`, as kubectl does.
     pub async fn ask(&self, dir: &Path, method: &str, path: &str, body: Value) -> Result<(u16, Value), String> {
         let text = std::fs::read_to_string(dir.join("kubeconfig")).expect("a kubeconfig");
         self.ask_by(&text, method, path, body).await
     }
 
-    /// The same by the text of a kubeconfig.
+    /// Sends a request with the kubeconfig text `config`.
     pub async fn ask_by(&self, config: &str, method: &str, path: &str, body: Value) -> Result<(u16, Value), String> {
         use base64::Engine;
         let config: Value = serde_json::from_str(config).expect("JSON");
@@ -178,10 +178,10 @@ impl World {
     }
 }
 
-/// Has a member look at the clock now.
+/// Makes a member check for due renewals now.
 fn check(member: &Member) {
     member.shared().transport.check_certificates();
-    // One that is being restarted looks by itself.
+    // A restarting actor checks on its own.
     let _ = member.system().named::<Renewal>("member/renewal").tell(Check);
 }
 
@@ -194,7 +194,7 @@ pub async fn eventually<F: Future<Output = bool>>(what: &str, is: impl Fn() -> F
     assert!(tokio::time::timeout(DEADLINE, done).await.is_ok(), "not in time: {what}");
 }
 
-/// Whether a connection ended, or did not begin, for what somebody thinks of a certificate. A busy machine may lose one for other reasons.
+/// Returns whether a connection failed because of a certificate. Under load, connections may fail for other reasons.
 pub fn is_of_certificates(event: &PeerEvent) -> bool {
     matches!(
         event,
@@ -219,7 +219,7 @@ async fn a_worker_that_was_off_for_too_long_is_told_how_to_come_back_and_keeps_i
     let worker = world.start("away/w1", TokenRole::Agent, Some(&join)).await.expect("joins");
     let index = worker.record().index;
     worker.stop(true).await;
-    // For half a year it comes back by itself, and is renewed at once.
+    // After less than half a year, it returns without a token and is renewed at once.
     world.live(160, &[&server]).await;
     world.pass(23);
     let worker = world.start("away/w1", TokenRole::Agent, None).await.expect("comes back");
@@ -230,9 +230,9 @@ async fn a_worker_that_was_off_for_too_long_is_told_how_to_come_back_and_keeps_i
         world.live(100, &[&server]).await;
     }
     let error = world.start("away/w1", TokenRole::Agent, None).await.err().expect("refused").to_string();
-    let says = "the certificate of node w1 ended on 2031-07-03, while it was off; join again, and it keeps its name: `phalanx agent --dir ";
+    let says = "the certificate of node w1 expired on 2031-07-03, while it was down; join again, and it keeps its name: `phalanx agent --dir ";
     assert!(error.starts_with(says) && error.contains("--join TOKEN") && !error.contains('\n'), "{error}");
-    // A stranger with a token may not have the name, not even with the certificate.
+    // Another machine with a token cannot take the name, even with a copy of the certificate.
     let join = token(&server, TokenRole::Agent, 1).await;
     let error = world.start("other/w1", TokenRole::Agent, Some(&join)).await.err().expect("refused").to_string();
     assert!(error.contains("a node named w1 is a member already"), "{error}");
@@ -282,7 +282,7 @@ async fn a_cluster_of_one_machine_comes_up_again_after_any_time() {
     let server = world.found("nodes/n1").await;
     let join = token(&server, TokenRole::Agent, 1).await;
     let mut members = vec![server, world.start("nodes/w1", TokenRole::Agent, Some(&join)).await.expect("joins")];
-    // As `up` has it written.
+    // The kubeconfig that `up` writes.
     let (all, own) = (world.dir.path().join("kubeconfig"), members[0].shared().me.dir.0.join("kubeconfig"));
     std::fs::copy(&own, &all).expect("copied");
     for _ in 0..3 {
@@ -296,7 +296,7 @@ async fn a_cluster_of_one_machine_comes_up_again_after_any_time() {
             world.ask(world.dir.path(), "GET", "/api/v1/namespaces", Value::Null).await.expect("answered");
         assert_eq!(status, 200);
     }
-    // Longer than a certificate, and longer than the authority.
+    // First outlast a certificate, then the CA.
     for years in [2, 12] {
         for member in members.drain(..).rev() {
             member.stop(true).await;
@@ -325,7 +325,7 @@ async fn a_cluster_of_one_machine_comes_up_again_after_any_time() {
 async fn a_clock_that_was_ahead_for_a_moment_locks_nobody_out() {
     let world = World::new();
     let dir = world.config("nodes/n1", TokenRole::Server, None).dir.0;
-    // By a time zone, when the cluster begins; by more than a certificate lasts; and by more than the authority does.
+    // The clock is ahead by a time zone, by more than a certificate's lifetime, and by more than the CA's.
     for (ahead_s, is_running) in [(14 * 3_600, true), (2 * 365 * DAY, true), (12 * 365 * DAY, false)] {
         world.clock.0.fetch_add(ahead_s, Ordering::SeqCst);
         let set_right = || world.clock.0.fetch_sub(ahead_s, Ordering::SeqCst);
@@ -340,7 +340,7 @@ async fn a_clock_that_was_ahead_for_a_moment_locks_nobody_out() {
             server = world.start("nodes/n1", TokenRole::Server, None).await.expect("comes back");
         }
         eventually("clients take its certificate, and it takes theirs", || async {
-            // Time goes on: what failed is tried again.
+            // Advance the clock, so that failed renewals are retried.
             world.clock.0.fetch_add(1, Ordering::SeqCst);
             check(&server);
             let answer = world.ask(&dir, "GET", "/api/v1/namespaces", Value::Null).await;
@@ -385,7 +385,7 @@ async fn a_node_gets_a_certificate_for_itself_alone_and_none_once_it_is_removed(
     let raft = AddServer { transport: "127.0.0.1:1".into() };
     let error = transport.ask("n1", MEMBERSHIP_PATH, &raft, SIGN_DEADLINE).await.expect_err("no vote").to_string();
     assert!(error.contains("w1 did not join as a server"), "{error}");
-    // A server hears that there is no such pod, a worker hears nothing.
+    // A server learns that the pod does not exist; an agent's request is rejected.
     for (asks, code) in [(&server, 400), (&worker, 503)] {
         let log = LogRequest { namespace: "default".into(), pod: "p".into(), ..LogRequest::default() };
         let refused = logs::open(&asks.shared().transport, "n1", &log).await.err().expect("refused");
@@ -396,7 +396,7 @@ async fn a_node_gets_a_certificate_for_itself_alone_and_none_once_it_is_removed(
     store.txn(phalanx_store::Txn::delete("/phalanx/members/w1")).await.expect("removed");
     let error = ask(&worker).await.expect_err("removed").to_string();
     assert!(error.contains("w1 is not a member of this cluster"), "{error}");
-    // When time runs short, people hear of it.
+    // Close to expiry, the user gets a warning.
     world.pass(280);
     check(&worker);
     world.live(0, &[&server]).await;

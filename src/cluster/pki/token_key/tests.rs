@@ -1,7 +1,7 @@
 //! Tests token key replacement and its authorization with complete in-process members.
 
 use super::*;
-use crate::membership::roster::tell_where;
+use crate::membership::roster::serve_whereabouts;
 use crate::pki::renewal::tests::{World, eventually, token};
 use phalanx_objects::{Registry, TokenOrder};
 use phalanx_security::TokenRole;
@@ -79,7 +79,7 @@ async fn another_key_signs_tokens_and_only_who_runs_a_server_may_ask_for_it() {
 
     // Simulates an older version, which does not know the message.
     w1.shared().transport.unserve(MEMBERSHIP_PATH);
-    tell_where(&w1.shared().transport, w1.shared().roster.voters());
+    serve_whereabouts(&w1.shared().transport, w1.shared().roster.voters());
     eventually("it is found to be of an earlier version", || async {
         let refused = replace(server, 0, false).await.expect_err("its pods would be left behind");
         let is_earlier = refused.starts_with("nothing was changed: w1: it runs an earlier version");
