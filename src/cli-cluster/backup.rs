@@ -252,7 +252,7 @@ mod tests {
         let keys: Vec<String> = (0..30).map(|n| format!("k{n}")).collect();
         let message = |count: usize| unconfirmed(keys[..count].iter().map(String::as_str));
         assert_eq!(message(0), "");
-        assert!(message(2).ends_with("kept: k0, k1"));
+        assert!(message(2).ends_with("confirm: k0, k1"));
         assert!(message(30).ends_with("k19 and 10 more"));
     }
 }

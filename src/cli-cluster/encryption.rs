@@ -144,7 +144,7 @@ mod tests {
                               "behind": 3, "closed": {"cc": ["secrets/default/one"], "dd": ["secrets/default/two"]},
                               "holders": {"cc": ["n3"], "dd": []}});
         let last = shown(&json!({"prefixes": ["/registry/"], "key": "aa", "encrypted": 1, "behind": 1}));
-        assert!(last.contains("everything; 1 object\n") && last.ends_with("anew: 1 object"), "{last}");
+        assert!(last.contains("everything; 1 object\n") && last.ends_with("rewritten: 1 object"), "{last}");
         let shown = shown(&changing);
         let lines: Vec<&str> = shown.lines().collect();
         assert_eq!(

@@ -338,7 +338,7 @@ mod tests {
         assert_eq!(of(&pod, "p b"), Ok(vec!["b".to_owned()]));
         assert_eq!(of(&pod, "p -c i"), Ok(vec!["i".to_owned()]));
         assert_eq!(of(&pod, "p --all-containers").map(|all| all.len()), Ok(3));
-        assert!(of(&pod, "p x").is_err_and(|why| why.contains("it has a, b, i (init)")));
+        assert!(of(&pod, "p x").is_err_and(|why| why.contains("available: a, b, i (init)")));
     }
 
     #[derive(clap::Parser)]

@@ -104,7 +104,7 @@ mod tests {
         );
         assert_eq!(
             says("string", "PodSpec.spec.containers", "[]v1.Container"),
-            "spec.containers is a text, but must be a list"
+            "spec.containers is a string, but must be a list"
         );
         let mistyped = "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32";
         for patched in ["", r#"{\"spec\":{\"replicas\":\"abc\"}}"#] {

@@ -6,6 +6,8 @@
 //! ([`error::report`]).
 
 mod line;
+#[cfg(all(test, feature = "demo"))]
+mod reference;
 
 #[cfg(target_os = "linux")]
 use std::path::PathBuf;

@@ -82,7 +82,7 @@ mod tests {
         let (header, rows) = rows(&pod);
         let cells: Vec<String> = rows.iter().map(|row| row.cells.join(" ")).collect();
         let expected =
-            ["prepare no Error (3) 0 first  i", "proxy no Waiting 0 beside  p", "app yes Running 2 main 80,443 web:1"];
+            ["prepare no Error (3) 0 first  i", "proxy no Waiting 0 sidecar  p", "app yes Running 2 main 80,443 web:1"];
         assert_eq!((header.len(), cells), (rows[0].cells.len(), expected.map(str::to_owned).to_vec()));
         assert_eq!((rows[2].namespace.as_str(), rows[2].name.as_str()), ("shop", "app"));
     }

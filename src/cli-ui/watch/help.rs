@@ -210,7 +210,7 @@ impl Reading {
             0 => " any key closes this help".to_owned(),
             last => {
                 let more = text::counted(last - self.first, "more line");
-                format!(" j k Space scroll ({more}), other keys close this help")
+                format!(" j k Space scroll ({more}), other keys close help")
             }
         }
     }

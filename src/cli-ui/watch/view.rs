@@ -396,7 +396,7 @@ mod tests {
         assert!(!narrow.contains("NODE") && !narrow.contains("leads"), "{narrow}");
         has(&picture(&mut screen, 120, 15), &["34Mi", "a-machine-with-a-long-name leads", "  │ pods"]);
         screen.key(KeyCode::Char('?'), false, Duration::ZERO);
-        has(&picture(&mut screen, 60, 15), &[" everywhere", "other keys close this help"]);
+        has(&picture(&mut screen, 60, 15), &[" everywhere", "other keys close help"]);
         screen.key(KeyCode::End, false, Duration::ZERO);
         has(&picture(&mut screen, 60, 15), &["suspend or resume it"]);
     }

@@ -121,7 +121,7 @@ fn what_a_plugin_is_told_and_what_is_wrong_with_it() {
     for (changes, why) in [
         (
             json!({"command": "no-such-plugin", "installHint": "get it\nfrom us"}),
-            "no-such-plugin was not found:  get it from us",
+            "no-such-plugin was not found: get it from us",
         ),
         (json!({"args": ["-c", "exit 3"]}), "sh failed (exit status: 3)"),
         (json!({"args": ["-c", "echo"]}), "sh printed nothing"),

@@ -147,7 +147,11 @@ fn copies_of_one_base_do_not_mix() {
     assert_eq!(deployments.len(), 2);
     let twice = [("/one/kustomization.yaml", "resources: [../base]\n")];
     let twice = [&twice[..], &[("/top/kustomization.yaml", "resources: [../base, ../one]\n")]].concat();
-    assert!(built(&twice).expect_err("the same twice").contains("\"web\" is in /top/../base/"), "{:?}", built(&twice));
+    assert!(
+        built(&twice).expect_err("the same twice").contains("\"web\" is also defined in /top/../base/"),
+        "{:?}",
+        built(&twice)
+    );
 }
 
 #[test]
@@ -293,7 +297,7 @@ fn what_cannot_be_made_is_said_with_file_and_reason() {
             "resources: [../base]\npatches:\n- patch: '{apiVersion: v1, kind: Service, metadata: {name: web, namespace: b}}'\n",
             "there is no Service \"web\" of v1 in namespace b to patch; there is one of v1 in namespace default",
         ),
-        ("resources: [../base]\nreplicas: [{name: x, count: 1}]\n", "is called \"x\""),
+        ("resources: [../base]\nreplicas: [{name: x, count: 1}]\n", "is named \"x\""),
     ] {
         let error = built(&[("/top/kustomization.yaml", text)]).expect_err(text);
         assert!(error.contains(says), "{error}");
