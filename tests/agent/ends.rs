@@ -82,7 +82,7 @@ async fn a_pod_without_grace_is_asked_to_end_and_killed_two_seconds_later() {
         node.printed(pod, "up").await;
     }
     let deaf = node.pid("u2", 0);
-    // The long grace period is cut short by a second deletion. The two seconds count from the signal.
+    // The long grace period is cut short by a forced removal. The two seconds count from the signal.
     let begun = Instant::now();
     node.control.delete("u2", 600);
     node.control.event("u2", "Killing").await;

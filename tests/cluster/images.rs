@@ -189,7 +189,7 @@ fn whoever_is_killed_over_an_image_leaves_nothing_that_does_harm_or_stays() {
     assert_eq!(inspect()["unpackedBytes"], 8_000 * 4_000);
     assert_eq!(entries(&unpacking), 100);
 
-    // The layer can also be removed together with the image.
+    // A partly unpacked layer is also removed together with the image.
     must(&store, &["rm", "web:1"]);
     kill_when(&store, &archive, || entries(&unpacking) > 10);
     must(&store, &["rm", "web:1"]);

@@ -118,7 +118,7 @@ fn a_leader_cut_off_is_replaced_by_the_majority() {
     let first = cluster.all_ready()["leader"].as_str().expect("a leader").to_owned();
     cluster.must(&["chaos", "partition", &first]);
     cluster.until("a new leader", |s| s["leader"].as_str().is_some_and(|l| l != first) && state(s, &first) == "Lost");
-    // Otherwise the error would be about a missing majority.
+    // The command must not ask the partitioned server, which would report a missing majority.
     let refused = cluster.refused(&["server", "promote", &first]);
     assert!(refused.contains(&format!("{first} is not running")), "{refused}");
     cluster.must(&["chaos", "heal", &first]);

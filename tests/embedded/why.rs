@@ -260,7 +260,7 @@ async fn each_trouble_that_is_made_on_purpose_is_explained() {
     says(&client, "/api/v1/nodes/n2", "It is lost: Node stopped renewing its lease.").await;
     let moved = "It no longer exists. Pod mover on node n2 was removed because the node was lost.";
     says(&client, "/api/v1/namespaces/default/pods/mover", moved).await;
-    // The node's pods stay until they have been counted.
+    // A Job's pods stay until they have been counted.
     let lost = "on node n2 was removed because the node was lost";
     says(&client, "/apis/batch/v1/namespaces/default/jobs/forever", lost).await;
 

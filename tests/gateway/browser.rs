@@ -1,4 +1,4 @@
-//! What browsers and other systems need of the API: answers over a WebSocket, and by whom tokens are signed.
+//! API features for browsers and external systems: responses over WebSocket, and discovery of the token issuer.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,19 +16,19 @@ const TEXT: u8 = 1;
 const BINARY: u8 = 2;
 pub const CLOSE: u8 = 8;
 
-/// One end of a WebSocket (RFC 6455), as far as it is told something.
+/// A minimal WebSocket client (RFC 6455).
 pub struct WebSocket {
     pub io: TokioIo<hyper::upgrade::Upgraded>,
     protocol: String,
 }
 
 impl WebSocket {
-    /// `Err`: what it is refused with.
+    /// Opens a WebSocket. Returns the HTTP status as the error if the upgrade is rejected.
     async fn open(server: &Server, path: &str, protocols: &str) -> Result<WebSocket, u16> {
         WebSocket::of(server.client().await, path, protocols, "").await
     }
 
-    /// `origin`: of the page that asks.
+    /// Opens a WebSocket on behalf of a page from `origin`.
     pub async fn of(mut client: Client, path: &str, protocols: &str, origin: &str) -> Result<WebSocket, u16> {
         let mut request = Request::builder().uri(path).header("host", "localhost");
         let headers = [
@@ -52,13 +52,13 @@ impl WebSocket {
         Ok(WebSocket { io, protocol })
     }
 
-    /// Sends a message of at most 125 bytes, with a mask of zeros.
+    /// Sends a message of at most 125 bytes, with an all-zero mask.
     async fn say(&mut self, message: &str) {
         let head = [0x80 | BINARY, 0x80 | message.len() as u8, 0, 0, 0, 0];
         self.io.write_all(&[&head[..], message.as_bytes()].concat()).await.unwrap();
     }
 
-    /// The kind and the content of the next message.
+    /// Returns the opcode and payload of the next message.
     pub async fn next(&mut self) -> (u8, String) {
         let read = async {
             let mut head = [0; 2];
@@ -71,7 +71,7 @@ impl WebSocket {
             let mut content = vec![0; length as usize];
             self.io.read_exact(&mut content).await.unwrap();
             if head[0] & 15 == CLOSE {
-                // A good-bye of our own, with a mask of zeros.
+                // Reply with a close frame, with an all-zero mask.
                 self.io.write_all(&[0x80 | CLOSE, 0x80, 0, 0, 0, 0]).await.unwrap();
                 return (CLOSE, String::new());
             }
@@ -118,7 +118,7 @@ async fn who_signs_tokens_is_told_to_accounts_and_administrators() {
     let bearer = format!("authorization: Bearer {token}");
     let (mut nobody, mut admin) = (server.connect(None, "http/1.1").await.unwrap(), server.client().await);
     let mut node = server.connect(Some(&server.member("n1")), "http/1.1").await.unwrap();
-    // Where the keys are is told to all who have shown who they are, as in Kubernetes.
+    // As in Kubernetes, every authenticated user can discover where the keys are.
     for (path, others) in [("/.well-known/openid-configuration", 200), ("/openid/v1/jwks", 403)] {
         assert_eq!(nobody.get(path).await.code, 401, "{path}");
         assert_eq!(node.get(path).await.code, others, "{path}");
@@ -135,7 +135,7 @@ async fn who_signs_tokens_is_told_to_accounts_and_administrators() {
     server.end().await;
 }
 
-/// Clients send it first, and some programs ask for it as soon as they run.
+/// Clients send the terminal size first, and some programs query it as soon as they start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_begins_with_the_size_of_its_terminal() {
     let server = Server::start().await;
@@ -177,7 +177,7 @@ async fn terminals_are_for_who_may_and_not_for_pages_of_other_sites() {
     let account = json!({"kind": "ServiceAccount", "name": "robot", "namespace": "default"});
     let (roles, bindings) =
         (format!("{RBAC}/namespaces/default/roles"), format!("{RBAC}/namespaces/default/rolebindings"));
-    // The role is known once it lets its account do what it says.
+    // The role is in effect once its account can do what it grants.
     for (name, verb, may) in [("lister", "list", "pods"), ("reader", "get", "pods/p1")] {
         make(&mut admin, &roles, role(name, verb)).await;
         make(&mut admin, &bindings, binding(name, ("Role", name), account.clone())).await;
@@ -187,7 +187,7 @@ async fn terminals_are_for_who_may_and_not_for_pages_of_other_sites() {
     }
     make(&mut admin, &roles, role("runner", "create")).await;
     make(&mut admin, &bindings, binding("runner", ("Role", "runner"), account)).await;
-    // Without a WebSocket it is told that it needs one.
+    // Without a WebSocket, the error says that one is required.
     until(&mut robot, &[&bearer], exec, 400).await;
     let robot = server.connect(None, "http/1.1").await.unwrap();
     let mut socket = WebSocket::of(robot, exec, &protocols, "https://portal.example").await.unwrap();

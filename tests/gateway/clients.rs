@@ -1,5 +1,5 @@
-//! The official clients of other languages, and other kubectls than the machine's own. Python's and JavaScript's sessions lie in `tests/clients/`.
-//! Environment variables say where the clients are: `.ci/run` brings them.
+//! Tests with the official Python and JavaScript clients, whose scripts are in `tests/clients/`, and with other kubectl
+//! versions. `.ci/run` installs the clients and passes their locations in environment variables.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -12,10 +12,10 @@ use tokio::process::Command;
 use crate::fixture::Server;
 use crate::kubectl::{DEPLOYMENT, Kubectl};
 
-/// For a whole session, most of which is the start of its language and of the client.
+/// The timeout for a whole script. Most of the time goes to starting the interpreter and the client.
 const SESSION_MAX: Duration = Duration::from_secs(180);
 
-/// Where clients are. `None` when nobody says it, said aloud; a failure where nothing may be skipped.
+/// Returns the client location in `variable`, or logs a skip if it is unset. Panics instead if `PHALANX_REQUIRE_ALL=1`.
 fn place(variable: &str) -> Option<OsString> {
     let named = std::env::var_os(variable);
     if named.is_none() {
@@ -26,7 +26,7 @@ fn place(variable: &str) -> Option<OsString> {
     named
 }
 
-/// Runs a script that ends with 0 if all was as it expects.
+/// Runs a script and asserts that it exits with 0.
 async fn passes(session: &mut Command) {
     let ended = session.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = tokio::time::timeout(SESSION_MAX, ended).await.expect("it ends in time").expect("it starts");
@@ -41,7 +41,7 @@ async fn the_python_client_has_its_session() {
     server.node_and_pod().await;
     let mut session = Command::new("python3");
     session.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/session.py")).arg(server.kubeconfig());
-    // It keeps certificates and what it has discovered in files.
+    // The client writes certificates and its discovery cache to temporary files.
     passes(session.env("PYTHONPATH", client).env("TMPDIR", server.dir.path())).await;
     server.end().await;
 }
@@ -57,7 +57,7 @@ async fn the_javascript_client_has_its_session() {
     server.end().await;
 }
 
-/// What differs between versions: how they discover, apply, explain, and get into containers.
+/// Exercises what differs between kubectl versions: discovery, apply, explain and exec.
 async fn session(program: PathBuf) {
     let server = Server::start().await;
     server.node_and_pod().await;

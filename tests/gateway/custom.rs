@@ -1,4 +1,4 @@
-//! Custom kinds as clients see them. No controller runs here: the test accepts the names of definitions itself.
+//! Custom resources as clients see them. No controller runs here, so the test accepts the names of CRDs itself.
 
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ fn definition() -> Value {
     })
 }
 
-/// Does what the controller of definitions does.
+/// Accepts a CRD's names, as the CRD controller would.
 async fn accept(client: &mut Client, definition: &Value) {
     let status = json!({"acceptedNames": definition["spec"]["names"], "conditions": [{"type": "Established", "status": "True"}]});
     let path = format!("{DEFINITIONS}/widgets.example.org/status");
@@ -89,7 +89,7 @@ async fn a_definition_is_served_from_the_moment_its_names_are_accepted() {
     let scale = client.send("GET", &format!("{path}/scale"), &[table], "").await.json();
     assert_eq!((&scale["columnDefinitions"][1]["name"], &scale["rows"][0]["cells"][1]), (&json!("Desired"), &json!(3)));
 
-    // Each version shows the same object.
+    // Every version serves the same object.
     let beta = client.get("/apis/example.org/v1beta1/namespaces/default/widgets/w").await;
     assert!(beta.header("warning").contains("is deprecated; use example.org/v1 Widget"), "{}", beta.header("warning"));
     let beta = beta.json();
@@ -108,7 +108,7 @@ async fn a_definition_is_served_from_the_moment_its_names_are_accepted() {
         assert_eq!(refused.code, 415, "{name}: said before anybody looks for it");
     }
 
-    // While its definition ends, nothing new is taken.
+    // While the CRD is terminating, creation is rejected.
     let ending = client.send("DELETE", &format!("{DEFINITIONS}/widgets.example.org"), &[], "").await.json();
     assert_eq!(ending["metadata"]["finalizers"], json!(["customresourcecleanup.apiextensions.k8s.io"]));
     assert_eq!((client.post(WIDGETS, &widget).await.code, client.get(&path).await.code), (405, 200));

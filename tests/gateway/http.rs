@@ -1,4 +1,4 @@
-//! Requests as raw HTTP: what Kubernetes promises to every client.
+//! Raw HTTP tests of the behavior that Kubernetes guarantees to every client.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ async fn nobody_unknown_gets_more_than_health_and_the_door() {
     let stranger = Authority::create("other").unwrap().issue_client("admin", &["system:masters".to_owned()]).unwrap();
     let stranger = server.connect(Some(&stranger), "http/1.1").await;
     let refused = match stranger {
-        // With TLS 1.3 the client learns of the refusal with its first answer.
+        // With TLS 1.3, the client sees the rejection only when it reads the first response.
         Ok(mut client) => client.try_send("GET", "/version", &[], "").await.is_err(),
         Err(_) => true,
     };
@@ -97,7 +97,7 @@ async fn an_object_goes_through_its_life_over_both_versions_of_http() {
         assert_eq!(created.code, 201, "{}", created.text);
         let path = format!("{CONFIG_MAPS}/a");
         assert_eq!(client.get(&path).await.json(), created.json());
-        // A missing Content-Type is JSON.
+        // A missing Content-Type defaults to JSON.
         let mut changed = created.json();
         changed["data"]["x"] = "2".into();
         let updated = client.send("PUT", &path, &[], changed.to_string()).await;
@@ -262,7 +262,7 @@ async fn numbers_below_zero_mean_what_they_mean_to_kubernetes() {
         let made = client.post(CONFIG_MAPS, &config_map(name, json!({}))).await.json();
         version = made["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
     }
-    // Of a revision that does not exist yet a server speaks only after it has waited for it.
+    // The server waits for a future revision before it rejects the request.
     let mut early = server.client().await;
     let future = tokio::spawn(async move { early.get(&format!("{CONFIG_MAPS}/a?resourceVersion=99999999")).await });
     let seen = client.get(&format!("{CONFIG_MAPS}/a?resourceVersion={version}")).await;
@@ -321,7 +321,7 @@ async fn priorities_that_every_cluster_has_come_back_when_they_are_deleted() {
     let mut client = server.client().await;
     let all = |plural: &str| format!("/apis/flowcontrol.apiserver.k8s.io/v1/{plural}");
     let named = |plural: &str, name: &str| format!("{}?watch=1&fieldSelector=metadata.name%3D{name}", all(plural));
-    // Also if the server has not read them yet.
+    // This holds even if the server has not read them yet.
     for (plural, name) in [("prioritylevelconfigurations", "catch-all"), ("flowschemas", "exempt")] {
         let mut watch = server.client().await.lines(&named(plural, name), &[]).await;
         let before = watch.next().await.unwrap()["object"].take();
@@ -336,7 +336,7 @@ async fn priorities_that_every_cluster_has_come_back_when_they_are_deleted() {
         assert_eq!(after["spec"], before["spec"]);
         assert_ne!(after["metadata"]["uid"], before["metadata"]["uid"]);
     }
-    // One that names no level says so itself.
+    // A FlowSchema that names a missing priority level reports that in its status.
     let dangling = json!({"metadata": {"name": "mine"}, "spec": {"priorityLevelConfiguration": {"name": "none"}}});
     let made = client.post(&all("flowschemas"), &dangling).await;
     assert_eq!(made.code, 201, "{}", made.text);
@@ -364,7 +364,7 @@ async fn an_applied_object_is_made_merged_and_guarded() {
     let again = client.send("PATCH", &path("fieldManager=one"), APPLY, body.clone()).await;
     assert_eq!((again.code, again.json()), (200, made.json()));
 
-    // Who names no manager is known by his program.
+    // The field manager defaults to the program name in User-Agent.
     let agent = &["content-type: application/merge-patch+json", "user-agent: tool/1.2 (linux)"];
     let patched = client.send("PATCH", &path(""), agent, r#"{"data":{"m":"1"}}"#).await.json();
     assert_eq!(patched["metadata"]["managedFields"][1]["manager"], "tool");
@@ -416,7 +416,7 @@ async fn answers_come_in_the_form_that_was_asked_for() {
     let packed = client.send("GET", CONFIG_MAPS, &["accept-encoding: gzip"], "").await;
     assert_eq!((packed.code, packed.header("content-encoding")), (200, "gzip"));
     assert_eq!(client.get(CONFIG_MAPS).await.json()["kind"], "ConfigMapList", "who does not ask for it reads text");
-    // Bodies come as YAML too.
+    // Request bodies may also be YAML.
     let body = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: fromyaml}\ndata: {a: \"1\"}\n";
     let made = client.send("POST", CONFIG_MAPS, &["content-type: application/yaml"], body).await;
     assert_eq!(made.code, 201, "{}", made.text);
@@ -468,7 +468,7 @@ async fn a_watch_sends_each_event_at_once_and_ends_when_it_was_asked_to() {
 async fn stopping_ends_watches_and_followed_logs() {
     let server = Server::start().await;
     server.node_and_pod().await;
-    // As clients in Ruby ask.
+    // The legacy watch path, which Ruby clients use.
     let mut watch = server.client().await.lines("/api/v1/watch/namespaces", &[]).await;
     assert_eq!(watch.next().await.unwrap()["type"], "ADDED");
     let follow = "/api/v1/namespaces/default/pods/p1/log?follow=true&tailLines=5";
@@ -500,12 +500,12 @@ async fn logs_come_from_the_node_of_the_pod() {
 async fn garbage_and_giants_are_refused_and_the_server_lives_on() {
     let server = Server::start().await;
     let mut client = server.client().await;
-    // Also one that is still being sent when it is known to be too large: a broken pipe would tell nobody why.
+    // The client gets the error even while it is still sending. A broken pipe would hide the reason.
     for bytes in [3 * 1024 * 1024 + 1, 10 * 1024 * 1024] {
         let answer = client.send("POST", CONFIG_MAPS, &[], vec![b' '; bytes]).await;
         assert_eq!((answer.code, &answer.json()["reason"]), (413, &json!("RequestEntityTooLarge")));
     }
-    // Not for ever: this one is cut off, with or without an answer.
+    // Draining has a limit: this request is cut off, with or without a response.
     if let Ok(answer) = client.try_send("POST", CONFIG_MAPS, &[], vec![b' '; 64 * 1024 * 1024]).await {
         assert_eq!(answer.code, 413);
     }
@@ -521,7 +521,7 @@ async fn garbage_and_giants_are_refused_and_the_server_lives_on() {
         assert_eq!(answer.code, 400, "{media_type} {body:?}: {}", answer.text);
     }
     assert_eq!(client.send("POST", CONFIG_MAPS, &["content-type: text/html"], "<p>").await.code, 415);
-    // Kubernetes counts no labels.
+    // Kubernetes does not limit the number of labels.
     let mut labelled = config_map("labelled", json!({}));
     labelled["metadata"]["labels"] = (0..10_000).map(|n| (format!("l{n}"), n.to_string())).collect();
     assert_eq!(client.post(CONFIG_MAPS, &labelled).await.code, 201);
@@ -536,7 +536,8 @@ async fn garbage_and_giants_are_refused_and_the_server_lives_on() {
     server.end().await;
 }
 
-/// Reads the frames of HTTP/2 (RFC 9113, 4.1) up to the end of the answer on this stream. None may be of another one, or a reset.
+/// Reads HTTP/2 frames (RFC 9113, 4.1) until the response on `stream` ends. Panics on a reset or a frame of another
+/// stream.
 async fn answered(io: &mut (impl AsyncReadExt + Unpin), stream: u8) {
     const RESET: u8 = 3;
     loop {
@@ -545,7 +546,7 @@ async fn answered(io: &mut (impl AsyncReadExt + Unpin), stream: u8) {
         let mut rest = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
         io.read_exact(&mut rest).await.unwrap();
         let (kind, flags, of) = (head[3], head[4], head[8]);
-        // The others are about the whole connection.
+        // Frames on stream 0 apply to the whole connection.
         if of != 0 {
             assert!(of == stream && kind != RESET, "a frame of type {kind} on stream {of}");
             if flags & 1 == 1 {
@@ -555,7 +556,7 @@ async fn answered(io: &mut (impl AsyncReadExt + Unpin), stream: u8) {
     }
 }
 
-/// By hand, for clients hide what curl stumbles over: a reset behind the answer.
+/// Uses raw frames, because client libraries hide what breaks curl: a reset after the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_refused_over_http2_hears_it_at_once_and_may_end_what_he_sends() {
     let server = Server::start().await;
@@ -564,25 +565,25 @@ async fn who_is_refused_over_http2_hears_it_at_once_and_may_end_what_he_sends() 
     let frame = |kind: u8, flags: u8, stream: u8, of: &[u8]| {
         [&[0, 0, length(of), kind, flags, 0, 0, 0, stream][..], of].concat()
     };
-    // With method and scheme from HPACK's table, and then `:authority` and `:path`.
+    // The method and scheme come from the HPACK static table, followed by `:authority` and `:path`.
     let asks = |method: u8, path: &str| {
         [&[method, 0x87, 1, 9][..], b"localhost", &[4, length(path.as_bytes())], path.as_bytes()].concat()
     };
     let begin = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    // Nobody unknown may ask this, whatever the body will be.
+    // Anonymous clients may not make this request, whatever its body.
     let refused = frame(1, 4, 1, &asks(0x83, "/api/v1/namespaces"));
     io.write_all(&[begin, frame(4, 0, 0, b""), refused].concat()).await.unwrap();
     answered(&mut io, 1).await;
     let rest = frame(0, 1, 1, b"{}");
     io.write_all(&[rest, frame(1, 5, 3, &asks(0x82, "/livez"))].concat()).await.unwrap();
-    // A reset of the first would come before this.
+    // A reset of the first stream would arrive before this response.
     answered(&mut io, 3).await;
     server.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_who_keep_a_server_waiting_are_hung_up_on() {
-    // A server for each wait, which has time for all else: so has a busy machine.
+    // Use one server per timeout, with all other timeouts long enough for a busy machine.
     let (long, short) = (2 * WAIT, Duration::from_millis(100));
     let patient = Patience { handshake: long, join: long, stranger: long };
     let with = |patience| {
@@ -591,7 +592,7 @@ async fn strangers_who_keep_a_server_waiting_are_hung_up_on() {
     };
     let server = with(Patience { handshake: short, ..patient }).await;
     let mut without_handshake = tokio::net::TcpStream::connect(server.address).await.unwrap();
-    // However the connection ends.
+    // Any kind of close is acceptable.
     let _ = tokio::time::timeout(WAIT, without_handshake.read_to_end(&mut Vec::new())).await.expect("it is closed");
     server.end().await;
 
@@ -610,14 +611,14 @@ async fn strangers_who_keep_a_server_waiting_are_hung_up_on() {
     let mut known = server.client().await;
     let without_request = tls(server.address, root).await;
     let mut in_its_head = tls(server.address, root).await;
-    // It may be closed already.
+    // The connection may already be closed.
     let _ = in_its_head.write_all(b"GET /readyz HTTP/1.1\r\nhost: local").await;
     let mut nothing = Vec::new();
     for mut stream in [without_request, in_its_head] {
         let _ = tokio::time::timeout(WAIT, stream.read_to_end(&mut nothing)).await.expect("it is closed");
     }
     assert!(nothing.is_empty(), "{nothing:?}");
-    // Whoever is known may be silent for longer.
+    // An authenticated client may stay idle for longer.
     assert_eq!(known.get("/readyz").await.text, "ok");
     server.end().await;
 }
@@ -656,9 +657,9 @@ async fn discovery_is_served_whole_and_in_pieces() {
     let url = index["paths"]["apis/apps/v1"]["serverRelativeURL"].as_str().unwrap().to_owned();
     let document = client.get(&url).await;
     assert!(document.json()["paths"].is_object());
-    // Clients in Go ask again for what has no age.
+    // Go clients refetch a response that has no max-age.
     assert_eq!(document.header("cache-control"), "public, max-age=31536000, immutable");
-    // What another text is called by must not name this one for a year.
+    // A URL without this document's hash must not be cached for a year.
     for other in ["/openapi/v3/apis/apps/v1?hash=0", "/openapi/v3/apis/apps/v1"] {
         let document = client.get(other).await;
         assert_eq!((document.code, document.header("cache-control")), (200, "public"), "{other}");
@@ -704,7 +705,7 @@ async fn what_is_used_is_told_of_those_whose_nodes_answer() {
     let none = client.get(&format!("{path}?labelSelector=of%3Dsilent")).await.json();
     assert_eq!(none["items"], json!([]));
     assert_eq!(client.get("/apis/metrics.k8s.io/v1beta1/namespaces/default/pods").await.json()["items"], json!([]));
-    // What a kubelet says at length, and nothing else of it.
+    // The proxy serves the kubelet's statistics and metrics, and none of its other endpoints.
     for (path, code, said) in [
         ("n1/proxy/stats/summary", 200, "\"nodeName\":\"n1\""),
         ("n1/proxy/metrics/cadvisor", 200, "# TYPE container_cpu_usage_seconds_total counter\n"),

@@ -1,5 +1,5 @@
-//! Each kind through each request that discovery promises for it, as the generic test of Kubernetes' own conformance program goes about it. The
-//! objects are the examples that the kinds give in their files.
+//! Sends every request that discovery advertises for every kind, like the generic test of the Kubernetes conformance
+//! suite. The objects are the examples in each kind's source file.
 
 use futures::StreamExt;
 use http_body_util::{BodyExt, Full};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::fixture::{Client, Server};
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
-/// Kinds that are tried at the same time.
+/// The number of kinds tested concurrently.
 const AT_ONCE: usize = 8;
 
 struct Round {
@@ -19,7 +19,7 @@ struct Round {
 }
 
 impl Round {
-    /// Sends `METHOD PATH`, and notes any answer but the expected one.
+    /// Sends `METHOD PATH` and records a failure if the status is not `expected`.
     async fn ask(&mut self, expected: u16, request: &str, media_type: &str, body: &Value) -> Value {
         let (method, path) = request.split_once(' ').unwrap();
         let header = format!("content-type: application/{media_type}");
@@ -35,7 +35,8 @@ impl Round {
         self.ask(200, &format!("GET {path}"), "json", &Value::Null).await
     }
 
-    /// Writes what it reads, with these labels too; anew where somebody else was faster, as a status is.
+    /// Reads the object and writes it back with these labels added. Retries on a conflict, such as with a status
+    /// update.
     async fn put(&mut self, path: &str, labels: &[&str]) {
         loop {
             let mut object = self.get(path).await;
@@ -50,7 +51,7 @@ impl Round {
         }
     }
 
-    /// What a client reads that takes protobuf alone.
+    /// Reads an object as a client that accepts only protobuf.
     async fn get_protobuf(&mut self, kinds: &Kinds, path: &str) -> Value {
         let request = Request::get(path).header("host", "localhost").header("accept", PROTOBUF);
         let answer = self.client.open(request.body(Full::default()).unwrap()).await.unwrap();
@@ -66,7 +67,7 @@ impl Round {
     }
 }
 
-/// Without all that protobuf leaves out: what is zero, false or empty.
+/// Removes what protobuf omits: zero, false and empty values.
 fn bare(value: &Value) -> Value {
     let is_something = |value: &Value| match value {
         Value::Null => false,
@@ -86,10 +87,10 @@ fn bare(value: &Value) -> Value {
     }
 }
 
-/// One object from its creation to its end, while somebody watches. Says what was wrong.
+/// Takes one object from creation to deletion with a watch open, and returns the failures.
 async fn round(server: &Server, kind: &Kind, mut object: Value) -> Vec<String> {
     let version = kind.api_version();
-    // Two versions of one kind show each other's objects.
+    // Two versions of a kind serve the same objects.
     let label = version.replace('/', ".");
     let name = object["metadata"]["name"].as_str().unwrap_or("a").to_owned();
     object["metadata"] = json!({"name": name, "labels": {"round": label}});
@@ -120,12 +121,12 @@ async fn round(server: &Server, kind: &Kind, mut object: Value) -> Vec<String> {
     }
     let (seen, read) = loop {
         let (seen, read) = (round.get(&one).await, round.get_protobuf(server.registry.kinds(), &one).await);
-        // Unless somebody wrote a status between the two.
+        // Skip the comparison if a status update happened between the two reads.
         if round.get(&one).await["metadata"]["resourceVersion"] == seen["metadata"]["resourceVersion"] {
             break (seen, read);
         }
     };
-    // Namespaces have a label more, their name.
+    // Namespaces have one extra label, their name.
     let is_labelled = |by: &str| seen["metadata"]["labels"][by] == "1";
     let by_all = ["put", "strategic", "merge", "json", "apply"].into_iter().all(is_labelled);
     round.check(by_all, format!("{one}: {seen}"));
@@ -143,7 +144,7 @@ async fn round(server: &Server, kind: &Kind, mut object: Value) -> Vec<String> {
     loop {
         let event = watch.next().await.unwrap_or_else(|| panic!("{one}: the watch has ended"));
         told += event["type"].as_str().unwrap_or_default();
-        // Some wait for a controller, and there is none here.
+        // Some deletions wait for a controller, and none runs here.
         if event["type"] == "DELETED" || !event["object"]["metadata"]["deletionTimestamp"].is_null() {
             break;
         }
@@ -157,7 +158,7 @@ async fn round(server: &Server, kind: &Kind, mut object: Value) -> Vec<String> {
 async fn every_kind_takes_every_request_that_discovery_promises() {
     let server = Server::start().await;
     let mut rounds = Vec::new();
-    // Reviews are answered, and not kept.
+    // Skip reviews, which are not stored.
     for kind in server.registry.kinds().iter().filter(|kind| kind.allows("create") && kind.allows("get")) {
         let mut object = yaml::value(kind.example).unwrap_or_else(|why| panic!("{}: {why}", kind.kind));
         object["apiVersion"] = kind.api_version().into();

@@ -1,4 +1,4 @@
-//! With the real kubectl, where there is one: the commands of every day.
+//! Everyday commands with the real kubectl, if it is installed.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -24,7 +24,7 @@ spec:
       - {name: c, image: 'nginx:1', ports: [{containerPort: 80}]}
 ";
 
-/// A kubectl that talks to one server.
+/// A kubectl configured for one server.
 pub struct Kubectl {
     program: PathBuf,
     config: PathBuf,
@@ -32,7 +32,7 @@ pub struct Kubectl {
 }
 
 impl Kubectl {
-    /// `None` when there is no kubectl, said aloud; a failure where nothing may be skipped.
+    /// Returns `None` and logs a skip if kubectl is missing. Panics instead if `PHALANX_REQUIRE_ALL=1`.
     pub async fn of(server: &Server) -> Option<Kubectl> {
         let found = Command::new("kubectl").args(["version", "--client"]).output().await;
         if found.is_ok_and(|output| output.status.success()) {
@@ -53,7 +53,7 @@ impl Kubectl {
             .arg(format!("--kubeconfig={}", self.config.display()))
             .arg(format!("--cache-dir={}", self.dir.join("cache").display()))
             .args(arguments)
-            // ApplySets are still an offer to who asks for them.
+            // ApplySets are still opt-in.
             .env("KUBECTL_APPLYSET", "true")
             .stdin(Stdio::null())
             .kill_on_drop(true);
@@ -68,7 +68,7 @@ impl Kubectl {
         (output.status.success(), String::from_utf8(text).unwrap())
     }
 
-    /// Runs a command that must succeed; words are split at blanks.
+    /// Runs a command, split at spaces, and asserts that it succeeds.
     pub async fn run(&self, line: &str) -> String {
         let (success, text) = self.output(line).await;
         assert!(success, "kubectl {line}: {text}");
@@ -109,7 +109,7 @@ async fn objects_are_made_shown_and_changed_with_kubectl() {
     for resource in ["configmaps", "nodes", "pods", "deployments", "replicasets", "leases", "events"] {
         assert!(resources.contains(resource), "{resources}");
     }
-    // Typed creates come as protobuf.
+    // kubectl sends typed creates as protobuf.
     kubectl.says("create configmap cm --from-literal=a=b", "configmap/cm created").await;
     kubectl.fails("create configmap cm --from-literal=a=b", "configmaps \"cm\" already exists").await;
     kubectl.says("create secret generic s --from-literal=p=q", "secret/s created").await;
@@ -184,7 +184,7 @@ async fn the_server_applies_for_kubectl() {
     kubectl.says("get deployment web -o yaml --show-managed-fields", "subresource: scale").await;
     assert!(!kubectl.run("get deployment web -o yaml").await.contains("managedFields"));
 
-    // Back to the client's own way, and to the server's again.
+    // Switch to client-side apply, then back to server-side apply.
     kubectl.run(&format!("apply -f {second}")).await;
     kubectl.run(&format!("diff -f {second}")).await;
     kubectl.run(&format!("apply --server-side --force-conflicts -f {second}")).await;
@@ -356,7 +356,7 @@ metadata: {name: reader, namespace: default}
 rules: [{apiGroups: [''], resources: [pods], verbs: [delete]}]
 ";
 
-/// As Kubernetes' manual asks it.
+/// The review from the Kubernetes documentation.
 const REVIEW: &str = "
 apiVersion: authorization.k8s.io/v1
 kind: SelfSubjectAccessReview
@@ -404,7 +404,7 @@ async fn roles_are_made_and_asked_about_with_kubectl() {
     kubectl.says(&format!("create -f {review} -o yaml"), "allowed: true").await;
     let more = kubectl.file("role.yaml", ROLE);
     kubectl.says(&format!("auth reconcile -f {more}"), "missing rules added").await;
-    // The server learns of it a moment later.
+    // The server picks up the change asynchronously.
     while !kubectl.output("auth can-i delete pods --as=system:serviceaccount:default:robot").await.0 {}
     kubectl
         .fails(
@@ -427,7 +427,7 @@ async fn pods_are_debugged_and_evicted_with_kubectl() {
     server.end().await;
 }
 
-/// As Python does from 3.13 on, and others that keep to RFC 5280.
+/// Verifies strictly according to RFC 5280, as Python does since 3.13.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_strict_client_takes_the_certificate() {
     const ASK: &str = "

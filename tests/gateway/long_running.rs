@@ -1,4 +1,4 @@
-//! What goes on for long, and until when its user has a right to it.
+//! Long-running requests, which must end when their credentials become invalid.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ use crate::roles::{RBAC, binding, make, token, until};
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
 
-/// This machine's clock, and so many seconds more.
+/// The system clock plus an offset in seconds.
 #[derive(Debug, Default)]
 struct Later(AtomicU64);
 
@@ -31,7 +31,7 @@ impl TimeProvider for Later {
     }
 }
 
-/// Reads until the other side ends a connection, however it does that.
+/// Reads until the peer closes the connection, cleanly or not.
 async fn ends(io: &mut TokioIo<hyper::upgrade::Upgraded>) {
     let _ = tokio::time::timeout(WAIT, io.read_to_end(&mut Vec::new())).await.expect("it ends in time");
 }
@@ -115,7 +115,7 @@ async fn what_is_open_by_a_token_ends_when_its_key_is_refused() {
     server.end().await;
 }
 
-/// As with Kubernetes: who has another certificate by then need not begin anew.
+/// As in Kubernetes, open requests continue, so a client that has renewed its certificate need not restart them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_that_ends_is_refused_from_the_next_request_on() {
     let server = Server::start().await;
@@ -133,7 +133,7 @@ async fn a_certificate_that_ends_is_refused_from_the_next_request_on() {
     let refused = client.get("/version").await;
     let said = refused.json()["message"].as_str().unwrap_or_default().to_owned();
     assert!(refused.code == 401 && said.starts_with("your certificate ended on "), "{}", refused.text);
-    // By the first gateway, whose clock is another.
+    // Use the first gateway, whose clock is not offset.
     assert_eq!(server.client().await.post(&maps, &json!({"metadata": {"name": "m"}})).await.code, 201);
     assert_eq!(watch.next().await.unwrap()["object"]["metadata"]["name"], "m");
     gateway.shutdown().await;

@@ -1,4 +1,4 @@
-//! The gateway as clients see it: over TLS, against a real store. `verbs`: the same for the verbs as a user types them.
+//! Tests the gateway as clients see it, over TLS and with a real store. `verbs` does the same for the CLI commands.
 
 mod browser;
 mod clients;

@@ -1,4 +1,4 @@
-//! What a node, a pod and an impersonated user get over HTTPS: asked as somebody who may not, too.
+//! Authorization of nodes, pods and impersonated users over HTTPS, for both allowed and forbidden requests.
 
 use serde_json::{Value, json};
 
@@ -10,8 +10,8 @@ fn container() -> Value {
     json!([{"name": "c", "image": "i"}])
 }
 
-/// Nodes `n1` and `n2`; a pod on `n1` that names the Secret `key`, the ConfigMap `settings` and the claim `data`, and one on `n2` that
-/// names nothing but its account.
+/// Creates the nodes `n1` and `n2`. The pod on `n1` references the Secret `key`, the ConfigMap `settings` and the claim
+/// `data`. The pod on `n2` references only its ServiceAccount.
 async fn two_nodes() -> Server {
     let server = Server::start().await;
     let secret = |name: &str| json!({"kind": "Secret", "metadata": {"name": name}, "stringData": {"a": "hush"}});
@@ -92,14 +92,14 @@ async fn a_node_reads_what_its_pods_name_and_no_other_node_does() {
     for path in ["/api/v1/secrets", "/api/v1/nodes", "/api/v1/persistentvolumes/spare", "/apis/apps/v1/deployments"] {
         assert_eq!(n1.get(path).await.code, 403, "{path}");
     }
-    // What everybody may see who is known, and what is for administrators.
+    // Paths for every authenticated user, and paths for administrators only.
     for path in ["/version", "/api", "/apis", "/openapi/v3", "/healthz", "/api/v1/services"] {
         assert_eq!(n2.get(path).await.code, 200, "{path}");
     }
     for path in ["/metrics", "/debug/pprof", "/logs", "/phalanx/v1/status", "/phalanx/v1/tree"] {
         assert_eq!(n2.get(path).await.code, 403, "{path}");
     }
-    // A machine that only votes has a node's name, and no pods.
+    // A witness has a node's name but no pods.
     let witness = server.authority.issue_client("system:node:n2", &["phalanx:witnesses".to_owned()]).unwrap();
     let mut witness = server.connect(Some(&witness), "http/1.1").await.unwrap();
     for path in ["/api/v1/services", "/api/v1/nodes/n2", &format!("{DEFAULT}/secrets/key")] {
@@ -109,7 +109,7 @@ async fn a_node_reads_what_its_pods_name_and_no_other_node_does() {
     let watch = format!("{DEFAULT}/pods?watch=1&fieldSelector=spec.nodeName%3Dn1");
     assert_eq!(n2.get(&watch).await.code, 403);
     assert_eq!(n1.lines(&watch, &[]).await.next().await.unwrap()["object"]["metadata"]["name"], "p1");
-    // A pod that comes later brings what it names within reach.
+    // A new pod gives its node access to the objects that it references.
     let mut admin = server.client().await;
     let from = json!([{"name": "c", "image": "i", "envFrom": [{"secretRef": {"name": "other"}}]}]);
     let pod = json!({"metadata": {"name": "late"}, "spec": {"nodeName": "n2", "containers": from}});
@@ -144,7 +144,7 @@ async fn a_node_writes_what_is_its_own() {
     let status = json!({"status": {"message": "here"}});
     let pod = format!("{DEFAULT}/pods/p2");
     assert_eq!(n1.patch(&format!("{pod}/status"), &status).await.code, 403);
-    // A patch that only tests would tell what is there.
+    // A patch with only `test` operations would leak the object's contents.
     let test = json!([{"op": "test", "path": "/spec/nodeName", "value": "n1"}]).to_string();
     let probed = n1.send("PATCH", &format!("{pod}/status"), &["content-type: application/json-patch+json"], test).await;
     assert_eq!(probed.code, 403, "{}", probed.text);
@@ -257,7 +257,7 @@ async fn connections_of_a_member_that_is_removed_end() {
     let cut = async { while n1.try_send("GET", "/version", &[], "").await.is_ok() {} };
     tokio::time::timeout(WAIT, cut).await.expect("it is cut off");
     assert_eq!(n2.get("/version").await.code, 200);
-    // It is told why when it comes again.
+    // When the node reconnects, the error gives the reason.
     let refused = node(&server, "n1").await.get("/version").await;
     assert!(refused.code == 401 && message(&refused).contains("system:node:n1 was removed"), "{}", refused.text);
     server.end().await;
@@ -274,7 +274,7 @@ async fn only_an_administrator_removes_members() {
     let token = server.registry.issue_token("default", "default", &order).await.unwrap().token;
     assert_eq!(nobody.send("DELETE", path, &[], "").await.code, 401);
     assert_eq!(nobody.send("DELETE", path, &[&format!("authorization: Bearer {token}")], "").await.code, 403);
-    // This server's view has nothing that could be removed.
+    // This fixture has no members to remove.
     assert_eq!(server.client().await.send("DELETE", path, &[], "").await.code, 405);
     server.end().await;
 }

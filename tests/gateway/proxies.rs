@@ -1,4 +1,4 @@
-//! HTTP to pods, by way of the API.
+//! HTTP requests to pods through the API server's proxy.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use crate::fixture::{Client, Nodes, Server, WAIT};
 
-/// The pod `web`, and a service of this name with two ports.
+/// Starts a server with the pod `web` and a Service `web` with two ports.
 async fn server() -> Server {
     let server = Server::start().await;
     server.node_and_pod().await;
@@ -83,7 +83,7 @@ async fn requests_go_to_pods_and_services_with_any_method_and_come_back() {
         assert!(answer.code == code && answer.text.contains(why), "{path}: {} {}", answer.code, answer.text);
     }
 
-    // Whom no role lets.
+    // A user without any role.
     let jane = server.authority.issue_client("jane", &[]).unwrap();
     let mut jane = server.connect(Some(&jane), "http/1.1").await.unwrap();
     for path in ["pods/web/proxy/", "services/web:http/proxy/"] {
@@ -121,7 +121,7 @@ async fn api_servers_of_others_know_whom_to_believe_before_anybody_names_them() 
                       "metadata": {"name": "kube-root-ca.crt", "namespace": "kube-system"}});
     let kind = server.registry.kind_of(&root).unwrap();
     server.registry.create(&kind, Some("kube-system"), root, &Default::default()).await.unwrap();
-    // One that begins now finds the cluster's authority at once.
+    // A gateway that starts now finds the cluster's CA immediately.
     let config = server.config(Listen::Address("127.0.0.1:0".parse().unwrap()), &server.member("s2"));
     let gateway = Gateway::start(config).await.unwrap();
     let mut client = server.client().await;
@@ -140,7 +140,7 @@ async fn api_servers_of_others_know_whom_to_believe_before_anybody_names_them() 
     server.end().await;
 }
 
-/// Machines that let nobody into their pods but by the port 8443, and keep them waiting. Tells when somebody comes.
+/// Fake nodes that accept connections only on port 8443. Any other attempt triggers the notification and hangs.
 struct Slow(Arc<Notify>);
 
 #[async_trait]
@@ -172,7 +172,7 @@ impl NodeAccess for Slow {
 
 const FLUNDERS: &str = "/apis/wardle.example/v1/namespaces/default/flunders";
 
-/// A gateway that begins on such machines, and a client of it. Flunders are served behind this port of the service `web`.
+/// Starts a gateway with [`Slow`] nodes and connects a client. Flunders are served at `port` of the Service `web`.
 async fn gateway_to_flunders(server: &Server, port: u16) -> (GatewayHandle, Client, Arc<Notify>) {
     let behind = json!({"namespace": "default", "name": "web", "port": port});
     let spec = json!({"group": "wardle.example", "version": "v1", "groupPriorityMinimum": 1000, "versionPriority": 10,
@@ -239,7 +239,7 @@ async fn an_api_server_of_others_serves_its_kinds_beside_the_clusters_own() {
         assert!(Instant::now() < deadline, "never available: {service}");
         tokio::task::yield_now().await;
     }
-    // What is known of it changes a moment after that was written.
+    // Routing changes shortly after the status is written.
     let flunders = "/apis/wardle.example/v1/namespaces/default/flunders";
     while client.get(flunders).await.code != 200 {
         assert!(Instant::now() < deadline, "never served");
@@ -248,7 +248,8 @@ async fn an_api_server_of_others_serves_its_kinds_beside_the_clusters_own() {
     assert_eq!(client.get(flunders).await.text, format!("8443 GET {flunders} \"\" falseadmin"));
     let list = client.get("/apis/wardle.example/v1").await.json();
     assert_eq!(list["resources"][0]["kind"], "Flunder");
-    // What it does not list is its own business, too, but for paths that it would read in another way.
+    // Resources that the aggregated server does not list are also forwarded, except for paths that it would parse
+    // differently.
     let metric = "/apis/wardle.example/v1/namespaces/default/pods/*/requests";
     assert_eq!(client.get(metric).await.text, format!("8443 GET {metric} \"\" falseadmin"));
     assert_eq!(client.get(&format!("{flunders}/a%2Fstatus")).await.code, 404);
@@ -260,7 +261,7 @@ async fn an_api_server_of_others_serves_its_kinds_beside_the_clusters_own() {
     let mut jane = server.connect(Some(&jane), "http/1.1").await.unwrap();
     assert_eq!(jane.get(flunders).await.code, 403);
 
-    // The cluster's own autoscalers ask others, too.
+    // The cluster's autoscalers also query aggregated APIs.
     let spec = json!({"group": "custom.metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100,
                       "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "web"}});
     let made =

@@ -1,4 +1,4 @@
-//! What roles give to users and to the tokens of ServiceAccounts: asked as somebody who may, and as somebody who may not.
+//! RBAC for users and ServiceAccount tokens, for both allowed and forbidden requests.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ fn message(answer: &Answer) -> String {
     answer.json()["message"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Makes an object, which must succeed.
+/// Creates an object and asserts that it succeeds.
 pub async fn make(client: &mut Client, path: &str, object: Value) {
     let made = client.post(path, &object).await;
     assert_eq!(made.code, 201, "{path}: {}", made.text);
@@ -25,14 +25,14 @@ pub fn binding(name: &str, role: (&str, &str), subject: Value) -> Value {
     json!({"metadata": {"name": name}, "roleRef": {"kind": role.0, "name": role.1}, "subjects": [subject]})
 }
 
-/// A ServiceAccount's token as a header.
+/// Returns a ServiceAccount's token as an Authorization header.
 pub async fn token(server: &Server, admin: &mut Client, name: &str) -> String {
     make(admin, &format!("{DEFAULT}/serviceaccounts"), json!({"metadata": {"name": name}})).await;
     let token = server.registry.issue_token("default", name, &TokenOrder::default()).await.unwrap().token;
     format!("authorization: Bearer {token}")
 }
 
-/// Asks until the answer has this code: the gateway learns of a new role a moment after it was made.
+/// Retries until the response has this code, because the gateway picks up new roles asynchronously.
 pub async fn until(client: &mut Client, headers: &[&str], path: &str, code: u16) {
     let deadline = Instant::now() + WAIT;
     loop {
@@ -72,15 +72,15 @@ async fn an_operator_does_what_its_role_says_and_nothing_else() {
         ("GET", "/api/v1/namespaces/kube-system/configmaps"),
         ("GET", "/api/v1/configmaps"),
         ("GET", &format!("{RBAC}/clusterroles")),
-        // A binding in a namespace gives nothing that is in none.
+        // A RoleBinding grants no cluster-scoped access.
         ("GET", "/phalanx/v1/status"),
         ("GET", "/phalanx/v1/tree"),
         ("DELETE", "/phalanx/v1/members/n2"),
-        // What was is as secret as what is.
+        // History is as protected as the current state.
         ("GET", "/phalanx/v1/at/1/api/v1/namespaces/default/secrets"),
         ("GET", "/phalanx/v1/history/api/v1/namespaces/default/secrets/s"),
         ("DELETE", "/phalanx/v1/history/api/v1/namespaces/default/configmaps/m"),
-        // Nor does the server read for it what it may not read itself.
+        // `why` does not read objects that the caller cannot read.
         ("GET", "/phalanx/v1/why/api/v1/namespaces/default/secrets/s"),
         ("GET", "/metrics"),
         ("GET", "/metrics/state"),
@@ -95,7 +95,7 @@ async fn an_operator_does_what_its_role_says_and_nothing_else() {
         assert_eq!(refused.code, 403, "{method} {path}: {}", refused.text);
         assert!(message(&refused).contains("User \"system:serviceaccount:default:robot\" cannot"), "{}", refused.text);
     }
-    // It may create and it may not patch, nor create by a patch.
+    // The account may create but not patch, and cannot create through a patch either.
     let apply = [bearer[0], "content-type: application/apply-patch+yaml"];
     assert_eq!(robot.send("PATCH", &format!("{one}?fieldManager=a"), &apply, "{}").await.code, 403);
 
@@ -104,7 +104,7 @@ async fn an_operator_does_what_its_role_says_and_nothing_else() {
     until(&mut robot, &bearer, "/phalanx/v1/status", 200).await;
     assert_eq!(robot.send("GET", "/phalanx/v1/tree", &bearer, "").await.code, 403);
 
-    // Prometheus is told of what it may list, and of nothing else.
+    // Prometheus sees only the resources that it may list.
     let rules = json!([{"apiGroups": [""], "resources": ["nodes"], "verbs": ["list"]},
                        {"apiGroups": [""], "resources": ["nodes/metrics"], "verbs": ["get"]}]);
     make(&mut admin, &format!("{RBAC}/clusterroles"), json!({"metadata": {"name": "counter"}, "rules": rules})).await;
@@ -164,7 +164,7 @@ async fn who_administers_a_namespace_gives_away_no_more_than_that() {
     assert_eq!(eve.get(DEFAULT).await.code, 200, "her namespace, too");
     assert_eq!(eve.get("/api/v1/namespaces").await.code, 403);
 
-    // A role and a binding to it, one right after the other.
+    // Create a role and immediately bind it.
     let role = |verb: &str, resource: &str| {
         let rule = json!({"apiGroups": [""], "resources": [resource], "verbs": [verb]});
         json!({"metadata": {"name": format!("{verb}-{resource}")}, "rules": [rule]})
@@ -182,7 +182,7 @@ async fn who_administers_a_namespace_gives_away_no_more_than_that() {
     let wider = json!({"rules": [{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}]});
     assert_eq!(eve.patch(&own("roles/get-secrets"), &wider).await.code, 403);
 
-    // She may be the accounts of her namespace, and nobody else.
+    // The user may impersonate only the ServiceAccounts of her namespace.
     let account = ["impersonate-user: system:serviceaccount:default:any"];
     assert_eq!(eve.send("GET", "/version", &account, "").await.code, 200);
     assert_eq!(eve.send("GET", &format!("{DEFAULT}/secrets"), &account, "").await.code, 403);
@@ -229,7 +229,7 @@ async fn reviews_tell_who_somebody_is_and_what_they_may_do() {
     let nothing = admin.post(access, &json!({"spec": {"user": "bob"}})).await;
     assert_eq!((nothing.code, nothing.json()["reason"].as_str()), (422, Some("Invalid")), "{}", nothing.text);
 
-    // Who asks about others needs a right for it; about oneself everybody may.
+    // Reviewing another user requires permission. Every user may review their own access.
     let mut robot = server.connect(None, "http/1.1").await.unwrap();
     let headers = [bearer.as_str(), "content-type: application/json"];
     let token = json!({"spec": {"token": bearer.split(' ').next_back()}}).to_string();
@@ -260,7 +260,7 @@ async fn reviews_tell_who_somebody_is_and_what_they_may_do() {
     assert_eq!(known["status"]["audiences"], json!(["https://kubernetes.default.svc"]));
     let stranger = admin.post(path, &json!({"spec": {"token": "a.b.c"}})).await.json();
     assert_eq!(stranger["status"], json!({"error": "invalid bearer token"}));
-    // Nothing of it is kept.
+    // Reviews are not stored.
     assert_eq!(admin.get(path).await.code, 405);
     server.end().await;
 }
@@ -296,7 +296,7 @@ async fn a_machine_shows_itself_by_a_bootstrap_token_for_as_long_as_that_is_ther
     server.end().await;
 }
 
-/// Each request that there is for a kind, as method and path.
+/// Returns the method and path of every request that a kind supports.
 fn requests(kind: &Kind) -> Vec<(&'static str, String)> {
     let root = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
     let place = if kind.namespaced { "/namespaces/default" } else { "" };

@@ -1,4 +1,5 @@
-//! What each verb prints, and with which exit code: the real binary against a server with a real store, without machines.
+//! The output and exit code of each command, using the real binary against a server with a real store and no real
+//! nodes.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -52,7 +53,7 @@ impl Phalanx {
 
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
-        // Words are split at blanks; what stands in single quotes is one word.
+        // Split at spaces, except inside single quotes.
         for (i, part) in line.split('\'').enumerate() {
             match i % 2 {
                 0 => drop(command.args(part.split_whitespace())),
@@ -79,7 +80,7 @@ impl Phalanx {
         }
     }
 
-    /// Must succeed; gives standard output.
+    /// Asserts that the command succeeds, and returns its standard output.
     async fn ok(&self, line: &str) -> String {
         let said = self.run(line).await;
         assert_eq!(said.code, 0, "{line}: {}{}", said.out, said.err);
@@ -90,7 +91,7 @@ impl Phalanx {
         assert_eq!(self.ok(line).await, expected, "{line}");
     }
 
-    /// Must fail with one line that holds this.
+    /// Asserts that the command fails with one line that contains `expected`.
     async fn fails(&self, line: &str, expected: &str) {
         let said = self.run(line).await;
         assert_eq!(said.code, 1, "{line}: {}{}", said.out, said.err);
@@ -119,7 +120,7 @@ async fn apply_creates_configures_and_leaves_unchanged() {
     phalanx.says("apply view-last-applied deploy/web -o jsonpath={.spec.replicas}", "2\n").await;
     phalanx.says("apply set-last-applied -f web.yaml", "set-last-applied web: no changes required.\n").await;
     phalanx.says("label --local -f web.yaml tier=front -o jsonpath={.metadata.labels.tier}", "front\n").await;
-    // What others set stays; what the manifest changes, changes.
+    // Fields set by others are kept, and changes to the manifest are applied.
     phalanx.says("annotate deploy/web note=mine", "deployment.apps/web annotated\n").await;
     phalanx.file("web.yaml", &DEPLOYMENT.replace("nginx:1", "nginx:2").replace("labels: {app: web}}\nspec", "}\nspec"));
     phalanx.says("apply -f web.yaml", "deployment.apps/web configured\n").await;
@@ -130,7 +131,7 @@ async fn apply_creates_configures_and_leaves_unchanged() {
     assert_eq!(web["metadata"]["labels"], Value::Null, "a label that is no longer in the manifest is removed");
     phalanx.says("apply -f web.yaml", "deployment.apps/web unchanged\n").await;
 
-    // What is being deleted can still be changed, but not for long.
+    // An object that is being deleted can still be changed, with a warning.
     phalanx.file("cm.yaml", &CONFIG_MAP.replace("cm1", "cm1, finalizers: [example.com/wait]"));
     phalanx.ok("apply -f cm.yaml").await;
     phalanx.ok("delete cm cm1 --wait=false").await;
@@ -141,7 +142,7 @@ async fn apply_creates_configures_and_leaves_unchanged() {
     assert_eq!(said.err, warned);
     phalanx.says("apply -f cm.yaml", "configmap/cm1 created\n").await;
 
-    // What cannot be changed is made anew if that is wanted; what no server takes does not cost what was there.
+    // `--force` recreates an immutable object, and restores the old one if the server rejects the new one.
     phalanx.file("fixed.yaml", &CONFIG_MAP.replace("cm1}", "fixed}\nimmutable: true"));
     phalanx.ok("apply -f fixed.yaml").await;
     phalanx.file("fixed.yaml", &CONFIG_MAP.replace("cm1}", "fixed}\nimmutable: true").replace("a: b", "a: c"));
@@ -154,13 +155,13 @@ async fn apply_creates_configures_and_leaves_unchanged() {
     phalanx.fails("apply -f fixed.yaml --force", says).await;
     phalanx.says("get cm fixed -o jsonpath={.data.a}", "c").await;
 
-    // What was left out goes, of what belongs together.
+    // `--prune` deletes the objects of the set that the manifest no longer contains.
     let map =
         |name: &str| format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, labels: {{set: one}}}}\n");
     phalanx.file("set.yaml", &format!("{}---\n{}", map("a"), map("b")));
     phalanx.says("apply -f set.yaml --prune -l set=one", "configmap/a created\nconfigmap/b created\n").await;
     phalanx.file("set.yaml", &map("a"));
-    // Endpoints are looked through, too, and it is nobody's fault that they are deprecated.
+    // Pruning also lists Endpoints, but must not warn the user that they are deprecated.
     let prune = "apply -f set.yaml --prune -l set=one --wait --warnings-as-errors";
     phalanx.says(prune, "configmap/a unchanged\nconfigmap/b pruned\n").await;
     server.end().await;
@@ -197,7 +198,7 @@ async fn the_same_file_changes_nothing_the_second_time_however_it_is_written() {
     phalanx.says("apply -f all.yaml", &lines(["unchanged"; 3])).await;
     assert_eq!(phalanx.json("get svc dns -o json").await["spec"]["ports"].as_array().map(Vec::len), Some(2));
 
-    // A namespace means nothing to what is in none.
+    // The namespace is ignored for cluster-scoped objects.
     phalanx.file(
         "class.yaml",
         "apiVersion: storage.k8s.io/v1\nkind: StorageClass\nmetadata: {name: fast, namespace: x}\nprovisioner: a\n",
@@ -205,7 +206,7 @@ async fn the_same_file_changes_nothing_the_second_time_however_it_is_written() {
     phalanx.says("apply -f class.yaml", "storageclass.storage.k8s.io/fast created\n").await;
     phalanx.says("apply -f class.yaml", "storageclass.storage.k8s.io/fast unchanged\n").await;
 
-    // What `get` prints is a manifest, too: at once, again, and for another cluster.
+    // The output of `get` can be applied: immediately, repeatedly, and to another cluster.
     let printed = phalanx.ok("get svc,cm,deploy -o yaml").await;
     phalanx.file("backup.yaml", &printed);
     phalanx.ok("apply -f backup.yaml").await;
@@ -213,7 +214,7 @@ async fn the_same_file_changes_nothing_the_second_time_however_it_is_written() {
     assert!(again.lines().count() >= 3 && again.lines().all(|line| line.ends_with(" unchanged")), "{again}");
     phalanx.ok("delete cm/cm1").await;
     assert!(phalanx.ok("apply -f backup.yaml").await.contains("configmap/cm1 created\n"));
-    // Somebody who edits an old copy would undo what others did since.
+    // Applying an edited stale copy would undo later changes.
     phalanx.ok("label svc dns x=y").await;
     phalanx.file("backup.yaml", &printed.replace("port: 53", "port: 54"));
     phalanx.fails("apply -f backup.yaml", "the object has been modified").await;
@@ -233,7 +234,7 @@ async fn what_is_left_out_goes_also_when_the_server_begins_to_merge() {
         phalanx.says("apply --server-side -f cm.yaml", "configmap/cm1 serverside-applied\n").await;
     }
     assert_eq!(phalanx.json("get cm/cm1 -o json").await["data"], json!({"a": "2", "others": "1"}));
-    // And back: the client still knows what was applied last.
+    // After switching back, client-side apply still knows the last applied configuration.
     phalanx.says("apply -f cm.yaml", "configmap/cm1 unchanged\n").await;
     data("{c: d}");
     phalanx.says("apply -f cm.yaml", "configmap/cm1 configured\n").await;
@@ -334,7 +335,7 @@ async fn get_prints_tables_objects_and_names() {
     assert!(one.starts_with("apiVersion: v1\ndata:\n  a: b\nkind: ConfigMap\nmetadata:\n"), "{one}");
     assert!(!one.contains("managedFields"), "{one}");
     assert_eq!(phalanx.json("get cm -o json").await["kind"], "List");
-    // A warning is told once, however many answers come with it.
+    // A warning is printed once, even if several responses carry it.
     let said = phalanx.run("get cs scheduler controller-manager --warnings-as-errors").await;
     let warned = "Warning: v1 ComponentStatus is deprecated in v1.19+\nerror: 1 warning received\n";
     assert_eq!((said.code, said.err.as_str()), (1, warned), "{}", said.out);
@@ -377,7 +378,7 @@ async fn objects_are_changed_and_deleted() {
     phalanx.fails("scale deploy/web --current-replicas 3 --replicas 2", "expected replicas to be 3, was 4").await;
     phalanx.ok("patch deploy/web --subresource status --type merge -p {\"status\":{\"replicas\":4}}").await;
     phalanx.says("scale deploy/web --replicas 4 --timeout 5s", &format!("{scaled}\n")).await;
-    // A part of an object may be told alone: the rest of the manifest changes nothing.
+    // With `--subresource`, the rest of the manifest is ignored.
     let replicas = "get deploy/web -o jsonpath={.spec.replicas}/{.status.replicas}";
     phalanx.file("status.yaml", &format!("{DEPLOYMENT}status: {{replicas: 5}}\n"));
     phalanx.says("replace -f status.yaml --subresource status", "deployment.apps/web replaced\n").await;
@@ -399,7 +400,7 @@ async fn objects_are_changed_and_deleted() {
     phalanx.says("get -f cm.yaml -o name", "configmap/cm1\n").await;
     phalanx.says("annotate -f cm.yaml note=1", "configmap/cm1 annotated\n").await;
     phalanx.fails("get cm -f cm.yaml", "not both").await;
-    // Labels choose among what manifests name.
+    // A selector filters the objects in the manifests.
     phalanx.says("get -f cm.yaml -f web.yaml -l x=z -o name", "configmap/cm1\n").await;
     phalanx.says("get -f cm.yaml -l x=y", "").await;
     phalanx.says("annotate -f cm.yaml -f web.yaml -l app=web note=2", "deployment.apps/web annotated\n").await;
@@ -417,7 +418,7 @@ async fn objects_are_changed_and_deleted() {
     assert_ne!(phalanx.json("get cm cm1 -o json").await["metadata"]["uid"], replaced["metadata"]["uid"]);
     phalanx.file("missing.yaml", &CONFIG_MAP.replace("cm1", "cm2"));
     phalanx.fails("replace -f missing.yaml", "not found").await;
-    // The server replaces a lease only in a version that is named.
+    // Replacing a Lease requires a resourceVersion.
     phalanx.file("lease.yaml", "apiVersion: coordination.k8s.io/v1\nkind: Lease\nmetadata: {name: l}\n");
     phalanx.says("create -f lease.yaml", "lease.coordination.k8s.io/l created\n").await;
     phalanx.says("replace -f lease.yaml", "lease.coordination.k8s.io/l replaced\n").await;
@@ -435,14 +436,14 @@ async fn objects_are_changed_and_deleted() {
     assert_eq!(phalanx.json("get node n1 -o json").await["spec"]["unschedulable"], Value::Null);
     phalanx.says("delete cm/cm1 deploy/web", "configmap \"cm1\" deleted from default namespace\ndeployment.apps \"web\" deleted from default namespace\n").await;
     phalanx.fails("delete cm", "no configmaps selected: specify names, a selector (-l) or --all").await;
-    // A variable that is not set, or a name that only the server knows, does not mean all.
+    // An empty name, as from an unset variable, or a generateName must not select all objects.
     phalanx.says("create cm kept", "configmap/kept created\n").await;
     phalanx.file("unnamed.yaml", &CONFIG_MAP.replace("name: cm1", "generateName: cm"));
     phalanx.fails("delete cm ''", "resource name may not be empty").await;
     phalanx.fails("delete -f unnamed.yaml", "has no metadata.name").await;
     let deleted = "configmap \"kept\" deleted from default namespace";
     phalanx.says("delete cm --all --dry-run=server", &format!("{deleted} (server dry run)\n")).await;
-    // Nobody answers.
+    // The prompt gets no input.
     assert!(phalanx.ok("delete cm --all -i").await.ends_with("continue? (y/n): deletion is cancelled\n"));
     phalanx.says("delete cm -A --field-selector metadata.name=kept", &format!("{deleted}\n")).await;
     server.end().await;
@@ -459,7 +460,7 @@ async fn a_watch_prints_changes_as_they_come() {
     phalanx.ok("label cm cm1 app=x").await;
     let line = tokio::time::timeout(WAIT, lines.next_line()).await.unwrap().unwrap().unwrap();
     assert!(line.starts_with("cm1 "), "{line}");
-    // The reader goes away: the command ends without a word, at the next line it cannot write.
+    // When the reader closes the pipe, the command exits silently at its next write.
     drop(lines);
     phalanx.ok("label cm cm1 y=z").await;
     let status = tokio::time::timeout(WAIT, child.wait()).await.unwrap().unwrap();
@@ -521,7 +522,7 @@ async fn describe_tells_all_with_events() {
     for words in [["TargetPort:", "8080/TCP"], ["Endpoints:", "<none>"]] {
         assert!(page.lines().any(|line| line.split_whitespace().eq(words)), "{page}");
     }
-    // Who may see the service alone is told what is missing.
+    // A user who can see only the Service is told what is missing.
     phalanx.ok("create role r --verb get --resource services").await;
     phalanx.ok("create rolebinding r --role r --user bob").await;
     let known = async { while phalanx.run("auth can-i get services --as bob").await.code != 0 {} };
@@ -546,7 +547,7 @@ async fn a_rollout_is_paused_resumed_and_restarted() {
     let web = phalanx.json("get deploy/web -o json").await;
     let restarted = &web["spec"]["template"]["metadata"]["annotations"]["kubectl.kubernetes.io/restartedAt"];
     assert!(restarted.is_string(), "{web}");
-    // No controller runs here: nothing is ever observed.
+    // No controller runs here, so no generation is ever observed.
     let said = phalanx.ok("rollout status deploy/web --no-wait").await;
     assert_eq!(said, "Waiting for deployment spec update to be observed...\n");
     phalanx.fails("rollout status deploy/web --timeout 1", "timed out after 1 s").await;
@@ -691,7 +692,7 @@ async fn an_edit_and_a_diff_show_what_changes() {
     phalanx.file("secret.yaml", "apiVersion: v1\nkind: Secret\nmetadata: {name: s}\nstringData: {key: word}\n");
     assert!(!phalanx.run("diff -f secret.yaml").await.out.contains("d29yZA=="));
     assert!(phalanx.run("diff -f secret.yaml --show-secrets").await.out.contains("d29yZA=="));
-    // What was applied, and is not in the manifest.
+    // `--prune` shows applied objects that are not in the manifest.
     phalanx.ok("apply -f secret.yaml").await;
     let said = phalanx.run("diff -f cm.yaml --prune").await;
     assert!(said.code == 1 && said.out.contains("-kind: Secret\n"), "{}{}", said.out, said.err);
@@ -707,7 +708,7 @@ async fn an_edit_and_a_diff_show_what_changes() {
     assert_eq!(edit("sed -i s/a:.b$/c:\\ d/").await, "configmap/cm1 edited\n");
     assert_eq!(phalanx.json("get cm/cm1 -o json").await["data"], json!({"c": "d"}));
     assert!(edit("no-such-editor").await.contains("unable to launch the editor"));
-    // As an editor of Windows saves it: a mark before the text, and other ends of lines.
+    // As a Windows editor saves it, with a byte order mark and CRLF line endings.
     assert_eq!(edit("sed -i -e '1s/^/\\xef\\xbb\\xbf/' -e 's/$/\\r/'").await, "Edit cancelled, no changes made.\n");
     let said = edit("sh -c 'sed -i s/a/b/ \"$0\"; exit 3'").await;
     let kept = said.split('"').nth(1).unwrap_or_default();
@@ -749,7 +750,7 @@ async fn nodes_are_tainted_and_drained_and_objects_waited_for() {
     server.end().await;
 }
 
-/// Ends a namespace that is being deleted, which is a controller's part: this server has none.
+/// Finalizes a terminating namespace, because this server runs no controllers.
 async fn finalize(server: &Server) {
     let mut admin = server.client().await;
     loop {

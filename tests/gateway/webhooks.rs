@@ -1,4 +1,4 @@
-//! What clients notice of admission webhooks. How they are asked is tested where that is done.
+//! Admission webhooks as clients see them. The calls to webhooks are tested with their implementation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::fixture::{Client, Server};
 
-/// Refuses commands in pods, naming who wanted what; of all else it warns.
+/// A webhook that denies exec, naming the user and the command, and warns about everything else.
 struct Porter;
 
 impl Caller for Porter {
@@ -63,7 +63,7 @@ async fn clients_are_told_what_webhooks_warn_of_and_refuse() {
     server.end().await;
 }
 
-/// Never answers.
+/// A webhook that never responds.
 struct Away;
 
 impl Caller for Away {

@@ -1,11 +1,11 @@
-//! What kubectl does with many objects at once: manifests as the authors of operators ship them, and sets from which something was left out.
+//! kubectl with many objects at once: real operator manifests, and pruning.
 
 use std::path::Path;
 
 use crate::fixture::Server;
 use crate::kubectl::Kubectl;
 
-/// They lie beside this repository (`../shared`) and are no part of it: without them this test says that it was skipped.
+/// The manifests are outside this repository, in `../shared`. The test is skipped without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operators_manifest_is_applied_whole_on_the_servers_side() {
     let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/manifests");
@@ -22,7 +22,7 @@ async fn an_operators_manifest_is_applied_whole_on_the_servers_side() {
         let said = kubectl.run(&format!("apply --server-side {namespace} -f {}", path.display())).await;
         assert!(objects > 20 && said.matches(" serverside-applied").count() == objects, "{objects}: {said}");
     }
-    // The same again would change nothing.
+    // Applying again would change nothing.
     kubectl.run(&format!("diff --server-side -f {}", metallb.display())).await;
     server.end().await;
 }
@@ -35,7 +35,7 @@ async fn what_was_left_out_of_a_set_is_pruned() {
         |name: &str| format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, labels: {{set: one}}}}\n");
     let both = kubectl.file("both.yaml", &format!("{}---\n{}", map("a"), map("b")));
     let one = kubectl.file("one.yaml", &map("a"));
-    // By a label, and by an ApplySet, which has its books in a Secret.
+    // Prune by label, and by an ApplySet that is tracked in a Secret.
     for by in ["--selector=set=one", "--applyset=mine"] {
         let apply = format!("apply --namespace=default --prune {by} -f");
         kubectl.says(&format!("{apply} {both}"), "configmap/b created").await;

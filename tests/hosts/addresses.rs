@@ -22,7 +22,7 @@ fn start(world: &World, machine: usize, dir: &Path, args: &[&str]) -> Child {
     member
 }
 
-/// Stops a member as a service manager does. Its containers run on.
+/// Stops a member as a service manager does. Its containers keep running.
 fn stop(world: &World, machine: usize, dir: &Path, mut member: Child) {
     let run: Value = serde_json::from_slice(&std::fs::read(dir.join("run.json")).expect("it runs")).expect("JSON");
     world.machines[machine].must(&format!("kill {}", run["pid"]));
@@ -49,7 +49,7 @@ fn writer(world: &World, name: &str, node: &str, runtime: &str) -> String {
     pod.to_string()
 }
 
-/// What such a pod has written, once it has started so often.
+/// Returns what a [`writer`] pod has written, once it has started `starts` times.
 fn written(world: &World, name: &str, starts: usize) -> String {
     let read = || std::fs::read_to_string(world.dir().join(name)).unwrap_or_default();
     world.wait_for(&format!("{name} started {starts} times"), |_| read().matches("start").count() >= starts);
@@ -181,6 +181,6 @@ fn an_agent_joins_a_server_behind_nat_and_reports_that_udp_is_blocked() {
         let curl = format!("curl -sS --noproxy '*' --cacert {} --connect-to ::{OUTER}:", root.display());
         world.machines[1].sh(&format!("{curl} https://{name}:6443/livez")).status.code()
     };
-    // 60: the certificate is not for this name.
+    // curl exits with 60 if the certificate is not valid for the name.
     assert_eq!([OUTER, "api.example.org", "other.example.org"].map(ask_as), [Some(0), Some(0), Some(60)]);
 }

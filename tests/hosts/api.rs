@@ -1,13 +1,14 @@
-//! Pods that ask the cluster's own API as in-cluster clients do: by the variables or the name, with the mounted token and certificate. And where several
-//! nodes share a machine, they ask what runs in its network, too.
+//! Pods that call the API as in-cluster clients do, through environment variables or DNS, with the mounted token and CA
+//! certificate. If several nodes share a machine, their pods must also reach the host network.
 use serde_json::json;
 
 use super::{World, client, ready};
 
-/// How often in a row each node's pods must get an answer when a server is gone.
+/// The number of consecutive requests from each node's pods that must succeed after a server dies.
 const ASKED_AFTER_LOSS: usize = 5;
 
-/// Whether a pod gets an answer each time, so many times in a row, that it asks what there is. Everybody may who is known.
+/// Returns whether `times` consecutive discovery requests from a pod succeed. Discovery is open to every authenticated
+/// user.
 fn is_answered(world: &World, pod: &str, host: &str, times: usize) -> bool {
     let script = format!(
         "D=/var/run/secrets/kubernetes.io/serviceaccount; for _ in $(seq {times}); do \
@@ -17,7 +18,7 @@ fn is_answered(world: &World, pod: &str, host: &str, times: usize) -> bool {
     world.run(0, &["exec", pod, "--", "sh", "-c", &script]).stdout == "200".repeat(times).into_bytes()
 }
 
-/// The answer to whoever shows a token that he has copied, by its code.
+/// Returns the status code of a request with a copied token.
 fn answered_to(world: &World, token: &str) -> String {
     let script = format!(
         "/usr/bin/curl -sk -m 30 -o /dev/null -w '%{{http_code}}' -H 'Authorization: Bearer {token}' https://$KUBERNETES_SERVICE_HOST/api/v1"
@@ -44,7 +45,7 @@ fn pods_have_new_tokens_when_another_key_signs_them(world: &World) {
         });
         next
     };
-    // On a machine under load a node may be lost for a moment.
+    // On a busy machine, a node may be lost briefly.
     let replace = |flags: &[&str]| {
         let args = [&["authority", "replace-token-key"][..], flags].concat();
         world.wait_for("another key", |world| world.run(0, &args).status.success());
@@ -69,7 +70,7 @@ fn pods_have_new_tokens_when_another_key_signs_them(world: &World) {
     assert_eq!(answered_to(world, &third), "200");
 }
 
-/// By the machine's loopback address each pod would ask itself.
+/// The loopback address would not work, because in a pod it refers to the pod itself.
 fn pods_reach_what_is_in_the_machines_network_at_its_own_address(world: &World) {
     let serve = "mkdir -p /www; echo of the machine > /www/index.html; exec httpd -f -p 8080 -h /www";
     let pod = json!({
@@ -108,7 +109,7 @@ fn pods_on_every_node_reach_the_api_also_when_a_server_dies() {
         }
     }
 
-    // It is the token that opens the door.
+    // Check that it is the token that grants access.
     let stranger =
         ["exec", "ask-n1", "--", "sh", "-c", "/usr/bin/curl -sk -m 30 https://$KUBERNETES_SERVICE_HOST/api/v1"];
     assert!(String::from_utf8_lossy(&world.run(0, &stranger).stdout).contains("Unauthorized"));

@@ -1,4 +1,4 @@
-//! Clusters whose machines hear each other badly.
+//! Clusters on a network with delay, packet loss and one-way links.
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use super::switch::Weather;
 use super::world::World;
 use super::{Callers, Page, SERVICE, faults, ready, web};
 
-/// What a busy network between two buildings does.
+/// The conditions of a busy network between two buildings.
 fn bad() -> Weather {
     Weather { delay: Duration::from_millis(5), lost: 2, ..Weather::default() }
 }
@@ -20,12 +20,13 @@ fn uids(world: &World) -> Vec<Value> {
     world.list("pods").iter().map(|pod| pod["metadata"]["uid"].clone()).collect()
 }
 
-/// Waits until one pod runs on each machine. A machine that was suspect when they were scheduled, as on a busy computer, gets its pod here.
+/// Waits until one pod runs on each machine, rebalancing if a node was suspect during scheduling, which can happen
+/// under load.
 fn spread(world: &World) {
     world.wait_for("one on each machine", |world| {
         let is_spread = ["h1", "h2", "h3"].iter().all(|machine| on(world, machine) == 1);
         if !is_spread && ready(world).len() == 3 {
-            // Pods that share a machine go first.
+            // Scaling down removes pods that share a machine first.
             for replicas in [2, 3] {
                 world.phalanx(0, &["scale", "deployment/web", "--replicas", &replicas.to_string()]);
                 world.wait_for("as many as wanted", |world| ready(world).len() == replicas);
@@ -48,13 +49,13 @@ fn a_cluster_holds_in_bad_weather_and_a_machine_that_is_heard_one_way_is_replace
     let service = services.iter().find(|service| service["metadata"]["name"] == "web").expect("a service");
     let page = Page::at(service["spec"]["clusterIP"].as_str().expect("an address"));
 
-    // Late and lost frames cost time: no answer, no node and no pod.
+    // Delayed and lost frames slow things down, but must not lose a response, a node or a pod.
     let before = uids(&world);
     let (asked, failed) = Callers::start(&world, 1, &page).finish(&world, 200);
     assert!(failed.is_empty(), "{} of {asked} failed: {failed:?}", failed.len());
     world.wait_for("the same pods", |world| uids(world) == before);
 
-    // A machine that hears and is not heard, then one that is heard and does not hear: both are suspect.
+    // First a machine that cannot send, then one that cannot receive. Both become suspect.
     for (mute, deaf) in [(vec![2], vec![]), (vec![], vec![2])] {
         world.weather(Weather { mute, deaf, ..bad() });
         world.wait_for("replaced on the others", |world| on(world, "h3") == 0 && ready(world).len() == 3);

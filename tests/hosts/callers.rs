@@ -1,6 +1,7 @@
-//! Clients that ask for a page all the time, each time over a new connection, from the network of one machine.
+//! Clients that continuously request a page from one machine's network, with a new connection each time.
 //!
-//! From within the test: starting one `curl` takes more of the processor than twenty answers, and would be taken from the cluster that is asked.
+//! They run in the test process: starting one `curl` costs more CPU than twenty responses, and would starve the
+//! cluster.
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,17 +20,17 @@ use tokio::net::TcpStream;
 
 use super::world::World;
 
-/// Who has no answer by then gets none.
+/// The request timeout.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Of a client between two questions: whoever answers has other work, too.
+/// The pause between a client's requests, which leaves the server time for other work.
 const REST: Duration = Duration::from_millis(10);
 const CLIENTS: usize = 2;
 
-/// Where there is a page. What it says begins with `v` as long as all is well.
+/// The location of a page. A healthy response starts with `v`.
 #[derive(Clone)]
 pub struct Page {
     address: SocketAddr,
-    /// Its name, and whose word for that name is taken. With them it is asked for over HTTP/2.
+    /// The server name and the TLS configuration that verifies it. If set, requests use HTTP/2.
     tls: Option<(String, Arc<rustls::ClientConfig>)>,
 }
 
@@ -38,7 +39,7 @@ impl Page {
         Self { address: SocketAddr::new(address.parse().expect("an address"), 80), tls: None }
     }
 
-    /// One that shows a certificate for `name`, which is to be `trusted`.
+    /// Returns a page served over TLS with the `trusted` certificate for `name`.
     pub fn with_tls(address: &str, name: &str, trusted: CertificateDer<'static>) -> Self {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(trusted).expect("a certificate");
@@ -108,7 +109,7 @@ impl Callers {
         self.asked.load(Ordering::SeqCst)
     }
 
-    /// Goes on until so many were asked; then how many they were, and what was no answer.
+    /// Waits until `enough` requests were sent, then returns the request count and the failures.
     pub fn finish(mut self, world: &World, enough: usize) -> (usize, Vec<String>) {
         world.wait_for("enough questions", |_| self.asked() >= enough);
         self.stop.store(true, Ordering::SeqCst);
@@ -119,7 +120,7 @@ impl Callers {
 }
 
 impl Drop for Callers {
-    /// A test that fails leaves nobody who asks on.
+    /// Stops the clients, even if the test panics.
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
     }

@@ -1,4 +1,4 @@
-//! A container that is added to a pod that runs, to look at what it does.
+//! An ephemeral container that is added to a running pod for debugging.
 use serde_json::json;
 
 use super::{World, ready};

@@ -1,4 +1,4 @@
-//! Pods and services with addresses of both kinds, over two machines that know each other by IPv4 addresses.
+//! Dual-stack pods and Services on two machines that are connected over IPv4.
 use serde_json::{Value, json};
 
 use super::world::World;
@@ -12,7 +12,7 @@ fn texts(list: &Value, field: &str) -> Vec<String> {
     list.as_array().into_iter().flatten().filter_map(|of| text(of).as_str().map(str::to_owned)).collect()
 }
 
-/// What the client on a machine gets from an address.
+/// Returns the response that the client pod on `machine` gets from `host`.
 fn get(world: &World, machine: &str, host: &str) -> String {
     let said = world.run(0, &["exec", machine, "--", "/usr/bin/curl", "-s", "-m", "3", &format!("http://{host}/")]);
     String::from_utf8_lossy(&said.stdout).into_owned()
@@ -67,7 +67,7 @@ fn pods_and_services_have_both_kinds_of_addresses() {
     };
     assert_eq!((families("web"), families("six")), (vec!["IPv4", "IPv6"], vec!["IPv6"]));
 
-    // Pod to pod, on one machine and over the tunnel, and by the service's addresses. The machines themselves ask, too.
+    // Test pod to pod, locally and through the tunnel, and the Service addresses, from both pods and machines.
     let hosts = pods.iter().map(|pod| format!("[{}]:8080", texts(&pod["status"]["podIPs"], "ip")[1]));
     for host in hosts.chain([format!("[{six}]"), four.clone()]) {
         for (at, machine) in ["h1", "h2"].into_iter().enumerate() {
@@ -89,7 +89,7 @@ fn pods_and_services_have_both_kinds_of_addresses() {
         world.wait_for("the names of its pods", |_| named("six").contains(ip));
     }
 
-    // Who knows no pods sees the machine.
+    // Hosts outside the cluster see the machine's address as the source.
     for (machine, host) in world.machines.iter().enumerate() {
         host.must(&format!("ip addr add fd99::{}/64 dev eth0 nodad", machine + 1));
     }
@@ -102,14 +102,15 @@ fn pods_and_services_have_both_kinds_of_addresses() {
         world.wait_for("an answer from outside", |world| get(world, machine, "[fd99::99]:8099") == "outside\n");
     }
 
-    // The kernel has made a route to the machine's own address of IPv6, and the next agent does not take it for somebody else's.
+    // The kernel has added a route for the machine's own IPv6 address. A restarted agent must not treat it as a
+    // conflict.
     world.machines[1].must("pkill -KILL -f '[a]gent --name h2'");
     let _ = world.running[1].wait();
     world.start(1, "agent", None);
     let log = world.log(1);
     assert!(!log.contains("plain processes"), "{log}");
 
-    // Nobody may talk to them any more, by neither kind.
+    // A NetworkPolicy blocks both address families.
     let policy = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "alone"},
         "spec": {"podSelector": {}, "policyTypes": ["Ingress"]},

@@ -1,4 +1,4 @@
-//! Clusters of `up` whose nodes do not end in order, or never began: whoever ends them takes back what they had in the machine's network.
+//! Stopping an `up` cluster must clean up the host network, even if its nodes crashed or never started.
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::Stdio;
@@ -7,7 +7,7 @@ use super::world::{PHALANX, World};
 
 const UP: [&str; 6] = ["up", "--detach", "--runtime", "oci", "--nodes", "2"];
 
-/// What nodes may have in the machine's network while no pod runs: routes, addresses, tables of the packet filter.
+/// Returns the network state that nodes create even without pods: routes, addresses and nftables tables.
 fn network(world: &World) -> String {
     world.machines[0].must("ip route show table all proto 80; ip -o -4 address show dev lo; nft list tables")
 }

@@ -1,9 +1,9 @@
-//! What a pod's events say of its images and containers, in a kubelet's words.
+//! Pod events about images and containers, which must match the kubelet's wording.
 use serde_json::{Value, json};
 
 use super::{World, condition, ends_at_once};
 
-/// Whether there is an event about a pod with a message that begins so.
+/// Returns whether the pod has an event with this reason and message prefix.
 fn told(world: &World, pod: &str, reason: &str, says: &str) -> bool {
     let is = |event: &Value| {
         event["involvedObject"]["name"] == pod
@@ -39,7 +39,7 @@ fn a_pod_says_what_becomes_of_its_image_and_what_the_policy_thinks_of_it() {
     };
     world.apply(&pod("here", "busybox"));
     world.apply(&pod("nowhere", "127.0.0.1:1/none:1"));
-    // Its shell lives on when the kernel ends the other one.
+    // The shell survives when the kernel kills the other process.
     let mut greedy: Value = serde_json::from_str(&pod("greedy", "busybox")).expect("JSON");
     greedy["spec"]["containers"][0]["command"] =
         json!(["sh", "-c", "dd if=/dev/zero of=/dev/null bs=64M count=1; sleep 1000"]);
@@ -64,7 +64,8 @@ fn a_pod_says_what_becomes_of_its_image_and_what_the_policy_thinks_of_it() {
     ] {
         world.wait_for(&format!("told: {says}"), |world| told(world, pod, reason, says));
     }
-    // A registry that takes a connection and says nothing holds nobody's end up. (Without an open stdin `nc` would close its side.)
+    // A registry that accepts the connection and never responds must not delay a deletion. (Without an open stdin, `nc`
+    // would close its side.)
     let mut silent: Value = serde_json::from_str(&pod("silent", "busybox")).expect("JSON");
     silent["spec"]["hostNetwork"] = true.into();
     silent["spec"]["containers"][0]["command"] =
@@ -83,7 +84,7 @@ fn a_pod_says_what_becomes_of_its_image_and_what_the_policy_thinks_of_it() {
         world.wait_for("it is gone", |world| world.list("pods").iter().all(|pod| pod["metadata"]["name"] != name));
         assert!(!told(&world, name, "Failed", "Failed to pull image"), "{name}");
     }
-    // Both of these are looked after every ten seconds.
+    // The agent checks both of these every ten seconds.
     let killed = "Memory cgroup out of memory: the kernel killed a process of container c";
     world.wait_for("told of the killed process", |world| told(world, "greedy", "OOMKilling", killed));
     world.wait_for("the node says which images it has", |world| {

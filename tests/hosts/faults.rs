@@ -27,7 +27,7 @@ pub fn configure(world: &World, settings: &Value) {
     world.apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": settings}).to_string());
 }
 
-/// The machine of the current leader. Waits until there is one.
+/// Returns the machine of the current leader, waiting until there is one.
 pub fn leader(world: &World) -> usize {
     let mut found = None;
     world.wait_for("a leader", |world| {
@@ -38,7 +38,7 @@ pub fn leader(world: &World) -> usize {
     found.expect("it was waited for")
 }
 
-/// Gives the cluster proof that a silent machine is dead.
+/// Confirms to the cluster that an unresponsive machine is dead.
 pub fn declare_dead(world: &World, machine: usize) {
     let taint = json!({"key": "node.kubernetes.io/out-of-service", "value": "nodeshutdown", "effect": "NoExecute"});
     let patch = json!([{"op": "add", "path": "/spec/taints/-", "value": taint}]).to_string();
@@ -51,7 +51,7 @@ pub fn declare_dead(world: &World, machine: usize) {
 
 /// A fault that is healed when this is dropped.
 pub enum Fault<'w> {
-    /// The switch has an nftables table of this name.
+    /// An nftables table of this name on the switch.
     Filter(&'w World, String),
     /// A member's process, and the `nsenter` above it, which stops when its child does.
     Frozen([Pid; 2]),
@@ -60,7 +60,7 @@ pub enum Fault<'w> {
 impl Drop for Fault<'_> {
     fn drop(&mut self) {
         match self {
-            // A second panic would abort all tests, and the switch is about to go anyway.
+            // A second panic would abort all tests, and the switch is about to be dropped anyway.
             Fault::Filter(..) if std::thread::panicking() => {}
             Fault::Filter(world, table) => drop(world.outside(&format!("nft delete table bridge {table}"))),
             Fault::Frozen(both) => both.iter().for_each(|pid| _ = kill(*pid, Signal::SIGCONT)),
@@ -95,7 +95,7 @@ pub fn between(world: &World, one: usize, is_other: impl Fn(usize) -> bool) -> F
     cut(world, |from, to| (from == one && is_other(to)) || (to == one && is_other(from)))
 }
 
-/// The process of the member on a machine, and the `nsenter` above it.
+/// Returns the pids of the member on a machine and of its parent `nsenter`.
 fn member(world: &World, machine: usize) -> [Pid; 2] {
     let above = world.running[machine].id();
     let children = std::fs::read_to_string(format!("/proc/{above}/task/{above}/children")).expect("it runs");
@@ -120,7 +120,8 @@ pub fn stop(world: &mut World, machines: &[usize], how: Signal) {
     }
 }
 
-/// Starts members again that have exited or are about to. They start together, since a server is not ready without a quorum.
+/// Restarts members that have exited or are about to. They start together, since a server is not ready without a
+/// quorum.
 pub fn start_again(world: &mut World, machines: &[usize], role: &str) {
     for machine in machines {
         world.running[*machine].wait().expect("it exits");
@@ -136,13 +137,13 @@ pub fn start_again(world: &mut World, machines: &[usize], role: &str) {
     }
 }
 
-/// What `systemctl restart` does.
+/// Restarts a member, like `systemctl restart`.
 pub fn restart(world: &mut World, machine: usize, role: &str) {
     stop(world, &[machine], Signal::SIGTERM);
     start_again(world, &[machine], role);
 }
 
-/// All machines with their roles in the order of an upgrade: followers, the leader, agents.
+/// Returns all machines with their roles in upgrade order: followers, the leader, agents.
 pub fn upgrade_order(world: &World, servers: usize) -> Vec<(usize, &'static str)> {
     let leader = leader(world);
     let followers = (0..servers).filter(|server| *server != leader);

@@ -1,5 +1,6 @@
-//! An exclusive pod while its machine is cut off in all shapes, stands still, or dies. Its copies write into one file all the time: once another has
-//! written, an earlier one must never write again. `--nocapture` shows who wrote from when to when.
+//! An exclusive pod while its machine is partitioned in various ways, frozen or killed. All copies of the pod append to
+//! one file continuously. Once a new copy has written, an earlier one must never write again. `--nocapture` shows when
+//! each copy wrote.
 
 use std::path::PathBuf;
 
@@ -13,19 +14,20 @@ use super::{ends_at_once, ready};
 const MACHINES: usize = 5;
 const SERVERS: usize = 3;
 const AGENT: usize = 3;
-/// A copy writes a line in 10 ms or more. So many take longer than a lease lasts.
+/// Each line takes at least 10 ms, so writing this many takes longer than a lease.
 const LINES_A_LEASE: usize = 50;
 
-/// The pod goes to this machine where it can.
+/// The pod prefers the machine marked with this.
 const HOME: &str = "home";
 
-/// The StatefulSet of the tests that have only one.
+/// The name of the StatefulSet in tests that have only one.
 const SCRIBE: &str = "scribe";
-/// A busy computer can make the shortest lease lapse at any time. A fault that ends it in all of so many attempts is the cause.
+/// Load can make the shortest lease expire at any time, so a fault is blamed only if the lease expires in all of these
+/// attempts.
 const ATTEMPTS: usize = 5;
 
-/// A StatefulSet whose pod asks for fencing with this `lease`. Each copy also writes its id to its log and to an emptyDir. It records SIGTERM, and
-/// keeps writing.
+/// Returns a StatefulSet whose pod requests fencing with this `lease`. Each copy also writes its id to its log and to
+/// an emptyDir. It records SIGTERM and keeps writing.
 fn scribe(world: &World, name: &str, lease: &str) -> Value {
     let write = format!(
         "read copy < /proc/sys/kernel/random/uuid; echo $copy | tee -a /scratch/copies; trap 'echo $copy >> /log/{name}.term' TERM; \
@@ -57,7 +59,7 @@ fn scribe(world: &World, name: &str, lease: &str) -> Value {
     })
 }
 
-/// A scribe that can run on this machine only.
+/// Returns a [`scribe`] that can run only on this machine.
 fn pinned(world: &World, name: &str, lease: &str, machine: usize) -> String {
     let mut set = scribe(world, name, lease);
     set["spec"]["template"]["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": world.machines[machine].name});
@@ -68,7 +70,7 @@ fn log_dir(world: &World) -> PathBuf {
     world.dir().join("log")
 }
 
-/// Lines that one copy has written with no other's between them. Times are seconds since the computer began.
+/// Consecutive lines written by one copy. Times are seconds since boot.
 #[derive(Debug)]
 struct Turn {
     node: String,
@@ -92,13 +94,13 @@ fn turns_in(log: &str) -> Vec<Turn> {
     lines.chunk_by(|one, next| one[1] == next[1]).map(turn).collect()
 }
 
-/// The first turn of a copy that has had one before.
+/// Returns the first turn of a copy that already had an earlier one.
 fn second_turn(turns: &[Turn]) -> Option<&Turn> {
     let is_second = |(at, turn): &(usize, &Turn)| turns[..*at].iter().any(|earlier| earlier.copy == turn.copy);
     turns.iter().enumerate().find(is_second).map(|(_, turn)| turn)
 }
 
-/// All until now. Fails where two copies have run at once.
+/// Returns all turns so far. Panics if two copies ran at the same time.
 fn turns(world: &World, scribe: &str) -> Vec<Turn> {
     let turns = turns_in(&std::fs::read_to_string(log_dir(world).join(scribe)).unwrap_or_default());
     if let Some(turn) = second_turn(&turns) {
@@ -107,7 +109,7 @@ fn turns(world: &World, scribe: &str) -> Vec<Turn> {
     turns
 }
 
-/// Waits until so many more lines are written, the last of them on a machine that is `wanted`.
+/// Waits until `lines` more lines are written, the last of them on a `wanted` machine.
 fn written(world: &World, scribe: &str, lines: usize, what: &str, wanted: impl Fn(&str) -> bool) {
     let all = |turns: &[Turn]| turns.iter().map(|turn| turn.lines).sum::<usize>();
     let enough = all(&turns(world, scribe)) + lines;
@@ -117,7 +119,7 @@ fn written(world: &World, scribe: &str, lines: usize, what: &str, wanted: impl F
     });
 }
 
-/// Has the pod run on this machine.
+/// Moves the pod to this machine.
 fn bring(world: &World, machine: usize) {
     let name = world.machines[machine].name.as_str();
     world.phalanx(0, &["label", "node", name, &format!("{HOME}=yes")]);
@@ -134,15 +136,16 @@ fn bring(world: &World, machine: usize) {
     world.phalanx(0, &["label", "node", name, &format!("{HOME}-")]);
 }
 
-/// Where the pod runs while a fault lasts.
+/// Where the pod must run during a fault.
 #[derive(Clone, Copy, PartialEq)]
 enum Runs {
     Elsewhere,
-    /// It may stay. On a busy computer it does not always.
+    /// The pod may stay, but can also move under load.
     Anywhere,
 }
 
-/// Has the pod's machine suffer, until the pod runs as it should and for a lease longer, and then all come to rest.
+/// Injects a fault on the pod's machine until the pod runs where expected, and for one more lease. Then waits for
+/// recovery.
 fn endure<'w, Over>(world: &'w World, what: &str, machine: usize, runs: Runs, fault: impl FnOnce(&'w World) -> Over) {
     bring(world, machine);
     let (name, first) = (&world.machines[machine].name, turns(world, SCRIBE).len() - 1);
@@ -162,7 +165,7 @@ fn tell(what: &str, turns: &[Turn]) {
     }
 }
 
-/// Whoever was away would go on with the pod now, if ever.
+/// Waits for all nodes and one more lease. A returning node that wrongly resumed the pod would do so in this time.
 fn rest(world: &World) {
     world.wait_for_nodes();
     written(world, SCRIBE, LINES_A_LEASE, "it runs when all is well", |_| true);
@@ -173,7 +176,7 @@ fn an_exclusive_pod_never_runs_twice_whatever_befalls_its_machine() {
     let Some(mut world) = World::with(&["nft"], MACHINES) else { return };
     world.found(SERVERS);
     world.load_busybox();
-    // Each fault is a false alarm, after which the cluster would wait longer for the next one.
+    // Cap the timeout, which would otherwise grow because each fault is a false alarm.
     faults::configure(&world, &json!({"suspectAfterMax": "300ms"}));
     world.apply(&scribe(&world, SCRIBE, "true").to_string());
 
@@ -204,7 +207,7 @@ fn an_exclusive_pod_never_runs_twice_whatever_befalls_its_machine() {
         rest(&world);
     }
 
-    // Its pod stops meanwhile, and only the leader could start it again.
+    // The pod stops in the meantime, and only the leader could restart it.
     let fault = |world| {
         let leader = leader(world);
         let lasting = between(world, AGENT, |other| other == leader);
@@ -221,11 +224,11 @@ fn an_exclusive_pod_never_runs_twice_whatever_befalls_its_machine() {
     faults::start_again(&mut world, &[AGENT], "agent");
     rest(&world);
 
-    // The new agent is back in time, and learns from a follower that the pod is still its own.
+    // The new agent is back in time, and learns from a follower that it still owns the pod.
     bring(&world, AGENT);
     let (first, leader) = (turns(&world, SCRIBE).len() - 1, leader(&world));
     faults::stop(&mut world, &[AGENT], Signal::SIGTERM);
-    // The cut ends with the machines.
+    // No need to heal: the partition is removed with the machines.
     std::mem::forget(between(&world, AGENT, |other| other == leader));
     faults::start_again(&mut world, &[AGENT], "agent");
     let what = "an agent is restarted, and reaches all but the leader";
@@ -233,14 +236,15 @@ fn an_exclusive_pod_never_runs_twice_whatever_befalls_its_machine() {
     tell(what, &turns(&world, SCRIBE)[first..]);
 }
 
-/// The id of the copy that runs when all nodes are ready, and for longer than the shortest lease after that.
+/// Returns the id of the copy that runs once all nodes have been ready for longer than the shortest lease.
 fn current_copy(world: &World, scribe: &str) -> String {
     world.wait_for_nodes();
     written(world, scribe, LINES_A_LEASE, &format!("{scribe} writes"), |_| true);
     turns(world, scribe).pop().expect("it has written").copy
 }
 
-/// The scribe `patient`, which has a long lease, must outlive the fault each time; those with the shortest lease in one of [`ATTEMPTS`].
+/// Checks that the scribe `patient`, which has a long lease, survives the fault every time, and that those with the
+/// shortest lease survive it in one of [`ATTEMPTS`].
 fn survive(world: &mut World, what: &str, strict: &[&str], fault: impl Fn(&mut World)) {
     let copies = |world: &World| strict.iter().map(|scribe| current_copy(world, scribe)).collect::<Vec<_>>();
     let patient = current_copy(world, "patient");
@@ -310,7 +314,7 @@ fn a_pod_with_a_long_lease_gets_sigterm_first_and_ends_before_its_successor_star
 fn a_fenced_pod_keeps_its_empty_dir_and_its_logs() {
     let Some(mut world) = World::of(2) else { return };
     world.found(1);
-    // On a busy computer the pod could otherwise be replaced, and a new pod rightly starts empty.
+    // Under load the pod could otherwise be replaced, and a new pod correctly starts empty.
     faults::configure(&world, &json!({"suspectAfter": "30s", "suspectAfterMax": "30s"}));
     world.load_busybox();
     world.apply(&pinned(&world, SCRIBE, "true", 1));

@@ -1,10 +1,10 @@
-//! Ingress: clients from outside of the cluster, by name and with TLS, while pods and nodes come and go.
+//! Ingress for external clients, with host names and TLS, while pods and nodes are replaced.
 use serde_json::{Value, json};
 
 use crate::world::{PHALANX, World, condition};
 use crate::{Page, SERVICE, asked_through_updates, ready, web};
 
-/// Where an Ingress says that it is reached.
+/// Returns the addresses in the Ingress status.
 fn addresses(world: &World) -> Vec<String> {
     let ingress = world.list("ingresses.networking.k8s.io").into_iter().next().unwrap_or_default();
     let balancer = ingress["status"]["loadBalancer"]["ingress"].as_array().cloned().unwrap_or_default();
@@ -27,7 +27,7 @@ fn an_ingress_answers_on_every_node_through_a_rolling_update() {
         "tls": [{"hosts": ["shop.example"], "secretName": "shop"}],
         "rules": [{"host": "shop.example", "http": {"paths": paths}}]}});
     let manifest = world.dir().join("shop.yaml");
-    // Not first what looks like JSON: kubectl would expect nothing else.
+    // Put a YAML document first. If the first is JSON, kubectl expects only JSON.
     let documents = [SERVICE.to_owned(), web(4, "v1"), secret.to_string(), ingress.to_string()].join("\n---\n");
     std::fs::write(&manifest, documents).expect("written");
     let config = world.node_dir(0).join("kubeconfig");

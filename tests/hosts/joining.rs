@@ -1,8 +1,8 @@
-//! Machines that join without being told their addresses, and what people are told where an address cannot work.
+//! Machines that join without explicit addresses, and the errors for addresses that cannot work.
 use super::World;
 use super::world::PHALANX;
 
-/// What an agent on the second machine says that does not get in.
+/// Returns the error of an agent on the second machine that fails to join.
 fn refused(world: &World, token: &str, more: &[&str]) -> String {
     let mut agent = world.machines[1].command("timeout");
     agent.args(["60", PHALANX, "agent", "--name", "h2", "--join", token, "--dir"]).arg(world.node_dir(1));
@@ -12,7 +12,7 @@ fn refused(world: &World, token: &str, more: &[&str]) -> String {
     said
 }
 
-/// Starts the first machine's server again, with more to say. Answers with a token.
+/// Restarts the first machine's server with extra flags, and returns a join token.
 fn again(world: &mut World, more: &[&str]) -> String {
     if let Some(mut server) = world.running.pop() {
         world.machines[0].must("pkill -TERM -f '[s]erver --name h1'");

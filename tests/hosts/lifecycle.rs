@@ -1,12 +1,12 @@
-//! An agent, or a pod's shim, killed at each step of a pod's life: nothing runs twice, and nothing is left.
+//! Kills the agent or the pod's shim at each step of a pod's lifecycle. Nothing may run twice or be left behind.
 use serde_json::json;
 
 use super::world::condition;
 use super::{World, ends_at_once, ready};
 
-/// The machine whose agent is killed. The server is on another.
+/// The machine whose agent is killed. The server runs on another one.
 const VICTIM: usize = 1;
-/// What is there as soon as a step of a pod's start is taken, below the node's directory.
+/// The path that appears at each step of a pod's startup, relative to the node's directory.
 const STARTS: [(&str, &str); 8] = [
     ("the pod is assigned", "agent/pods/*.json"),
     ("its image is being unpacked", "images/layers/*.lock"),
@@ -17,12 +17,13 @@ const STARTS: [(&str, &str); 8] = [
     ("its container is being made", "agent/containers/*/c/0/making"),
     ("its container runs", "agent/containers/*/c/0/main.json"),
 ];
-/// The same for its end.
+/// The same for the pod's termination.
 const ENDS: [(&str, &str); 2] =
     [("its container has ended", "agent/containers/*/c/0/exit.json"), ("its sandbox is removed", "")];
 
-/// Kills what `victim` (shell) names as soon as something fits `pattern`, and waits until it has ended, as whoever starts services does; from
-/// within the machine, so that no time is lost. It looks a thousand times a second: without a pause it would take a whole processor from the pod.
+/// Kills the process that the shell expression `victim` yields as soon as a path matches `pattern`, and waits for its
+/// exit, as a service manager would. Runs inside the machine to react quickly, and polls every millisecond because a
+/// busy loop would take a whole CPU from the pod.
 fn ambush(world: &World, pattern: &str, victim: &str) -> std::process::Child {
     let dir = world.node_dir(VICTIM);
     let (pattern, is_there) =
@@ -42,14 +43,14 @@ fn ambush(world: &World, pattern: &str, victim: &str) -> std::process::Child {
 const AGENT: &str = "$(pgrep -f '[a]gent --name h2')";
 const SHIM: &str = "$(sed 's/.*\"pid\":\\([0-9]*\\).*/\\1/' agent/containers/*/.sandbox/shim.json)";
 
-/// A pod that notes each of its starts.
+/// Returns a pod that records each of its starts.
 fn pod(name: &str, notes: &str) -> String {
     let run = "echo began >> /notes/starts; exec sleep 7100";
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {
             "os": {"name": "linux"}, "nodeName": "h2", "terminationGracePeriodSeconds": 0,
-            // An agent that is back late finds its pod still its own.
+            // Keep the pod on its node even if the agent is slow to return.
             "tolerations": [{"operator": "Exists", "effect": "NoExecute"}],
             "containers": [{
                 "name": "c", "image": "busybox", "imagePullPolicy": "IfNotPresent", "command": ["sh", "-c", run],
@@ -65,7 +66,7 @@ fn pod(name: &str, notes: &str) -> String {
     .to_string()
 }
 
-/// What a pod has of the machine beside control groups: processes, interfaces, mounts, files.
+/// Lists the resources of pods on the machine other than cgroups: processes, interfaces, mounts and files.
 fn traces(world: &World) -> String {
     let agent = world.node_dir(VICTIM).join("agent");
     world.machines[VICTIM].must(&format!(
@@ -74,7 +75,7 @@ fn traces(world: &World) -> String {
     ))
 }
 
-/// The pods' control groups of the node.
+/// Returns the node's pod cgroups.
 fn groups(world: &World) -> Vec<std::path::PathBuf> {
     let group = phalanx::node::cgroup_of(&world.node_dir(VICTIM).join("agent"));
     let below =
@@ -89,7 +90,7 @@ fn groups(world: &World) -> Vec<std::path::PathBuf> {
     classes.flat_map(pods).collect()
 }
 
-/// All that is left of pods on the machine, in words.
+/// Describes everything that pods have left on the machine.
 fn left(world: &World) -> String {
     let groups = groups(world).into_iter().map(|group| group.display().to_string());
     groups.fold(traces(world), |left, group| left + &group + "\n")
@@ -151,7 +152,7 @@ fn a_shim_killed_at_any_step_is_replaced_and_nothing_runs_beside_what_replaces_i
         world.wait_for("the pod is gone", |world| world.list("pods").is_empty());
         world.wait_until_gone(&format!("nothing left of it ({step})"), left);
     }
-    // What an init container had prepared in the sandbox went with it.
+    // Whatever an init container had prepared was lost with the sandbox.
     let notes = world.dir().join("order");
     let mut served: serde_json::Value =
         serde_json::from_str(&pod("served", notes.to_str().expect("UTF-8"))).expect("JSON");
@@ -170,9 +171,10 @@ fn a_shim_killed_at_any_step_is_replaced_and_nothing_runs_beside_what_replaces_i
 
 #[test]
 fn a_hundred_pods_come_and_go_and_nothing_is_left_of_them() {
-    /// Far more than there are processors: they are in each other's way at every step.
+    /// Far more pods than CPUs, so that they contend at every step.
     const AT_ONCE: usize = 25;
-    /// Connections and timers come and go by themselves. One for every eighth pod after the first round is more than this.
+    /// Allows for the varying number of connections and timers. A leak of one file per eight pods after the first round
+    /// exceeds it.
     const FILES_MORE_MAX: usize = 9;
     let Some(mut world) = World::of(2) else { return };
     world.found(1);
@@ -195,7 +197,7 @@ fn a_hundred_pods_come_and_go_and_nothing_is_left_of_them() {
     let mut open = Vec::new();
     for round in 0..4 {
         world.phalanx(0, &["scale", "deployment/many", &format!("--replicas={AT_ONCE}")]);
-        // One object is asked for until it says so, and not all of them.
+        // Poll the single Deployment instead of listing all pods.
         let told = |world: &World| world.list("deployments.apps")[0]["status"]["readyReplicas"] == AT_ONCE;
         world.wait_for("all run", |world| told(world) && ready(world).len() == AT_ONCE);
         world.phalanx(0, &["scale", "deployment/many", "--replicas=0"]);

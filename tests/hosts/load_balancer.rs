@@ -1,4 +1,4 @@
-//! Services of type LoadBalancer: a client of the same network, outside of the cluster, and the machine that answers it dies.
+//! LoadBalancer Services, with an external client on the same network, when the machine that holds the address dies.
 use serde_json::Value;
 
 use crate::world::World;
@@ -11,7 +11,7 @@ metadata: {name: web}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, targetPort: http}]}
 ";
 
-/// The machines whose interface has an address.
+/// Returns the machines whose interface has `address`.
 fn holders(world: &World, address: &str) -> Vec<usize> {
     let has = |machine: &usize| {
         let shown = world.machines[*machine].sh("ip -4 -o addr show dev eth0");
@@ -40,7 +40,7 @@ fn another_node_answers_for_an_address_when_its_own_dies() {
     let answers =
         |world: &World| world.outside(&format!("curl -s -m 1 http://{address}/ || true")).starts_with("v1 web-");
     world.wait_for("an answer", answers);
-    // On a machine as busy as this one a node may seem lost for a moment, and what it held moves.
+    // Under load a node may seem lost briefly, which moves its address.
     let mut before = Vec::new();
     world.wait_for("exactly one machine that answers", |world| {
         before = holders(world, &address);
@@ -58,7 +58,7 @@ fn another_node_answers_for_an_address_when_its_own_dies() {
 #[test]
 fn a_machine_on_the_network_of_an_address_answers_for_it() {
     let Some(mut world) = World::of(2) else { return };
-    // Each has a network to itself, and by chance somebody would answer on the other's.
+    // Give each machine its own network, so that a random choice of node would sometimes pick the wrong one.
     for (machine, net) in world.machines.iter().zip([21, 22]) {
         machine.must(&format!("ip addr add 10.{net}.0.1/24 dev eth0"));
     }

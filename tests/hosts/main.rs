@@ -1,4 +1,5 @@
-//! Real containers on several machines: images, addresses, services and names, while things are killed and replaced.
+//! Real containers on several machines: images, addresses, Services and DNS, while pods and nodes are killed and
+//! replaced.
 mod addresses;
 mod api;
 mod bad_weather;
@@ -29,7 +30,7 @@ use callers::{Callers, Page};
 use serde_json::{Value, json};
 use world::{World, condition};
 
-/// A web server that says who it is, and goes on answering for a moment after it was asked to end.
+/// Returns a web server that identifies itself in its responses and keeps serving briefly after it is asked to stop.
 fn web(replicas: u32, version: &str) -> String {
     let serve = format!(
         "mkdir -p /www; echo {version} $(hostname) > /www/index.html; trap 'sleep 0.2; exit 0' TERM; httpd -f -p 8080 -h /www & wait"
@@ -53,7 +54,7 @@ fn web(replicas: u32, version: &str) -> String {
     .to_string()
 }
 
-/// How many requests must fall into rolling updates.
+/// The minimum number of requests to send during rolling updates.
 const ASKED_IN_UPDATES: usize = 200;
 
 const SERVICE: &str = "
@@ -63,13 +64,14 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: http}]}
 ";
 
-/// The `lifecycle` of a container that has nothing to do at its end. SIGTERM would be lost on it, and two seconds: nobody listens to it there. Its
-/// pod has to name its operating system, says Kubernetes.
+/// Returns a `lifecycle` that stops a container immediately. The container would ignore SIGTERM, which costs two
+/// seconds. Kubernetes requires the pod to specify its operating system for this.
 fn ends_at_once() -> Value {
     json!({"stopSignal": "SIGKILL"})
 }
 
-/// A pod that has the machine's own curl with its libraries: busybox has no TLS, and its `wget` crashes without a C library.
+/// Returns a pod with the host's curl and its libraries. busybox has no TLS, and its `wget` crashes without a C
+/// library.
 fn client(name: &str, node: &str) -> String {
     const PARTS: [&str; 3] = ["/usr", "/lib", "/lib64"];
     let mounts = PARTS.map(|path| json!({"name": path[1..], "mountPath": path, "readOnly": true}));
@@ -92,8 +94,8 @@ fn ready(world: &World) -> Vec<Value> {
         .collect()
 }
 
-/// Asks for a page while the pods behind it are replaced, and none may fail. One update after the other until enough was asked while they
-/// ran: what is asked afterwards proves nothing.
+/// Asserts that no request for `page` fails during rolling updates. Repeats the update until enough requests were sent
+/// while one was in progress, because later requests prove nothing.
 fn asked_through_updates(world: &World, page: &Page) {
     let callers = Callers::start(world, 1, page);
     let mut versions = 2..;
@@ -111,8 +113,8 @@ fn asked_through_updates(world: &World, page: &Page) {
     assert!(failed.is_empty(), "{} of {asked} failed in a rolling update: {some:?}", failed.len());
 }
 
-/// Another program throws away what the kernel knows of the cluster, as a reload of the machine's firewall does, while requests are under way. Says how
-/// long it takes until every table and route is there again, and the service answers: looked for without a pause, by the machine itself.
+/// Flushes the cluster's network state from the kernel during requests, as a firewall reload would. Prints the time
+/// until all tables and routes are restored and the Service responds, measured by busy polling on the machine itself.
 fn whole_after_a_flush(world: &World, address: &str) {
     let callers = Callers::start(world, 1, &Page::at(address));
     let before = callers.asked();
@@ -138,7 +140,7 @@ fn a_service_answers_through_a_rolling_update_and_the_loss_of_a_machine() {
         world.list("services").into_iter().find(|service| service["metadata"]["name"] == "web").expect("a service");
     let address = service["spec"]["clusterIP"].as_str().expect("an address").to_owned();
 
-    // From a pod, by name and by address; from a machine that runs nothing of it, by address.
+    // From a pod, by name and by address. Then by address from a machine that runs none of the pods.
     let pod = ready(&world)[0]["metadata"]["name"].as_str().expect("a name").to_owned();
     world.wait_for("the service's name", |world| {
         let named = world.run(0, &["exec", &pod, "--", "nslookup", "web.default.svc.cluster.local"]);
@@ -155,12 +157,12 @@ fn a_service_answers_through_a_rolling_update_and_the_loss_of_a_machine() {
 
     whole_after_a_flush(&world, &address);
 
-    // Everything on a machine dies at once. Its endpoints are gone when its lease is over; until then they are tried in vain.
+    // Kill a whole machine. Its endpoints are removed when its lease expires, and connections to them fail until then.
     let victim = &world.machines[2].name.clone();
     let lost = ready(&world).iter().filter(|pod| pod["spec"]["nodeName"] == **victim).count();
     assert!(lost > 0, "nothing ran on {victim}");
     let mut connected = Connected::to_pod_on(&world, 1, victim);
-    // The kernel would say goodbye for the dead; a power cut does not.
+    // Unplug first. Otherwise the kernel would close the connections, which does not happen in a power failure.
     world.cable(2, false);
     world.machines[2].kill();
     world.wait_for("replaced on the others", |world| {
@@ -170,14 +172,14 @@ fn a_service_answers_through_a_rolling_update_and_the_loss_of_a_machine() {
     let callers = Callers::start(&world, 1, &Page::at(&address));
     let (asked, failed) = callers.finish(&world, 20);
     assert!(failed.is_empty(), "{} of {asked} failed after the loss of a machine: {failed:?}", failed.len());
-    // With proof of its death, a client that was connected to it gets a reset, and does not wait for a quarter of an hour.
+    // Once the machine is confirmed dead, a connected client gets a reset instead of waiting for 15 minutes.
     faults::declare_dead(&world, 2);
     world.wait_for("its pods are deleted", |world| world.list("pods").len() == 4);
     let said = connected.speak();
     assert!(said.contains("reset by peer"), "{said:?}");
 }
 
-/// Somebody who is connected to a pod and has said nothing yet.
+/// A client with an open connection to a pod that has sent nothing yet.
 struct Connected(std::process::Child);
 
 impl Connected {
@@ -195,7 +197,7 @@ impl Connected {
         Self(client.expect("bash"))
     }
 
-    /// What became of it.
+    /// Sends on the connection and returns the outcome.
     fn speak(&mut self) -> String {
         drop(self.0.stdin.take());
         let mut said = String::new();
@@ -223,7 +225,7 @@ fn a_machine_that_was_cut_off_keeps_its_pod_until_eviction_and_ends_it_when_it_i
         let pods = ready(world);
         pods.len() == 2 && pods.iter().all(|pod| pod["spec"]["nodeName"] == "h1")
     });
-    // Nobody can tell it to stop, and it does not stop by itself: it may be the only one left.
+    // The partitioned node keeps its pod running, because it may be the only replica left.
     assert_eq!(sandboxes(&world), b"1\n");
     assert_eq!(world.list("pods").len(), 3, "its pod is deleted only when it is evicted");
     faults::configure(&world, &json!({"evictAfter": "1s"}));
@@ -234,7 +236,7 @@ fn a_machine_that_was_cut_off_keeps_its_pod_until_eviction_and_ends_it_when_it_i
     assert_eq!(sandboxes(&world), b"1\n");
     world.cable(1, true);
     world.wait_for("nothing left of the pod that was replaced", |world| sandboxes(world) == b"0\n");
-    // The kernel takes back what a pod had a moment after its last process.
+    // The kernel releases a pod's resources shortly after its last process exits.
     world.wait_for("its interface is gone, too", |world| {
         let interfaces = world.machines[1].must("ip -o link show type veth");
         !interfaces.lines().any(|line| line.contains(" px") && !line.contains("path-probe"))

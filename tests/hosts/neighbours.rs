@@ -1,4 +1,4 @@
-//! Two clusters on one machine: neither sees the other, nor takes anything along when it goes.
+//! Two clusters on one machine must be isolated, and stopping one must not affect the other.
 use std::path::PathBuf;
 
 use serde_json::Value;
@@ -26,7 +26,7 @@ impl Cluster<'_> {
         pods.into_iter().filter(|pod| condition(pod, "Ready")).collect()
     }
 
-    /// What the service says to one of the pods.
+    /// Returns the Service's response to one of the pods.
     fn ask(&self) -> String {
         let service = self.phalanx(&["get", "services", "web", "-o", "json"]);
         let service: Value = serde_json::from_str(&service).expect("JSON");
@@ -36,7 +36,7 @@ impl Cluster<'_> {
     }
 }
 
-/// A cluster that is told nothing, where all ranges are in use that it could take.
+/// Checks a cluster without explicit ranges when all candidate ranges are in use.
 fn says_that_its_pods_are_not_isolated_and_why(cluster: &Cluster<'_>) {
     let machine = &cluster.world.machines[0];
     machine.must("ip route add 10.0.0.0/8 dev eth0");
@@ -54,7 +54,7 @@ fn says_that_its_pods_are_not_isolated_and_why(cluster: &Cluster<'_>) {
     machine.must("ip route del 10.0.0.0/8 dev eth0");
 }
 
-/// A cluster that is told nothing, where another one has the default ranges.
+/// Checks a cluster without explicit ranges when another cluster has the default ones.
 fn gets_ranges_that_are_free_and_keeps_them(cluster: &Cluster<'_>) {
     let up = ["up", "--detach", "--nodes", "1"];
     cluster.phalanx(&up);
@@ -81,14 +81,14 @@ fn two_clusters_with_ranges_of_their_own_share_a_machine() {
     let (one, two, three, four) = (cluster("one"), cluster("two"), cluster("three"), cluster("four"));
     says_that_its_pods_are_not_isolated_and_why(&cluster("plain"));
     let up = ["up", "--detach", "--runtime", "oci", "--nodes", "2", "--servers", "1"];
-    // The next one gets the same ranges, since this one does not run.
+    // The next cluster gets the same ranges, because this one is not running.
     let stopped = cluster("stopped");
     stopped.phalanx(&up);
     stopped.phalanx(&["down"]);
     one.phalanx(&up);
     let with = |pods, services| [&up[..], &["--pod-cidr", pods, "--service-cidr", services]].concat();
     two.phalanx(&with("10.50.0.0/16", "10.51.0.0/16"));
-    // A part of the second's pods, and the network of the machine itself.
+    // Ranges that overlap the second cluster's pod range and the machine's own network.
     for (ranges, says) in [
         (("10.50.64.0/20", "10.52.0.0/16"), "another cluster on this machine has 10.50.0.0/16"),
         (("10.53.0.0/16", "10.20.0.0/16"), "this machine has a route to 10.20.0.0/24"),
@@ -99,7 +99,7 @@ fn two_clusters_with_ranges_of_their_own_share_a_machine() {
         assert!(errors.len() == 1 && errors[0].contains(says), "{said}");
     }
     gets_ranges_that_are_free_and_keeps_them(&four);
-    // What the first pod of the first node would get is somebody else's: it gets another.
+    // The address that the first pod of the first node would get is taken, so the pod gets another.
     world.machines[0].must("ip address add 10.244.1.1/32 dev lo");
 
     let layout = world.dir().join("busybox");
@@ -129,7 +129,7 @@ fn two_clusters_with_ranges_of_their_own_share_a_machine() {
     assert!(one.ask().starts_with("v-one"));
     stopped.phalanx(&["down"]);
     assert!(one.ask().starts_with("v-one"), "its pods have lost their network to nodes of the same names");
-    // Nobody runs in a copy of its directory, and all that it names is in use.
+    // In a copy of the directory no node runs, but everything that it refers to is in use.
     let copied = cluster("copied");
     let (from, to) = (one.dir.display(), copied.dir.display());
     let named = "cluster.json nodes/*/node.json nodes/*/agent/cgroup";

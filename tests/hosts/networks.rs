@@ -1,10 +1,10 @@
-//! Pod traffic on networks as they really are: source address checks, routers, small MTUs, NAT and host firewalls.
+//! Pod traffic on realistic networks: source address checks, routers, small MTUs, NAT and host firewalls.
 use serde_json::{Value, json};
 
 use super::world::World;
 use super::{Callers, Page, SERVICE, ends_at_once, ready};
 
-/// More than fits into any packet.
+/// Larger than any packet.
 const LARGE_BYTES: usize = 300_000;
 
 /// Three machines, of which h3 is in another subnet, behind the fabric as a router.
@@ -108,7 +108,8 @@ fn a_node_behind_nat_says_so_and_services_avoid_its_pods_until_it_is_reachable()
         "nft 'table ip nat { chain out { type nat hook postrouting priority 100; ip saddr 10.21.0.0/24 masquerade; }
               chain through { type filter hook forward priority 0; ip daddr 10.21.0.0/24 ct state new drop; }; }'",
     );
-    // h1 is told the tunnel and its size. h2 follows it into the tunnel, and takes the size from its interface.
+    // h1 is configured with the tunnel and its MTU. h2 then also uses the tunnel, and derives the MTU from its
+    // interface.
     world.machines[1].must("ip link set eth0 mtu 1280");
     world.found_with(1, &["--overlay", "vxlan", "--mtu", "1280"]);
     serve(&world);

@@ -1,4 +1,5 @@
-//! Pods whose interfaces are made by the usual CNI plugins: a bridge on each machine, addresses of the node's own range, ports of the machine.
+//! Pod networking with the standard CNI plugins: a bridge on each machine, addresses from the node's range, and host
+//! ports.
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -6,10 +7,10 @@ use serde_json::{Value, json};
 use super::world::{World, skip};
 use super::{SERVICE, client, ends_at_once, ready, web};
 
-/// Where Debian has them.
+/// Where Debian installs the plugins.
 const PLUGINS: &str = "/usr/lib/cni";
 
-/// Writes the network of one machine and returns the directory of its file.
+/// Writes the CNI configuration of one machine and returns its directory.
 fn configure(world: &World, machine: &str) -> PathBuf {
     let dir = world.dir().join(format!("{machine}-networks"));
     std::fs::create_dir_all(&dir).expect("a directory");
@@ -29,7 +30,7 @@ fn leases(world: &World, machine: &str) -> PathBuf {
     world.dir().join(format!("{machine}-leases"))
 }
 
-/// The addresses that are taken on a machine.
+/// Returns the number of allocated addresses on a machine.
 fn taken(leases: &Path) -> usize {
     let files = std::fs::read_dir(leases.join("pods")).into_iter().flatten().flatten();
     files.filter(|file| file.file_name().to_string_lossy().starts_with("10.")).count()
@@ -41,7 +42,7 @@ fn plugins_make_the_interfaces_of_pods() {
         return skip("the plugins of the package containernetworking-plugins");
     }
     let Some(mut world) = World::of(2) else { return };
-    // As an earlier cluster has left it.
+    // A bridge left by an earlier cluster.
     world.machines[0].must("ip link add cni0 address 02:00:00:00:00:01 type bridge");
     world.machines[0].must("ip address add 10.244.1.1/24 dev cni0 && ip link set cni0 up");
     let mut token = None;
@@ -73,7 +74,7 @@ fn plugins_make_the_interfaces_of_pods() {
         let ip = pod["status"]["podIP"].as_str().expect("an address");
         let (_, range) = ranges.iter().find(|(node, _)| *node == pod["spec"]["nodeName"]).expect("its node");
         assert_eq!(ip.rsplit_once('.').unwrap().0, range.rsplit_once('.').unwrap().0, "{ip} is of {range}");
-        // Its own files and its environment know the address.
+        // The pod's files and environment contain its address.
         let name = pod["metadata"]["name"].as_str().expect("a name");
         assert!(world.phalanx(0, &["exec", name, "--", "cat", "/etc/hosts"]).contains(&format!("{ip}\t{name}")));
         world.wait_for("the service's name", |world| {
@@ -81,7 +82,7 @@ fn plugins_make_the_interfaces_of_pods() {
             String::from_utf8_lossy(&named.stdout).contains(service)
         });
     }
-    // All four: on the client's own bridge and on the other machine's.
+    // Reach all four pods, on the client's own bridge and on the other machine's.
     let ask = format!("/usr/bin/curl -s -f --fail-early -m 3 -H 'Connection: close' 'http://{service}/?[1-20]'");
     for machine in ["h1", "h2"] {
         world.apply(&client(machine, machine));
@@ -90,7 +91,7 @@ fn plugins_make_the_interfaces_of_pods() {
         });
     }
 
-    // A port of the machine, by the second plugin.
+    // A host port, provided by the second plugin.
     let command = ["sh", "-c", "mkdir /www; echo open on $IP > /www/index.html; exec httpd -f -p 8080 -h /www"];
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "open"},
@@ -107,7 +108,7 @@ fn plugins_make_the_interfaces_of_pods() {
     });
     assert_eq!(taken(&leases(&world, "h2")), 4);
 
-    // What a plugin says is an event of the pod, and nothing is left of the attempt.
+    // A plugin error becomes a pod event, and the failed attempt is cleaned up.
     let limited = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": "limited", "annotations": {"kubernetes.io/egress-bandwidth": "1M"}},
@@ -127,7 +128,7 @@ fn plugins_make_the_interfaces_of_pods() {
         world.list("pods").is_empty() && ["h1", "h2"].iter().all(|machine| taken(&leases(world, machine)) == 0)
     });
 
-    // Of an agent that was killed and never starts again.
+    // Check the cleanup after an agent that was killed and never restarts.
     world.apply(&client("left", "h2"));
     world.wait_for("a pod to be left", |world| ready(world).len() == 1);
     assert_eq!(taken(&leases(&world, "h2")), 1);

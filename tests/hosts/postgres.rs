@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::world::{PHALANX, World, skip};
 use super::{faults, ready};
 
-/// Names the binary of an earlier version, which then founds the cluster.
+/// The variable that names the binary of an earlier version. If set, that binary creates the cluster.
 const OLD_PROGRAM: &str = "PHALANX_OLD_PROGRAM";
 const SERVERS: usize = 3;
 const DATABASE: usize = 3;
@@ -89,7 +89,7 @@ struct Writes {
     failures: usize,
 }
 
-/// Inserts one row after the other in one session, and reconnects if that breaks.
+/// Inserts rows sequentially in one session, and reconnects if the session breaks.
 struct Writer {
     stop: Arc<AtomicBool>,
     writes: Arc<Mutex<Writes>>,
@@ -140,7 +140,7 @@ impl Drop for Writer {
     }
 }
 
-/// What changes when the pod is replaced, its container restarts, or the server starts again.
+/// Returns values that change when the pod is replaced or its container or server restarts.
 fn identity(world: &World, bin: &Path) -> Value {
     let started = query(world, bin, "select pg_postmaster_start_time()");
     let mut pods = Vec::new();
@@ -165,7 +165,7 @@ fn lose_servers(world: &mut World, servers: &[usize]) {
 }
 
 fn starve(world: &mut World) {
-    // A session each, so that the loops get their share of the CPU also where the kernel groups processes by session.
+    // Give each loop its own session, so that it gets its share of CPU even if the kernel schedules by session.
     let mut busy = world.machines[DATABASE].command("setsid");
     busy.args(["--wait", "timeout", BUSY_SECONDS, "sh", "-c", "while :; do :; done"]);
     let loops: Vec<_> = (0..BUSY_LOOPS).map(|_| busy.spawn().expect("a shell")).collect();

@@ -1,4 +1,4 @@
-//! A pod that gets more, and less, while it runs.
+//! In-place resize of a running pod, up and down.
 use serde_json::{Value, json};
 
 use super::world::kubectl;
@@ -10,7 +10,7 @@ fn limits_change_while_a_container_runs_and_never_below_what_it_uses() {
     world.found(1);
     world.load_busybox();
     let Some(kubectl) = kubectl(&world) else { return };
-    // It holds 48 MiB until it is told to let go of them.
+    // The container holds 48 MiB until the test makes it release them.
     let hold = "dd if=/dev/zero of=/hold/all bs=1M count=48; trap 'rm /hold/all' USR1; while :; do sleep 0.1; done";
     let resources = |cpu: &str, memory: &str| json!({"requests": {"cpu": cpu, "memory": "16Mi"}, "limits": {"cpu": cpu, "memory": memory}});
     let pod = json!({
@@ -34,7 +34,7 @@ fn limits_change_while_a_container_runs_and_never_below_what_it_uses() {
         let patch = json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
         kubectl(&format!("patch pod web --subresource resize -p '{patch}'"))
     };
-    // What the kernel has for the container and for the pod: CPU in microseconds of 100 ms, memory in bytes.
+    // The cgroup limits of the container and the pod: CPU in microseconds per 100 ms, memory in bytes.
     let limits = |world: &World| {
         let uid = ready(world)[0]["metadata"]["uid"].as_str().expect("a uid").to_owned();
         let read = |names: [&str; 2]| {

@@ -1,12 +1,13 @@
-//! A machine with a small disk of its own, and pods that fill it.
+//! Pods that fill a machine's small disk.
 use serde_json::{Value, json};
 
 use super::{World, condition, ends_at_once, ready};
 
-/// Of the small disk. A node with a few pods has hundreds of files.
+/// The mount options of the small disk. A node with a few pods uses hundreds of inodes.
 const DISK: &str = "size=200m,nr_inodes=6000";
 
-/// A pod, or one that is replaced, which writes below `/data` on the machine with the small disk and then stays.
+/// Returns a pod, or a workload if `replicas` is set, that writes to `/data` on the machine with the small disk and
+/// keeps running.
 fn writes(name: &str, replicas: Option<u32>, script: &str, volume: Value) -> String {
     let mut spec = json!({
         "os": {"name": "linux"},
@@ -25,7 +26,7 @@ fn writes(name: &str, replicas: Option<u32>, script: &str, volume: Value) -> Str
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels}, "spec": spec})
         }
         Some(replicas) => {
-            // To the small disk, where that takes pods.
+            // Prefer the machine with the small disk while it accepts pods.
             spec["affinity"] = json!({"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{
                 "weight": 100,
                 "preference": {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["h2"]}]},
@@ -39,7 +40,7 @@ fn writes(name: &str, replicas: Option<u32>, script: &str, volume: Value) -> Str
     .to_string()
 }
 
-/// The pod of an app that was evicted, once this is said of it.
+/// Waits for an evicted pod of `app` with this message, and returns it.
 fn evicted(world: &World, app: &str, says: &str) -> Value {
     let mut found = None;
     world.wait_for(&format!("evicted: {says}"), |world| {
@@ -72,13 +73,13 @@ fn who_fills_the_disk_or_its_inodes_goes_and_the_neighbours_stay() {
     world.apply(&writes("neighbour", None, "while :; do date > /data/now; sleep 0.1; done", json!({})));
     world.wait_for("the neighbour runs", |world| ready(world).len() == 1);
 
-    // Its own limit: nobody else hears of it.
+    // Exceeding the volume's own limit affects no other pod.
     let small = json!({"sizeLimit": "5Mi"});
     world.apply(&writes("limited", None, "dd if=/dev/zero of=/data/x bs=1M count=10", small));
     evicted(&world, "limited", "Usage of EmptyDir volume \"data\" exceeds the limit \"5Mi\". ");
     assert!(!tainted(&world));
 
-    // The whole disk, faster than anybody looks.
+    // Fill the whole disk faster than the agent polls.
     world.apply(&writes("greedy", Some(1), "dd if=/dev/zero of=/data/x bs=1M count=250", json!({})));
     let greedy = evicted(
         &world,

@@ -1,4 +1,4 @@
-//! A machine is switched off in order.
+//! Graceful shutdown of a machine.
 use super::{Callers, Page, SERVICE, World, condition, ready, web};
 
 #[test]

@@ -1,6 +1,7 @@
-//! Volumes that go away and come back: directories of an NFS server, shared by pods on several machines, and a disk of a machine.
+//! Volumes that disappear and return: NFS directories shared by pods on several machines, and a local disk.
 //!
-//! The server is the kernel's, in the network between the machines. A kernel without it, or without the client, runs none of that.
+//! The NFS server is the kernel's, on the network between the machines. The NFS test is skipped if the kernel lacks the
+//! server or the client.
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -9,11 +10,12 @@ use super::world::is_installed;
 use super::{World, condition, ready};
 
 const SERVER: &str = "10.20.0.250";
-/// What `server` serves for as long as the machines live.
+/// The file systems that the NFS client and server need.
 const FILE_SYSTEMS: [&str; 3] = ["nfs", "nfsd", "rpc_pipefs"];
 const PROGRAMS: [&str; 3] = ["exportfs", "rpc.nfsd", "rpc.mountd"];
 
-/// Whether this machine mounts and serves NFS. If not, that is said; a failure where the machine was chosen for it.
+/// Returns whether this machine can mount and serve NFS. If not, logs a skip, or panics if the machine was chosen for
+/// this test.
 fn has_nfs() -> bool {
     for module in ["nfs", "nfsv4", "nfsd"] {
         let _ = std::process::Command::new("modprobe").arg(module).output();
@@ -29,7 +31,7 @@ fn has_nfs() -> bool {
     false
 }
 
-/// Serves `/shared`, from a directory that ends with the world.
+/// Exports `/shared` from a directory that is removed with the world.
 fn serve(world: &World) {
     let export = world.dir().join("export");
     std::fs::create_dir_all(export.join("shared")).expect("made");
@@ -51,7 +53,7 @@ fn pod(name: &str, node: &str, script: &str, volume: &Value) -> String {
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {
             "nodeName": node, "terminationGracePeriodSeconds": 1,
-            // An agent that is back late finds its pod still its own.
+            // Keep the pod on its node even if the agent is slow to return.
             "tolerations": [{"operator": "Exists", "effect": "NoExecute"}],
             "containers": [{
                 "name": "c", "image": "busybox", "imagePullPolicy": "IfNotPresent", "command": ["sh", "-c", script],
@@ -65,7 +67,7 @@ fn pod(name: &str, node: &str, script: &str, volume: &Value) -> String {
     .to_string()
 }
 
-/// What is mounted of any server, in whatever mounts there are.
+/// Lists the NFS mounts in all mount namespaces of a machine.
 fn mounted(world: &World, machine: usize) -> String {
     world.machines[machine].must("cat /proc/[0-9]*/mountinfo 2>/dev/null | grep -e '- nfs' | sort -u; true")
 }
@@ -85,7 +87,7 @@ fn pods_on_two_nodes_share_a_directory_of_a_server_that_goes_and_comes_back() {
     world.load_busybox();
     let shared = world.dir().join("export/shared");
 
-    // By a claim that two nodes may write, and read-only by the server's name alone.
+    // Mount through a ReadWriteMany claim, and read-only through an inline `nfs` volume.
     let modes = ["ReadWriteMany"];
     let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "shared"}, "spec": {
         "accessModes": modes, "capacity": {"storage": "1Gi"}, "nfs": {"server": SERVER, "path": "/shared"},
@@ -116,7 +118,7 @@ fn pods_on_two_nodes_share_a_directory_of_a_server_that_goes_and_comes_back() {
     world.wait_for("the reader reads", |world| world.phalanx(0, &["logs", "reader"]) == "heard b\n");
     assert!(!shared.join("new").exists() && !shared.join("part/new").exists());
 
-    // While nobody serves, who needs the server waits and says so, and nobody else does.
+    // While the server is down, pods that need it wait and report why. Other pods are unaffected.
     world.outside(DOWN);
     world.apply(&pod("late", "h2", "echo late > /data/late; exec sleep 7200", &claimed));
     let nothing = json!({"name": "shared", "emptyDir": {}});
@@ -132,7 +134,7 @@ fn pods_on_two_nodes_share_a_directory_of_a_server_that_goes_and_comes_back() {
                 && message.starts_with("MountVolume.SetUp failed for volume \"shared\" : mount failed: ")
         })
     });
-    // The agent dies meanwhile. Its pods have what they had.
+    // Kill the agent during the outage. Its pods keep their mounts.
     let agent = "pkill -KILL -f '[a]gent --name h2'";
     world.machines[1].must(agent);
     let _ = world.running[1].wait();
@@ -169,7 +171,7 @@ fn a_pod_waits_where_the_disk_of_its_claim_is_missing_and_has_its_data_when_that
     let claimed = json!({"name": "shared", "persistentVolumeClaim": {"claimName": "data"}});
     let script = "echo began >> /data/starts; until [ -e /data/end ]; do sleep 0.1; done; rm /data/end";
     let mut db: Value = serde_json::from_str(&pod("db", "h1", script, &claimed)).expect("JSON");
-    // The scheduler has to say where the volume is made.
+    // The scheduler must choose the node where the volume is created.
     db["spec"].as_object_mut().expect("a map").remove("nodeName");
     let made = |disk: &Path| Some(std::fs::read_dir(disk).ok()?.next()?.expect("readable").path());
     let starts = || made(&disk).map_or_else(String::new, |made| text(&made.join("starts")));
@@ -183,7 +185,7 @@ fn a_pod_waits_where_the_disk_of_its_claim_is_missing_and_has_its_data_when_that
     world.apply(&db.to_string());
     world.wait_for("it has written", |_| starts() == "began\n");
 
-    // A container that is to be started again waits as a new pod does.
+    // A container that is due to restart waits, just like a new pod.
     std::fs::rename(&disk, &away).expect("renamed");
     std::fs::write(made(&away).expect("a volume").join("end"), "").expect("written");
     waits(&world);

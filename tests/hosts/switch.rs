@@ -1,7 +1,7 @@
-//! A switch between machines on which the weather is bad: frames are late, lost, or pass one way only.
+//! A software switch between machines that delays frames, drops them, or passes them in one direction only.
 //!
-//! The kernel's own way to do this (netem) is missing in many kernels. So a machine's cable is a TAP here, whose frames `socat` passes on
-//! as datagrams, and a thread of the test hands them over. Must never hold more than [`FRAMES_MAX`]; what comes then is lost, as on any switch.
+//! Many kernels lack netem. Each machine therefore has a TAP interface whose frames `socat` sends as datagrams, and a
+//! test thread forwards them. The switch buffers at most [`FRAMES_MAX`] frames and drops the rest, like a real switch.
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 use std::os::unix::net::UnixDatagram;
@@ -17,28 +17,28 @@ use rand::{Rng, SeedableRng};
 
 use super::world::Machine;
 
-/// More than a second of a busy cluster.
+/// More than one second of a busy cluster's traffic.
 const FRAMES_MAX: usize = 20_000;
 const FRAME_BYTES_MAX: usize = 2048;
-/// How often a thread looks whether the test is over.
+/// How often a thread checks whether the test has ended.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What happens to each frame on its way.
+/// The network conditions applied to each frame.
 #[derive(Clone, Default)]
 pub struct Weather {
-    /// One way.
+    /// The one-way delay.
     pub delay: Duration,
-    /// A machine (from 0), and the round trip time that frames to and from it have in addition, plus or minus a quarter.
+    /// A machine index, and the extra round-trip time of its frames, with 25% jitter.
     pub distant: Option<(usize, Duration)>,
-    /// Of a hundred frames.
+    /// The percentage of frames dropped.
     pub lost: u32,
-    /// Machines (from 0) that are heard by nobody, though they hear.
+    /// Indexes of machines whose outgoing frames are dropped.
     pub mute: Vec<usize>,
-    /// Machines (from 0) that hear nobody, though they are heard.
+    /// Indexes of machines whose incoming frames are dropped.
     pub deaf: Vec<usize>,
 }
 
-/// A frame that is to reach the machine `to` when it is due. The number keeps the order of those that are due at once.
+/// A delayed frame: due time, sequence number to break ties, destination machine and bytes.
 type Late = Reverse<(Instant, u64, usize, Vec<u8>)>;
 
 pub struct Switch {
@@ -69,7 +69,7 @@ impl Switch {
                     let mut frame = [0; FRAME_BYTES_MAX];
                     loop {
                         let got = socket.recv(&mut frame);
-                        // There is weather as long as there is a switch.
+                        // The conditions are dropped together with the switch.
                         let Some(weather) = weather.upgrade() else { return };
                         if let Ok(bytes) = got {
                             let weather = weather.lock().expect("nobody panicked").clone();
@@ -84,7 +84,7 @@ impl Switch {
         Self { dir: dir.to_owned(), weather, threads, cables: Vec::new() }
     }
 
-    /// Connects a machine, whose interface is `eth0` then.
+    /// Connects a machine through a new interface `eth0`.
     pub fn plug(&mut self, machine: &Machine, port: usize) {
         let (ours, theirs) = (self.dir.join(format!("port{port}")), self.dir.join(format!("cable{port}")));
         let mut socat = machine.command("socat");
@@ -104,7 +104,7 @@ impl Switch {
 }
 
 impl Drop for Switch {
-    /// After its machines: with them, `socat` has ended.
+    /// Must be dropped after the machines, whose end makes `socat` exit.
     fn drop(&mut self) {
         self.weather = Arc::default();
         for cable in &mut self.cables {
@@ -116,11 +116,11 @@ impl Drop for Switch {
     }
 }
 
-/// Where a machine's frames come in.
+/// Receives the frames of one machine.
 struct Port {
     port: usize,
     machines: usize,
-    /// Behind which port an Ethernet address was last seen.
+    /// The port on which each MAC address was last seen.
     homes: Arc<Mutex<HashMap<[u8; 6], usize>>>,
     late: SyncSender<(Instant, usize, Vec<u8>)>,
 }
@@ -149,7 +149,7 @@ impl Port {
     }
 }
 
-/// Hands each frame over when it is due, until nobody can send any more.
+/// Delivers each frame when it is due, until all senders are gone.
 fn deliver(frames: &Receiver<(Instant, usize, Vec<u8>)>, ports: &[Arc<UnixDatagram>], cables: &[PathBuf]) {
     let mut waiting: BinaryHeap<Late> = BinaryHeap::new();
     for number in 0.. {
@@ -161,7 +161,7 @@ fn deliver(frames: &Receiver<(Instant, usize, Vec<u8>)>, ports: &[Arc<UnixDatagr
         }
         while waiting.peek().is_some_and(|Reverse((due, ..))| *due <= Instant::now()) {
             let Some(Reverse((_, _, to, frame))) = waiting.pop() else { break };
-            // A machine that is off hears nothing.
+            // Sending fails if the machine is off.
             let _ = ports[to].send_to(&frame, &cables[to]);
         }
     }

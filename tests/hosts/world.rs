@@ -1,13 +1,14 @@
-//! Several machines on one: each has a network, processes and mounts of its own, and is joined to the others by a switch.
+//! Simulates several machines on one host. Each has its own network, PID and mount namespaces, and a bridge connects
+//! them.
 //!
 //! ```text
 //!   fabric (namespace with a bridge) ─┬─ h1 10.20.0.1      a machine ends with its first process: the kernel kills all that
 //!                                     ├─ h2 10.20.0.2      runs in it and takes back its interfaces and mounts
 //!                                     └─ h3 10.20.0.3
 //! ```
-//! Where the way between them is to be bad, they are joined by a [`Switch`] of the test instead.
-//! Must never touch the network of the machine that the test runs on. Nothing is left when a [`World`] is dropped, nor when the test is
-//! killed: the first processes die with it.
+//! To simulate a bad network, a [`Switch`] in the test process connects them instead. This module must never touch the
+//! host's network. Nothing is left behind when a [`World`] is dropped or the test is killed, because the machines' init
+//! processes die with it.
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,22 +25,22 @@ use self::ask::Asker;
 use super::switch::{Switch, Weather};
 
 pub const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
-/// What takes longer than this does not happen.
+/// The timeout for every wait.
 pub const PATIENCE: Duration = Duration::from_secs(90);
-/// Between two looks at a cluster.
+/// The polling interval.
 const LOOK: Duration = Duration::from_millis(50);
-/// The first process of a machine: collects orphans, as an init does.
+/// A machine's init process, which reaps orphans.
 const INIT: &str = "echo up; while :; do sleep 3600; done";
 
 /// One machine.
 pub struct Machine {
     pub name: String,
     pub address: String,
-    /// `unshare`, whose only child is the machine's first process.
+    /// `unshare`, whose only child is the machine's init process.
     holder: Child,
-    /// The first process, seen from here.
+    /// The host pid of the init process.
     pid: i32,
-    /// Asks the cluster from here, once the machine has a place in a [`World`]. Holds on to its network.
+    /// The API client, set once the machine belongs to a [`World`]. It keeps the network namespace alive.
     asker: Option<Asker>,
 }
 
@@ -50,7 +51,7 @@ impl Machine {
             .args(["--fork", "--kill-child", "--mount-proc", "bash", "-c", INIT])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            // It complains when its child is killed, which is how machines end here.
+            // `unshare` prints an error when its child is killed, which is how machines are stopped here.
             .stderr(Stdio::null())
             .spawn()
             .expect("setpriv and unshare of util-linux");
@@ -63,7 +64,7 @@ impl Machine {
         machine
     }
 
-    /// A command on this machine, in all of its namespaces.
+    /// Returns a command that runs in all namespaces of this machine.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         let target = self.pid.to_string();
@@ -83,31 +84,31 @@ impl Machine {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Brings the thread that calls it into the network of this machine.
+    /// Returns a closure that moves the calling thread into this machine's network namespace.
     pub fn network(&self) -> impl FnOnce() + Send + use<> {
         let network = std::fs::File::open(format!("/proc/{}/ns/net", self.pid)).expect("a process");
         move || setns(network, CloneFlags::CLONE_NEWNET).expect("root")
     }
 
-    /// Who asks from here the cluster that has a directory.
+    /// Returns an API client in this machine's network for the cluster in `dir`.
     pub fn asker_of(&self, dir: &Path) -> Asker {
         Asker::new(dir.join("kubeconfig"), Some(self.pid))
     }
 
-    /// A cable from this machine's bridge to another machine.
+    /// Connects another machine to this machine's bridge.
     fn plug(&self, machine: &Machine, number: usize) {
         let port = format!("p{number}");
         self.must(&format!(
             "ip link add {port} type veth peer name eth0 && ip link set {port} master br0 && ip link set {port} up"
         ));
-        // From the outside: the fabric does not see the machine's processes.
+        // Run on the host, because the fabric cannot see the machine's processes.
         let (fabric, machine) = (self.pid.to_string(), machine.pid.to_string());
         let mut moves = Command::new("nsenter");
         moves.args(["--target", &fabric, "--net", "--", "ip", "link", "set", "eth0", "netns", &machine]);
         assert!(moves.status().expect("nsenter").success());
     }
 
-    /// Power off: everything on it dies at once, in no order.
+    /// Powers the machine off: all its processes die at once.
     pub fn kill(&mut self) {
         self.asker = None;
         if matches!(self.holder.try_wait(), Ok(None)) {
@@ -127,31 +128,31 @@ impl Drop for Machine {
 pub struct World {
     pub machines: Vec<Machine>,
     fabric: Machine,
-    /// In place of the fabric's bridge.
+    /// Replaces the fabric's bridge if set.
     switch: Option<Switch>,
     dir: tempfile::TempDir,
-    /// Who entered a machine for each member.
+    /// The `nsenter` process of each member.
     pub running: Vec<Child>,
-    /// For every member that is started.
+    /// Flags passed to every member.
     pub flags: Vec<String>,
     /// The binary that members and commands are started from.
     pub program: PathBuf,
-    /// The machine that answered the last list. It is asked first, so that a frozen server delays only one.
+    /// The machine that served the last list. It is tried first, so that a frozen server delays only one request.
     answered: AtomicUsize,
 }
 
 impl World {
-    /// `None`, said aloud, where the test may not make namespaces; a failure where nothing may be skipped.
+    /// Returns `None` and logs a skip if the test cannot create namespaces. Panics instead if `PHALANX_REQUIRE_ALL=1`.
     pub fn of(machines: usize) -> Option<World> {
         Self::with(&[], machines)
     }
 
-    /// The same for a test that needs more programs.
+    /// Like [`World::of`], for a test that needs additional programs.
     pub fn with(programs: &[&'static str], machines: usize) -> Option<World> {
         Self::build(programs, machines, None)
     }
 
-    /// The same with a way between the machines that is as bad as the weather, by chance that `seed` decides.
+    /// Like [`World::of`], with these network conditions between the machines. `seed` determines their randomness.
     pub fn under(weather: Weather, seed: u64, machines: usize) -> Option<World> {
         Self::build(&["socat"], machines, Some((weather, seed)))
     }
@@ -168,7 +169,7 @@ impl World {
         let fabric = Machine::boot("fabric", "");
         fabric.must("ip link add br0 type bridge && ip link set br0 up");
         let dir = tempfile::tempdir().expect("a directory");
-        // The machine that the test runs on may be nearly full.
+        // The host's disk may be nearly full.
         let flags = ["--eviction-hard", HARD_LOCAL].map(str::to_owned).into();
         let switch = weather.map(|(weather, seed)| Switch::new(dir.path(), machines, weather, seed));
         let mut world = World {
@@ -207,13 +208,13 @@ impl World {
         self.start_with(machine, role, token, &[]);
     }
 
-    /// The same, with more to say.
+    /// Like [`World::start`], with extra flags.
     pub fn start_with(&mut self, machine: usize, role: &str, token: Option<&str>, more: &[&str]) {
         let member = self.launch(machine, role, token, more);
         self.running.push(member);
     }
 
-    /// Starts a member, waits until it is ready, and leaves its process to the caller.
+    /// Starts a member, waits until it is ready, and returns its process.
     pub fn launch(&self, machine: usize, role: &str, token: Option<&str>, more: &[&str]) -> Child {
         let listen = format!("{}:0", self.machines[machine].address);
         let mut told = vec!["--listen", listen.as_str()];
@@ -224,7 +225,7 @@ impl World {
         self.launch_alone(machine, role, token, &told)
     }
 
-    /// As [`World::start_with`], for a member that nobody tells its addresses, unless `more` does.
+    /// Like [`World::start_with`], but passes no address flags other than those in `more`.
     pub fn start_alone(&mut self, machine: usize, role: &str, token: Option<&str>, more: &[&str]) {
         let member = self.launch_alone(machine, role, token, more);
         self.running.push(member);
@@ -246,12 +247,12 @@ impl World {
         member
     }
 
-    /// A cluster of all machines, the first `servers` of them servers.
+    /// Creates a cluster of all machines. The first `servers` of them are servers.
     pub fn found(&mut self, servers: usize) {
         self.found_with(servers, &[]);
     }
 
-    /// The same, with more to say when it begins.
+    /// Like [`World::found`], with extra flags for the cluster's creation.
     pub fn found_with(&mut self, servers: usize, more: &[&str]) {
         self.start_with(0, "server", None, more);
         for machine in 1..servers {
@@ -279,7 +280,7 @@ impl World {
         });
     }
 
-    /// An image of the machine's own busybox on each of them.
+    /// Loads an image of the host's busybox on every machine.
     pub fn load_busybox(&self) {
         let layout = self.dir().join("busybox");
         let layout = layout.to_str().expect("UTF-8");
@@ -295,12 +296,12 @@ impl World {
         std::fs::read_to_string(self.dir().join(format!("{}.log", self.machines[machine].name))).unwrap_or_default()
     }
 
-    /// `phalanx` on a machine, with its node's directory.
+    /// Runs `phalanx` on a machine with its node's directory.
     pub fn run(&self, machine: usize, args: &[&str]) -> Output {
         self.run_in(machine, &self.node_dir(machine), args)
     }
 
-    /// `phalanx` on a machine, with any directory.
+    /// Runs `phalanx` on a machine with the directory `dir`.
     pub fn run_in(&self, machine: usize, dir: &Path, args: &[&str]) -> Output {
         self.machines[machine].command(&self.program).args(args).env("PHALANX_DIR", dir).output().expect("run")
     }
@@ -311,7 +312,8 @@ impl World {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// All objects of a resource, from the first machine that answers, as soon as one does: no answer does not mean that there are none.
+    /// Lists all objects of a resource from the first machine that responds. Retries until one does, so that a failure
+    /// is not mistaken for an empty list.
     pub fn list(&self, resource: &str) -> Vec<Value> {
         let start = Instant::now();
         loop {
@@ -336,7 +338,7 @@ impl World {
         self.wait_until_gone(what, |world| if done(world) { String::new() } else { "not yet".to_owned() });
     }
 
-    /// Waits until `found` finds nothing more. If that never happens, what it found last is told.
+    /// Waits until `found` returns an empty string. On timeout, panics with its last result.
     pub fn wait_until_gone(&self, what: &str, mut found: impl FnMut(&Self) -> String) {
         let start = Instant::now();
         loop {
@@ -355,18 +357,18 @@ impl World {
         }
     }
 
-    /// A command on the network between the machines, which knows nothing of pods.
+    /// Runs a script on the network between the machines, which has no routes to pods.
     pub fn outside(&self, script: &str) -> String {
         self.fabric.must(script)
     }
 
-    /// Cuts a machine's cable, or mends it.
+    /// Disconnects or reconnects a machine's cable.
     pub fn cable(&self, machine: usize, up: bool) {
         let state = if up { "up" } else { "down" };
         self.fabric.must(&format!("ip link set p{} {state}", machine + 1));
     }
 
-    /// Changes the weather of a world that has one.
+    /// Changes the network conditions of a world created with [`World::under`].
     pub fn weather(&self, weather: Weather) {
         self.switch.as_ref().expect("a world made with `under`").change(weather);
     }
@@ -381,14 +383,14 @@ impl Drop for World {
             let _ = member.wait();
         }
         for dir in std::fs::read_dir(self.dir()).into_iter().flatten().flatten().map(|entry| entry.path()) {
-            // One node, or a whole cluster of them.
+            // The directory holds either one node or a whole cluster.
             let nodes = std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten().map(|node| node.path());
             nodes.chain([dir]).for_each(|node| phalanx::node::forget_pods(&node.join("agent")));
         }
     }
 }
 
-/// kubectl, with the node's kubeconfig; `None` where there is none and that may be skipped.
+/// Returns a kubectl that uses the node's kubeconfig, or `None` if kubectl is missing and skipping is allowed.
 pub fn kubectl(world: &World) -> Option<impl Fn(&str) -> (bool, String) + '_> {
     if world.machines[0].sh("kubectl version --client").status.code() != Some(0) {
         skip("kubectl");
@@ -403,7 +405,7 @@ pub fn kubectl(world: &World) -> Option<impl Fn(&str) -> (bool, String) + '_> {
     })
 }
 
-/// Says aloud that a test cannot run; a failure where nothing may be skipped.
+/// Logs that a test is skipped. Panics instead if `PHALANX_REQUIRE_ALL=1`.
 pub fn skip(missing: &str) {
     let all = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
     assert!(!all, "this test needs {missing}");

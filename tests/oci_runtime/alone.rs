@@ -1,20 +1,20 @@
-//! Containers without limits: those of an agent that is nobody on its machine, in user namespaces of their own, and those of a machine on which no
-//! control groups are mounted.
+//! Containers without resource limits: those of an unprivileged agent, which run in user namespaces, and those on a
+//! machine without mounted cgroups.
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 
 use super::*;
 
-/// Where the test below finds what is prepared for it.
+/// The variable that passes the prepared directory to the child test.
 const DIR: &str = "PHALANX_TEST_ALONE";
 const NOBODY: u32 = 54_321;
-/// Set for the test that finds no control groups.
+/// Set for the child test that runs without cgroups.
 const NO_GROUPS: &str = "PHALANX_TEST_NO_GROUPS";
 
 #[test]
 fn an_ordinary_user_runs_containers_too() {
     let Some(node) = node() else { return };
-    // Programs that this user may run, in a directory of his own.
+    // Put the programs where this user can run them.
     let dir = node.dir.path();
     std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).unwrap();
     let home = dir.join("home");
@@ -23,7 +23,8 @@ fn an_ordinary_user_runs_containers_too() {
     for (program, name) in
         [(std::env::current_exe().unwrap(), "test"), (env!("CARGO_BIN_EXE_phalanx").into(), "phalanx")]
     {
-        // By another process: a child of another test may hold open what this one writes, and nobody could run it.
+        // Copy in a child process. Otherwise another test's child could inherit the open file and make it unexecutable
+        // (ETXTBSY).
         assert!(Command::new("cp").arg(program).arg(dir.join(name)).status().unwrap().success());
     }
     let output = Command::new(dir.join("test"))
@@ -39,7 +40,7 @@ fn an_ordinary_user_runs_containers_too() {
     assert!(output.status.success() && said.contains("it ran"), "{said}");
 }
 
-/// Run by the test above as another user; there is nothing to test for anybody else.
+/// Run by the test above as another user. Does nothing otherwise.
 #[tokio::test]
 async fn as_an_ordinary_user() {
     let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
@@ -113,7 +114,7 @@ fn root_runs_containers_where_no_control_groups_are_mounted() {
     assert!(output.status.success() && said.contains("it ran"), "{said}");
 }
 
-/// Run by the test above; there is nothing to test anywhere else.
+/// Run by the test above. Does nothing otherwise.
 #[tokio::test]
 async fn without_control_groups() {
     let Some(node) = std::env::var_os(NO_GROUPS).and_then(|_| node()) else { return };

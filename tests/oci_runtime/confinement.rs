@@ -1,4 +1,4 @@
-//! What a container may not do, and what it may: limits, capabilities, system calls, files, users.
+//! Container confinement: resource limits, capabilities, system calls, files and users.
 use std::os::unix::fs::MetadataExt;
 
 use phalanx::runtime::{AppArmor, IdRange, Mount, Privileges, Resources, Seccomp, Tmpfs, User};
@@ -27,7 +27,7 @@ async fn a_container_that_fills_its_memory_is_killed_and_says_so() {
     isolation(&mut spec).resources.memory_limit_bytes = Some(16 << 20);
     let exit = node.start(spec).await.wait().await;
     assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")), "{exit:?}");
-    // Older kernels do not say what it had used.
+    // Older kernels do not report peak memory usage.
     assert!(exit.memory_peak_bytes.is_none_or(|peak| peak > 8 << 20), "{exit:?}");
 }
 
@@ -79,7 +79,7 @@ async fn cpu_time_is_limited_measured_and_changed_while_it_runs() {
 async fn a_limit_below_what_is_used_is_refused_and_ends_nobody() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
-    // Its variable has 24 MiB, which nobody can write to a disk instead.
+    // The shell variable holds 24 MiB, which cannot be paged out.
     let hold = "x=$(head -c 25165824 /dev/zero | tr '\\0' x); echo held; sleep 1000; true";
     let mut spec = node.spec("p", "c", hold);
     let limits = Resources { memory_limit_bytes: Some(256 << 20), ..Resources::default() };
@@ -117,7 +117,7 @@ async fn a_class_of_pods_weighs_what_its_pods_weigh_together() {
     let alone = weight("burstable");
     assert_eq!(alone, weight("burstable/podone"));
     node.runtime.create_sandbox(pod("two", 2048)).await.unwrap();
-    // A weight of version 2 is rounded.
+    // cgroup v2 weights are rounded.
     assert!(weight("burstable").abs_diff(2 * alone) <= 1, "{} for two of {alone}", weight("burstable"));
     node.runtime.remove_sandbox(&node.pod("two").dir).await.unwrap();
     assert_eq!(weight("burstable"), alone);
@@ -129,7 +129,7 @@ async fn a_class_of_pods_weighs_what_its_pods_weigh_together() {
 #[tokio::test]
 async fn the_default_is_containerds_capabilities_and_a_filter_that_holds() {
     let Some(node) = node() else { return };
-    // Control groups of version 2 keep nobody from a device that he made himself: so MKNOD is missing there.
+    // On cgroup v2, nothing stops a container from opening a device node that it created, so MKNOD is dropped there.
     let default = if Cgroup::at(Path::new("")).is_unified() { "00000000a00425fb" } else { "00000000a80425fb" };
     let script = "cat /proc/self/status; mount -t tmpfs x /tmp; unshare -U true; echo $?";
     for escalation in [true, false] {
@@ -148,7 +148,7 @@ async fn the_default_is_containerds_capabilities_and_a_filter_that_holds() {
         assert_eq!((set("Seccomp"), set("NoNewPrivs")), ("2", if escalation { "0" } else { "1" }));
         assert!(said.contains("mount: permission denied") && said.contains("unshare"), "{said}");
     }
-    // An ordinary user is left with nothing, though the filter took an administrator to install.
+    // A non-root user ends up with no capabilities, although installing the filter required privileges.
     let (_, said) = node
         .run("cat /proc/self/status", |_, spec| {
             isolation(spec).privileges.seccomp = Seccomp::RuntimeDefault;
@@ -305,7 +305,7 @@ async fn containers_share_what_their_pod_shares_and_pods_nothing() {
     assert_eq!(said(&second, "cat /dev/shm/word /proc/sys/net/ipv4/ip_unprivileged_port_start").await, "hi\n0\n");
     assert!(!said(&other, "ps").await.contains("sleep 1234"));
     assert!(said(&other, "cat /dev/shm/word").await.contains("No such file"));
-    // Nothing of one pod is there for another to trace, or to kill.
+    // A pod cannot trace or kill the processes of another pod.
     let pid = first.pid().unwrap();
     assert!(said(&other, &format!("kill -9 {pid}; cat /proc/{pid}/environ")).await.contains("No such"));
     first.kill().await.unwrap();

@@ -1,9 +1,9 @@
-//! What images bring beside their root: volumes of their own, images as volumes, programs of 32 bits.
+//! Image features beyond the root file system: declared volumes, images as volumes, and 32-bit programs.
 use phalanx::runtime::{IdRange, ImageFiles, Mount, Seccomp};
 
 use super::*;
 
-/// As an ordinary pod, and as one with users of its own.
+/// An ordinary pod, and one with its own user namespace.
 const USERS: [Option<IdRange>; 2] = [None, Some(IdRange { first: 300_000, count: 65_536 })];
 
 #[tokio::test]
@@ -18,7 +18,7 @@ async fn a_volume_of_the_image_is_filled_from_it_writable_and_gone_with_its_cont
         echo x > /srv/made/y && echo made; echo no > /srv/no;
         while read -r _ _ _ _ at _; do [ \"$at\" = /srv/data ] && echo mounted; done < /proc/self/mountinfo";
     for user_ids in USERS {
-        // Twice: what the first has written is not for the second.
+        // Run twice: the second container must not see what the first wrote.
         for _ in 0..2 {
             let (_, said) = node
                 .run(script, |pod, spec| {
@@ -135,7 +135,7 @@ async fn an_image_is_a_volume_that_nobody_writes() {
     assert!(matches!(&refused, Err(RuntimeError::Config(why)) if why.contains("read-only")), "{refused:?}");
 }
 
-/// Says `32 bits`, and ends.
+/// Returns a 32-bit executable that prints `32 bits` and exits.
 #[cfg(target_arch = "x86_64")]
 fn small_program() -> Vec<u8> {
     const BASE: u32 = 0x0804_8000;
@@ -147,10 +147,10 @@ fn small_program() -> Vec<u8> {
     let size = HEADERS + (code.len() + TEXT.len()) as u32;
     code[11..15].copy_from_slice(&(BASE + size - TEXT.len() as u32).to_le_bytes());
     let mut file = b"\x7fELF\x01\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\x03\0".to_vec();
-    // Version, where it begins, its one program header, no sections, no flags.
+    // Version, entry point, program header offset, no sections, no flags.
     file.extend([1, BASE + HEADERS, 52, 0, 0].iter().flat_map(|word: &u32| word.to_le_bytes()));
     file.extend([52, 32, 1, 0, 0, 0].iter().flat_map(|half: &u16| half.to_le_bytes()));
-    // All of it is loaded, to be read and executed.
+    // Load the whole file as readable and executable.
     file.extend([1, 0, BASE, BASE, size, size, 5, 0x1000].iter().flat_map(|word: &u32| word.to_le_bytes()));
     file.extend(code);
     file.extend(TEXT);
@@ -164,7 +164,8 @@ async fn a_program_of_32_bits_runs_under_the_default_profile() {
     let Some(node) = node() else { return };
     let (written, program) = (node.dir.path().join("small"), node.dir.path().join("layer/bin/small"));
     std::fs::write(&written, small_program()).unwrap();
-    // By another process: a child of another test may hold open what this one writes, and nobody could run it.
+    // Copy in a child process. Otherwise another test's child could inherit the open file and make it unexecutable
+    // (ETXTBSY).
     assert!(Command::new("cp").arg(&written).arg(&program).status().unwrap().success());
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     if Command::new(&program).output().is_err() {

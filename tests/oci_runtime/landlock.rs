@@ -1,10 +1,10 @@
-//! Containers that reach only what their Landlock rules name, and commands in them that reach no more.
+//! Containers, and commands run in them, can access only what their Landlock rules allow.
 use phalanx::api::landlock::Landlock;
 use phalanx::runtime::{Privileges, Seccomp, User};
 
 use super::*;
 
-/// Says of each thing whether it could be done.
+/// A script that prints whether each operation succeeds.
 const TRIES: &str = "
 try() { name=$1; shift; if \"$@\" >/dev/null 2>&1; then echo \"$name yes\"; else echo \"$name no\"; fi; }
 try read cat /etc/passwd
@@ -24,7 +24,7 @@ fn rules(text: &str) -> Option<Landlock> {
     Some(Landlock::parse(text).unwrap())
 }
 
-/// Whether the kernel is at least this one.
+/// Returns whether the kernel has at least this version.
 pub fn is_linux(major: u32, minor: u32) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let mut numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());

@@ -1,4 +1,4 @@
-//! What reaches a container from the machine, and the machine from a container: the signal that ends it, mounts that they share.
+//! Interaction between a container and its host: stop signals and mount propagation.
 use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -6,7 +6,7 @@ use phalanx::runtime::{IdRange, Mount, Privileges, Propagation};
 
 use super::*;
 
-/// Waits until a container has said `word`.
+/// Waits until a container has printed `word`.
 async fn said(node: &Node, container: &str, word: &str) {
     let began = Instant::now();
     while !node.log(container, "stdout").contains(word) {
@@ -15,9 +15,10 @@ async fn said(node: &Node, container: &str, word: &str) {
     }
 }
 
-/// From now on the node's shims inherit what this line of a shell script has changed.
+/// Runs this shell line before each new shim of the node, so that the shim inherits its effects.
 fn begin_shims_with(node: &mut Node, line: &str) {
-    // Written by another process: a file that this one has open for writing, and so perhaps a child of another test, cannot be run.
+    // Write in a child process. Otherwise another test's child could inherit the open file and make it unexecutable
+    // (ETXTBSY).
     let script = node.dir.path().join("begin");
     let write =
         format!("printf '#!/bin/sh\n{line}\nexec {} \"$@\"\n' >\"$1\"; chmod +x \"$1\"", env!("CARGO_BIN_EXE_phalanx"));
@@ -28,7 +29,7 @@ fn begin_shims_with(node: &mut Node, line: &str) {
 #[tokio::test]
 async fn a_container_is_asked_to_end_by_the_signal_that_it_wants() {
     let Some(mut node) = node() else { return };
-    // An agent behind `&` ignores some signals. Its containers must not.
+    // An agent started with `&` ignores some signals. Its containers must not inherit that.
     begin_shims_with(&mut node, "trap \"\" QUIT");
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let script = "trap 'exit 3' QUIT; trap 'exit 15' TERM; trap 'exit 37' 37; echo up; while :; do sleep 0.01; done";
@@ -64,7 +65,7 @@ async fn every_user_gets_at_his_volumes_whatever_an_agent_hides() {
     }
 }
 
-/// A directory of the machine that is a mount of its own.
+/// A host directory that is its own mount point.
 struct Mounted(PathBuf);
 
 impl Mounted {
@@ -108,7 +109,7 @@ async fn what_a_privileged_container_mounts_is_the_machines_if_it_wants_that() {
     said(&node, "mounter", "mounted").await;
     assert!(shared.0.join("disk/here").exists(), "the machine sees it");
     said(&node, "watcher", "seen").await;
-    // As a driver of storage wants it: his mounts outlive him.
+    // The mounts outlive the container, as storage drivers require.
     mounter.kill().await.unwrap();
     mounter.wait().await;
     mounter.cleanup().await.unwrap();
@@ -116,7 +117,7 @@ async fn what_a_privileged_container_mounts_is_the_machines_if_it_wants_that() {
     watcher.kill().await.unwrap();
     watcher.wait().await;
 
-    // What is not shared stays with the container.
+    // Without propagation, a mount stays private to the container.
     std::fs::create_dir(shared.0.join("own")).unwrap();
     let script = "mount -t tmpfs none /data/own && touch /data/own/here && echo mounted";
     let alone = node.start(with("alone", &shared.0, Propagation::None, script)).await;

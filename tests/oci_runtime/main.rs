@@ -1,6 +1,6 @@
-//! The runtime `oci` against the real kernel: containers from a root with nothing but a static busybox.
+//! Tests the `oci` runtime on the real kernel, with a root file system that contains only a static busybox.
 //!
-//! Needs root, control groups and `busybox-static`. Nothing is left when a test ends, however it ends.
+//! Requires root, cgroups and `busybox-static`. Each test cleans up, even after a panic.
 mod alone;
 mod confinement;
 mod images;
@@ -24,7 +24,7 @@ const BUSYBOX: &str = "/bin/busybox";
 const PATIENCE: Duration = Duration::from_secs(60);
 static NODES: AtomicU32 = AtomicU32::new(0);
 
-/// A node of which nothing is left when the test ends.
+/// A test node that cleans up on drop.
 struct Node {
     dir: tempfile::TempDir,
     cgroup: PathBuf,
@@ -42,7 +42,7 @@ impl Drop for Node {
     }
 }
 
-/// `None`, and a word about it, where this machine cannot run these tests.
+/// Returns `None` and logs a skip if this machine cannot run these tests.
 fn node() -> Option<Node> {
     let is_root = nix_is_root();
     let missing = match () {
@@ -66,12 +66,13 @@ fn nix_is_root() -> bool {
     std::fs::read_to_string("/proc/self/status").unwrap().lines().any(|line| line.starts_with("Uid:\t0\t0"))
 }
 
-/// The files of an image, unpacked.
+/// Creates the files of an unpacked image layer.
 fn layer(root: &Path) {
     for dir in ["bin", "etc", "tmp", "proc", "sys", "dev", "home"] {
         std::fs::create_dir_all(root.join(dir)).unwrap();
     }
-    // By another process: a child of another test may hold open what this one writes, and nobody could run it.
+    // Copy in a child process. Otherwise another test's child could inherit the open file and make it unexecutable
+    // (ETXTBSY).
     assert!(Command::new("cp").arg(BUSYBOX).arg(root.join("bin/busybox")).status().unwrap().success());
     let listed = Command::new(BUSYBOX).arg("--list").output().unwrap();
     for applet in String::from_utf8(listed.stdout).unwrap().lines().filter(|applet| *applet != "busybox") {
@@ -120,7 +121,7 @@ impl Node {
         self.dir.path().join("logs").join(format!("{container}.log"))
     }
 
-    /// The text of a container's log, by stream.
+    /// Returns one stream of a container's log.
     fn log(&self, container: &str, stream: &str) -> String {
         let text = std::fs::read_to_string(self.log_path(container)).unwrap_or_default();
         let lines = text.lines().filter_map(|line| {
@@ -134,7 +135,7 @@ impl Node {
         self.runtime.start(spec).await.unwrap()
     }
 
-    /// Runs a script in a pod of its own and gives its exit code and what it said.
+    /// Runs a script in a new pod, and returns its exit code and output.
     async fn run(&self, script: &str, with: impl FnOnce(&mut SandboxSpec, &mut ContainerSpec)) -> (i32, String) {
         let (mut pod, mut spec) = (self.pod("p"), self.spec("p", "c", script));
         with(&mut pod, &mut spec);
@@ -198,7 +199,7 @@ async fn what_cannot_start_says_why() {
     let refused = node.runtime.start(spec.clone()).await.map(|_| ()).unwrap_err();
     assert!(matches!(&refused, RuntimeError::Waiting { reason: "CreateContainerError", .. }), "{refused:?}");
     assert!(refused.to_string().contains("unable to find user nobody-knows"), "{refused}");
-    // The same directory serves once the pod is better.
+    // The same directory can be reused once the spec is fixed.
     spec.isolation.as_mut().unwrap().user.image = "web".into();
     let container = node.start(spec).await;
     let user = container.user().await.unwrap();

@@ -1,4 +1,4 @@
-//! The process runtime with its real shim: what holds a container, what survives, what is killed.
+//! Tests the `process` runtime with its real shim: supervision, adoption and killing of containers.
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use phalanx::runtime::process::{ProcessRuntime, kill_node_processes, procfs, pro
 use phalanx::runtime::{Container, ContainerSpec, ExecRequest, Runtime, RuntimeError, TerminalSize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-/// A directory of containers of which nothing is left when the test ends, however it ends.
+/// A directory of containers. Dropping it cleans up everything, even after a panic.
 struct Node {
     dir: tempfile::TempDir,
     runtime: ProcessRuntime,
@@ -52,7 +52,7 @@ impl Node {
         self.runtime.start(self.spec(container, script)).await.unwrap()
     }
 
-    /// The text of a container's log, by stream.
+    /// Returns one stream of a container's log.
     fn log(&self, container: &str, stream: &str) -> String {
         let path = self.dir.path().join("logs").join(format!("{container}.log"));
         let mut text = String::new();
@@ -70,7 +70,7 @@ impl Node {
         text
     }
 
-    /// Waits until the container has printed a word, and gives the line it stands in.
+    /// Waits until the container prints a line that contains `word`, and returns it.
     async fn printed(&self, container: &str, word: &str) -> String {
         eventually(&format!("{container} prints {word}"), || {
             self.log(container, "stdout").lines().find(|line| line.contains(word)).map(str::to_owned)
@@ -124,7 +124,7 @@ async fn the_exit_code_or_the_signal_is_reported() {
         ("seven", "exit 7", 7, None),
         ("killed", "kill -KILL $$", 137, Some(9)),
         ("terminated", "kill -TERM $$", 143, Some(15)),
-        // Of those that libraries do not know.
+        // A real-time signal, for which libraries have no name.
         ("real-time", "kill -36 $$", 164, Some(36)),
     ] {
         let exit = node.start(name, script).await.wait().await;
@@ -135,7 +135,7 @@ async fn the_exit_code_or_the_signal_is_reported() {
 #[tokio::test]
 async fn the_memory_of_the_largest_process_is_known_when_all_are_gone() {
     let node = Node::new();
-    // The last command keeps all that it reads until the end.
+    // `tail` buffers all of its input until EOF.
     let script = "head -c 50000000 /dev/zero | tail -c 50000000 > /dev/null; exit 3";
     let exit = node.start("c", script).await.wait().await;
     assert!(exit.code == 3 && exit.memory_peak_bytes.is_some_and(|peak| peak >= 50_000_000), "{exit:?}");
@@ -150,7 +150,7 @@ async fn output_environment_and_working_directory_are_the_containers_own() {
     let dir = node.dir.path().canonicalize().unwrap();
     assert_eq!(node.log("c", "stdout"), format!("hello world from web on 127.9.9.9\n{}\nunfinished", dir.display()));
     assert_eq!(node.log("c", "stderr"), "oops\n");
-    // Nothing of the shim's own handling of signals is inherited.
+    // The container does not inherit the shim's signal mask.
     node.start("d", "exec grep SigBlk /proc/self/status").await.wait().await;
     assert_eq!(node.log("d", "stdout"), "SigBlk:\t0000000000000000\n");
 }
@@ -225,7 +225,7 @@ async fn how_a_container_has_ended_is_told_though_no_file_can_be_written_of_it()
     let container = node.start("c", "while [ ! -e stop ]; do sleep 0.01; done; exit 5").await;
     let exit = node.state_dir("c").join(protocol::EXIT_FILE);
     std::fs::create_dir(exit.with_extension("tmp")).unwrap();
-    // The shim hears who waits for the end before it answers the second time.
+    // The shim has accepted the wait request by the time it answers the second signal request.
     for _ in 0..2 {
         container.signal(nix::sys::signal::Signal::SIGCONT as i32).await.unwrap();
     }
@@ -256,7 +256,7 @@ async fn a_container_that_lost_its_shim_while_no_agent_ran_is_ended_on_adoption(
     let container = node.start("c", "sleep 1000 & echo child $!; wait").await;
     let child = last_number(&node.printed("c", "child").await);
     let state = state(&node.state_dir("c"));
-    // A second runtime stands for the new agent; the first one's watcher is blind to what it adopts.
+    // A second runtime plays the new agent. The first one's watcher does not see what it adopts.
     drop(container);
     kill(state.shim_pid);
     dies(state.shim_pid).await;
@@ -266,7 +266,7 @@ async fn a_container_that_lost_its_shim_while_no_agent_ran_is_ended_on_adoption(
     dies(child).await;
 }
 
-/// Where the shim of a container notes what it holds, as a pipe, which keeps what it notes first.
+/// Puts a FIFO in place of the shim's temporary state file, to capture the first state that it writes.
 fn notes(dir: &Path) -> std::fs::File {
     std::fs::create_dir_all(dir).unwrap();
     let path = dir.join(protocol::STATE_FILE).with_extension("tmp");
@@ -275,11 +275,11 @@ fn notes(dir: &Path) -> std::fs::File {
     std::fs::File::options().read(true).write(true).custom_flags(flags).open(path).unwrap()
 }
 
-/// Starts a container whose shim cannot note anything, and ends that by `kill` when it would.
+/// Starts a container whose shim blocks on writing its state, and calls `kill` at that point.
 async fn start_without_notes(node: &Node, kill: impl FnOnce(i32)) -> Result<Arc<dyn Container>, RuntimeError> {
     let dir = node.state_dir("c");
     let mut notes = notes(&dir);
-    // Until it is full: who writes more waits.
+    // Fill the pipe so that further writes block.
     while std::io::Write::write_all(&mut notes, &[0; 4096]).is_ok() {}
     let path = dir.canonicalize().unwrap().join("state.tmp");
     let notes_now = |pid: &i32| {
@@ -332,7 +332,7 @@ fn a_container_whose_shim_was_killed_before_it_noted_which_process_it_is_ends_on
     let begins: protocol::State = serde_json::from_slice(&note[..length]).unwrap();
     assert_eq!(begins.main(), None, "it is noted before there is a process");
     let runs = state(&dir);
-    // What the next agent finds then. The first one is dead, and has seen nothing.
+    // Recreate the state that the next agent would find. The first agent is dead and has observed nothing.
     drop(first);
     std::fs::write(dir.join(protocol::STATE_FILE), &note[..length]).unwrap();
     kill(runs.shim_pid);
@@ -347,7 +347,7 @@ fn a_container_whose_shim_was_killed_before_it_noted_which_process_it_is_ends_on
 #[tokio::test]
 async fn a_program_on_a_terminal_ends_with_its_shim_whatever_it_has_made_of_its_environment() {
     let node = Node::new();
-    // The loss of its terminal does not end it.
+    // The process survives the loss of its terminal.
     let spec = ContainerSpec { tty: true, ..node.spec("c", "trap '' HUP; exec env -i sleep 1000") };
     let container = node.runtime.start(spec).await.unwrap();
     let pid = container.pid().unwrap() as i32;
@@ -438,7 +438,7 @@ async fn a_bound_container_ends_when_nobody_holds_its_lock_any_more() {
     let (one, two) = (node.runtime.start(spec("one")).await.unwrap(), node.runtime.start(spec("two")).await.unwrap());
     node.printed("one", "up").await;
     node.printed("two", "up").await;
-    // Many looks of both, which must not take each other for the agent's absence.
+    // Let both shims poll many times. Neither may mistake the other's check for the agent's absence.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let (first, second) = (state(&node.state_dir("one")).pid, state(&node.state_dir("two")).pid);
     assert!(alive(first) && alive(second));
@@ -454,7 +454,7 @@ async fn a_bound_container_ends_with_its_nodes_lease_though_its_agent_stands_sti
     let (lock_path, lease_path) = (node.dir.path().join("agent.lock"), node.dir.path().join("lease"));
     let lock = std::fs::File::create(&lock_path).unwrap();
     lock.lock_shared().unwrap();
-    // Until the end of time, and then until a moment that is over.
+    // First a lease that never expires, then one that has already expired.
     let lease = phalanx::runtime::shim::bound::LeaseFile::default();
     lease.hold_until(u64::MAX);
     lease.open(|| Ok(Some(lease_path.clone()))).unwrap();
@@ -509,7 +509,7 @@ async fn a_terminal_is_the_commands_own_and_has_a_size() {
     let node = Node::new();
     let container = node.start("c", "exec sleep 1000").await;
     let size = |width, height| TerminalSize { width, height };
-    // Only a process with a controlling terminal can open /dev/tty, or is told of a new size.
+    // Only a process with a controlling terminal can open /dev/tty or receives SIGWINCH.
     let script = "stty size < /dev/tty; trap 'stty size; exit 4' WINCH; echo ready; while :; do sleep 0.01; done";
     let request = ExecRequest { tty: true, stdin: true, size: Some(size(100, 40)), ..command(script) };
     let mut session = container.open_exec(request).await.unwrap();
@@ -528,7 +528,7 @@ async fn a_command_ends_with_its_session_and_with_its_container() {
     let node = Node::new();
     let container = node.start("c", "exec sleep 1000").await;
     let begin = async || {
-        // A shell with jobs gives each of them a process group.
+        // With job control, the shell gives each job its own process group.
         let mut session = container.open_exec(command("set -m; sleep 1000 & echo $! $$; wait")).await.unwrap();
         let mut stdout = BufReader::new(session.stdout.take().unwrap()).lines();
         let line = stdout.next_line().await.unwrap().unwrap();
@@ -587,7 +587,7 @@ async fn a_container_with_a_terminal_outlives_who_attaches() {
 async fn commands_of_a_dead_agent_end_when_the_next_one_comes() {
     let node = Node::new();
     let container = node.start("c", "exec sleep 1000").await;
-    // As its death leaves them: with the container's environment, and nobody's.
+    // Simulate a command left by a dead agent: an orphan with the container's environment.
     let orphan = std::process::Command::new("sh")
         .args(["-c", "setsid sleep 1000 > /dev/null 2>&1 & echo $!"])
         .env(procfs::CONTAINER_DIR_ENV, node.state_dir("c"))
@@ -615,7 +615,7 @@ async fn a_command_of_a_dead_agent_ends_whatever_it_has_made_of_its_environment(
     };
     let session = container.open_exec(command("exit 4")).await.unwrap();
     assert_eq!((session.control.wait().await.code, noted()), (4, 0), "it has ended, and nothing is left of it");
-    // Begun as an agent does it, which is dead.
+    // Start the command as an agent would, then orphan it.
     let script = "\"$0\" shim-exec -- env -i sleep 1000 > /dev/null 2>&1 & echo $!";
     let orphan = std::process::Command::new("sh")
         .args(["-c", script, env!("CARGO_BIN_EXE_phalanx")])

@@ -1,4 +1,4 @@
-//! Commands in containers and whoever is attached to them.
+//! Exec and attach.
 use phalanx::runtime::{ExecRequest, IdRange, Session, TerminalSize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -13,7 +13,7 @@ fn sh(script: &str) -> Vec<String> {
     ["sh", "-c", script].map(String::from).to_vec()
 }
 
-/// Reads until `wanted` was said.
+/// Reads until the output contains `wanted`.
 async fn until(session: &mut Session, wanted: &str) -> String {
     let mut said = String::new();
     let mut chunk = [0; 1024];
@@ -26,7 +26,7 @@ async fn until(session: &mut Session, wanted: &str) -> String {
     said
 }
 
-/// Waits until the log ends so.
+/// Waits until the log ends with `end`.
 async fn logged(node: &Node, end: &str) {
     let began = Instant::now();
     while !node.log("c", "stdout").ends_with(end) {
@@ -107,7 +107,7 @@ async fn who_is_attached_talks_to_the_main_process_and_holds_nobody_up() {
     until(&mut active, "got one\n").await;
     stdin.write_all(b"flood\n").await.unwrap();
     drop((active, stdin));
-    // More than a pipe holds, and nobody reads it.
+    // More output than a pipe holds, with no reader.
     logged(&node, "got flood\n").await;
     drop(stalled);
     let again = container.attach().await.unwrap();

@@ -1,4 +1,4 @@
-//! Who dies when, and what is found again: the agent, the shim, the container.
+//! What survives, and what is adopted, when the agent, the shim or the container dies.
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use phalanx::runtime::ExecRequest;
@@ -7,7 +7,7 @@ use phalanx::runtime::process::procfs;
 
 use super::*;
 
-/// The process of the pod's shim.
+/// Returns the pid of the pod's shim.
 fn shim(node: &Node, pod: &str) -> i32 {
     let text = std::fs::read_to_string(node.pod(pod).dir.join("shim.json")).unwrap();
     serde_json::from_str::<serde_json::Value>(&text).unwrap()["pid"].as_i64().unwrap() as i32
@@ -21,10 +21,10 @@ fn signal(name: &str, pid: i32) {
     assert!(Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status().unwrap().success());
 }
 
-/// Whether it may still run any of its own code. One that ends has left its namespaces and control groups before it is a zombie, so
-/// neither a missing group nor the state alone tells.
+/// Returns whether the process may still run its own code. An exiting process leaves its namespaces and cgroups before
+/// it becomes a zombie, so neither a missing cgroup nor the state alone is conclusive.
 fn lives(pid: i32) -> bool {
-    /// `PF_EXITING` of the kernel's `sched.h`.
+    /// `PF_EXITING` from the kernel's `sched.h`.
     const EXITING: u64 = 0x4;
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
@@ -38,18 +38,18 @@ async fn a_new_agent_finds_what_runs_and_what_has_ended() {
     let (runs, ends) = (node.spec("p", "runs", "sleep 1000"), node.spec("p", "ends", "exit 6"));
     let pid = node.start(runs.clone()).await.pid();
     node.start(ends.clone()).await.wait().await;
-    // As a process that never was told of them.
+    // A new runtime that knows nothing of these containers.
     let agent = OciRuntime::with_binary(env!("CARGO_BIN_EXE_phalanx").into());
     assert!(!agent.create_sandbox(node.pod("p")).await.unwrap().created);
     let found = agent.adopt(&runs.dir).await.unwrap().expect("it runs");
     assert_eq!(found.pid(), pid);
     assert_eq!(agent.adopt(&ends.dir).await.unwrap().expect("it has ended").wait().await.code, 6);
-    // Killed between writing the spec and asking for the container: nothing ever ran.
+    // The agent was killed between writing the spec and requesting the start, so nothing ever ran.
     let never = node.spec("p", "never", "true");
     std::fs::create_dir_all(&never.dir).unwrap();
     std::fs::write(never.dir.join("spec.json"), serde_json::to_vec(&never).unwrap()).unwrap();
     assert!(agent.adopt(&never.dir).await.unwrap().is_none());
-    // Asked for twice, it runs once.
+    // Starting a container twice runs it once.
     let again = agent.start(runs).await.unwrap();
     assert_eq!(again.pid(), pid);
     again.signal(15).await.unwrap();
@@ -62,7 +62,7 @@ async fn a_pod_lives_on_though_its_shim_can_write_nothing() {
     let Some(node) = node() else { return };
     let (pod, ends) = (node.pod("p"), node.spec("p", "ends", "exit 6"));
     std::fs::create_dir_all(&pod.dir).unwrap();
-    // It takes numbers alone.
+    // This file accepts only numbers, so the shim's writes fail.
     std::os::unix::fs::symlink("/proc/self/oom_score_adj", pod.dir.join("shim.err")).unwrap();
     std::fs::create_dir_all(ends.dir.join("exit.tmp")).unwrap();
     node.runtime.create_sandbox(pod).await.unwrap();
@@ -124,7 +124,7 @@ async fn a_shim_killed_at_any_step_of_a_start_leaves_nothing() {
         if let Ok(container) = started {
             assert_eq!(container.wait().await.code, 137);
         }
-        // Either it never was, or it has ended.
+        // The container either never started or has exited.
         if let Some(found) = node.runtime.adopt(&spec.dir).await.unwrap() {
             assert_ne!(found.wait().await.code, 0);
         }
@@ -147,7 +147,7 @@ async fn what_begins_when_its_shim_is_dead_makes_no_file_in_the_pods_sandbox() {
         names
     };
     let before = files();
-    // As the shim starts it. Its parent is somebody else: so it is for one whose shim was killed before it came to anything.
+    // Launch it as the shim would, but from another parent, as if the shim had been killed right after spawning it.
     let ended = Command::new(env!("CARGO_BIN_EXE_phalanx")).arg("pod-launch").arg(&spec.dir).output().unwrap();
     assert_eq!(files(), before, "somebody may be removing it: {ended:?}");
     let result = std::fs::read_to_string(spec.dir.join("launch.json")).unwrap();
@@ -161,14 +161,14 @@ async fn a_command_that_a_killed_shim_was_starting_ends_before_its_pod_is_remove
     node.runtime.create_sandbox(pod.clone()).await.unwrap();
     let spec = node.spec("p", "c", "sleep 1000");
     let container = node.start(spec.clone()).await;
-    // Who starts a command reads this first. Here he waits for more, and is in no control group yet.
+    // The exec launcher reads this file first. Make it block there, before it has joined a cgroup.
     let file = spec.dir.join("spec.json");
     std::fs::remove_file(&file).unwrap();
     mkfifo(&file, Mode::S_IRWXU).unwrap();
     let request = ExecRequest { command: vec!["true".into()], ..ExecRequest::default() };
     let _session = container.open_exec(request).await.unwrap();
     let (tell, reads) = tokio::sync::oneshot::channel();
-    // Returns when somebody reads.
+    // The open returns once there is a reader.
     std::thread::spawn(move || tell.send(std::fs::File::options().write(true).open(file)));
     let _writer = tokio::time::timeout(PATIENCE, reads).await.expect("the command begins").unwrap().unwrap();
 
@@ -210,7 +210,7 @@ async fn what_no_living_sandbox_holds_is_removed() {
     let removed = tokio::task::spawn_blocking(move || remove_leftovers(&group, &below)).await.unwrap();
     assert_eq!(removed.len(), 2, "{removed:?}");
     assert!(lives(survivor.pid().unwrap() as i32));
-    // As the loss of the machine.
+    // Simulate the loss of the machine.
     assert_eq!(tokio::task::spawn_blocking(move || kill_node_sandboxes(&pods)).await.unwrap(), 1);
     assert_eq!(survivor.wait().await.code, 137);
 }
@@ -228,7 +228,7 @@ async fn a_pods_shim_is_small() {
     };
     let private = kib("Private_Dirty:") + kib("Private_Clean:");
     eprintln!("the shim of a pod has {private} KiB of its own, {} shared in proportion", kib("Pss:"));
-    // The program of a test is not optimised, and everything that it is linked with is moved to where it was loaded. Not `Private_Dirty`: what of
-    // the program itself is not on the disk yet counts as dirty, too.
+    // The test binary is unoptimized, and relocating it dirties many pages. `Private_Dirty` is unsuitable because it
+    // also counts pages of the binary that are not yet written to disk.
     assert!(kib("Pss_Anon:") < 8 * 1024, "{text}");
 }

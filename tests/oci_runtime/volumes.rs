@@ -1,6 +1,6 @@
-//! Volumes in real containers: what is written stays, what is changed arrives, what is limited is limited, and no `subPath` leads out.
+//! Volumes in real containers: data persists, updates arrive, size limits hold, and `subPath` cannot escape its volume.
 //!
-//! Needs root, control groups and `busybox-static`. Nothing is left when the test ends, however it ends.
+//! Requires root, cgroups and `busybox-static`. Each test cleans up, even after a panic.
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,7 +24,7 @@ const UID: &str = "volumes-pod";
 
 type Answer<T> = Result<T, ControlPlaneError>;
 
-/// Has one ConfigMap, with this greeting.
+/// A control plane that serves one ConfigMap with this greeting.
 struct Greeting(Mutex<&'static str>);
 
 #[async_trait]
@@ -55,7 +55,7 @@ impl ControlPlane for Greeting {
     async fn record(&self, _: Vec<EventRecord>) -> Answer<()> {
         Ok(())
     }
-    /// Each claim has a directory that was made for it, of 4 MiB, or the device that is there. It is named by its path.
+    /// A claim's name is its path: either a 4 MiB directory created for it, or an existing device.
     async fn claimed_volume(&self, _: &str, claim: &str) -> Answer<Option<PersistentVolume>> {
         if std::fs::metadata(claim).is_ok_and(|about| about.file_type().is_block_device()) {
             let volume =
@@ -70,7 +70,7 @@ impl ControlPlane for Greeting {
     }
 }
 
-/// A machine with one pod, of which nothing is left when the test ends.
+/// A machine with one pod that cleans up on drop.
 struct Machine {
     dir: tempfile::TempDir,
     cgroup: PathBuf,
@@ -90,7 +90,7 @@ impl Drop for Machine {
     }
 }
 
-/// `None`, and a word about it, where this machine cannot run the test.
+/// Returns `None` and logs a skip if this machine cannot run the test.
 fn machine() -> Option<Machine> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let missing = match () {
@@ -100,7 +100,8 @@ fn machine() -> Option<Machine> {
             let dir = tempfile::tempdir().unwrap();
             let layer = dir.path().join("layer");
             std::fs::create_dir_all(layer.join("bin")).unwrap();
-            // By another process: a child of another test may hold open what this one writes, and nobody could run it.
+            // Copy in a child process. Otherwise another test's child could inherit the open file and make it
+            // unexecutable (ETXTBSY).
             assert!(Command::new("cp").arg(BUSYBOX).arg(layer.join("bin/busybox")).status().unwrap().success());
             let listed = Command::new(BUSYBOX).arg("--list").output().unwrap();
             for applet in String::from_utf8(listed.stdout).unwrap().lines().filter(|applet| *applet != "busybox") {
@@ -108,7 +109,8 @@ fn machine() -> Option<Machine> {
             }
             let control = Arc::new(Greeting(Mutex::new("hello")));
             return Some(Machine {
-                // Of its own: below one that they share, a test that ends would remove what another has just made.
+                // Use a separate cgroup. Under a shared parent, one test's cleanup could remove what another has just
+                // created.
                 cgroup: format!("phalanx-test-{}", dir.path().file_name().unwrap().display()).into(),
                 runtime: OciRuntime::with_binary(env!("CARGO_BIN_EXE_phalanx").into()),
                 volumes: Volumes::new(dir.path().to_owned(), dir.path().join("volumes"), control.clone()),
@@ -172,7 +174,7 @@ impl Machine {
         self.dir.path().join("logs").join(format!("{container}.log"))
     }
 
-    /// What a container has said, without times and streams.
+    /// Returns a container's output without timestamps and stream names.
     fn said(&self, container: &str) -> String {
         let text = std::fs::read_to_string(self.log_path(container)).unwrap_or_default();
         text.lines().filter_map(|line| Some(format!("{}\n", line.splitn(4, ' ').nth(3)?))).collect()
@@ -227,7 +229,7 @@ async fn containers_have_their_volumes_and_no_way_out_of_them() {
     assert!(machine.volumes.refresh(&pod, &facts).await.is_empty());
     assert_eq!(machine.ended("a", &first).await, "full\nread-only\n127.0.0.1\tlocalhost\nhush\nhello\nchanged\n");
 
-    // What the first one has left there is a trap for whoever looks paths up on the machine.
+    // The first container left symlinks that would escape if they were resolved on the host.
     for trap in ["out/etc", "up", "out"] {
         let mounts = json!([{"name": "scratch", "mountPath": "/data", "subPath": trap}]);
         let refused = machine.start(&volumes, "trap", mounts, "ls /data").await.err().expect("refused").to_string();
@@ -252,12 +254,12 @@ async fn containers_have_their_volumes_and_no_way_out_of_them() {
     assert!(!disk.exists());
 }
 
-/// Not where even root makes no nodes of block devices, as in many containers.
+/// Skipped if even root cannot create block device nodes, as in many containers.
 #[tokio::test]
 async fn a_container_has_the_block_device_of_its_claim_and_writes_to_it_if_it_may() {
     let Some(machine) = machine() else { return };
     let disk = machine.dir.path().join("disk");
-    // No driver has a major number above 511: whoever may open this is told that there is no such device, and nothing is written anywhere.
+    // No driver has a major number above 511, so a permitted open fails with "No such device" and nothing is written.
     let made = Command::new(BUSYBOX).arg("mknod").arg(&disk).args(["b", "600", "300"]).output().unwrap();
     if !made.status.success() {
         let chosen = std::env::var_os("PHALANX_REQUIRE_KERNEL").is_some_and(|all| all == "1");
@@ -295,7 +297,7 @@ async fn a_container_has_the_block_device_of_its_claim_and_writes_to_it_if_it_ma
     machine.volumes.remove(UID);
 }
 
-/// Not on every kernel, nor on every disk: `tests/vm/run` has one.
+/// Requires project quotas, which not every kernel and disk has. `tests/vm/run` provides them.
 #[tokio::test]
 async fn a_full_volume_refuses_more_and_its_neighbour_goes_on() {
     let Some(machine) = machine() else { return };

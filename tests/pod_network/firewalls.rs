@@ -1,7 +1,7 @@
-//! Pods on a machine with a firewall, in both backends of iptables. Part of `pod_network.rs`.
+//! Pods on a machine with a firewall, with both iptables backends.
 use super::*;
 
-/// As ufw with `default reject`, and a rule of the administrator that concerns one pod.
+/// Rules like those of ufw with `default reject`, plus an administrator's rule for one pod.
 const FIREWALL: &str = "-P INPUT DROP; -A INPUT -i lo -j ACCEPT; -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; -N rest; -A rest -j REJECT; \
     -A FORWARD -d 10.244.0.3 -j DROP; -A FORWARD -m comment --comment default -j rest";
 

@@ -1,5 +1,5 @@
-//! Pods' interfaces in a real kernel. Each machine and each pod is a network namespace that ends with the test: nothing touches the
-//! machine's own.
+//! Pod interfaces on a real kernel. Each machine and each pod is a network namespace that ends with the test, so the
+//! host's network is never touched.
 #![cfg(target_os = "linux")]
 mod firewalls;
 
@@ -21,16 +21,16 @@ use phalanx::network::{ClusterNetwork, Protocol};
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
-/// What takes longer does not happen.
+/// The timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What shall not be reached is not reached within this time.
+/// How long to wait before concluding that an address is unreachable.
 const UNREACHED: Duration = Duration::from_millis(300);
 
-/// A network namespace, for as long as this is held.
+/// A network namespace that exists until this is dropped.
 struct Namespace(File);
 
 impl Namespace {
-    /// `None`, said aloud, where tests may not have any.
+    /// Returns `None` and logs a skip if the test cannot create namespaces.
     fn new() -> Option<Self> {
         let made = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -50,7 +50,7 @@ impl Namespace {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
 
-    /// What `work` gives in here.
+    /// Runs `work` in this namespace and returns its result.
     fn within<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let namespace = self.0.try_clone().expect("cloned");
         let thread = std::thread::spawn(move || {
@@ -71,7 +71,7 @@ impl Namespace {
         self.block_on(async || PodInterfaces::open(config).await)
     }
 
-    /// The names of the interfaces and the number of IPv4 routes, in all tables.
+    /// Returns the interface names and the number of IPv4 routes in all tables.
     fn contents(&self) -> (Vec<String>, usize) {
         self.block_on(async || {
             let handle = netlink();
@@ -98,7 +98,7 @@ impl Namespace {
             .expect("set")
     }
 
-    /// A cable to another namespace, with an address at each end.
+    /// Connects this namespace to another with a veth pair that has an address at each end.
     fn cable(&self, name: &str, address: [u8; 4], other: &Namespace, other_name: &str, other_address: [u8; 4]) {
         let mut peer = LinkMessage::default();
         let target = other.0.try_clone().expect("cloned");
@@ -127,7 +127,7 @@ impl Namespace {
         }
     }
 
-    /// What a pod with the right to change its network could do to reach its node's loopback interface.
+    /// Does what a pod with `NET_ADMIN` could do to reach its node's loopback interface.
     fn send_loopback_to_the_gateway(&self) {
         self.within(|| std::fs::write("/proc/sys/net/ipv4/conf/all/route_localnet", "1")).expect("a setting");
         self.block_on(async || {
@@ -147,7 +147,7 @@ impl Namespace {
         });
     }
 
-    /// A route to a network of 256 addresses, or with 0.0.0.0 to all that have no other.
+    /// Adds a route to a /24 network, or the default route if `network` is 0.0.0.0.
     fn route(&self, network: [u8; 4], gateway: [u8; 4]) {
         let length = if network == [0; 4] { 0 } else { 24 };
         self.block_on(async move || {
@@ -158,7 +158,7 @@ impl Namespace {
     }
 }
 
-/// A conversation with the kernel about the namespace that the thread is in.
+/// Opens a netlink connection for the calling thread's namespace.
 fn netlink() -> rtnetlink::Handle {
     let (connection, handle, _) = rtnetlink::new_connection().expect("netlink");
     tokio::spawn(connection);
@@ -207,8 +207,8 @@ fn config(number: u32, node_ip: &str) -> PodNetworkConfig {
     }
 }
 
-/// A connection from one namespace to an address in another, over which more goes than fits into any packet, and which address it seems to
-/// come from.
+/// Connects from one namespace to an address in another and sends more than fits in a packet. Returns the source
+/// address that the receiver sees.
 fn reach(from: &Namespace, to: &Namespace, address: IpAddr) -> io::Result<IpAddr> {
     reach_within(from, to, address, PATIENCE)
 }
@@ -249,11 +249,11 @@ async fn pods_and_their_node_reach_each_other_by_their_own_addresses() {
     let gateway: IpAddr = [169, 254, 1, 1].into();
     assert_eq!(reach(&a.namespace, &machine, gateway).unwrap(), a.ip());
     assert_eq!(reach(&machine, &a.namespace, a.ip()).unwrap(), gateway);
-    // By a loopback address a pod reaches itself, so its machine has another one for it.
+    // A loopback address would refer to the pod itself, so the machine has another address for its pods.
     let inner = config(1, "127.0.0.1").inner_ip().expect("an address");
     assert_eq!((inner, config(1, "192.0.2.1").inner_ip()), ([10, 244, 1, 0].into(), None));
     assert_eq!(reach(&a.namespace, &machine, inner).unwrap(), a.ip());
-    // An address that no pod has is refused at once and not looked for elsewhere.
+    // A connection to an unassigned pod address fails immediately and is not routed elsewhere.
     let nobody = reach(&a.namespace, &b.namespace, [10, 244, 1, 3].into()).unwrap_err();
     assert_eq!(nobody.kind(), io::ErrorKind::HostUnreachable);
 }
@@ -267,14 +267,14 @@ async fn a_pod_is_attached_and_detached_as_often_as_anybody_asks_and_nothing_is_
     let attached = machine.contents();
     assert_eq!(attached.0.len(), before.0.len() + 1);
     pods.attach(&a.attachment).await.expect("again");
-    // So does an agent that was restarted.
+    // A restarted agent also attaches it again.
     let pods = machine.open(config(0, "127.0.0.1")).expect("open again");
     pods.attach(&a.attachment).await.expect("by the next agent");
     assert_eq!(machine.contents(), attached);
     let b = Pod::attached("b", "10.244.0.2", &pods).await;
     assert_eq!(reach(&a.namespace, &b.namespace, b.ip()).unwrap(), a.ip());
 
-    // The pod got a new sandbox, while the old one still lives.
+    // The pod gets a new sandbox while the old one still exists.
     let new = Pod::attached("a", "10.244.0.1", &pods).await;
     assert_eq!(reach(&b.namespace, &new.namespace, a.ip()).unwrap(), b.ip());
 
@@ -305,7 +305,7 @@ async fn an_address_that_another_has_is_refused_and_nothing_is_left_of_the_attem
     let pods = machine.open(config(0, "127.0.0.1")).expect("open");
     let a = Pod::attached("a", "10.244.0.1", &pods).await;
     let before = machine.contents();
-    // The same node of another cluster.
+    // The node with the same number in another cluster.
     let others = machine.open(config(0, "127.0.0.1")).expect("open");
     let b = Pod::new("b", "10.244.0.1");
     let taken = others.attach(&b.attachment).await.unwrap_err();
@@ -344,7 +344,7 @@ async fn a_port_on_a_pods_loopback_is_dialled() {
     }
 }
 
-/// Two machines side by side, and one behind a router.
+/// Two machines on one link, and one behind a router.
 struct Site {
     a: Namespace,
     b: Namespace,
@@ -389,7 +389,7 @@ async fn pods_of_all_machines_reach_each_other_by_route_or_tunnel() {
     ];
     let mut pods = vec![];
     for (number, agent) in agents.iter().enumerate() {
-        // The first pods are there before there is any tunnel: their packets are too large for it.
+        // The first pods are attached before any tunnel exists, so their MTU is too large for it.
         if number == 2 {
             for agent in &agents {
                 agent.set_nodes(all.clone()).await.expect("the nodes");
@@ -402,24 +402,24 @@ async fn pods_of_all_machines_reach_each_other_by_route_or_tunnel() {
             assert_eq!(reach(&from.namespace, &to.namespace, to.ip()).expect("reached"), from.ip(), "{i} to {j}");
         }
     }
-    // Nodes to pods: to a neighbour's from the node's address, through the tunnel from its end.
+    // Node to pod: the source is the node's address on the same link, and the tunnel endpoint otherwise.
     assert_eq!(reach(&site.a, &pods[1].namespace, pods[1].ip()).unwrap().to_string(), A);
     assert_eq!(reach(&site.a, &pods[2].namespace, pods[2].ip()).unwrap().to_string(), "10.244.0.0");
     assert!(site.a.contents().0.contains(&"px-0af400-vxlan".to_owned()));
 
-    // A machine gets another address: its tunnels' source and the others' routes follow.
+    // When a machine's address changes, its tunnel source and the other machines' routes are updated.
     let moved = nodes(&[(0, A), (1, B), (2, "203.0.113.9"), (3, "203.0.113.9")]);
     let script =
         "ip address flush eth0; ip address add 203.0.113.9/24 dev eth0; ip route add default via 203.0.113.254";
     assert!(site.far.within(move || Command::new("sh").args(["-ec", script]).status()).expect("sh").success());
     for (number, agent) in agents.iter().enumerate() {
         agent.set_nodes(moved.clone()).await.expect("moved");
-        // The kernel has dropped the routes with the old source; in an agent the keeper restores them.
+        // The kernel has dropped the routes with the old source. In an agent, the keeper restores them.
         agent.attach(&pods[number].attachment).await.expect("attached again");
     }
     reach(&pods[0].namespace, &pods[2].namespace, pods[2].ip()).expect("at the new address");
 
-    // Nodes come and go; the rest stays connected.
+    // Adding and removing nodes does not disconnect the others.
     agents[0].set_nodes(nodes(&[(0, A), (1, B), (3, "203.0.113.9")])).await.expect("one gone");
     assert!(reach_within(&pods[0].namespace, &pods[2].namespace, pods[2].ip(), UNREACHED).is_err());
     for reached in [&pods[1], &pods[3]] {
@@ -432,7 +432,7 @@ async fn pods_of_all_machines_reach_each_other_by_route_or_tunnel() {
     let [agent, ..] = agents;
     agent.detach("pod").await.expect("detached");
     agent.close().await.expect("closed");
-    // It may still be told of the others.
+    // Updating the node list is still allowed.
     agent.set_nodes(all).await.expect("nothing to do");
     assert_eq!(site.a.contents(), before);
 }
@@ -465,7 +465,7 @@ async fn pods_have_ipv6_addresses_beside_the_others() {
     }
     reach(&site.a, &pods[1].namespace, v6(&pods[1])).expect("from its node");
     let listener = pods[0].namespace.within(|| TcpListener::bind("[::]:80")).expect("bound");
-    // The first address of a range is the machine's, at the end of its tunnels.
+    // The first address of a range belongs to the machine's tunnel endpoint.
     for (from, to) in [(&site.a, "127.0.0.1:8080"), (&pods[4].namespace, "[fd00:10:244::]:8080")] {
         from.within(move || TcpStream::connect_timeout(&to.parse().expect("an address"), PATIENCE)).expect(to);
         listener.accept().expect(to);
@@ -497,14 +497,14 @@ async fn what_is_sent_to_pods_of_a_node_that_is_gone_stays_on_the_machine() {
     }
     let [_, other] = agents;
     let pod = Pod::attached("a", "10.244.2.1", &other).await;
-    // The first one was killed, and somebody else takes back what it had. The other one knows it still.
+    // The first node was killed, and another process cleans up after it. The second node still lists it.
     let dead = PodNetworkConfig { cluster, ..config(1, "127.0.0.1") };
     machine.within(move || PodInterfaces::left(dead)).expect("its range").close().await.expect("closed");
     let refused = |from, to: &str| reach(from, &world, to.parse().expect("an address")).unwrap_err().kind();
     for (from, to) in [(&machine, "10.244.1.1"), (&pod.namespace, "10.244.1.1"), (&machine, "fd00:10:244::101")] {
         assert_eq!(refused(from, to), io::ErrorKind::HostUnreachable, "{to}");
     }
-    // The machine has no other way for IPv6.
+    // The machine has no other IPv6 route.
     other.set_nodes(nodes(&[(2, "127.0.0.1")])).await.expect("one has left the cluster");
     assert_eq!(refused(&machine, "fd00:10:244::101"), io::ErrorKind::NetworkUnreachable);
     other.set_nodes(nodes(&[(1, "127.0.0.1"), (2, "127.0.0.1")])).await.expect("and is back");
@@ -520,7 +520,7 @@ async fn what_a_dead_node_has_left_goes_also_where_none_could_live_any_more() {
     machine.cable("eth0", [192, 0, 2, 1], &world, "eth0", [192, 0, 2, 2]);
     let before = machine.contents();
     machine.open(config(1, "127.0.0.1")).expect("open");
-    // Somebody else has its range by now.
+    // Another interface has taken the node's range in the meantime.
     machine.cable("cni0", [10, 244, 1, 1], &other, "eth0", [10, 244, 1, 2]);
     assert!(matches!(machine.open(config(1, "127.0.0.1")), Err(NetworkError::RangeTaken { .. })));
     let left = machine.within(|| PodInterfaces::left(config(1, "127.0.0.1"))).expect("its range");
@@ -533,7 +533,7 @@ async fn what_a_dead_node_has_left_goes_also_where_none_could_live_any_more() {
 async fn nothing_is_left_where_the_packet_filter_refuses_the_pods() {
     let Some(machine) = Namespace::new() else { return };
     let before = machine.contents();
-    // The node's table in the hands of somebody else: nobody but him may change it.
+    // Another socket owns the node's nftables table, so only that socket can change it.
     let _owner = machine.within(|| {
         let mut socket = Socket::open().expect("a packet filter");
         let mut batch = Batch::new();
@@ -555,7 +555,7 @@ async fn ways_that_others_have_into_the_pods_range_stay() {
     machine.route([0; 4], [192, 0, 2, 2]);
     let pods = machine.open(config(1, A)).expect("open");
     pods.set_nodes(nodes(&[(1, A), (2, A)])).await.expect("the nodes");
-    // No node that is known has this address.
+    // No known node has this address.
     assert_eq!(reach(&machine, &router, [10, 246, 0, 1].into()).expect("by the gateway").to_string(), A);
 }
 
@@ -612,7 +612,7 @@ async fn a_port_of_the_machine_leads_to_a_pod_for_as_long_as_it_lives() {
         assert!(nobody.is_err(), "open on another address only");
     };
     check();
-    // The next agent finds them.
+    // A restarted agent finds the mappings.
     let pods = machine.open(config(0, "127.0.0.1")).expect("open again");
     check();
 
@@ -620,14 +620,14 @@ async fn a_port_of_the_machine_leads_to_a_pod_for_as_long_as_it_lives() {
     rival.attachment.host_ports = vec![port(8080, None)];
     assert!(matches!(pods.attach(&rival.attachment).await, Err(NetworkError::HostPortTaken)));
     check();
-    // What listens on the machine's loopback interface is not for pods, also where that is the gateway.
+    // Pods cannot reach listeners on the machine's loopback interface, even if it is their gateway.
     let private = machine.within(|| TcpListener::bind("127.0.0.1:0")).expect("bound");
     let private = SocketAddr::new([127, 0, 0, 1].into(), private.local_addr().unwrap().port());
     pod.namespace.send_loopback_to_the_gateway();
     let intruder = pod.namespace.within(move || TcpStream::connect_timeout(&private, UNREACHED));
     assert!(intruder.is_err());
 
-    // A port is free when its pod is detached, or dead when the next agent comes.
+    // A port is freed when its pod is detached, or when a restarted agent finds the pod dead.
     let links = machine.contents().0.len();
     drop((listener, pod));
     eventually("taken back by the kernel", || machine.contents().0.len() < links).await;
@@ -686,7 +686,7 @@ async fn pods_reach_each_other_where_docker_lets_nothing_pass() {
     pods.set_nodes(vec![]).await.expect("once is enough");
     let (a, b) = (Pod::attached("a", "10.244.0.1", &pods).await, Pod::attached("b", "10.244.0.2", &pods).await);
     assert_eq!(reach(&a.namespace, &b.namespace, b.ip()).unwrap(), a.ip());
-    // All nodes of the machine need that, and the last one takes it back.
+    // All nodes on the machine share these rules, and the last one to close removes them.
     machine.open(config(1, "127.0.0.1")).expect("open").close().await.expect("closed");
     assert_eq!(reach(&a.namespace, &b.namespace, b.ip()).unwrap(), a.ip());
     pods.close().await.expect("closed");
@@ -711,7 +711,7 @@ async fn a_pod_gets_no_more_than_its_bandwidth() {
     let Some(machine) = Namespace::new() else { return };
     let pods = machine.open(config(0, "127.0.0.1")).expect("open");
     let free = Pod::attached("free", "10.244.0.1", &pods).await;
-    // 300,000 bytes at 4 Mbit/s take 600 ms, less the burst of 64 KiB.
+    // 300,000 bytes at 4 Mbit/s take 600 ms, minus the burst of 64 KiB.
     let mut slow = Pod::new("slow", "10.244.0.2");
     slow.attachment.ingress_bps = Some(4_000_000);
     pods.attach(&slow.attachment).await.expect("attached");
@@ -738,7 +738,7 @@ async fn a_range_that_the_machine_uses_already_is_refused() {
     machine.open(config(1, "127.0.0.1")).expect("the next range is free");
 }
 
-/// What runs in here has no other network: the way out leads to the one that the test itself is in.
+/// The namespace has no other network: its egress leads to the test's own network.
 #[tokio::test(flavor = "multi_thread")]
 async fn pods_of_a_network_apart_reach_the_world_through_their_node() {
     let Some(apart) = Namespace::new() else { return };
@@ -746,7 +746,7 @@ async fn pods_of_a_network_apart_reach_the_world_through_their_node() {
     let way_out = WayOut::open(&pods).await.expect("a way out");
     let pod = Pod::attached("a", "10.244.1.1", &pods).await;
 
-    // What no pod has is not outside either, whoever comes and goes.
+    // Unassigned pod addresses are never sent to the egress, even when the node list changes.
     pods.set_nodes(nodes(&[(2, "127.0.0.1")])).await.expect("the nodes");
     let nobody: SocketAddr = "10.244.9.9:80".parse().expect("an address");
     let refused = pod.namespace.within(move || TcpStream::connect_timeout(&nobody, PATIENCE));
@@ -761,7 +761,7 @@ async fn pods_of_a_network_apart_reach_the_world_through_their_node() {
     assert_eq!(said, "hello");
     serving.join().expect("no panic").expect("served");
 
-    // Two places, asked from one port: each answer comes from where the question went.
+    // Send to two servers from one port. Each reply must come from the address that was queried.
     let client = pod.namespace.within(|| UdpSocket::bind("0.0.0.0:0")).expect("a port");
     client.set_read_timeout(Some(PATIENCE)).expect("set");
     for name in [b"one", b"two"] {
@@ -776,7 +776,7 @@ async fn pods_of_a_network_apart_reach_the_world_through_their_node() {
         assert_eq!((&answer[..length], from), (&name[..], to));
     }
 
-    // The machine's loopback interface is nobody's business, but for what was led there.
+    // The machine's loopback interface is unreachable, except for forwarded ports.
     let closed = SocketAddr::new(to.ip(), 1);
     let refused = pod.namespace.within(move || {
         let mut client = TcpStream::connect_timeout(&closed, PATIENCE)?;

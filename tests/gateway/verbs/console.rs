@@ -1,4 +1,4 @@
-//! The console: who gets what of it, here and at a server.
+//! Access control for the console, both when run locally and when served by a server.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 
-/// One question over a connection of its own: the code and all else of the answer.
+/// Sends one request on a new connection, and returns the status code and the rest of the response.
 async fn ask(port: u16, line: &str, headers: &[&str], body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let host = format!("host: 127.0.0.1:{port}");
@@ -24,7 +24,7 @@ async fn ask(port: u16, line: &str, headers: &[&str], body: &str) -> (u16, Strin
     (code.unwrap_or_default(), answer)
 }
 
-/// Waits until a watch, which comes over a WebSocket, holds these words.
+/// Waits until a watch over WebSocket delivers `words`.
 async fn hear(port: u16, path: &str, token: &str, words: &str) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let token = URL_SAFE_NO_PAD.encode(token);
@@ -93,13 +93,13 @@ async fn the_console_is_for_who_has_its_key_and_its_pages_hold_nothing() {
     let (code, why) = ask(port, &format!("GET {explained}"), &[&token], "").await;
     assert!(code == 200 && why.contains("\"object\":\"pod/p1\""), "{why}");
     assert_eq!(ask(port, "GET /phalanx/v1/why/api/v1/namespaces/default/pods", &[&token], "").await.0, 400);
-    // The machines of this cluster are not those of an `up` here, so nobody can harm them from here.
+    // This cluster was not started by a local `up`, so fault injection is unavailable.
     assert_eq!(ask(port, "GET /console/machines", &[&token], "").await.0, 404);
     assert_eq!(ask(port, "POST /console/machines/n1/kill", &[&token], "").await.0, 404);
     assert_eq!(ask(port, "POST /console/pods/default/web/crash", &[&token], "").await.0, 404);
     child.kill().await.unwrap();
     phalanx.fails("watch", "requires a terminal").await;
-    // So it says of one that shows nothing but lines.
+    // A dumb terminal gets the same error.
     let (_screen, terminal) = phalanx::runtime::terminal::open(None).unwrap();
     let mut watch = phalanx.command("watch");
     watch.env("TERM", "dumb").stdin(terminal.try_clone().unwrap()).stdout(terminal).stderr(Stdio::piped());

@@ -1,8 +1,9 @@
-//! What people and scripts are used to from kubectl: what is refused, what goes on, and what is printed.
+//! The kubectl behavior that users and scripts rely on: what is rejected, what continues after an error, and what is
+//! printed.
 
 use super::*;
 
-/// As many are written for kubectl, which needs no more.
+/// A typical role written for kubectl, which needs no more permissions than these.
 const SHELLS: &str = "
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -41,7 +42,7 @@ async fn an_edit_with_a_misspelt_field_costs_nothing() {
     assert!(kept.contains(&format!("\n# {why}")) && kept.contains("\ndota:\n  a: b\n"), "{kept}");
     assert_eq!(phalanx.json("get cm/cm1 -o json").await["data"], json!({"a": "b"}));
 
-    // Who mends it when it is opened again goes on.
+    // The edit succeeds if the user fixes the error when the editor reopens.
     let wrong = "sed -i -e s/^data:/dota:/ -e s/a:.b$/a:\\ c/ \"$0\"";
     let mends = format!("sh -c 'if grep -q ^dota: \"$0\"; then sed -i s/^dota:/data:/ \"$0\"; else {wrong}; fi'");
     let said = edit(&mends).await;
@@ -96,7 +97,7 @@ async fn a_pod_of_several_containers_has_one_that_is_meant() {
         let said = phalanx.run(line).await;
         assert_eq!((said.code, said.out.as_str(), said.err.as_str()), (0, "greet 0\n", told), "{line}");
     }
-    // What answers here is neither a terminal nor an archive: only the choice counts, which is told once.
+    // The fake pod returns neither a terminal nor an archive. Check only that the chosen container is reported once.
     for line in ["attach two", "cp two:/srv there", "logs two"] {
         let said = phalanx.run(line).await;
         assert_eq!(said.err.matches(chosen).count(), 1, "{line}: {}", said.err);
@@ -166,7 +167,7 @@ async fn an_object_that_is_missing_keeps_no_other_from_its_turn() {
         ("autoscale deploy/nope deploy/web --max 3", "horizontalpodautoscaler.autoscaling/web autoscaled\n"),
         ("label deploy/nope deploy/web a=b", "deployment.apps/web labeled\n"),
         ("get deploy/nope deploy/web -o name", "deployment.apps/web\n"),
-        // Of reviews there is no list.
+        // Reviews cannot be listed.
         ("get tokenreviews,deploy -o name", "deployment.apps/web\n"),
         ("annotate tokenreviews,deploy --all a=b", "deployment.apps/web annotated\n"),
         ("delete deploy/nope deploy/web", "deployment.apps \"web\" deleted from default namespace\n"),

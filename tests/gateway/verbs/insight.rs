@@ -1,4 +1,4 @@
-//! What `why` says of objects, `bench schedule` of the scheduler, and `bench takeover` of a new leader.
+//! The output of `why`, `bench schedule` and `bench takeover`.
 
 use super::*;
 
@@ -19,7 +19,7 @@ async fn what_stands_in_the_way_of_an_object_is_said() {
     let all = phalanx.json("why pod/later cm/cm1 -o json").await;
     assert_eq!((&all[0]["object"], &all[0]["obstacles"][0]["objects"][0]), (&json!("pod/later"), &json!("pod/later")));
     assert_eq!((&all[1]["object"], &all[1]["obstacles"]), (&json!("configmap/cm1"), &json!([])));
-    // No controller runs here, and this server says that its disk is full.
+    // No controller runs here, and this server reports a full disk.
     let full = "deployment/web: It cannot create new pods: the servers' disks are full. What would help: \
                 free disk space on n1; see `phalanx status` for details.\n";
     phalanx.says("why deploy/web", full).await;
@@ -49,7 +49,7 @@ async fn a_new_leader_is_measured_with_and_without_what_it_has_read_ahead() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-/// What `phalanx bench` measures, with its files in this directory.
+/// Runs `phalanx bench` with its files in `dir`, and returns the results.
 async fn bench(line: &str, dir: &std::path::Path) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
     command.arg("bench").args(line.split(' ')).args(["-o", "json"]);

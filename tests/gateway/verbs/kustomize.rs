@@ -1,4 +1,4 @@
-//! Kustomizations: `-k` of the verbs, and `kustomize`, which prints them.
+//! Kustomizations: the `-k` flag and the `kustomize` command.
 
 use super::*;
 

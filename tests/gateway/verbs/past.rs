@@ -1,4 +1,4 @@
-//! What objects were: `history`, `get --at`, `diff --from`, `rollback`.
+//! Object history: `history`, `get --at`, `diff --from` and `rollback`.
 
 use super::*;
 
@@ -95,7 +95,7 @@ async fn a_namespace_that_is_gone_comes_back_before_what_was_in_it() {
     let then = last["metadata"]["resourceVersion"].as_str().unwrap();
     phalanx.ok("delete cm a b -n shop").await;
     phalanx.ok("delete namespace shop --wait=false").await;
-    // What a controller does once nothing is in it.
+    // Finalize the empty namespace, as a controller would.
     let mut shop = phalanx.json("get namespace shop -o json").await;
     shop["spec"]["finalizers"] = json!([]);
     let kind = server.registry.kind_of(&shop).unwrap();
@@ -170,7 +170,7 @@ async fn a_role_comes_back_before_who_is_bound_to_it() {
     let known = async { while phalanx.run("auth can-i create rolebindings --as bob").await.code != 0 {} };
     tokio::time::timeout(WAIT, known).await.expect("his role counts");
 
-    // He may bind only what he may do himself, and of a role that is missing nobody knows that.
+    // A user may bind only permissions that they hold, which cannot be checked while the role is missing.
     let back = "role.rbac.authorization.k8s.io/r created\nrolebinding.rbac.authorization.k8s.io/r created\n";
     phalanx.says(&format!("rollback rolebinding/r role/r --to {then} --as bob"), back).await;
     server.end().await;
@@ -217,7 +217,7 @@ async fn the_secret_of_an_account_that_was_made_anew_is_the_new_ones() {
     let phalanx = Phalanx::of(&server);
     phalanx.ok("create serviceaccount robot").await;
     let first = phalanx.json("get sa/robot -o json").await;
-    // As a controller fills it in.
+    // The Secret as a controller would populate it.
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
         "metadata": {"name": "robot", "annotations": {"kubernetes.io/service-account.name": "robot", UID: first["metadata"]["uid"]}},

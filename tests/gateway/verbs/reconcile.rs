@@ -30,7 +30,7 @@ async fn rights_are_added_and_none_is_lost_unless_that_is_asked_for() {
     let said = |remark: &str| names.map(|name| format!("{name} reconciled{remark}\n")).concat();
     phalanx.says("auth reconcile -f rights.yaml --dry-run", &said(" (dry run)")).await;
     phalanx.fails("get ns shop", "not found").await;
-    // With the namespace that they are in.
+    // The command also creates their namespace.
     phalanx.says("auth reconcile -f rights.yaml", &said("")).await;
     let counts = async || {
         let role = phalanx.json("get role reader -n shop -o json").await;
@@ -49,7 +49,7 @@ async fn rights_are_added_and_none_is_lost_unless_that_is_asked_for() {
     let added = "rolebinding.rbac.authorization.k8s.io/readers subjects updated\n";
     phalanx.says("set subject rolebinding/readers -n shop --serviceaccount shop:robot", added).await;
     assert_eq!(counts().await, [1, 2]);
-    // Another role needs another binding. One that cannot be made costs nobody the old one.
+    // Changing the role requires recreating the binding. If that fails, the old binding is kept.
     let broken = RIGHTS.replace("[get]", "[list]").replace("kind: Role, name", "kind: Pod, name");
     phalanx.file("rights.yaml", &broken);
     phalanx.fails("auth reconcile -f rights.yaml", "roleRef.kind").await;
@@ -94,7 +94,7 @@ async fn a_cluster_says_where_it_is_and_all_that_helps_to_find_a_fault() {
     assert!(phalanx.ok("config delete-user robot").await.starts_with("deleted user robot from "));
     phalanx.ok("get configmap there").await;
 
-    // What several files say counts together, and each is changed where it says something.
+    // Several kubeconfig files are merged, and each change goes to the file that defines the entry.
     let with = |line: &str| {
         let mut command = phalanx.command(line);
         command.env("KUBECONFIG", format!("missing:mine:{}", phalanx.config.display()));

@@ -1,4 +1,4 @@
-//! `phalanx simulate`, and what it leaves behind.
+//! `phalanx simulate` and its cleanup.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -14,7 +14,7 @@ async fn simulated_nodes_say_that_their_pods_run_and_go_with_the_command() {
             "nodeName": node, "restartPolicy": policy, "containers": [{"name": "c", "image": "i"}],
         }})
     };
-    // A machine that is called so, and is there.
+    // A real node with the same name.
     let machine = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "simulated-not"}});
     phalanx.file("real.yaml", &format!("{machine}\n---\n{}\n", pod("real", "simulated-not", "Always")));
     phalanx.ok("apply -f real.yaml").await;

@@ -48,7 +48,7 @@ impl Client {
         Self { stop, rounds, thread }
     }
 
-    /// Stops all clients after a whole further round of requests, and returns their failures.
+    /// Stops all clients after one more full round of requests, and returns their failures.
     pub fn finish_all(clients: Vec<Self>, world: &World) -> Vec<String> {
         let rounds = |client: &Self| client.rounds.load(Ordering::SeqCst);
         let before: Vec<usize> = clients.iter().map(rounds).collect();

@@ -11,7 +11,7 @@ use crate::{faults, ready};
 
 pub const MACHINES: usize = 6;
 pub const SERVERS: usize = 3;
-/// The agent that runs one pod of every kind, the only pod of the database among them.
+/// The agent that runs one pod of every kind, including the only database pod.
 pub const VICTIM: usize = 3;
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const PORT: u16 = 5432;
@@ -55,7 +55,8 @@ fn workload(world: &World, kind: &str, app: &str, replicas: usize, spec: Value) 
     object
 }
 
-/// One pod each. None names its node, so all of them could be replaced elsewhere, except for the database with its claim.
+/// Returns workloads of one pod each. None sets a node name, so all could be replaced elsewhere, except for the
+/// database with its claim.
 fn victims(world: &World) -> Vec<Value> {
     let mut bare = template(world, "bare", json!({}));
     (bare["apiVersion"], bare["kind"]) = ("v1".into(), "Pod".into());
@@ -74,7 +75,7 @@ fn victims(world: &World) -> Vec<Value> {
 }
 
 impl Cluster {
-    /// Founds the cluster, and waits until all workloads run.
+    /// Creates the cluster and waits until all workloads run.
     pub fn start(mut world: World, settings: &Value) -> Self {
         world.found(SERVERS);
         faults::configure(&world, settings);
@@ -147,7 +148,7 @@ impl Cluster {
         Client::start(host, self.database, also_connects)
     }
 
-    /// Checks what cannot be undone, so it holds at any time.
+    /// Checks only for irreversible harm, so it can be called at any time.
     pub fn assert_unharmed(&self, name: &str) {
         let (pods, ledger, mut harm) = (self.world.list("pods"), ledger(&self.world), Vec::new());
         for (uid, pod) in &self.originals {
@@ -179,7 +180,7 @@ impl Cluster {
         assert!(harm.is_empty(), "{name}: {harm:#?}\n{}", self.logs());
     }
 
-    /// What still differs from the state before any fault.
+    /// Describes what still differs from the state before any fault.
     fn unsettled(&self) -> String {
         let nodes = self.world.list("nodes").into_iter().filter(|node| !condition(node, "Ready") || is_suspect(node));
         let pods = self.world.list("pods").into_iter().filter(|pod| !self.is_original(pod) || !condition(pod, "Ready"));
@@ -208,7 +209,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until a new pod of `app` is ready on another machine than the victim.
+    /// Waits until a new pod of `app` is ready on a machine other than the victim.
     pub fn wait_for_replacement(&self, app: &str) {
         self.world.wait_for(&format!("a replacement of {app}"), |world| {
             let is_new = |pod: &Value| pod["metadata"]["labels"]["app"] == app && !self.is_original(pod);

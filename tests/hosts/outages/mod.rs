@@ -1,4 +1,5 @@
-//! Outages of nodes, servers and networks that Kubernetes rides out must cost no pod, no data and no database request here either.
+//! Node, server and network outages that Kubernetes tolerates must not lose a pod, data or a database request here
+//! either.
 //!
 //! Three servers and three agents run real containers. Each scenario injects a fault, heals it, and waits for recovery; [`Cluster::survives`] checks
 //! the rest. A sleep here is the duration of a fault: no check depends on how fast the cluster reacts. `--nocapture` shows the scenarios as they run.
@@ -19,10 +20,10 @@ use crate::world::World;
 const AGENTS: [usize; 3] = [VICTIM, NEIGHBOUR, OTHER];
 const NEIGHBOUR: usize = 4;
 const OTHER: usize = 5;
-/// One of each: a server, the database's own machine, another agent.
+/// The machines that run clients: a server, the database's own machine, and another agent.
 const CLIENTS: [usize; 3] = [0, VICTIM, OTHER];
 
-/// The victim's agent stands still while its pods keep serving.
+/// The victim's agent is frozen while its pods keep serving.
 fn pause(cluster: &mut Cluster, lasting: Duration) {
     cluster.survives("pause", &CLIENTS, &[], |cluster| {
         let _frozen = freeze(&cluster.world, VICTIM);
@@ -57,7 +58,7 @@ fn blink(cluster: &mut Cluster, lasting: Duration) {
     });
 }
 
-/// The same, but the agents' ports come back only after the servers have missed them.
+/// Like [`blink`], but the agents' ports come back only after the servers have noticed their absence.
 fn blink_uneven(cluster: &mut Cluster, lasting: Duration) {
     cluster.survives("blink-uneven", &[VICTIM], &[0, OTHER], |cluster| {
         let servers = cut(&cluster.world, |_, _| true);
@@ -98,7 +99,7 @@ fn uplink(cluster: &mut Cluster, lasting: Duration) {
     });
 }
 
-/// The victim reaches everybody but the leader, and still gets and reports pods.
+/// The victim reaches every node except the leader, and still receives and reports pods.
 fn no_leader(cluster: &mut Cluster, lasting: Duration) {
     cluster.survives("no-leader", &[VICTIM, OTHER], &[], |cluster| {
         let leader = leader(&cluster.world);
@@ -108,7 +109,7 @@ fn no_leader(cluster: &mut Cluster, lasting: Duration) {
     });
 }
 
-/// Every member is restarted, in the order of the manual.
+/// Every member is restarted, in the order that the manual recommends.
 fn upgrade(cluster: &mut Cluster) {
     cluster.survives("upgrade", &CLIENTS, &[], |cluster| {
         for (machine, role) in faults::upgrade_order(&cluster.world, SERVERS) {
@@ -138,7 +139,8 @@ fn loss(cluster: &mut Cluster, lasting: Duration) {
     });
 }
 
-/// The victim loses power. Only its replica is replaced at once; the other pods wait for proof of its death.
+/// The victim loses power. Only its Deployment replica is replaced immediately. The other pods wait until its death is
+/// confirmed.
 fn death(mut cluster: Cluster) {
     println!("death");
     cluster.world.cable(VICTIM, false);
@@ -166,7 +168,7 @@ fn each_outage(cluster: &mut Cluster, lasting: Duration) {
 #[test]
 fn short_outages_harm_no_pod_and_a_dead_machines_pods_are_replaced() {
     let Some(world) = World::with(&["nft"], MACHINES) else { return };
-    // Each fault is a false alarm, after which the cluster would wait longer for the next one.
+    // Cap the timeout, which would otherwise grow because each fault is a false alarm.
     let mut cluster = Cluster::start(world, &json!({"suspectAfterMax": "500ms"}));
     each_outage(&mut cluster, Duration::from_secs(1));
     death(cluster);
