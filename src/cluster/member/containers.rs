@@ -47,7 +47,8 @@ const EXIT_POLL: Duration = Duration::from_millis(10);
 pub(crate) const GATEWAY: [u8; 4] = [169, 254, 1, 1];
 
 /// The runtime for pods without a runtime class.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "lowercase")]
 pub enum DefaultRuntime {
     /// Isolated containers from images if this user is allowed to, otherwise plain processes

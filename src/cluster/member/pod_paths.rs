@@ -50,16 +50,17 @@ fn file(dir: &NodeDir) -> PathBuf {
 }
 
 /// The flags of `server` and `agent` for pod traffic between machines.
-#[derive(Clone, Copy, Debug, Default, clap::Args)]
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(any(test, feature = "clap"), derive(clap::Args))]
 pub struct PodPathArgs {
     /// How pod traffic reaches other machines: `routes`, `vxlan`, or `auto`, which routes within a subnet if that
     /// works, and tunnels otherwise. Remembered for later starts [default: auto]
-    #[arg(long, value_name = "MODE", value_parser = parse_overlay)]
+    #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "MODE", value_parser = parse_overlay))]
     overlay: Option<Overlay>,
 
     /// Largest packet between machines, in bytes, including the 50 that VXLAN adds; `auto` starts from the interface's
     /// MTU. Remembered for later starts [default: auto]
-    #[arg(long, value_name = "BYTES", value_parser = parse_mtu)]
+    #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "BYTES", value_parser = parse_mtu))]
     mtu: Option<Mtu>,
 }
 
@@ -83,6 +84,7 @@ impl PodPathArgs {
     }
 }
 
+#[cfg_attr(not(feature = "clap"), allow(dead_code))]
 fn parse_overlay(text: &str) -> Result<Overlay, &'static str> {
     match text {
         "auto" => Ok(Overlay::Auto),
@@ -92,6 +94,7 @@ fn parse_overlay(text: &str) -> Result<Overlay, &'static str> {
     }
 }
 
+#[cfg_attr(not(feature = "clap"), allow(dead_code))]
 fn parse_mtu(text: &str) -> Result<Mtu, String> {
     match text.parse() {
         Ok(bytes) if MTU_RANGE.contains(&bytes) => Ok(Mtu(Some(bytes))),
