@@ -17,7 +17,7 @@ const AGENT: usize = 3;
 /// Each line takes at least 10 ms, so writing this many takes longer than a lease.
 const LINES_A_LEASE: usize = 50;
 
-/// The pod prefers the machine marked with this.
+/// The node label that the pod prefers.
 const HOME: &str = "home";
 
 /// The name of the StatefulSet in tests that have only one.
