@@ -1,8 +1,8 @@
-//! Requests to S3, and to stores that speak as it does, signed by AWS's Signature Version 4.
+//! AWS Signature Version 4. Deprecated: Phalanx now signs its S3 requests with the `object_store` crate.
 //!
-//! <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html> is the rule, and has the examples of the tests. Pure.
-//!
-//! Must never put the secret key into a request. Called by who speaks to such a store.
+//! <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html> has the specification and the
+//! examples that the tests use.
+#![allow(deprecated)]
 
 use std::fmt;
 
@@ -15,17 +15,18 @@ use ring::hmac;
 use super::fingerprint;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// Digits of a date at the beginning of a time.
+/// Length of the date at the start of a timestamp.
 const DATE_CHARS: usize = 8;
 
-/// Who asks.
+/// AWS credentials.
 #[derive(Clone, PartialEq, Eq)]
+#[deprecated(note = "use `object_store::aws` or another AWS client")]
 pub struct AwsKeys {
-    /// Is sent with each request.
+    /// The access key ID, which is sent with each request.
     pub id: String,
-    /// Never leaves this machine.
+    /// The secret access key, which is never sent.
     pub secret: String,
-    /// Of keys that count for some hours: is sent, too.
+    /// The session token of temporary credentials.
     pub token: Option<String>,
 }
 
@@ -35,22 +36,23 @@ impl fmt::Debug for AwsKeys {
     }
 }
 
-/// What is signed of a request.
+/// The parts of a request that are signed.
+#[deprecated(note = "use `object_store::aws` or another AWS client")]
 pub struct AwsRequest<'a> {
     /// `GET` and so on.
     pub method: &'a str,
-    /// As it is sent: see [`encoded_path`].
+    /// Percent-encoded: see [`encoded_path`].
     pub path: &'a str,
-    /// Names and values as they are meant; [`encoded_query`] is how they are sent.
+    /// Names and values before [`encoded_query`] encodes them.
     pub query: &'a [(&'a str, &'a str)],
-    /// In small letters: `host`, and all that begin with `x-amz-`.
+    /// Lowercase: `host`, and all headers that begin with `x-amz-`.
     pub headers: &'a [(&'a str, &'a str)],
     /// SHA-256 of the body, hexadecimal.
     pub body_sha256: &'a str,
 }
 
 impl AwsRequest<'_> {
-    /// The value of its header `authorization`. `time` is that of the header `x-amz-date`: `20130524T000000Z`.
+    /// Returns the `authorization` header. `time` is the `x-amz-date` header, such as `20130524T000000Z`.
     pub fn authorization(&self, keys: &AwsKeys, region: &str, time: &str) -> String {
         let mut headers = self.headers.to_vec();
         headers.sort();
@@ -74,11 +76,13 @@ fn tag(key: &[u8], text: &str) -> Vec<u8> {
 }
 
 /// The value of a request's header `x-amz-checksum-sha256`.
+#[deprecated(note = "use `object_store::aws` or another AWS client")]
 pub fn checksum(body: &[u8]) -> String {
     STANDARD.encode(digest(&SHA256, body))
 }
 
-/// A query as it is sent and signed: sorted.
+/// Encodes and sorts a query, for both sending and signing.
+#[deprecated(note = "use `object_store::aws` or another AWS client")]
 pub fn encoded_query(query: &[(&str, &str)]) -> String {
     let mut parts: Vec<String> =
         query.iter().map(|(name, value)| format!("{}={}", percent::encode(name), percent::encode(value))).collect();
@@ -86,7 +90,8 @@ pub fn encoded_query(query: &[(&str, &str)]) -> String {
     parts.join("&")
 }
 
-/// A path as it is sent and signed.
+/// Encodes a path, for both sending and signing.
+#[deprecated(note = "use `object_store::aws` or another AWS client")]
 pub fn encoded_path(path: &str) -> String {
     path.split('/').map(percent::encode).collect::<Vec<_>>().join("/")
 }
@@ -98,7 +103,7 @@ mod tests {
     const TIME: &str = "20130524T000000Z";
     const NOTHING: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-    /// By the keys and the bucket of AWS's examples.
+    /// Signs with the keys and the bucket of AWS's examples.
     fn signature(method: &str, path: &str, query: &[(&str, &str)], more: &[(&str, &str)], body_sha256: &str) -> String {
         let keys = AwsKeys {
             id: "AKIAIOSFODNN7EXAMPLE".into(),

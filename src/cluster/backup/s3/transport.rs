@@ -1,0 +1,138 @@
+//! The HTTP client that `object_store` uses, in place of its own.
+//!
+//! It never follows a redirect, so credentials reach only the configured host. It limits the size of every response
+//! except a backup, and turns an error response into a one-line [`Failure`].
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::TryStreamExt;
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
+};
+use phalanx_sys::errors::root_cause;
+use reqwest::header::CONTENT_LENGTH;
+use reqwest::{Certificate, Client, Method, redirect};
+
+/// Limit for a response that is not a backup. A page of 1,000 object names is smaller.
+pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Long, because the service sends nothing while a part is being uploaded.
+const READ_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A failed request. It is the root cause of the error that `object_store` returns.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct Failure {
+    reason: String,
+    /// Whether a retry may succeed.
+    pub transient: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct Transport {
+    client: Client,
+    for_credentials: bool,
+}
+
+impl Transport {
+    /// With `tls`, the client accepts only HTTPS and trusts `ca_bundle` in addition to the system's CAs. With
+    /// `proxy`, it honors the proxy variables of the environment.
+    pub fn new(tls: bool, proxy: bool, ca_bundle: &[u8]) -> Result<Self, String> {
+        // reqwest uses the process-wide provider. This fails harmlessly if one is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let failed = |error: reqwest::Error| root_cause(&error).to_string();
+        let builder = Client::builder()
+            .redirect(redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(READ_TIMEOUT)
+            .user_agent(concat!("phalanx/", env!("CARGO_PKG_VERSION")));
+        let builder = match tls {
+            true => builder.https_only(true).tls_certs_merge(Certificate::from_pem_bundle(ca_bundle).map_err(failed)?),
+            // Skips loading the system's CAs, which a minimal machine may not have.
+            false => builder.tls_certs_only(Vec::new()),
+        };
+        let builder = if proxy { builder } else { builder.no_proxy() };
+        Ok(Self { client: builder.build().map_err(failed)?, for_credentials: false })
+    }
+
+    /// Marks the client as one that fetches credentials, and never a backup.
+    pub fn for_credentials(self) -> Self {
+        Self { for_credentials: true, ..self }
+    }
+
+    fn failure(&self, reason: String, transient: bool) -> HttpError {
+        let reason = if self.for_credentials { format!("cannot get role credentials: {reason}") } else { reason };
+        HttpError::new(HttpErrorKind::Unknown, Failure { reason, transient })
+    }
+
+    fn network_failure(&self, host: &str, error: &HttpError) -> HttpError {
+        let request_error = std::error::Error::source(error).and_then(|source| source.downcast_ref::<reqwest::Error>());
+        let transient = !request_error.is_some_and(reqwest::Error::is_builder);
+        self.failure(format!("the request to {host} failed: {}", root_cause(error)), transient)
+    }
+
+    async fn read_limited(&self, host: &str, body: HttpResponseBody) -> Result<Vec<u8>, HttpError> {
+        let (mut chunks, mut bytes) = (body.bytes_stream(), Vec::new());
+        while let Some(chunk) = chunks.try_next().await.map_err(|error| self.network_failure(host, &error))? {
+            bytes.extend_from_slice(&chunk);
+            if bytes.len() > RESPONSE_BYTES_MAX {
+                return Err(self.failure(format!("the response from {host} is too large"), false));
+            }
+        }
+        Ok(bytes)
+    }
+}
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl HttpService for Transport {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let (method, uri) = (request.method().clone(), request.uri());
+        let port = uri.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
+        let host = format!("{}{port}", uri.host().unwrap_or_default());
+        let is_download = !self.for_credentials && method == Method::GET && uri.query().is_none();
+        if !matches!(method, Method::GET | Method::HEAD) {
+            // reqwest omits it for an empty body. Google Cloud Storage requires it for POST, and AWS for PUT.
+            let length = request.body().content_length();
+            request.headers_mut().insert(CONTENT_LENGTH, length.into());
+        }
+        let response = self.client.call(request).await.map_err(|error| self.network_failure(&host, &error))?;
+        let status = response.status();
+        if status.is_success() && is_download {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let body = self.read_limited(&host, body).await;
+        let body = if status.is_success() { body? } else { body.unwrap_or_default() };
+        let text = String::from_utf8_lossy(&body);
+        // CompleteMultipartUpload sends its status before it knows the result, so a 200 can contain an error.
+        if status.is_success() && !(method == Method::POST && text.contains("<Error>")) {
+            return Ok(HttpResponse::from_parts(head, body.into()));
+        }
+        let details: Vec<String> = ["Code", "Message"].iter().filter_map(|name| elements(&text, name).next()).collect();
+        let reason = match details.join(": ").lines().next() {
+            Some(details) => format!("{host} rejected the request: {details}"),
+            None => format!("{host} returned {status}"),
+        };
+        Err(self.failure(reason, status.is_server_error() || matches!(status.as_u16(), 408 | 429)))
+    }
+}
+
+/// The content of each XML element called `name`. The elements that are read have no attributes and do not nest.
+pub fn elements<'a>(xml: &'a str, name: &str) -> impl Iterator<Item = String> + use<'a> {
+    let (start, end) = (format!("<{name}>"), format!("</{name}>"));
+    let mut rest = xml;
+    std::iter::from_fn(move || {
+        let (text, after) = rest.split_once(&start)?.1.split_once(&end)?;
+        rest = after;
+        let entities = [("&quot;", "\""), ("&apos;", "'"), ("&lt;", "<"), ("&gt;", ">"), ("&amp;", "&")];
+        Some(entities.iter().fold(text.to_owned(), |text, (entity, plain)| text.replace(entity, plain)))
+    })
+}
