@@ -535,7 +535,7 @@ fn no_cluster_begins_in_plain_text_for_a_slip_in_what_is_to_be_encrypted() {
     let cluster = Cluster(tempfile::tempdir().expect("tempdir"));
     let up = "up --detach --runtime process --nodes 1";
     cluster.write("encryption.yaml", "resource: [secrets]\n");
-    let why = "encryption.yaml: line 1, column 1: there is no field \"resource\"";
+    let why = "encryption.yaml: line 1, column 1: unknown field \"resource\"";
     cluster.refuses(up, &["node n1 did not start: ", why]);
     cluster.write("encryption.yaml", "resources: []\n");
     cluster.must(&up.split(' ').collect::<Vec<_>>());

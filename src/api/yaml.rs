@@ -236,7 +236,7 @@ fn said(error: &Error, text: &str) -> String {
         Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => {
             format!("its aliases (*name) repeat more than {REPEATED_MAX} values; use fewer aliases")
         }
-        error => phalanx_yaml::said(error, text),
+        error => phalanx_yaml::describe(error, text),
     }
 }
 
@@ -270,13 +270,13 @@ mod tests {
     fn the_usual_mistakes_come_with_advice() {
         for (text, line, says) in [
             ("a:\n\tb: c\n", 2, "indent with spaces"),
-            ("a: b: c\n", 1, "quote a text that has a colon"),
-            ("a:\n  b: {{ .Values.b }}\n", 2, "belongs to a template"),
-            ("a: b\n-----\na: c\n", 2, "a line that separates documents is --- alone"),
-            ("a: .inf\n", 1, "nothing takes .inf as a number; if it is a text, quote it"),
-            ("a: {b: c, b: d}\n", 1, "the key b stands here for the second time"),
-            ("```yaml\na: b\n```\n", 1, "leave such lines out"),
-            ("a: b\nc:\u{a0}d\ne: f\n", 2, "a no-break space stands there"),
+            ("a: b: c\n", 1, "quote a string that has a colon"),
+            ("a:\n  b: {{ .Values.b }}\n", 2, "is template syntax"),
+            ("a: b\n-----\na: c\n", 2, "a line that separates documents must contain only ---"),
+            ("a: .inf\n", 1, ".inf is not a supported number; if it is a string, quote it"),
+            ("a: {b: c, b: d}\n", 1, "the key b is defined twice"),
+            ("```yaml\na: b\n```\n", 1, "remove such lines"),
+            ("a: b\nc:\u{a0}d\ne: f\n", 2, "contains a no-break space"),
         ] {
             let error = value(text).expect_err(text);
             assert!(error.line == line && error.message.contains(says), "{error}");

@@ -366,7 +366,7 @@ mod tests {
         let keys = "keys: [{command: [echo, AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=]}]\n";
         let misnamed = format!("resources: [secrts]\n{keys}");
         let slips = [
-            ("resource: [secrets]\n", "line 1, column 1: there is no field \"resource\""),
+            ("resource: [secrets]\n", "line 1, column 1: unknown field \"resource\""),
             ("resources: [secrets]\n", NO_KEYS),
             ("keys: [{file: /does/not/exist}]\n", "/does/not/exist: "),
             (misnamed.as_str(), "there is no resource \"secrts\""),

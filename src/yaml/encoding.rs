@@ -1,16 +1,16 @@
-//! The text that people have written, whatever program has saved it: as UTF-8 or UTF-16, with or without a mark, with any ends of lines.
+//! Decodes text files: UTF-8 or UTF-16, with or without a byte order mark, with any line endings.
 
 use std::borrow::Cow;
 use std::path::Path;
 use std::{fmt, io};
 
-/// Where a document may begin: Windows programs put it before every text, so also where files were joined.
+/// Windows programs start every file with one, so it also occurs in the middle of concatenated files.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Bytes that are no text.
+/// The input is neither valid UTF-8 nor valid UTF-16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotText {
-    /// From 1.
+    /// The first invalid line, counted from 1.
     pub line: usize,
 }
 
@@ -22,19 +22,19 @@ impl fmt::Display for NotText {
 
 impl std::error::Error for NotText {}
 
-/// The text of a file of settings or of a manifest.
+/// Reads and decodes a configuration file or a manifest.
 ///
 /// # Errors
-/// It cannot be read, or is no text.
+/// The file cannot be read or decoded.
 pub fn file(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
     text(&bytes).map(Cow::into_owned).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// The text of a file or a body: UTF-8, or UTF-16 as Windows' programs save it (YAML 1.2.2, 5.2).
+/// Decodes UTF-8, or UTF-16 as Windows programs write it (YAML 1.2.2, 5.2).
 ///
 /// # Errors
-/// The first line that is neither.
+/// The input is valid in neither encoding.
 pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     let unit: Option<fn([u8; 2]) -> u16> = match bytes {
         [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(u16::from_le_bytes),
@@ -57,7 +57,7 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     if rest.is_empty() { Ok(Cow::Owned(text)) } else { Err(NotText { line }) }
 }
 
-/// With line feeds also where programs end lines with a carriage return alone, and without the byte order marks at the beginning of lines.
+/// Converts CR-only line endings to LF, and removes byte order marks at the start of lines.
 pub fn plain(text: &str) -> Cow<'_, str> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let old_ends = text.contains('\r') && !text.contains('\n');

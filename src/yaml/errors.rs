@@ -1,25 +1,25 @@
-//! What is wrong with a text, in words for who has written it. Those of the parser are for programmers: they name types of Rust, and what to call
-//! in place of what was called.
+//! Explains YAML errors to the author of the file. The parser's own messages are meant for programmers: they name
+//! Rust types and suggest other functions to call.
 
 use serde_saphyr::granit_parser::ErrorKind;
 use serde_saphyr::{Error, ExternalMessageSource};
 
-/// Looks like a space, and is a letter to YAML.
+/// Looks like a space, but is not whitespace in YAML.
 const NO_BREAK_SPACE: char = '\u{a0}';
-/// Around the name of a key that a map has already.
-pub const REPEATED: [&str; 2] = ["the key ", " stands here for the second time"];
+/// The text before and after the key's name in the message for a duplicate key.
+pub const REPEATED: [&str; 2] = ["the key ", " is defined twice"];
 
-/// Where it is wrong, and what.
-pub fn told(error: &Error, text: &str) -> String {
-    let said = said(error, text);
+/// [`describe`], preceded by the line and column.
+pub fn describe_with_position(error: &Error, text: &str) -> String {
+    let message = describe(error, text);
     match error.location() {
-        Some(at) => format!("line {}, column {}: {said}", at.line(), at.column()),
-        None => said,
+        Some(at) => format!("line {}, column {}: {message}", at.line(), at.column()),
+        None => message,
     }
 }
 
-/// What is wrong and what to do about it, in one line; the position is told apart.
-pub fn said(error: &Error, text: &str) -> String {
+/// Describes the error and how to fix it, in one line and without the position.
+pub fn describe(error: &Error, text: &str) -> String {
     let error = cause(error);
     let words = words(error);
     let at = error.location().map_or(0, |at| at.line() as usize);
@@ -30,7 +30,7 @@ pub fn said(error: &Error, text: &str) -> String {
     }
 }
 
-/// What is wrong where something is written, and not where an alias repeats it.
+/// The error at the place where a value is defined, rather than where an alias refers to it.
 pub fn cause(error: &Error) -> &Error {
     let mut error = error.without_snippet();
     while let Error::AliasError { error: inner, .. } = error {
@@ -39,18 +39,18 @@ pub fn cause(error: &Error) -> &Error {
     error
 }
 
-/// What to do about the usual mistakes, by the line that the parser means and the one before.
+/// Advice for common mistakes, based on the line of the error and the line before it.
 fn advice(line: &str, before: &str) -> &'static str {
     if line.contains("{{") {
-        "{{ }} belongs to a template, which must be filled in first"
+        "{{ }} is template syntax; render the template first"
     } else if line.starts_with("```") {
-        "``` belongs to the text around it; leave such lines out"
+        "``` is a Markdown code fence; remove such lines"
     } else if [line, before].iter().any(|line| line.contains(NO_BREAK_SPACE)) {
-        "a no-break space stands there, as web pages have them; type a space"
+        "the line contains a no-break space, often copied from a web page; replace it with a normal space"
     } else if line.starts_with("---") && line.trim_end() != "---" {
-        "a line that separates documents is --- alone"
+        "a line that separates documents must contain only ---"
     } else if [line, before].iter().any(|line| line.starts_with('%')) {
-        "a line that begins with % is for the parser; leave it out"
+        "a line that begins with % is a YAML directive; remove it"
     } else {
         ""
     }
@@ -67,83 +67,81 @@ fn words(error: &Error) -> String {
             return must_be(expected);
         }
         Error::SerdeUnknownField { field, expected, .. } => {
-            return format!("there is no field {field:?}, only {}", expected.join(", "));
+            return format!("unknown field {field:?}; valid fields: {}", expected.join(", "));
         }
         Error::SerdeUnknownVariant { variant, expected, .. } => {
-            return format!("there is no {variant:?}, only {}", expected.join(", "));
+            return format!("unknown value {variant:?}; valid values: {}", expected.join(", "));
         }
         Error::SerdeMissingField { field, .. } => return format!("the field {field:?} is missing"),
         Error::DuplicateMappingKey { key, .. } => {
             return format!("{}{}{}", REPEATED[0], key.as_deref().unwrap_or_default(), REPEATED[1]);
         }
         Error::NonFiniteFloat { value, .. } => {
-            return format!("nothing takes {value} as a number; if it is a text, quote it");
+            return format!("{value} is not a supported number; if it is a string, quote it");
         }
-        Error::SerdeInvalidLength { .. } => "this list has too many parts, or too few",
-        Error::Eof { .. } => "there is nothing in it",
+        Error::SerdeInvalidLength { .. } => "this list has too many or too few items",
+        Error::Eof { .. } => "the document is empty",
         Error::NullIntoString { .. } | Error::InvalidCharNull { .. } => {
-            "nothing stands here; write a text, or \"\" for an empty one"
+            "the value is missing; write a string, or \"\" for an empty one"
         }
-        Error::MultipleDocuments { .. } => "there may be one document alone; leave out the line --- and all below it",
+        Error::MultipleDocuments { .. } => "only one document is allowed; remove the line --- and everything below it",
         Error::ExpectedStringKeyForExternallyTaggedEnum { .. }
         | Error::ExternallyTaggedEnumExpectedScalarOrMapping { .. }
         | Error::ExpectedMappingEndAfterEnumVariantValue { .. }
-        | Error::UnexpectedValueForUnitEnumVariant { .. } => "this must be a word alone",
-        Error::UnknownAnchor { .. } => {
-            "*name repeats what was written before with &name, and nothing was; quote a text that begins with *"
-        }
-        Error::RecursiveReferencesRequireWeakTypes { .. } => "a value cannot have itself (*name) in it",
-        Error::MergeValueNotMapOrSeqOfMaps { .. } => "behind << stands a map, or a list of maps",
+        | Error::UnexpectedValueForUnitEnumVariant { .. } => "this must be a single word",
+        Error::UnknownAnchor { .. } => "the alias *name has no earlier anchor &name; quote a string that begins with *",
+        Error::RecursiveReferencesRequireWeakTypes { .. } => "a value cannot contain an alias (*name) to itself",
+        Error::MergeValueNotMapOrSeqOfMaps { .. } => "<< must be followed by a map or a list of maps",
         Error::InvalidBinaryBase64 { .. }
         | Error::BinaryNotUtf8 { .. }
         | Error::TaggedScalarCannotDeserializeIntoString { .. }
         | Error::TaggedEnumMismatch { .. }
-        | Error::UnsupportedTag { .. } => "what begins with ! says another type than this has; leave it out",
+        | Error::UnsupportedTag { .. } => "the tag (!name) does not match the type of this value; remove it",
         Error::Budget { .. }
         | Error::AliasReplayCounterOverflow { .. }
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasExpansionLimitExceeded { .. }
         | Error::AliasReplayStackDepthExceeded { .. } => {
-            "there is too much in it, or its aliases (*name) repeat too much"
+            "the document is too large, or its aliases (*name) expand to too many values"
         }
         _ => "",
     };
     if words.is_empty() { one_line(&error.to_string()) } else { words.to_owned() }
 }
 
-/// What is wanted there, by the parser's name for it or by Rust's.
+/// The message for a value of the wrong type. `wanted` is the parser's or serde's name for the expected type.
 fn must_be(wanted: &str) -> String {
     let what = match wanted {
         "sequence start" | "a sequence" => "a list",
         "mapping start" | "a map" => "a map (name: value)",
-        "string scalar" | "a string" | "path string" => "a text",
+        "string scalar" | "a string" | "path string" => "a string",
         "boolean" | "a boolean" => "true or false",
         "floating point" | "f32" | "f64" => "a number",
         "i8" | "i16" | "i32" | "i64" | "isize" => "a whole number",
-        "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number, and neither negative nor huge",
-        "enum variant" | "variant identifier" => "a word alone",
+        "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number that is not negative and not too large",
+        "enum variant" | "variant identifier" => "a single word",
         _ if wanted.starts_with("struct ") => "a map (name: value)",
         _ => wanted,
     };
     format!("this must be {what}")
 }
 
-/// Of what is no YAML. Empty: nobody can write what leads there.
+/// The message for a syntax error. Empty for errors that no input can cause.
 fn syntax(fault: &ErrorKind) -> &'static str {
     match fault {
         ErrorKind::UnclosedFlowCollection { .. }
         | ErrorKind::UnexpectedEofFlowSequence
         | ErrorKind::UnexpectedEofFlowMapping
-        | ErrorKind::UnexpectedEofImplicitFlowMapping => "this bracket has no end",
+        | ErrorKind::UnexpectedEofImplicitFlowMapping => "this bracket is not closed",
         ErrorKind::MisplacedFlowCollectionEnd | ErrorKind::MismatchedFlowCollectionEnd { .. } => {
-            "this bracket ends nothing that one of its kind began"
+            "this bracket has no matching opening bracket"
         }
         ErrorKind::ExpectedFlowMappingSeparator | ErrorKind::ExpectedFlowSequenceSeparator => {
-            "a comma is missing, or the bracket at the end"
+            "a comma or the closing bracket is missing"
         }
-        ErrorKind::UnclosedQuotedScalar | ErrorKind::DocumentIndicatorInQuotedScalar => "this quote has no end",
+        ErrorKind::UnclosedQuotedScalar | ErrorKind::DocumentIndicatorInQuotedScalar => "this quote is not closed",
         ErrorKind::InvalidTrailingSingleQuotedScalar | ErrorKind::InvalidTrailingDoubleQuotedScalar => {
-            "something stands behind the quote that ends the text; quote all of it"
+            "extra text after the closing quote; quote the whole string"
         }
         ErrorKind::UnknownQuotedScalarEscape
         | ErrorKind::InvalidQuotedScalarHexEscape
@@ -152,18 +150,18 @@ fn syntax(fault: &ErrorKind) -> &'static str {
         | ErrorKind::MissingLowSurrogate
         | ErrorKind::UnpairedLowSurrogate
         | ErrorKind::InvalidUnicodeEscape => {
-            "within \"\" a \\ begins a sign, and there is no such one; write \\\\, or use ''"
+            "unknown escape in double quotes; write \\\\ for a backslash, or use single quotes"
         }
         ErrorKind::MappingValueNotAllowed
         | ErrorKind::FlowMappingValueAdjacentCollection
         | ErrorKind::InvalidMappingValueWhitespace
-        | ErrorKind::InvalidColonPlacement => "there is a colon too many; quote a text that has a colon",
-        ErrorKind::SimpleKeyExpected | ErrorKind::InvalidSimpleKey => "behind this name a colon is missing",
+        | ErrorKind::InvalidColonPlacement => "a colon is not allowed here; quote a string that has a colon",
+        ErrorKind::SimpleKeyExpected | ErrorKind::InvalidSimpleKey => "a colon is missing after this key",
         ErrorKind::TabNotAllowed
         | ErrorKind::TabInBlockIndentation
         | ErrorKind::TabInIndentation
         | ErrorKind::TabAtBlockScalarStart
-        | ErrorKind::TabInPlainScalar => "a tab stands here; indent with spaces",
+        | ErrorKind::TabInPlainScalar => "tabs are not allowed here; indent with spaces",
         ErrorKind::ExpectedBlockMappingKey
         | ErrorKind::ExpectedBlockSequenceEntry
         | ErrorKind::ExpectedDocumentStart
@@ -172,13 +170,13 @@ fn syntax(fault: &ErrorKind) -> &'static str {
         | ErrorKind::InvalidBlockScalarIndent
         | ErrorKind::InvalidQuotedScalarIndent
         | ErrorKind::InvalidFlowScalarIndent => {
-            "this belongs to nothing before it; indent the line as its neighbours are, or quote all of the text"
+            "this does not continue the previous line; indent the line like its neighbors, or quote the whole string"
         }
         ErrorKind::BlockSequenceEntryNotAllowed
         | ErrorKind::BlockEntryInFlowCollection
         | ErrorKind::InvalidBlockEntryWhitespace
         | ErrorKind::PlainScalarStartsWithDashFlowIndicator => {
-            "a list has each - in a line of its own, with a space behind it; quote a text that begins with -"
+            "each list item must start a new line with - and a space; quote a string that begins with -"
         }
         ErrorKind::ExpectedNodeContent
         | ErrorKind::UnexpectedEof
@@ -186,15 +184,15 @@ fn syntax(fault: &ErrorKind) -> &'static str {
         | ErrorKind::UnexpectedEofBlockMapping
         | ErrorKind::UnexpectedEndOfPlainScalar => "a value is missing",
         ErrorKind::CommentInterceptedScalar | ErrorKind::CommentNotSeparated | ErrorKind::ExpectedWhitespace => {
-            "a comment cannot stand here; quote a text that has a #"
+            "a comment is not allowed here; quote a string that has a #"
         }
         ErrorKind::InvalidBlockScalarHeader | ErrorKind::ZeroBlockScalarIndent => {
-            "the text begins in the line below | or >; quote one that begins with these"
+            "a block string starts on the line below | or >; quote a string that begins with either character"
         }
         ErrorKind::UnexpectedCharacter { character } if !character.is_ascii_punctuation() => {
-            "a sign stands here that cannot be seen; take it out"
+            "there is an invisible character here; remove it"
         }
-        ErrorKind::BomInsideDocument => "a sign stands here that cannot be seen; take it out",
+        ErrorKind::BomInsideDocument => "there is an invisible character here; remove it",
         ErrorKind::UnexpectedCharacter { .. }
         | ErrorKind::MappingKeyNotAllowed
         | ErrorKind::MissingAnchorOrAliasName
@@ -207,7 +205,7 @@ fn syntax(fault: &ErrorKind) -> &'static str {
         | ErrorKind::InvalidTagEscape
         | ErrorKind::InvalidTagUtf8LeadingByte
         | ErrorKind::InvalidTagUtf8TrailingByte
-        | ErrorKind::InvalidTagUtf8 => "a text that begins so must be quoted",
+        | ErrorKind::InvalidTagUtf8 => "a string that begins with this character must be quoted",
         ErrorKind::RecursionLimitExceeded => "lists and maps are nested too deeply",
         _ => "",
     }

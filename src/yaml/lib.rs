@@ -1,65 +1,46 @@
-//! Reads YAML into types: all files of settings, and the values of which manifests are made. Such values are read into types, too.
+//! Deserializes configuration files and manifests from YAML, with error messages for the people who wrote them.
 //!
-//! A type that the parser itself reads has much of that parser compiled into it, 15 kilobytes for each. Here it is asked through pointers, so that it
-//! is compiled once, and a type brings its own fields alone.
+//! [`text`] and [`file()`] decode UTF-8 and UTF-16. [`describe`] explains a parser error. Null in place of a list or a
+//! map, such as `mirrors:` with nothing below it, is read as an empty one, as Kubernetes and other Go programs do.
 //!
-//! [`text`] and [`file`] take what any program has saved. [`said`] has words for people about what is wrong. Where a list or a map is wanted and
-//! nothing stands, as below `mirrors:`, it is an empty one, as to Kubernetes and all that is written in Go.
-//!
-//! Must never know what a text means: what Kubernetes takes for YAML is in `api`. Called by whoever has such a file.
+//! Must never interpret a document: the YAML rules of the Kubernetes API are in `api`.
 #![forbid(unsafe_code)]
 
 mod encoding;
 mod errors;
-mod pointers;
+mod null_as_empty;
 
-use std::marker::PhantomData;
-
-use serde::de::{DeserializeOwned, DeserializeSeed};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::{Error, Options};
 
 pub use encoding::{NotText, file, plain, text};
-pub use errors::{REPEATED, cause, said};
-use pointers::{Handed, Place, Seed};
+pub use errors::{REPEATED, cause, describe};
+use null_as_empty::NullAsEmpty;
 
-/// Reads what somebody has written into a file of settings.
+/// Deserializes the text of a configuration file.
 ///
 /// # Errors
-/// What is wrong and where, without the lines around it: a password may stand there.
+/// The problem and its position. The surrounding lines are omitted, because they may contain a password.
 pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let text = plain(text);
-    read_with(&text, Options::default()).map_err(|error| errors::told(&error, &text))
+    read_with(&text, Options::default()).map_err(|error| errors::describe_with_position(&error, &text))
 }
 
-/// The same as the parser says it.
+/// Like [`read`], but takes parser options and returns the parser's own error.
 ///
 /// # Errors
-/// It is no YAML, or not of this type.
+/// The text is not valid YAML, or does not match `T`.
 pub fn read_with<T: DeserializeOwned>(text: &str, options: Options) -> Result<T, Error> {
-    let mut place = Place::of(PhantomData::<T>);
-    fill(text, options, &mut place)?;
-    place.value.ok_or_else(|| serde::de::Error::custom("there is no value"))
+    serde_saphyr::with_deserializer_from_str_with_options(text, options, |parser| T::deserialize(NullAsEmpty(parser)))
 }
 
-/// Reads a value, as [`serde_json::from_value`] does, but for lists and maps that are null: those are empty. For what is not read all the time.
+/// Like [`serde_json::from_value`], but reads null as an empty list or map, and never reads a struct from a list.
 ///
 /// # Errors
-/// It is not of this type.
+/// The value does not match `T`.
 pub fn of_value<T: DeserializeOwned>(value: Value) -> serde_json::Result<T> {
-    let mut place = Place::of(PhantomData::<T>);
-    fill_of(value, &mut place)?;
-    place.value.ok_or_else(|| serde::de::Error::custom("there is no value"))
-}
-
-#[inline(never)]
-fn fill_of(value: Value, place: &mut dyn Seed<'_>) -> serde_json::Result<()> {
-    Handed(place).deserialize(value)
-}
-
-#[inline(never)]
-fn fill<'de>(text: &'de str, options: Options, place: &mut dyn Seed<'de>) -> Result<(), Error> {
-    serde_saphyr::with_deserializer_from_str_with_options(text, options, |parser| Handed(place).deserialize(parser))
+    T::deserialize(NullAsEmpty(value))
 }
 
 #[cfg(test)]
@@ -105,11 +86,11 @@ mod tests {
         Low,
     }
 
-    /// What is read, if the parser by itself reads the same or complains in the same words.
+    /// Reads `text`, and asserts that the parser without the adapter returns the same value or error.
     fn same<T: Debug + PartialEq + DeserializeOwned>(text: &str) -> Result<T, String> {
-        let told = |error: Error| error.without_snippet().to_string();
-        let found = read_with::<T>(text, Options::default()).map_err(told);
-        let parser = serde_saphyr::from_str::<T>(text).map_err(told);
+        let message = |error: Error| error.without_snippet().to_string();
+        let found = read_with::<T>(text, Options::default()).map_err(message);
+        let parser = serde_saphyr::from_str::<T>(text).map_err(message);
         assert_eq!(found, parser, "{text}");
         found
     }
@@ -149,7 +130,7 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
     }
 
     #[test]
-    fn what_is_wrong_is_told_as_the_parser_tells_it() {
+    fn errors_are_those_of_the_parser() {
         for text in [
             "name: x\nname: y\n",
             "count: many\n",
@@ -168,39 +149,39 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
     }
 
     #[test]
-    fn what_is_wrong_is_told_in_plain_words_with_its_place() {
-        for (text, says) in [
-            ("name:\n", "nothing stands here; write a text, or \"\" for an empty one"),
-            ("name: [a]\n", "this must be a text"),
+    fn errors_are_explained_with_their_position() {
+        for (text, expected) in [
+            ("name:\n", "the value is missing; write a string, or \"\" for an empty one"),
+            ("name: [a]\n", "this must be a string"),
             ("count: many\n", "this must be a whole number"),
             ("share: half\n", "this must be a number"),
             ("isOn: 3\n", "this must be true or false"),
             ("parts: 3\n", "this must be a list"),
             ("others: 3\n", "this must be a map"),
-            ("level: middle\n", "there is no \"middle\", only high, low"),
-            ("level: [high]\n", "this must be a word alone"),
+            ("level: middle\n", "unknown value \"middle\"; valid values: high, low"),
+            ("level: [high]\n", "this must be a single word"),
             ("parts:\n- other: b\n", "the field \"must\" is missing"),
-            ("count: 1\nnme: x\n", "line 2, column 1: there is no field \"nme\", only name, count"),
-            ("name: x\nname: y\n", "line 2, column 1: the key name stands here for the second time"),
-            ("name: x\n---\nname: y\n", "there may be one document alone"),
-            ("any: .inf\n", "nothing takes .inf as a number"),
-            ("name: *nobody\n", "quote a text that begins with *"),
+            ("count: 1\nnme: x\n", "line 2, column 1: unknown field \"nme\"; valid fields: name, count"),
+            ("name: x\nname: y\n", "line 2, column 1: the key name is defined twice"),
+            ("name: x\n---\nname: y\n", "only one document is allowed"),
+            ("any: .inf\n", ".inf is not a supported number"),
+            ("name: *nobody\n", "quote a string that begins with *"),
             ("name: */5\n", "quote"),
-            ("name: @x\n", "a text that begins so must be quoted"),
-            ("name: a: b\n", "quote a text that has a colon"),
-            ("parts: [\n", "this bracket has no end"),
-            ("name: 'x\n", "this quote has no end"),
-            ("any:\n\ta: b\n", "a tab stands here; indent with spaces"),
-            ("any: {{ .Values.any }}\n", "{{ }} belongs to a template"),
+            ("name: @x\n", "a string that begins with this character must be quoted"),
+            ("name: a: b\n", "quote a string that has a colon"),
+            ("parts: [\n", "this bracket is not closed"),
+            ("name: 'x\n", "this quote is not closed"),
+            ("any:\n\ta: b\n", "tabs are not allowed here; indent with spaces"),
+            ("any: {{ .Values.any }}\n", "{{ }} is template syntax"),
         ] {
             let why = read::<Setting>(text).expect_err(text);
-            assert!(why.starts_with("line ") && why.contains(says) && !why.contains('\n'), "{why:?} for {text:?}");
-            // Such as only programmers know.
+            assert!(why.starts_with("line ") && why.contains(expected) && !why.contains('\n'), "{why:?} for {text:?}");
+            // Terms that only Rust programmers or YAML experts know.
             for word in ["Option", "from_", "Policy", "struct", "scalar", "mapping", "sequence", "expected", "u32"] {
                 assert!(!why.contains(word), "{why:?} for {text:?}");
             }
         }
-        assert!(read::<Part>("# nothing\n").expect_err("empty").ends_with("there is nothing in it"));
+        assert!(read::<Part>("# nothing\n").expect_err("empty").ends_with("the document is empty"));
     }
 
     #[test]
@@ -213,6 +194,9 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
         assert!(of_value::<Vec<u32>>(Value::Null).expect("empty").is_empty());
         let nulls = json!({"parts": null, "others": null});
         assert_eq!(of_value::<Setting>(nulls).expect("empty"), Setting::default());
+        let nested = of_value::<Option<Vec<Choice>>>(json!([{"several": {"at": null, "share": 1}}]));
+        assert_eq!(nested.expect("empty"), Some(vec![Choice::Several { at: Vec::new(), share: 1.0 }]));
+        of_value::<Part>(json!(["a", null])).expect_err("a list is not a struct");
     }
 
     #[test]
