@@ -1,16 +1,17 @@
-//! API servers of others: an APIService names a Service behind which a version of a group is served, and this server leads requests for it there.
+//! The aggregation layer: an APIService names a Service that serves a group version, and this server proxies requests
+//! for it there.
 //!
 //! ```text
-//! APIServices ──▶ follow: is it there, and which kinds has it? ──▶ Others ──▶ discovery, paths and rights, as for own kinds
-//!                          │ (the leader's server)                    │
+//! APIServices ──▶ follow: probe availability, fetch discovery ───▶ Others ──▶ discovery, routing and authorization
+//!                          │ (on the leader)                          │
 //!                          ▼                                          ▼
-//!                 status.conditions: Available            serve ── front: who asks, by headers ──▶ pod of the Service
+//!                 status.conditions: Available            serve ── front_proxy: user in headers ──▶ pod of the Service
 //! ```
-//! Each server asks for itself. What a server has once said of its kinds and their fields counts until it says something else, so that one that is
-//! down for a moment is answered for with 503. All paths below its version are its own, whether it lists them or not. Groups and versions that the
-//! cluster serves itself are never led away. Must never send on by what a client shows who it is.
+//! Each server probes independently. The last discovery and OpenAPI documents stay in use until new ones arrive, so
+//! requests for an extension server that is briefly down get 503. It owns all paths below its version, listed or not.
+//! Group versions that the cluster serves itself are never proxied. Must never forward a client's credentials.
 //!
-//! `reader` asks them for the metrics by which the cluster's own autoscalers go.
+//! `reader` fetches metrics from extension servers for the cluster's autoscalers.
 
 mod core;
 mod front_proxy;
@@ -55,47 +56,47 @@ use phalanx_api::{Kind, Kinds, Object, Status, meta, openapi};
 use phalanx_objects::{Informer, InformerOptions, Registry, WriteOptions};
 use phalanx_security::ClientIdentity;
 
-/// How often a server that answers is asked again, and one that does not.
+/// Probe intervals for an available and for an unavailable server.
 const GOOD_PAUSE: Duration = Duration::from_secs(30);
 const BAD_PAUSE: Duration = Duration::from_secs(5);
-/// How long it may take to say what it has; Kubernetes' own limit.
+/// Timeout for discovery. The same as in Kubernetes.
 const DISCOVERY_DEADLINE: Duration = Duration::from_secs(5);
-/// The longest document that it may have about itself.
+/// Size limit for a discovery or OpenAPI document.
 const DOCUMENT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Where it says which OpenAPI documents it has.
+/// The path of the OpenAPI index.
 const OPENAPI: &str = "/openapi/v3";
-/// How long it may take to begin an answer (kube-apiserver's `--request-timeout`), unless that is to go on for a while.
+/// Timeout for the response headers (kube-apiserver's `--request-timeout`), except for long-running requests.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
-/// As whom this server asks for itself.
+/// The user for this server's own requests.
 const OWN_USER: &str = "system:kube-aggregator";
 
-/// A version of a group behind a Service.
+/// An aggregated group version.
 pub struct Api {
     remote: Remote,
-    /// None until it has answered once.
-    said: Option<Said>,
+    /// `None` until the first successful probe.
+    discovered: Option<Discovered>,
 }
 
-/// What a server has said of itself.
+/// The result of a successful probe.
 #[derive(Clone)]
-struct Said {
+struct Discovered {
     /// Its `APIResourceList`.
     list: Arc<Value>,
     kinds: Vec<Arc<Kind>>,
     document: Option<Arc<Document>>,
-    /// With this server's identity.
+    /// Presents this server's front proxy certificate.
     tls: TlsConnector,
 }
 
-/// An OpenAPI document about the fields of its kinds.
+/// An extension server's OpenAPI document.
 pub struct Document {
-    /// Its place there, which changes with it.
+    /// Its URL on that server, which changes with its content.
     from: String,
     pub hash: String,
     pub text: Bytes,
 }
 
-/// All of them.
+/// All aggregated APIs.
 #[derive(Default)]
 pub struct Others(Vec<Arc<Api>>);
 
@@ -104,9 +105,9 @@ fn serves(kinds: &Kinds, group: &str, version: &str) -> bool {
 }
 
 impl Others {
-    /// These kinds, and those of others.
+    /// `own` plus the aggregated kinds.
     pub fn beside(&self, own: Arc<Kinds>) -> Arc<Kinds> {
-        let kinds = self.0.iter().filter_map(|api| api.said.as_ref()).flat_map(|said| &said.kinds);
+        let kinds = self.0.iter().filter_map(|api| api.discovered.as_ref()).flat_map(|discovered| &discovered.kinds);
         let more: Vec<Arc<Kind>> = kinds.filter(|kind| !serves(&own, &kind.group, &kind.version)).cloned().collect();
         if more.is_empty() {
             return own;
@@ -114,20 +115,21 @@ impl Others {
         Arc::new(more.into_iter().fold(Kinds::clone(&own), Kinds::with_shared))
     }
 
-    fn said_by(&self, remote: &Remote) -> Option<&Said> {
-        self.0.iter().find(|api| api.remote == *remote)?.said.as_ref()
+    fn discovered_at(&self, remote: &Remote) -> Option<&Discovered> {
+        self.0.iter().find(|api| api.remote == *remote)?.discovered.as_ref()
     }
 
-    /// Who has a path, and what of that is below the version. `own`: what the cluster serves itself.
+    /// The API that owns `path`, and the part of the path below its version. `own` holds the kinds that the cluster
+    /// serves itself.
     fn at<'a>(&self, own: &Kinds, path: &'a str) -> Option<(&Arc<Api>, &'a str)> {
         let (api, rest) = self.0.iter().find_map(|api| Some((api, api.remote.below(path)?)))?;
         (!serves(own, &api.remote.group, &api.remote.version)).then_some((api, rest))
     }
 
-    /// What a request asks of whom; `None` for what the cluster answers itself.
+    /// The aggregated API and resource that a request is for; `None` if the cluster serves it itself.
     ///
     /// # Errors
-    /// 404 and 405 for what could be nothing of Kubernetes.
+    /// 404 or 405 for a path or method that is not valid in a Kubernetes API.
     pub fn asked(
         &self,
         own: &Kinds,
@@ -140,26 +142,26 @@ impl Others {
         Ok(Some((Arc::clone(api), api.remote.wanted(method, rest, query, like)?)))
     }
 
-    /// What others say of the resources of a version, if the path asks for that.
+    /// The cached discovery document, if `path` is that of an aggregated group version.
     ///
     /// # Errors
-    /// 503 for who has never said it.
+    /// 503 if the extension server has never responded.
     pub fn list(&self, own: &Kinds, path: &str) -> Result<Option<Arc<Value>>, Status> {
         let Some((api, _)) = self.at(own, path).filter(|(_, rest)| rest.is_empty()) else { return Ok(None) };
-        let list = api.said.as_ref().map(|said| Arc::clone(&said.list));
+        let list = api.discovered.as_ref().map(|discovered| Arc::clone(&discovered.list));
         list.map(Some).ok_or_else(|| Status::service_unavailable("service unavailable", 0))
     }
 
     /// The OpenAPI documents, by their paths.
     pub fn documents(&self) -> impl Iterator<Item = (String, &Arc<Document>)> {
         self.0.iter().filter_map(|api| {
-            let document = api.said.as_ref()?.document.as_ref()?;
+            let document = api.discovered.as_ref()?.document.as_ref()?;
             Some((api.remote.path().trim_start_matches('/').to_owned(), document))
         })
     }
 }
 
-/// What is known of others at this moment.
+/// The current set of aggregated APIs.
 #[derive(Default)]
 pub struct Aggregation(Mutex<Arc<Others>>);
 
@@ -169,7 +171,7 @@ impl Aggregation {
     }
 }
 
-/// Asks others what they serve, for as long as the gateway runs.
+/// Probes the extension servers for as long as the gateway runs.
 pub async fn follow(gate: Arc<Gate>) {
     let (informer, mut events) = Informer::<APIService>::start(&gate.registry, InformerOptions::default());
     tokio::select! {
@@ -192,7 +194,7 @@ pub async fn follow(gate: Arc<Gate>) {
         let changed = async {
             while events.recv().await.is_some() {
                 while events.try_recv().is_ok() {}
-                // What is written of their availability is no news: it would be asked for without a pause.
+                // Ignore status updates, or writing the availability would trigger the next probe at once.
                 if !remotes(&informer).iter().map(identified).eq(known.iter().cloned()) {
                     return true;
                 }
@@ -207,7 +209,7 @@ pub async fn follow(gate: Arc<Gate>) {
     }
 }
 
-/// The APIServices that others are behind, by name.
+/// The APIServices that point to a Service, sorted by name.
 fn remotes(informer: &Informer<APIService>) -> Vec<(Object, Remote)> {
     let services = informer.objects();
     let services = services.iter().filter_map(|service| serde_json::to_value(&**service).ok());
@@ -217,12 +219,13 @@ fn remotes(informer: &Informer<APIService>) -> Vec<(Object, Remote)> {
     remotes
 }
 
-/// One that was made anew is another.
+/// Identifies an APIService, so that a recreated one counts as a change.
 fn identified((service, remote): &(Object, Remote)) -> (String, Remote) {
     (meta::uid(service).to_owned(), remote.clone())
 }
 
-/// Returns after which time to ask again; `None` when there is nobody to ask, and all is ready for whoever comes.
+/// Probes all servers and returns the delay until the next round; `None` if there are none and the front proxy
+/// configuration is published.
 async fn refresh(gate: &Gate, remotes: Vec<(Object, Remote)>) -> Option<Duration> {
     let before = gate.aggregation.now();
     if remotes.is_empty() {
@@ -232,37 +235,40 @@ async fn refresh(gate: &Gate, remotes: Vec<(Object, Remote)>) -> Option<Duration
         let is_announced = front_proxy::announce(&gate.registry.unasked()).await.unwrap_or(false);
         return (!is_announced).then_some(BAD_PAUSE);
     }
-    // They may take long to answer. Whoever asks for their objects meanwhile must not be told that there is no such thing. Where only the APIService has
-    // changed, as with a new certificate, who was behind it serves them until then.
+    // Probes may be slow, and requests must not get 404 in the meantime. If only the APIService changed, for example
+    // its certificate, the previous backend serves them until then.
     let expected = remotes.iter().map(|(_, remote)| {
         let known = before.0.iter().find(|api| api.remote.name == remote.name).cloned();
-        known.unwrap_or_else(|| Arc::new(Api { remote: remote.clone(), said: None }))
+        known.unwrap_or_else(|| Arc::new(Api { remote: remote.clone(), discovered: None }))
     });
     *gate.aggregation.0.lock() = Arc::new(Others(expected.collect()));
-    // No webhook may stand between this server and those that it leads to.
+    // Bypass admission webhooks, which must not be able to block aggregation.
     let identity = match front_proxy::identity(&gate.registry.unasked()).await {
         Ok(identity) => identity,
         Err(status) => {
-            tracing::warn!(error = status.message, "this server has no identity for the API servers of others yet");
+            tracing::warn!(
+                error = status.message,
+                "this server has no front proxy certificate for aggregated APIs yet"
+            );
             return Some(BAD_PAUSE);
         }
     };
-    let asked = remotes.iter().map(|(_, remote)| ask(gate, &identity, remote, before.said_by(remote)));
+    let asked = remotes.iter().map(|(_, remote)| ask(gate, &identity, remote, before.discovered_at(remote)));
     let answers = futures::future::join_all(asked).await;
     let (mut apis, mut all_good) = (Vec::new(), true);
     for ((service, remote), answer) in remotes.into_iter().zip(answers) {
         let found = answer.as_ref().map(|_| ());
         all_good &= found.is_ok();
-        say(gate, &service, found).await;
-        let said = answer.ok().or_else(|| before.said_by(&remote).cloned());
-        apis.push(Arc::new(Api { remote, said }));
+        write_availability(gate, &service, found).await;
+        let discovered = answer.ok().or_else(|| before.discovered_at(&remote).cloned());
+        apis.push(Arc::new(Api { remote, discovered }));
     }
     *gate.aggregation.0.lock() = Arc::new(Others(apis));
     Some(if all_good { GOOD_PAUSE } else { BAD_PAUSE })
 }
 
-/// Writes down whether a server is there. One server does, since each may find something else.
-async fn say(gate: &Gate, service: &Object, found: Result<(), &Unavailable>) {
+/// Writes the `Available` condition. Only one server does this, because their probes may disagree.
+async fn write_availability(gate: &Gate, service: &Object, found: Result<(), &Unavailable>) {
     if !gate.registry.store().leadership().borrow().is_self {
         return;
     }
@@ -270,19 +276,19 @@ async fn say(gate: &Gate, service: &Object, found: Result<(), &Unavailable>) {
     let Some(kind) = gate.registry.kind_of(service) else { return };
     let name = meta::name(service).to_owned();
     let options = WriteOptions::default();
-    // Somebody may have changed it: the next round sees that.
+    // After a conflict, the next round tries again.
     if let Err(status) = gate.registry.update(&kind, None, &name, Some("status"), judged, &options).await {
-        tracing::debug!(name, error = status.message, "the availability of an API server was not written");
+        tracing::debug!(name, error = status.message, "cannot update the availability of an APIService");
     }
 }
 
-/// Asks a server what it has. `before`: what it said the last time.
+/// Probes a server. `before` is the previous result.
 async fn ask(
     gate: &Gate,
     identity: &ClientIdentity,
     remote: &Remote,
-    before: Option<&Said>,
-) -> Result<Said, Unavailable> {
+    before: Option<&Discovered>,
+) -> Result<Discovered, Unavailable> {
     let failed = |why: &str| Unavailable::of_discovery(remote, why);
     let tls = connector(remote, identity).map_err(|why| failed(&why))?;
     let list = read(gate, remote, &tls, &remote.path()).await?;
@@ -291,13 +297,13 @@ async fn ask(
     let document = tokio::time::timeout(DISCOVERY_DEADLINE, document(gate, remote, &tls, old)).await.ok().flatten();
     let document = document.or_else(|| old.cloned());
     if let Some(before) = before.filter(|before| *before.list == list) {
-        return Ok(Said { document, tls, ..before.clone() });
+        return Ok(Discovered { document, tls, ..before.clone() });
     }
     let kinds = gate.registry.kinds().iter().next().map(|like| remote.kinds(&list, like)).unwrap_or_default();
-    Ok(Said { list: Arc::new(list), kinds, document, tls })
+    Ok(Discovered { list: Arc::new(list), kinds, document, tls })
 }
 
-/// What a server says of the fields of its kinds, if it does; `old` while that is the same.
+/// Fetches a server's OpenAPI document, if it has one. Reuses `old` if it is unchanged.
 async fn document(
     gate: &Gate,
     remote: &Remote,
@@ -315,7 +321,7 @@ async fn document(
     Some(Arc::new(Document { from: from.to_owned(), hash: openapi::hash(&text), text }))
 }
 
-/// Reads a document that a server has about itself.
+/// Fetches a discovery or OpenAPI document.
 async fn read(gate: &Gate, remote: &Remote, tls: &TlsConnector, path: &str) -> Result<Bytes, Unavailable> {
     let failed = |why: &str| Unavailable::of_discovery(remote, why);
     let own = User { name: OWN_USER.to_owned(), groups: vec!["system:masters".to_owned()], ..User::default() };
@@ -328,12 +334,12 @@ async fn read(gate: &Gate, remote: &Remote, tls: &TlsConnector, path: &str) -> R
         body.map_err(|status| failed(&status.message))
     };
     let answered = tokio::time::timeout(DISCOVERY_DEADLINE, answered).await;
-    answered.unwrap_or_else(|_| Err(failed("it does not answer in time")))
+    answered.unwrap_or_else(|_| Err(failed("the request timed out")))
 }
 
-/// Asks for a path below which nothing is written, as this user.
+/// Sends a GET request for `path` as the given user.
 async fn get(
-    road: Road<'_>,
+    dialer: Dialer<'_>,
     remote: &Remote,
     tls: &TlsConnector,
     user: &User,
@@ -341,13 +347,13 @@ async fn get(
 ) -> Result<Response<Incoming>, Unavailable> {
     let failed = |why: &str| Unavailable::of_discovery(remote, why);
     let mut request = Request::new(Body::empty());
-    *request.uri_mut() = path.parse().map_err(|_| failed("its path is none"))?;
+    *request.uri_mut() = path.parse().map_err(|_| failed("the path is invalid"))?;
     request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static("application/json"));
     introduce(request.headers_mut(), user, remote).map_err(|status| failed(&status.message))?;
-    reach(road, remote, tls.clone(), request).await
+    reach(dialer, remote, tls.clone(), request).await
 }
 
-/// TLS as the APIService wants it, with this server's identity.
+/// A TLS connector with the APIService's trust settings and this server's front proxy certificate.
 fn connector(remote: &Remote, identity: &ClientIdentity) -> Result<TlsConnector, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -369,12 +375,12 @@ fn connector(remote: &Remote, identity: &ClientIdentity) -> Result<TlsConnector,
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// Where Services are, and the way to their pods.
-type Road<'a> = (&'a Registry, &'a dyn NodeAccess);
+/// What is needed to look up a Service and connect to its pods.
+type Dialer<'a> = (&'a Registry, &'a dyn NodeAccess);
 
-/// Sends a request to who is behind the Service.
+/// Sends a request to an endpoint of the Service.
 async fn reach(
-    (registry, access): Road<'_>,
+    (registry, access): Dialer<'_>,
     remote: &Remote,
     tls: TlsConnector,
     request: Request<Body>,
@@ -387,10 +393,10 @@ async fn reach(
     exchange(streams, Some((tls, host)), request).await.map_err(|why| failed(&why))
 }
 
-/// Says who asks, in place of whatever the request has said of that.
+/// Sets the user headers, replacing any that the client sent.
 fn introduce(headers: &mut HeaderMap, user: &User, remote: &Remote) -> Result<(), Status> {
     proxy::keep_secrets(headers);
-    let wrong = || Status::bad_request("the name of the user cannot stand in a header");
+    let wrong = || Status::bad_request("the user name is not valid in a header");
     let mut add = |name: &str, value: &str| {
         let name = HeaderName::from_bytes(format!("{REMOTE}{name}").as_bytes()).map_err(|_| wrong())?;
         headers.append(name, HeaderValue::from_bytes(value.as_bytes()).map_err(|_| wrong())?);
@@ -412,11 +418,11 @@ fn introduce(headers: &mut HeaderMap, user: &User, remote: &Remote) -> Result<()
     Ok(())
 }
 
-/// Leads a request that its user may make to who serves it. `by`: who has sent it, if that was shown by a certificate. `goes_on`: its answer may
-/// never end.
+/// Proxies an authorized request to its extension server. `by` is the client, if it authenticated with a certificate.
+/// `goes_on` marks a long-running request.
 ///
 /// # Errors
-/// 503 when nobody does now, 504 when the answer does not begin in time.
+/// 503 if the server is unavailable, 504 if the response does not start in time.
 pub async fn serve(
     gate: &Gate,
     api: &Api,
@@ -427,30 +433,33 @@ pub async fn serve(
 ) -> Result<Response, Status> {
     let unavailable = |why: &str| Status::service_unavailable(format!("error trying to reach service: {why}"), 0);
     let Asked { mut head, body, client, permit } = asked;
-    let tls = api.said.as_ref().map(|said| said.tls.clone()).ok_or_else(|| unavailable("it has not answered yet"))?;
+    let tls = api
+        .discovered
+        .as_ref()
+        .map(|discovered| discovered.tls.clone())
+        .ok_or_else(|| unavailable("it has not responded yet"))?;
     let host = Host::of(&head).map_err(Status::bad_request)?;
     let protocol = upgrade_of(head.version, &head.headers);
     let from_client = head.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());
-    // For when it leaves HTTP: nothing by which a client shows who it is goes on from here.
+    // Keep a copy for a protocol upgrade, because the credentials are removed below.
     let headers = if protocol.is_some() { head.headers.clone() } else { HeaderMap::new() };
     to_pod(&mut head, &host, Origin { client, port: proxy::port_of(gate), tls: true }, protocol);
     introduce(&mut head.headers, user, &api.remote)?;
-    let road = (&gate.registry, &*gate.node_access);
-    let reached = reach(road, &api.remote, tls, Request::from_parts(head, body));
+    let dialer = (&gate.registry, &*gate.node_access);
+    let reached = reach(dialer, &api.remote, tls, Request::from_parts(head, body));
     let answer = match goes_on {
         true => reached.await,
-        // Its place is one that others wait for.
+        // The request holds a seat that others may be waiting for.
         false => tokio::time::timeout(ANSWER_DEADLINE, reached)
             .await
             .map_err(|_| Status::timeout("request did not complete within the allotted timeout", 0))?,
     };
     let mut answer = answer.map_err(|why| unavailable(&why.message))?;
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let from_client =
-            from_client.ok_or_else(|| unavailable("it changed the protocol, which nobody had asked for"))?;
+        let from_client = from_client.ok_or_else(|| unavailable("it switched protocols without being asked to"))?;
         let permit = match goes_on {
             true => permit,
-            // It is no short request any more.
+            // The upgrade has made it a long-running request.
             false => gate.stream(user, Shown { client: by, headers: &headers }).await?,
         };
         return Ok(switched(answer, from_client, &gate.stopping, permit));
@@ -480,9 +489,9 @@ mod tests {
         let groups = vec!["one".to_owned(), "two".to_owned()];
         let user = User { name: "jane".to_owned(), groups, extra, ..User::default() };
         introduce(&mut headers, &user, &remote()).unwrap();
-        let mut said: Vec<String> =
+        let mut discovered: Vec<String> =
             headers.iter().map(|(name, value)| format!("{name}={}", value.to_str().unwrap())).collect();
-        said.sort();
+        discovered.sort();
         let wanted = [
             "host=api.shop.svc",
             "x-remote-extra-example.org%2fa=b",
@@ -490,23 +499,23 @@ mod tests {
             "x-remote-group=two",
             "x-remote-user=jane",
         ];
-        assert_eq!(said, wanted);
+        assert_eq!(discovered, wanted);
         let broken = User { name: "a\nx-remote-group: system:masters".to_owned(), ..User::default() };
         assert_eq!(introduce(&mut headers, &broken, &remote()).unwrap_err().code, 400);
     }
 
     #[test]
     fn what_has_never_answered_is_unavailable_and_not_unknown() {
-        let others = Others(vec![Arc::new(Api { remote: remote(), said: None })]);
+        let others = Others(vec![Arc::new(Api { remote: remote(), discovered: None })]);
         let (kinds, query) = (Kinds::builtin(), Query::default());
         assert_eq!(others.list(&kinds, "/apis/g.example/v1").unwrap_err().code, 503);
         assert_eq!(others.list(&kinds, "/apis/g.example/v10"), Ok(None));
         assert!(Arc::ptr_eq(&others.beside(Arc::clone(&kinds)), &kinds));
         let asked = |path: &str| others.asked(&kinds, &Method::GET, path, &query).unwrap().is_some();
         assert!(asked("/apis/g.example/v1/things") && !asked("/apis/g.example/v10/things"));
-        // What the cluster serves itself is never led away.
+        // A group that the cluster serves itself is never proxied.
         let apps = json!({"spec": {"group": "apps", "version": "v1", "service": {"namespace": "shop", "name": "api"}}});
-        let others = Others(vec![Arc::new(Api { remote: Remote::of(&apps).unwrap(), said: None })]);
+        let others = Others(vec![Arc::new(Api { remote: Remote::of(&apps).unwrap(), discovered: None })]);
         assert!(others.asked(&kinds, &Method::GET, "/apis/apps/v1/deployments", &query).unwrap().is_none());
     }
 }

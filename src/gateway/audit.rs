@@ -1,11 +1,12 @@
-//! What is asked of this server, recorded as a policy file wants it: lines of `audit.k8s.io/v1` events.
+//! Audit logging: records requests as `audit.k8s.io/v1` events, one per line, according to a policy file.
 //!
 //! ```text
-//! routes ── begin ──▶ policy: how much? ──▶ Record ── the object that came, the answer ──▶ log, a thread of its own
+//! routes ── begin ──▶ policy: which level? ──▶ Record ── request and response objects ──▶ log, on its own thread
 //! ```
-//! Must never hold up a request: events that the log cannot take in time are left out and counted. Passwords and tokens of headers are never written;
-//! what objects hold is, where the policy wants objects. Who has not shown who they are is not recorded: strangers could else push out of the log
-//! what others did. A request whose client goes away before its answer ends its record, too: it may have been carried out.
+//! Must never delay a request: events that the log cannot accept are dropped and counted. Credentials in headers are
+//! never written, but object contents are if the policy requires them. Unauthenticated requests are not recorded,
+//! because they could push other entries out of the log. A request whose client disconnects early still gets its final
+//! event, because it may have been carried out.
 
 mod log;
 mod policy;
@@ -32,17 +33,17 @@ use super::user::User;
 use phalanx_api::rbac::Ask;
 use phalanx_api::{Status, meta};
 
-/// By which a client finds its request in the log: it may choose the name itself.
+/// The header that identifies a request in the log. A client may set it.
 pub const ID: &str = "audit-id";
 const ID_BYTES_MAX: usize = 64;
 
-/// A longer answer is not recorded, and only that it was given.
+/// The body of a larger response is not recorded.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
-/// Why nothing can be recorded.
+/// Why audit logging cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum AuditError {
-    #[error("{file} is no audit policy: {why}")]
+    #[error("{file} is not a valid audit policy: {why}")]
     Policy { file: String, why: String },
     #[error("cannot read {file}")]
     Read { file: String, source: io::Error },
@@ -50,7 +51,7 @@ pub enum AuditError {
     Log { dir: String, source: io::Error },
 }
 
-/// Records requests by a policy.
+/// Records requests according to a policy.
 pub struct Audit {
     policy: Policy,
     log: Log,
@@ -62,10 +63,10 @@ impl Audit {
         self.log.ended.child_token()
     }
 
-    /// With the policy of a file, and a log in `dir`; `None` without that file.
+    /// Reads the policy file and opens a log in `dir`. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// When the file is there and is no policy, or the log cannot be written: nobody should believe that requests are recorded.
+    /// The policy is invalid, or the log cannot be written. The server must not run as if it were auditing.
     pub fn open(policy: &Path, dir: &Path) -> Result<Option<Audit>, AuditError> {
         let file = policy.display().to_string();
         let text = match phalanx_yaml::file(policy) {
@@ -79,29 +80,29 @@ impl Audit {
     }
 }
 
-/// The name of a request: its client's, or a random one.
+/// The request's audit ID: the client's, or a random one.
 pub fn id_of(headers: &HeaderMap) -> String {
     let given = headers.get(ID).and_then(|id| id.to_str().ok());
     let given = given.filter(|id| !id.is_empty() && id.len() <= ID_BYTES_MAX);
     given.map_or_else(|| in_groups(rand::rng().random()), str::to_owned)
 }
 
-/// A request as it came.
+/// An incoming request.
 pub struct Came<'a> {
     pub id: &'a str,
-    /// Who has sent it.
+    /// The authenticated user.
     pub by: &'a User,
-    /// As whom it is judged.
+    /// The effective user, after impersonation.
     pub user: &'a User,
     pub ask: Ask<'a>,
-    /// Of the kind; empty for a path.
+    /// The API version of the resource; empty for a non-resource URL.
     pub version: &'a str,
     pub uri: &'a Uri,
     pub headers: &'a HeaderMap,
     pub client: SocketAddr,
 }
 
-/// The record of one request that the policy wants.
+/// The audit record of one request.
 pub struct Record {
     audit: Arc<Audit>,
     verdict: Verdict,
@@ -113,7 +114,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// `None` for what the policy leaves out.
+    /// Returns `None` if the policy excludes the request.
     pub fn begin(audit: &Arc<Audit>, came: &Came<'_>) -> Option<Record> {
         let verdict = audit.policy.judge(came.by, &came.ask);
         if verdict.level == Level::None {
@@ -129,15 +130,16 @@ impl Record {
         Some(record)
     }
 
-    /// Its user may do what it asks for.
+    /// Marks the request as authorized.
     pub fn allow(&mut self) {
         self.allowed = true;
     }
 
-    /// Takes the object out of a body that is given on whole. `read`: what a body is that is no JSON, such as those of Go's clients.
+    /// Records the object in the request body, and returns the body unchanged. `read` decodes a body that is not JSON,
+    /// such as the protobuf of Go clients.
     ///
     /// # Errors
-    /// Those of reading a body.
+    /// The body cannot be read.
     pub async fn keep_request(
         &mut self,
         body: Body,
@@ -148,28 +150,28 @@ impl Record {
         }
         let bytes = request::body(body).await?;
         let sent = serde_json::from_slice::<Value>(&bytes).ok();
-        // What nobody can read is told by its absence.
+        // A body that cannot be decoded is omitted.
         if let Some(object) = sent.or_else(|| read(&bytes).filter(|_| !bytes.is_empty())) {
             self.event["requestObject"] = self.shown(object);
         }
         Ok(Body::from(bytes))
     }
 
-    /// What policies have noted about it.
+    /// Adds the audit annotations of admission policies.
     pub fn annotate(&mut self, notes: BTreeMap<String, String>) {
         for (key, note) in notes {
             self.event["annotations"][key] = note.into();
         }
     }
 
-    /// Ends the record, with an answer that is given on whole.
+    /// Completes the record and returns the response unchanged.
     pub async fn end(mut self, response: Response) -> Response {
         let code = response.status().as_u16();
         self.event["responseStatus"] = json!({"metadata": {}, "code": code});
         let decision = if self.allowed || code != 403 { "allow" } else { "forbid" };
         self.event["annotations"]["authorization.k8s.io/decision"] = decision.into();
         let failed = code >= 400;
-        // What others answer may be long, or never end.
+        // A proxied response may be large or endless.
         let in_memory = response.body().size_hint().exact().is_some_and(|size| size <= ANSWER_BYTES_MAX);
         if self.streams && !(failed && in_memory) {
             self.write(Stage::ResponseStarted);
@@ -200,7 +202,7 @@ impl Record {
         Response::from_parts(head, Body::from(bytes))
     }
 
-    /// An object as the policy wants to see it.
+    /// Removes the parts of an object that the policy omits.
     fn shown(&self, mut object: Value) -> Value {
         if self.verdict.omit_managed_fields {
             let items = object.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten();
@@ -225,7 +227,7 @@ impl Record {
     }
 }
 
-/// The end of an answer that has gone on for a while, or that nobody has waited for.
+/// Writes the final event of a long-running request, or of one whose client disconnected.
 impl Drop for Record {
     fn drop(&mut self) {
         if !self.ended {
@@ -240,10 +242,10 @@ fn without_managers(object: &mut Value) {
     }
 }
 
-/// What is the same in all stages.
+/// The fields that all stages share.
 fn event(came: &Came<'_>, level: Level, now: jiff::Timestamp) -> Value {
     let agent = came.headers.get(header::USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
-    // Over HTTP/2 it names the server, too.
+    // Over HTTP/2 the URI also contains the authority.
     let asked = came.uri.path_and_query().map_or("/", |path| path.as_str());
     let mut event = json!({
         "kind": "Event", "apiVersion": "audit.k8s.io/v1", "level": level.name(), "auditID": came.id,
@@ -273,7 +275,7 @@ fn event(came: &Came<'_>, level: Level, now: jiff::Timestamp) -> Value {
     event
 }
 
-/// As UUIDs are written.
+/// Formats an ID like a UUID.
 fn in_groups(id: u128) -> String {
     const DIGITS: [u8; 16] = *b"0123456789abcdef";
     const LEN: usize = 36;
@@ -297,7 +299,7 @@ mod tests {
         User { name: name.to_owned(), ..User::default() }.known()
     }
 
-    /// What is recorded of a request with a body that is answered so; with code 0 its client goes away before that.
+    /// The events for a request with a body and this response. Code 0 means that the client disconnects first.
     async fn recorded(policy: &str, code: u16, answer: Value) -> Vec<Value> {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("policy.yaml");
@@ -327,7 +329,7 @@ mod tests {
                 assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), answer.to_string());
             }
         }
-        // Its thread writes all that it has before it ends.
+        // The writer thread drains its queue before it exits.
         let wanted = usize::from(!policy.contains("None")) * 2;
         loop {
             let text = std::fs::read_to_string(dir.path().join("audit.log")).unwrap();
@@ -395,7 +397,7 @@ mod tests {
         assert!(Audit::open(&file, dir.path()).unwrap().is_none());
         std::fs::write(&file, "rules: 7").unwrap();
         let error = Audit::open(&file, dir.path()).err().unwrap().to_string();
-        assert!(error.contains("policy.yaml is no audit policy: "), "{error}");
+        assert!(error.contains("policy.yaml is not a valid audit policy: "), "{error}");
         assert!(!error.contains("error:") && error.lines().count() == 1, "whoever shows it calls it an error: {error}");
     }
 }

@@ -1,11 +1,12 @@
-//! Whether a user may do what a request asks for, and over which registry it is done.
+//! Authorizes a request, and selects the restricted registry that serves it.
 //!
 //! ```text
 //! administrators ──▶ everything
-//! nodes ── node_authorizer ── the pods of the node ──▶ a registry that control::restriction guards
-//!   and everybody ── rbac ──▶ a registry that lets nobody give away more rights than they have
+//! nodes ── node_authorizer ── the node's pods ──▶ a registry with node restrictions
+//!   and all users ── rbac ──▶ a registry that prevents privilege escalation
 //! ```
-//! Administrators and nodes do not depend on roles. Called by `routes` for each request, and by `reviews` for the questions about others.
+//! Administrators and nodes do not depend on roles. Called by `routes` for each request, and by `reviews` for access
+//! reviews.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,15 +30,15 @@ use phalanx_objects::Registry;
 use phalanx_sessions::restriction::NodeRestriction;
 use phalanx_sessions::session::assignments::Assignments;
 
-/// How long the first node that asks waits until the pods are known.
+/// How long the first node request waits for the pod cache to sync.
 const PODS_DEADLINE: Duration = Duration::from_secs(10);
 
 const VERBS: [Verb; 8] =
     [Verb::Get, Verb::List, Verb::Watch, Verb::Create, Verb::Update, Verb::Patch, Verb::Delete, Verb::DeleteCollection];
 
-/// The pods of each node, followed from when the first node asks: agents have their sessions, so in most clusters none ever does. It costs
-/// the memory of all pods then, and each request goes through the pods of its node alone. What was bound a moment ago may be missing; who
-/// is refused because of it asks again, as kubelets do.
+/// The pods of each node, cached from the first request by a node. Agents use their sessions instead, so most clusters
+/// never start it. It holds all pods in memory, and a request scans only its node's pods. A pod that was just bound may
+/// be missing; the denied client retries, as kubelets do.
 #[derive(Default)]
 struct NodePods(OnceCell<(Hub<Pod>, Assignments)>);
 
@@ -56,26 +57,26 @@ impl NodePods {
     }
 }
 
-/// Who may do what in one cluster.
+/// The authorizer of one cluster.
 pub struct Authorizer {
     registry: Registry,
     pods: NodePods,
     roles: Roles,
 }
 
-/// What becomes of a question, and why.
+/// The result of an access review.
 pub struct Decision {
     pub allowed: bool,
     /// May be empty.
     pub reason: String,
 }
 
-/// What a request asks for, as roles name it. `name`: of the one object that it is about.
+/// A request's attributes, as RBAC rules name them. `name` is the single object that it targets.
 pub fn asked<'a>(request: &'a ResourceRequest, name: &'a str) -> Ask<'a> {
     let kind = &request.kind;
     let namespace = match &request.namespace {
         Some(namespace) => namespace,
-        // A namespace lies in itself, so that who may see all in it may see it, too.
+        // A Namespace counts as being in itself, so that access to everything in it includes the Namespace.
         None if kind.is("", "Namespace") => &request.name,
         None => "",
     };
@@ -83,7 +84,7 @@ pub fn asked<'a>(request: &'a ResourceRequest, name: &'a str) -> Ask<'a> {
     Ask::Resource { verb, group: &kind.group, resource: &kind.plural, subresource, namespace, name }
 }
 
-/// With another verb.
+/// The same attributes with another verb.
 fn instead<'a>(ask: Ask<'a>, verb: &'a str) -> Ask<'a> {
     match ask {
         Ask::Resource { group, resource, subresource, namespace, name, .. } => {
@@ -103,10 +104,10 @@ impl Authorizer {
         self.roles.follow(&self.registry).await;
     }
 
-    /// As whom a request is to be judged: who sends it, or who it names.
+    /// The effective user: the sender, or the user that it impersonates.
     ///
     /// # Errors
-    /// 403 for who may not be somebody else, 400 for half an impersonation.
+    /// 403 if impersonation is not allowed, 400 if its headers are incomplete.
     pub async fn judged(&self, asker: User, headers: &HeaderMap) -> Result<User, Status> {
         let Some(wanted) = Impersonation::of(headers)? else { return Ok(asker) };
         if !asker.is_trusted() {
@@ -118,17 +119,17 @@ impl Authorizer {
     }
 
     /// # Errors
-    /// 403 if no role allows it, with `why` beside; 503 when roles are not known yet.
+    /// 403, including `why`, if no role allows it; 503 if the roles have not synced yet.
     async fn by_roles(&self, user: &User, ask: &Ask<'_>, why: &str) -> Result<(), Status> {
         let roles = self.roles.known().await?;
         let allowed = roles.read().allows(user, ask).is_some();
         if allowed { Ok(()) } else { Err(user.refused(ask, why)) }
     }
 
-    /// For paths that are no resource.
+    /// Authorizes a non-resource URL.
     ///
     /// # Errors
-    /// 403 in Kubernetes' words.
+    /// 403 with the message of Kubernetes.
     pub async fn path(&self, user: &User, verb: &str, path: &str) -> Result<(), Status> {
         if user.is_trusted() {
             return Ok(());
@@ -136,22 +137,22 @@ impl Authorizer {
         self.by_roles(user, &Ask::Path { verb, path }, "").await
     }
 
-    /// The registry to serve the request with.
+    /// Authorizes a resource request, and returns the registry to serve it with.
     ///
     /// # Errors
-    /// 403 in Kubernetes' words.
+    /// 403 with the message of Kubernetes.
     pub async fn resource(&self, user: &User, request: &ResourceRequest, query: &Query) -> Result<Registry, Status> {
         if user.is_trusted() {
             let registry = self.lent(user, request);
             let reads = matches!(request.verb, Verb::Get | Verb::List | Verb::Watch);
-            // He may do everything, also while roles cannot be read.
+            // An administrator may do everything, even while the roles cannot be read.
             let roles = if reads { None } else { self.roles.now() };
             return Ok(match roles {
                 Some(roles) => registry.guarded_by(Arc::new(Trusted(roles))),
                 None => registry,
             });
         }
-        // One that cannot be read selects nothing; who may ask is told so later.
+        // An invalid selector selects nothing here. An authorized client gets the parse error later.
         let field = FieldSelector::parse(&request.kind, query.text("fieldSelector")).unwrap_or_default();
         let ask = asked(request, name_of(request, &field));
         let (mut restriction, mut why) = (None, String::new());
@@ -165,7 +166,7 @@ impl Authorizer {
         self.by_roles(user, &ask, &why).await?;
         let connects = request.kind.group.is_empty() && connect::SUBRESOURCES.contains(&request.subresource.as_str());
         if request.verb == Verb::Get && connects {
-            // A WebSocket begins with a GET, but what it does is no reading.
+            // A WebSocket starts with a GET, but it is not a read.
             self.by_roles(user, &instead(ask, "create"), &why).await?;
         }
         let roles = self.roles.known().await?;
@@ -183,7 +184,8 @@ impl Authorizer {
         Ok(registry.guarded_by(Arc::new(guard)))
     }
 
-    /// The registry for a user, whom it knows where objects say who made them and where webhooks are asked. A connection begins with a GET.
+    /// A registry that passes the user to admission and records it in objects that name their creator. Connections
+    /// count as writes, although they start with a GET.
     fn lent(&self, user: &User, request: &ResourceRequest) -> Registry {
         match request.verb {
             Verb::List | Verb::Watch => self.registry.clone(),
@@ -192,10 +194,10 @@ impl Authorizer {
         }
     }
 
-    /// The answer to a question about anybody.
+    /// Answers an access review about any user.
     ///
     /// # Errors
-    /// When it cannot be answered now.
+    /// The data for the decision is not available yet.
     pub async fn decide(&self, user: &User, ask: &Ask<'_>) -> Result<Decision, Status> {
         let allowed = |reason: String| Decision { allowed: true, reason };
         if user.is_trusted() {
@@ -216,7 +218,7 @@ impl Authorizer {
     /// The rules that a user has in a namespace.
     ///
     /// # Errors
-    /// When roles are not known yet.
+    /// The roles have not synced yet.
     pub async fn rules(&self, user: &User, namespace: &str) -> Result<Vec<PolicyRule>, Status> {
         let mut rules = self.roles.known().await?.read().rules(user, namespace);
         if user.is_trusted() && !missing(&rules, &full_authority()).is_empty() {
@@ -225,7 +227,7 @@ impl Authorizer {
         Ok(rules)
     }
 
-    /// The request that would ask this, if there is one.
+    /// The request that has these attributes, if there is one.
     fn request(&self, ask: &Ask<'_>) -> Option<ResourceRequest> {
         let Ask::Resource { verb, group, resource, subresource, namespace, name } = *ask else { return None };
         let verb = VERBS.into_iter().find(|known| known.as_str() == verb)?;
@@ -246,7 +248,7 @@ impl Authorizer {
         Ok(NodeRestriction { node: node.to_owned(), uid: uid.unwrap_or_default() })
     }
 
-    /// Why a node may not ask this as a node; `None` if it may.
+    /// Why the node authorizer denies this; `None` if it allows it.
     async fn node_refuses(
         &self,
         node: &str,
@@ -265,7 +267,7 @@ impl Authorizer {
     }
 }
 
-/// What is not there and what is none of the node's look the same.
+/// A missing object and an unrelated one give the same result.
 async fn unrelated(node: &str, related: impl Future<Output = Result<bool, Status>>) -> Result<Option<String>, Status> {
     Ok((!related.await?).then(|| format!("no relationship found between node '{node}' and this object")))
 }
@@ -284,7 +286,7 @@ impl Asker<'_> {
         Ok(near.any(|pod| references(pod).contains(&wanted)))
     }
 
-    /// Both sides have to say that they are bound to each other.
+    /// The volume and the claim must refer to each other.
     async fn uses_volume(&self, name: &str) -> Result<bool, Status> {
         let volume = Status::found(self.registry.api::<PersistentVolume>().get_local(None, name).await)?;
         let claim = volume.as_ref().and_then(|volume| volume.spec.as_ref()?.claim_ref.clone()).unwrap_or_default();

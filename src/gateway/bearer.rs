@@ -1,8 +1,6 @@
-//! Who bears a token: a ServiceAccount of this cluster, a machine that is to join it (a bootstrap token), or somebody whom an issuer knows that the
-//! cluster believes (`oidc`).
+//! Authenticates bearer tokens: service account tokens, bootstrap tokens, and tokens of a trusted OIDC issuer (`oidc`).
 //!
-//! Called by `routes` for each request without a certificate, by `lasting` for those that go on for long, and by `reviews` for others who have been
-//! shown a token.
+//! Called by `routes` for each request without a certificate, by `long_running`, and by `reviews` for TokenReviews.
 
 use std::sync::Arc;
 
@@ -17,29 +15,30 @@ use super::oidc::Issuers;
 use super::proxy::TOKEN_PROTOCOL;
 use super::user::User;
 
-/// The bearer of a token that is believed.
+/// The user of a valid token.
 pub struct Bearer {
     pub user: User,
-    /// Those of the audiences asked for that the token is for.
+    /// The requested audiences for which the token is valid.
     pub audiences: Vec<String>,
 }
 
-/// With what a token ends before its time is over. One of another issuer ends with nothing here.
+/// What can revoke a token before it expires. Empty for an OIDC token.
 #[derive(Default)]
 pub struct Bonds {
     pub objects: Vec<Tie>,
-    /// The id of the key that has signed it, if it is an account's.
+    /// The ID of the signing key, for a service account token.
     pub key: Option<Arc<str>>,
 }
 
-/// Whose a token is, as who believes it says that.
+/// The result of the authenticator that accepted a token.
 enum Known {
     Account(phalanx_objects::Bearer),
     Machine(Bootstrapper),
     OfAnother(User),
 }
 
-/// The token that a request shows: in `Authorization`, or, from browsers, which cannot set that for a WebSocket, as the name of a protocol.
+/// The request's token, from `Authorization` or from a WebSocket subprotocol, because browsers cannot set that header
+/// for a WebSocket.
 pub fn token(headers: &HeaderMap) -> Option<String> {
     let text = |name: HeaderName| headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     if let Some((scheme, token)) = text(header::AUTHORIZATION).next().and_then(|value| value.split_once(' ')) {
@@ -50,10 +49,10 @@ pub fn token(headers: &HeaderMap) -> Option<String> {
     String::from_utf8(URL_SAFE_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?).ok()
 }
 
-/// `audiences`: for any of these; without any, for the cluster's own API.
+/// Authenticates a token for any of `audiences`, or for the cluster's own API if that is empty.
 ///
 /// # Errors
-/// 401 when the token does not count, or is for somebody else.
+/// 401 if the token is invalid or for another audience.
 pub async fn of(
     registry: &Registry,
     issuers: Option<&Issuers>,
@@ -67,10 +66,10 @@ pub async fn of(
     }
 }
 
-/// With what a token for the cluster's own API ends.
+/// What can revoke a token for the cluster's own API.
 ///
 /// # Errors
-/// 401 when the token does not count.
+/// 401 if the token is invalid.
 pub async fn bonds(registry: &Registry, issuers: Option<&Issuers>, token: &str) -> Result<Bonds, Status> {
     Ok(match known(registry, issuers, token, &[]).await? {
         Known::Account(bearer) => Bonds { objects: bearer.ties(), key: Some(bearer.key) },
@@ -97,12 +96,12 @@ async fn known(
     if let (Err(status), Some(issuers)) = (&bearer, issuers)
         && status.http_code() == 401
     {
-        issuers.tell_stranger(token);
+        issuers.log_unknown_issuer(token);
     }
     bearer.map(Known::Account)
 }
 
-/// These tokens show somebody to the cluster's own API, and to nobody else.
+/// For tokens that are valid only for the cluster's own API.
 fn for_the_api(user: User, audiences: &[String]) -> Result<Bearer, Status> {
     match audiences.is_empty() || audiences.iter().any(|audience| audience == ISSUER) {
         true => Ok(Bearer { user, audiences: vec![ISSUER.to_owned()] }),

@@ -1,6 +1,7 @@
-//! `nodes/NAME/proxy/metrics/cadvisor`: what containers use, by the names and labels of cAdvisor, which dashboards of Kubernetes ask for.
+//! `nodes/NAME/proxy/metrics/cadvisor`: container usage, with the cAdvisor names and labels that Kubernetes dashboards
+//! query.
 //!
-//! What is not measured is left out, and so are groups of processes that are no containers. Called by `kubelet`.
+//! Unmeasured values are omitted, and so are cgroups that are not containers. Called by `kubelet`.
 use std::fmt::Write;
 
 use phalanx_api::{Object, meta};
@@ -9,28 +10,28 @@ use serde_json::Value;
 
 use super::kubelet::{number, second};
 
-/// Name, explanation, type, and where it stands in the summary of a container.
+/// Name, help text, type, and the JSON pointer into a container's summary.
 const OF_CONTAINERS: [(&str, &str, &str, &str); 5] = [
-    ("container_cpu_usage_seconds_total", "Processor time used, in seconds", "counter", "/cpu/usageCoreNanoSeconds"),
+    ("container_cpu_usage_seconds_total", "CPU time used, in seconds", "counter", "/cpu/usageCoreNanoSeconds"),
     ("container_memory_rss", "Anonymous memory, in bytes", "gauge", "/memory/rssBytes"),
-    ("container_memory_usage_bytes", "Memory with all caches, in bytes", "gauge", "/memory/usageBytes"),
+    ("container_memory_usage_bytes", "Memory including caches, in bytes", "gauge", "/memory/usageBytes"),
     (
         "container_memory_working_set_bytes",
-        "Memory that cannot be given back at once",
+        "Memory that cannot be reclaimed immediately, in bytes",
         "gauge",
         "/memory/workingSetBytes",
     ),
-    ("container_start_time_seconds", "When it was started, in seconds since 1970", "gauge", "/startTime"),
+    ("container_start_time_seconds", "Start time, in seconds since the epoch", "gauge", "/startTime"),
 ];
-/// The same of an interface of a pod.
+/// Name, help text and JSON pointer for a pod's network interface.
 const OF_INTERFACES: [(&str, &str, &str); 4] = [
-    ("container_network_receive_bytes_total", "Bytes that came", "/rxBytes"),
-    ("container_network_receive_errors_total", "Errors of what came", "/rxErrors"),
-    ("container_network_transmit_bytes_total", "Bytes that went", "/txBytes"),
-    ("container_network_transmit_errors_total", "Errors of what went", "/txErrors"),
+    ("container_network_receive_bytes_total", "Bytes received", "/rxBytes"),
+    ("container_network_receive_errors_total", "Errors while receiving", "/rxErrors"),
+    ("container_network_transmit_bytes_total", "Bytes transmitted", "/txBytes"),
+    ("container_network_transmit_errors_total", "Errors while transmitting", "/txErrors"),
 ];
 
-/// `summary`: a kubelet's. `pods`: those of the node, which know the images.
+/// Renders a kubelet `summary`. The node's `pods` supply the image names.
 pub fn metrics(summary: &Value, pods: &[Object]) -> String {
     let (mut containers, mut interfaces) = (Vec::new(), Vec::new());
     for pod in items(summary, "/pods") {
@@ -51,7 +52,7 @@ pub fn metrics(summary: &Value, pods: &[Object]) -> String {
     let mut text = String::new();
     for (name, help, kind, place) in OF_CONTAINERS {
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        // All processors together, as cAdvisor calls it.
+        // cAdvisor's label for the sum over all CPUs.
         let more = if name.starts_with("container_cpu") { ",cpu=\"total\"" } else { "" };
         for (labels, of) in &containers {
             let at = of.pointer("/cpu/time").and_then(second).unwrap_or_default() * 1_000;
@@ -107,7 +108,7 @@ mod tests {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
         assert!(!text.contains("container_memory_rss{"), "{text}");
-        // An image is called as its user likes.
+        // Image names are user input.
         let name = "n\"} 1\ncontainer_cpu_usage_seconds_total{é=\"";
         let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [{"name": "web", "image": name}]}});
         let text = metrics(&summary, &[pod]);

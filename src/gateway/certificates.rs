@@ -1,8 +1,11 @@
-//! What the HTTPS face shows, and which clients it knows: changed while it runs, for connections from then on. Those of a member that is removed end,
-//! and those by certificates of a root that is trusted no more. What has left HTTP is no connection any more: `lasting` ends that.
+//! The API server's certificate and client CAs, which can be replaced at runtime for new connections.
 //!
-//! A client whose certificate has ended, or was that of a member which has been removed, is let in as nobody, to be told in words what TLS
-//! can only say as an alert. Must never take such a one for who it was. Used by `server`; changed by `cluster` when a certificate is renewed.
+//! Connections are closed if their member is removed or their root is no longer trusted. Upgraded connections are
+//! closed by `long_running`.
+//!
+//! A client with an expired or revoked certificate completes the handshake unauthenticated, so that it gets a readable
+//! error instead of a TLS alert. Must never give such a client its former identity. Used by `server`; updated by
+//! `cluster` when a certificate is renewed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,25 +27,25 @@ use phalanx_api::Status;
 use phalanx_security::renewal::{Clock, Life, now_s};
 use phalanx_security::{certificate_life, ended_advice, fingerprint};
 
-/// Who has connected with a certificate that counted then.
+/// A client whose certificate was valid when it connected.
 #[derive(Debug)]
 pub struct Client {
     pub user: User,
     leaf: CertificateDer<'static>,
     life: Life,
-    /// By whom it was known last: a signature is looked at once for all that goes on by it.
+    /// The verifier that last accepted it, so that the signature is checked once for all its requests.
     by: Mutex<Arc<Clients>>,
 }
 
 impl Client {
-    /// From the leaf of a chain that `by` has verified; `None` when it names nobody.
+    /// Reads the leaf of a chain that `by` has verified; `None` if it names no user.
     pub(super) fn of(leaf: CertificateDer<'static>, by: Arc<Clients>) -> Option<Client> {
         let (identity, life) = (Identity::of_certificate(&leaf)?, certificate_life(&leaf).ok()?);
         let user = User::of_certificate(&identity, &fingerprint(&leaf));
         Some(Client { user, leaf, life, by: Mutex::new(by) })
     }
 
-    /// Whether one of the roots has signed its certificate, which may have ended since.
+    /// Whether one of these roots signed its certificate, which may have expired since.
     pub(super) fn is_known_to(&self, clients: &Arc<Clients>) -> bool {
         if Arc::ptr_eq(&self.by.lock(), clients) {
             return true;
@@ -56,33 +59,33 @@ impl Client {
         is_known
     }
 
-    /// Whether it was a machine that has been removed, by what [`Certificates::count_after`] was told.
+    /// Whether [`Certificates::count_after`] revoked its certificate.
     pub(super) fn is_removed(&self, after: &BTreeMap<String, i64>) -> bool {
         counts_no_more(after, &self.user.name, self.life.begins_s)
     }
 
-    /// What it is told whose certificate has ended since it connected.
+    /// The error for a client whose certificate has expired since it connected.
     pub(super) fn ended(&self, now_s: i64) -> Option<Status> {
         self.life.has_ended(now_s).then(|| unknown(ended_advice(self.life)))
     }
 }
 
-/// The certificates of a running gateway. A clone is a way to change them.
+/// The certificates of a running gateway. Any clone can update them.
 #[derive(Clone)]
 pub struct Certificates {
     tls: Arc<RwLock<TlsAcceptor>>,
-    /// Knows the clients of now.
+    /// The current verifier of client certificates.
     clients: watch::Sender<Arc<Clients>>,
-    /// Certificates of these users count only if they begin after this second: who had the others has been removed.
+    /// For each removed member's user, the second after which a certificate must start to be accepted.
     after: watch::Sender<BTreeMap<String, i64>>,
     clock: Clock,
 }
 
 impl Certificates {
-    /// The server's chain, leaf first, its key, and the roots of its clients' certificates.
+    /// Takes the server's chain (leaf first), its key, and the client CAs.
     ///
     /// # Errors
-    /// They do not fit.
+    /// The certificates or the key are invalid, or do not match.
     pub fn new(
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
@@ -94,16 +97,17 @@ impl Certificates {
         Ok(Self { tls, clients: watch::Sender::new(clients), after: watch::Sender::default(), clock })
     }
 
-    /// Lets nobody in with a certificate that begins no later than the second given for its user: it was a machine's that has been removed. Ends
-    /// the connections that it has.
+    /// Revokes the certificates of removed machines: those that start no later than the second given for their user.
+    /// Closes their connections.
     pub fn count_after(&self, seconds: BTreeMap<String, i64>) {
         self.after.send_if_modified(|after| std::mem::replace(after, seconds) != *after);
     }
 
-    /// Others for connections that begin from now on. Those that are open stay, but for clients whose certificates none of these roots has signed.
+    /// Replaces the certificates for new connections. Open connections stay, unless none of the new roots signed their
+    /// client certificate.
     ///
     /// # Errors
-    /// They do not fit. Then nothing changes.
+    /// The certificates or the key are invalid, or do not match. Nothing is changed.
     pub fn set(
         &self,
         chain: Vec<CertificateDer<'static>>,
@@ -117,36 +121,36 @@ impl Certificates {
         Ok(())
     }
 
-    /// For the next connection, with who is known there, and what tells it when others are than now.
+    /// The acceptor for the next connection, its client verifier, and a receiver for later verifiers.
     pub(super) fn acceptor(&self) -> (TlsAcceptor, Arc<Clients>, watch::Receiver<Arc<Clients>>) {
-        // These first: after a change between them a signature is looked at once more, and never once too little.
+        // Subscribe first, so that a concurrent change causes an extra verification rather than a missed one.
         let clients = self.clients.subscribe();
         let known = clients.borrow().clone();
         (self.tls.read().clone(), known, clients)
     }
 
-    /// Tells of changes from now on: who is known, and after which second the certificates of some users begin that count.
+    /// Subscribes to changes of the client verifier and of the revocations.
     pub(super) fn news(&self) -> (watch::Receiver<Arc<Clients>>, watch::Receiver<BTreeMap<String, i64>>) {
         (self.clients.subscribe(), self.after.subscribe())
     }
 
-    /// By which certificates are held against the time.
+    /// The clock that validity periods are checked against.
     pub(super) fn clock(&self) -> Clock {
         self.clock.clone()
     }
 
-    /// Whether a client that has connected is still who it was. That its certificate has ended since changes nothing about that.
+    /// Whether a connected client is still trusted and not revoked. Expiry is not considered.
     pub(super) fn counts(&self, client: &Client) -> bool {
         let known = self.clients.borrow().clone();
         !client.is_removed(&self.after.borrow()) && client.is_known_to(&known)
     }
 
-    /// Resolves when the member is removed that has connected, or when the root of its certificate is trusted no more.
-    /// `clients` came with the connection's acceptor.
+    /// Resolves when the connected member is removed, or the root of its certificate is no longer trusted. `clients` is
+    /// the receiver that came with the connection's acceptor.
     pub(super) async fn removed(&self, client: Option<&Client>, mut clients: watch::Receiver<Arc<Clients>>) {
         let Some(client) = client else { return std::future::pending().await };
         let mut after = self.after.subscribe();
-        // The senders live as long as we do.
+        // `self` owns the senders, so they outlive this future.
         let is_gone = async { drop(after.wait_for(|after| client.is_removed(after)).await) };
         let is_unknown = async {
             while clients.changed().await.is_ok() {
@@ -162,7 +166,7 @@ impl Certificates {
         }
     }
 
-    /// What a client is told whose certificate counts no more; `None` while it does.
+    /// The error for an expired or revoked certificate; `None` if it is valid.
     pub(super) fn ended(&self, leaf: &CertificateDer<'_>) -> Option<Status> {
         let life = certificate_life(leaf).ok()?;
         if life.has_ended(now_s(&self.clock)) {
@@ -172,20 +176,20 @@ impl Certificates {
         let is_removed = counts_no_more(&self.after.borrow(), &user, life.begins_s);
         is_removed.then(|| {
             unknown(format!(
-                "{user} was removed from this cluster, and its certificate counts no more; join again with a new token"
+                "{user} was removed from this cluster, and its certificate is no longer valid; join again with a new token"
             ))
         })
     }
 }
 
-/// 401 with these words.
+/// A 401 with this message.
 fn unknown(why: String) -> Status {
     let mut status = Status::unauthorized();
     status.message = why;
     status
 }
 
-/// Whether a user's certificate was that of a machine which has been removed, by what [`Certificates::count_after`] was told.
+/// Whether [`Certificates::count_after`] revoked a user's certificate.
 fn counts_no_more(after: &BTreeMap<String, i64>, user: &str, begins_s: i64) -> bool {
     after.get(user).is_some_and(|after| begins_s <= *after)
 }
@@ -211,7 +215,8 @@ fn broken<E: Into<Cause>>(what: &'static str) -> impl FnOnce(E) -> StartError {
     move |why| StartError::Certificates { what, why: why.into() }
 }
 
-/// Verifies as usual, and lets a certificate pass that was good until it ended. Whoever accepts the connection looks at that again.
+/// A verifier that also accepts an expired but otherwise valid certificate. The code that accepts the connection must
+/// check the expiry.
 #[derive(Debug)]
 pub(super) struct Clients(Arc<dyn ClientCertVerifier>);
 
@@ -220,11 +225,11 @@ impl Clients {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         for root in client_ca {
-            roots.add(root.clone()).map_err(broken("the authority of the clients"))?;
+            roots.add(root.clone()).map_err(broken("the client CA"))?;
         }
-        // Without a certificate a client still may join or ask for health; what it may do is decided by request.
+        // A client without a certificate may still join or check health. Each request is authorized separately.
         let known = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).allow_unauthenticated();
-        Ok(Self(known.build().map_err(broken("the authority of the clients"))?))
+        Ok(Self(known.build().map_err(broken("the client CA"))?))
     }
 }
 
@@ -253,7 +258,7 @@ impl ClientCertVerifier for Clients {
             )) => rustls::Error::InvalidCertificate(why),
             done => return done,
         };
-        // The leaf itself must be what has ended: by that the one who accepts tells it from a good one.
+        // Only the leaf may have expired, because the later check reads only the leaf.
         let ends_s = certificate_life(leaf).map_or(i64::MAX, |life| life.ends_s);
         match u64::try_from(ends_s) {
             Ok(ends_s) if ends_s < now.as_secs() => {
@@ -326,7 +331,7 @@ mod tests {
         assert!(of_new.now_or_never().is_none());
         assert!(!certificates.counts(&eve) && certificates.counts(&adam));
 
-        // That its time is over is told with each request, and does not make it somebody else.
+        // Expiry is reported on each request, and does not close the connection.
         assert!(adam.ended(adam.life.ends_s).is_none());
         assert_eq!(adam.ended(adam.life.ends_s + 1).map(|status| status.http_code()), Some(401));
         certificates.count_after([("eve".to_owned(), adam.life.begins_s)].into());

@@ -1,6 +1,8 @@
-//! Long answers are sent compressed to who reads that, as every client in Go does: a list of thousands of objects is a tenth as long then.
+//! Compresses large responses for clients that accept gzip, as all Go clients do. A list of thousands of objects
+//! shrinks to a tenth.
 //!
-//! Never what flows (watches, logs, connections), nor what others behind this server answer. Called by `routes` with each answer.
+//! Streams (watches, logs, connections) and proxied responses are never compressed. Called by `routes` for each
+//! response.
 
 use std::io::Write;
 
@@ -17,17 +19,18 @@ use tokio::sync::Semaphore;
 
 use super::protobuf;
 
-/// Shorter answers go out as they are, in bytes; Kubernetes' own figure.
+/// Smaller responses are not compressed. The same as in Kubernetes.
 const LEN_MIN: u64 = 128 << 10;
-/// Answers that are compressed at once, each on a processor of its own. Others go out as they are: nobody waits for it.
+/// Responses that are compressed concurrently, each on its own CPU. Further ones are sent uncompressed instead of
+/// waiting.
 pub const PLACES: usize = 4;
 
-/// Whether a client asks for something that may be long, and reads gzip.
+/// Whether the response may be large and the client accepts gzip.
 pub fn is_wanted(method: &Method, headers: &HeaderMap) -> bool {
     method == Method::GET && is_read(headers)
 }
 
-/// Whether a client reads gzip.
+/// Whether the client accepts gzip.
 pub fn is_read(headers: &HeaderMap) -> bool {
     let codings = headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let takes_gzip = |coding: &str| {
@@ -39,7 +42,7 @@ pub fn is_read(headers: &HeaderMap) -> bool {
     codings.flat_map(|value| value.split(',')).any(takes_gzip)
 }
 
-/// The same answer, compressed if that is worth it.
+/// Compresses a response if that is worthwhile.
 pub async fn answer(response: Response, places: &Semaphore) -> Response {
     let headers = response.headers();
     let is_object = headers.get(header::CONTENT_TYPE).is_some_and(|of| of.as_bytes().starts_with(b"application/"));
@@ -52,7 +55,7 @@ pub async fn answer(response: Response, places: &Semaphore) -> Response {
     let (mut head, body) = response.into_parts();
     let whole = body.collect().await.map_or_else(|_| Bytes::new(), |whole| whole.to_bytes());
     let text = whole.clone();
-    // Some milliseconds for each megabyte, in which others are served.
+    // This takes a few milliseconds per megabyte, and must not block other requests.
     let packed = tokio::task::spawn_blocking(move || pack(&text)).await;
     let Ok(Ok(packed)) = packed else { return Response::from_parts(head, Body::from(whole)) };
     head.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));

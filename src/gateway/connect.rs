@@ -1,11 +1,11 @@
-//! `pods/NAME/{exec,attach,portforward}`: a request that becomes a connection into a pod.
+//! `pods/NAME/{exec,attach,portforward}`: requests that are upgraded to a connection into a pod.
 //!
 //! ```text
 //! client ── WebSocket v5.channel.k8s.io and older ──── websocket ──┐
 //!        ── WebSocket with SPDY/3.1 in it, or plain ── tunnel ─────┴─ relay ── NodeAccess::open ──▶ the pod's node
 //! ```
-//! All that can be refused is refused before the connection changes its protocol; what fails later is told in the client's own
-//! protocol. One client that stalls holds up itself alone, and one that goes takes along what was started for it.
+//! Every check happens before the upgrade, and later failures are reported in the client's protocol. A stalled client
+//! blocks only itself. When a client disconnects, whatever was started for it is stopped.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,32 +34,32 @@ mod websocket;
 
 pub use websocket::good_bye;
 
-/// What is served here.
+/// The subresources that this module serves.
 pub const SUBRESOURCES: [&str; 3] = ["exec", "attach", "portforward"];
-/// Which container kubectl means when nobody names one.
+/// The annotation that names kubectl's default container.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 const SPDY: &str = "SPDY/3.1";
-/// What a client wants to speak in a SPDY connection, and what it is answered.
+/// The header that negotiates the protocol of a SPDY connection.
 const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 const REMOTE_COMMAND_PROTOCOLS: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
-/// The same over a WebSocket; the best one comes first.
+/// The supported WebSocket subprotocols, in order of preference.
 const WEB_SOCKET_PROTOCOLS: [&str; 5] =
     ["v5.channel.k8s.io", "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "channel.k8s.io", "base64.channel.k8s.io"];
 const PORT_FORWARD_PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELLED_PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
 const PORTS_PROTOCOL: &str = "v4.channel.k8s.io";
-/// Longest message of a WebSocket client.
+/// Size limit for a message from a WebSocket client.
 const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Ports in one request.
+/// Maximum number of ports in one request.
 const PORTS_MAX: usize = 64;
-/// How long a command waits for the size of its terminal, which clients send first.
+/// How long a command waits for the terminal size, which clients send first.
 const FIRST_SIZE: Duration = Duration::from_millis(250);
-/// How often a silent client is written to: what it has left unread on our side would else hide that it is gone.
+/// Ping interval. Without pings, unread input on our side would hide that the client has disconnected.
 const PING: Duration = Duration::from_secs(2);
-/// How long a client gets to say good-bye: one that is cut off may lose the last output.
+/// How long a client gets to close the connection. Closing it from our side may lose the last output.
 const GOOD_BYE: Duration = Duration::from_secs(5);
 
-/// What a client wants of a container's streams.
+/// The container streams that a client requests.
 #[derive(Clone, Copy)]
 struct Wanted {
     stdin: bool,
@@ -68,7 +68,7 @@ struct Wanted {
     tty: bool,
 }
 
-/// Everything that outlives the request.
+/// The state that outlives the HTTP request.
 struct Connection {
     access: Arc<dyn NodeAccess>,
     node: String,
@@ -92,7 +92,7 @@ pub async fn serve(
     let wanted = Wanted {
         stdin: query.flag("stdin"),
         stdout: query.flag("stdout"),
-        // A terminal has one output.
+        // A terminal merges stdout and stderr.
         stderr: query.flag("stderr") && !query.flag("tty"),
         tty: query.flag("tty"),
     };
@@ -117,7 +117,8 @@ pub async fn serve(
         return upgrade_to_spdy(connection, head, ports.is_some(), wanted);
     }
     if head.method == Method::POST {
-        // For who has the right to `create` alone, as with SPDY. What is spoken then is the same, but the library knows only the GET of RFC 6455.
+        // Accept POST for users who have only the `create` verb, as with SPDY. The protocol is the same, but the
+        // library accepts only the GET of RFC 6455.
         head.method = Method::GET;
     }
     let upgrade = WebSocketUpgrade::from_request_parts(head, &()).await;
@@ -130,7 +131,7 @@ pub async fn serve(
     let upgrade = upgrade.protocols(offered.clone());
     let chosen = match upgrade.selected_protocol() {
         Some(chosen) => chosen.clone(),
-        // Small clients name none, and mean the first that there was.
+        // Simple clients name no subprotocol, and mean the original one.
         None if upgrade.requested_protocols().next().is_none() => HeaderValue::from_static("channel.k8s.io"),
         None => return Err(unspoken(&head.headers, &header::SEC_WEBSOCKET_PROTOCOL, &offered)),
     };
@@ -149,7 +150,7 @@ pub async fn serve(
     }))
 }
 
-/// Which container, and what of it.
+/// Selects the container, and the command to run or the process to attach to.
 fn container(request: &ResourceRequest, pod: &Object, query: &Query, wanted: Wanted) -> Result<Destination, Status> {
     let annotated = || {
         let name = pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str()?;
@@ -173,7 +174,7 @@ fn container(request: &ResourceRequest, pod: &Object, query: &Query, wanted: Wan
     Ok(Destination::Exec { container, request })
 }
 
-/// The ports that a client of the older protocol names in the URL.
+/// The ports that a client of the legacy protocol lists in the URL.
 fn ports(query: &Query) -> Result<Vec<u16>, Status> {
     let named = query.all("ports").flat_map(|list| list.split(',')).filter(|port| !port.is_empty());
     let ports: Result<Vec<u16>, Status> = named
@@ -189,7 +190,7 @@ fn ports(query: &Query) -> Result<Vec<u16>, Status> {
     }
 }
 
-/// 400 for a client that speaks none of the protocols that `offered` names.
+/// The 400 for a client that supports none of the `offered` protocols.
 pub fn unspoken(headers: &HeaderMap, header: &HeaderName, offered: &[&str]) -> Status {
     let asked: Vec<_> = headers.get_all(header).iter().map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
     Status::bad_request(format!(
@@ -199,7 +200,7 @@ pub fn unspoken(headers: &HeaderMap, header: &HeaderName, offered: &[&str]) -> S
     ))
 }
 
-/// As clients ask for it that know no WebSocket, or have failed with one.
+/// Upgrades to SPDY, for clients that lack WebSocket support or have fallen back from it.
 fn upgrade_to_spdy(connection: Connection, head: &mut Parts, ports: bool, wanted: Wanted) -> Result<Response, Status> {
     let offered: &[&'static str] = if ports { &[PORT_FORWARD_PROTOCOL] } else { &REMOTE_COMMAND_PROTOCOLS };
     let asked = head.headers.get_all(STREAM_PROTOCOL);
@@ -211,7 +212,7 @@ fn upgrade_to_spdy(connection: Connection, head: &mut Parts, ports: bool, wanted
     tokio::spawn(async move {
         let upgraded = match upgrade.await {
             Ok(upgraded) => TokioIo::new(upgraded),
-            Err(error) => return tracing::debug!(%error, "a client went away instead of speaking SPDY"),
+            Err(error) => return tracing::debug!(%error, "the client disconnected before the SPDY upgrade"),
         };
         let (from, to) = tokio::io::split(upgraded);
         let (from, to) = (ReaderStream::new(from), FramedWrite::new(to, BytesCodec::new()));
@@ -230,7 +231,8 @@ fn upgrade_to_spdy(connection: Connection, head: &mut Parts, ports: bool, wanted
 }
 
 impl Connection {
-    /// Carries the streams of a container until it has said how it ended, or the client goes. True for the former.
+    /// Relays a container's streams. Returns true when the exit status was sent, and false if the client disconnects
+    /// first.
     async fn relay(
         &self,
         wanted: Wanted,
@@ -242,7 +244,7 @@ impl Connection {
         if let Destination::Exec { request, .. } = &mut way.to
             && request.tty
         {
-            // A command that asks for the size of its terminal at once must find the client's.
+            // A command that queries the terminal size at startup must see the client's size.
             match tokio::time::timeout(FIRST_SIZE, from_client.next()).await {
                 Ok(Some(frame)) if frame.channel == Channel::Resize => {
                     request.size = serde_json::from_slice(&frame.payload).ok();
@@ -260,7 +262,7 @@ impl Connection {
         let (mut from_node, mut to_node) = (FramedRead::new(output, Frames), FramedWrite::new(input, Frames));
         let up = async {
             while let Some(frame) = from_client.next().await {
-                // A command that has ended reads no more; how it ended comes the other way.
+                // A command that has exited reads no more input. Its status arrives in the other direction.
                 let _ = to_node.send(frame).await;
             }
             false
@@ -269,6 +271,7 @@ impl Connection {
             loop {
                 let frame = match from_node.next().await {
                     Some(Ok(frame)) => frame,
+                    // `phalanx cp` matches on "broke off".
                     _ => last(Status::internal(format!("the connection to node {} broke off", self.node))),
                 };
                 let (is_last, is_wanted) = match frame.channel {

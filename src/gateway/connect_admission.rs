@@ -1,4 +1,5 @@
-//! What policies and webhooks are asked about requests that write no object themselves: connections into pods, also through a proxy, bindings, orders for tokens.
+//! Runs admission for requests that write no object themselves: connections into pods, proxy requests, bindings and
+//! token requests.
 
 use serde_json::{Map, Value, json};
 
@@ -7,23 +8,23 @@ use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{Object, Status};
 use phalanx_objects::Registry;
 
-/// Parameters of connections that are yes or no, and the one that is a text.
+/// The boolean parameters of a connection, and the string parameter.
 const FLAGS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];
 const TEXT: &str = "container";
 
-/// Asks about a connection; its parameters are an object to webhooks, such as `PodExecOptions`.
+/// Admits a connection. Webhooks see its parameters as an object, such as `PodExecOptions`.
 ///
 /// # Errors
-/// What a webhook refuses with.
+/// A policy or webhook denies the request.
 pub async fn connection(registry: &Registry, wanted: &ResourceRequest, query: &Query) -> Result<(), Status> {
     let kind = wanted.kind.subresource(&wanted.subresource).map_or("", |sub| sub.kind.as_str());
     ask(registry, wanted, Operation::Connect, &options(kind, query), false).await
 }
 
-/// Asks about a request for who is behind a proxy, at `path` there.
+/// Admits a proxy request for `path` on the backend.
 ///
 /// # Errors
-/// As [`connection`].
+/// See [`connection`].
 pub async fn proxied(registry: &Registry, wanted: &ResourceRequest, path: &str) -> Result<(), Status> {
     let kind = wanted.kind.subresource(&wanted.subresource).map_or("", |sub| sub.kind.as_str());
     let mut options = json!({"apiVersion": "v1", "kind": kind});
@@ -33,10 +34,10 @@ pub async fn proxied(registry: &Registry, wanted: &ResourceRequest, path: &str) 
     ask(registry, wanted, Operation::Connect, &options, false).await
 }
 
-/// Asks about what is sent to a subresource.
+/// Admits an object that is posted to a subresource.
 ///
 /// # Errors
-/// As [`connection`].
+/// See [`connection`].
 pub async fn created(registry: &Registry, to: &ResourceRequest, sent: &Object, dry_run: bool) -> Result<(), Status> {
     ask(registry, to, Operation::Create, sent, dry_run).await
 }

@@ -1,4 +1,5 @@
-//! `/console/`: the pages of the console, for anybody. They hold nothing of the cluster; whoever has loaded them asks with a token of his own.
+//! `/console/`: the console's static files, served without authentication. They contain no cluster data; the page calls
+//! the API with the user's token.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};

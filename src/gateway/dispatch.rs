@@ -1,6 +1,6 @@
-//! Who answers a request for a resource, once it is known that the user may make it: this server's store, its past, or somebody else.
+//! Dispatches an authorized resource request to the store, the history, or another server.
 //!
-//! What few requests need is awaited in a box, as in `routes`, which calls this.
+//! Rarely used futures are boxed, as in `routes`, which calls this.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ use super::{connect, connect_admission, logs, metrics, protobuf, resources, resp
 use phalanx_api::Status;
 use phalanx_objects::Registry;
 
-/// A request for a resource, from who may make it.
+/// An authorized resource request.
 pub struct Granted {
     pub gate: Arc<Gate>,
-    /// As far as the user may use it.
+    /// Restricted to what the user may do.
     pub registry: Registry,
     pub user: User,
-    /// Who has sent it, if that was shown by a certificate.
+    /// The client, if it authenticated with a certificate.
     pub by: Option<Arc<Client>>,
     pub client: SocketAddr,
     pub wanted: ResourceRequest,
@@ -63,7 +63,7 @@ impl Granted {
         Ok(respond::warn(watch, &warnings))
     }
 
-    /// For what [`ResourceRequest::connects`].
+    /// Serves a request for which [`ResourceRequest::connects`] is true.
     pub async fn connect(self) -> Result<Response, Status> {
         let Granted { gate, registry, user, by, client, wanted, query, mut head, body } = self;
         let shown = Shown { client: by.as_ref(), headers: &head.headers };
@@ -103,14 +103,14 @@ impl Granted {
         if let Some(record) = record {
             record.annotate(registry.audit_annotations());
         }
-        // What policies and webhooks warn of is told with a refusal, too.
+        // Warnings from policies and webhooks are also sent with a denial.
         let mut warnings = deprecations(&wanted);
         warnings.extend(registry.warnings());
         Ok(respond::warn(answer.unwrap_or_else(|status| respond::status(&status)), &warnings))
     }
 }
 
-/// What is said to who uses a kind or a version that is to go.
+/// The warnings for a deprecated kind or version.
 fn deprecations(wanted: &ResourceRequest) -> Vec<String> {
     wanted.kind.deprecation().map(str::to_owned).into_iter().collect()
 }

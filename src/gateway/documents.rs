@@ -1,4 +1,4 @@
-//! What does not depend on the cluster's objects: version, discovery, OpenAPI, and the paths that there are.
+//! Responses that do not depend on the cluster's objects: version, discovery, OpenAPI, and the list of paths.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,32 +18,32 @@ use super::{metrics, respond};
 use phalanx_api::discovery::{self, Aggregated};
 use phalanx_api::{Kind, Kinds, Status, openapi};
 
-/// What is served now.
+/// The kinds that are currently served.
 #[derive(Clone)]
 pub struct Served {
-    /// By the cluster itself: what the registry keeps, and what is measured.
+    /// Those that the cluster serves itself: stored kinds and metrics.
     pub own: Arc<Kinds>,
-    /// With what others serve.
+    /// `own` plus the aggregated kinds.
     pub all: Arc<Kinds>,
 }
 
-/// What the registry keeps, what others do, and what follows from both.
+/// The stored kinds, the aggregated APIs, and the result computed from them.
 type Known = (Arc<Kinds>, Arc<Others>, Served);
 
-/// A document, and the table that it was made for.
+/// A document, and the kinds from which it was rendered.
 type Old = (Arc<Kinds>, Bytes);
 
-/// What is made of the table of kinds, once for each that there is.
+/// Caches the documents that are derived from a set of kinds.
 #[derive(Default)]
 pub struct Documents {
     kinds: Mutex<Option<Known>>,
     /// OpenAPI, by path: one document for each served group and version.
     openapi: Mutex<HashMap<String, Described>>,
-    /// OpenAPI v2, as JSON and as protobuf; only for those who ask.
+    /// OpenAPI v2 as JSON and as protobuf, rendered on demand.
     old: [Mutex<Option<Old>>; 2],
 }
 
-/// A document, and the kinds that it is about: while these are the same, so is the text.
+/// A document and the kinds that it describes. It is valid while those are unchanged.
 #[derive(Clone)]
 struct Described {
     kinds: Vec<Arc<Kind>>,
@@ -52,7 +52,7 @@ struct Described {
 }
 
 impl Documents {
-    /// What the registry keeps, what is measured, and what others serve.
+    /// Combines the stored kinds, the metrics kinds and the aggregated kinds.
     pub fn beside(&self, kept: Arc<Kinds>, others: &Arc<Others>) -> Served {
         let mut known = self.kinds.lock();
         if let Some((of, beside, served)) = &*known
@@ -67,7 +67,7 @@ impl Documents {
         served
     }
 
-    /// The document about these kinds, which are all of one group and version.
+    /// The OpenAPI v3 document for the kinds of one group version.
     fn described(&self, kinds: &Kinds, path: &str, about: &[Arc<Kind>]) -> Option<Described> {
         let same = |known: &Described| {
             known.kinds.len() == about.len() && known.kinds.iter().zip(about).all(|(a, b)| Arc::ptr_eq(a, b))
@@ -82,7 +82,7 @@ impl Documents {
         Some(described)
     }
 
-    /// All kinds in the old format.
+    /// The OpenAPI v2 document for all kinds.
     fn old(&self, kinds: &Arc<Kinds>, as_protobuf: bool) -> Option<Bytes> {
         let mut known = self.old[usize::from(as_protobuf)].lock();
         if let Some((of, text)) = &*known
@@ -100,7 +100,7 @@ impl Documents {
         Some(text)
     }
 
-    /// Where each document is, by its hash, so that clients may keep what they have.
+    /// The OpenAPI v3 index. Each URL contains the document's hash, so that clients can cache it.
     fn index(&self, kinds: &Kinds, others: &Others) -> Value {
         let groups = openapi::described(kinds);
         self.openapi.lock().retain(|path, _| groups.iter().any(|(known, _)| known == path));
@@ -118,7 +118,7 @@ impl Documents {
     }
 }
 
-/// What is answered beside the groups of kinds.
+/// The paths that are served in addition to the API groups.
 const PATHS: [&str; 16] = [
     "/.well-known/openid-configuration",
     "/api",
@@ -138,7 +138,7 @@ const PATHS: [&str; 16] = [
     "/version",
 ];
 
-/// `/`: where to begin, for who has the right to see it.
+/// `/`: the list of paths.
 pub fn paths(kinds: &Kinds) -> Value {
     let groups = kinds.groups().into_iter().filter(|(group, _)| !group.is_empty());
     let of_groups = groups.flat_map(|(group, versions)| {
@@ -151,7 +151,7 @@ pub fn paths(kinds: &Kinds) -> Value {
     json!({ "paths": paths })
 }
 
-/// Whether a path may be that of a document, and is none of an object.
+/// Whether a path may be that of a document rather than of an object.
 pub fn may_have(path: &str) -> bool {
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     let most = match parts.next() {
@@ -163,7 +163,7 @@ pub fn may_have(path: &str) -> bool {
     parts.count() <= most
 }
 
-/// Kubernetes' discovery, version and OpenAPI paths; `None` when it is none of them.
+/// Serves the discovery, version and OpenAPI paths; `None` for any other path.
 pub fn answer(
     gate: &Gate,
     served: &Served,
@@ -230,13 +230,13 @@ fn found(value: Option<Value>) -> Response {
     }
 }
 
-/// What clients in Go ask for, which differs, and last what they are told to have.
+/// The media types that Go clients request. The last one is used in the response.
 const OPENAPI_V2_PROTOBUF: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
 
-/// The old format, as JSON or as protobuf.
+/// Serves OpenAPI v2 as JSON or as protobuf.
 fn openapi_v2(gate: &Gate, headers: &HeaderMap) -> Response {
     let [_, told] = OPENAPI_V2_PROTOBUF;
     let as_protobuf = clauses(accept(headers)).any(|clause| OPENAPI_V2_PROTOBUF.contains(&clause.media_type));
@@ -246,7 +246,7 @@ fn openapi_v2(gate: &Gate, headers: &HeaderMap) -> Response {
     }
 }
 
-/// Whether the client asks for all groups in one document, and in which version of the format.
+/// The version of aggregated discovery that the client requests, if any.
 fn aggregated(headers: &HeaderMap) -> Option<Aggregated> {
     for clause in clauses(accept(headers)) {
         if clause.media_type != respond::JSON {
@@ -292,12 +292,12 @@ fn with_etag(body: Bytes, media_type: &'static str, headers: &HeaderMap) -> Resp
     response
 }
 
-/// A document. Asked for under its own hash, it never changes, and clients need not ask again. Under another (the index came from before a
-/// change, or from a server of another version) it must not be kept as what that hash names.
+/// Serves a document. If it was requested by its own hash, it is immutable and may be cached. A request with another
+/// hash (from a stale index, or from a server of another version) must not be cached.
 fn of_hash(text: Bytes, is_its_hash: bool, headers: &HeaderMap) -> Response {
     let mut response = with_etag(text, respond::JSON, headers);
     if is_its_hash {
-        // A year. Clients in Go do not know `immutable`: without an age they ask each time.
+        // One year. Go clients ignore `immutable`, and revalidate every time without a `max-age`.
         let forever = HeaderValue::from_static("public, max-age=31536000, immutable");
         response.headers_mut().insert(header::CACHE_CONTROL, forever);
     }

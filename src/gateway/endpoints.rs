@@ -1,11 +1,11 @@
-//! Who is behind a port of a Service: one answer for the proxy, for webhooks and for API servers of others.
+//! Resolves a Service port to its endpoints, for the proxy, webhooks and aggregated APIs.
 //!
 //! ```text
-//! EndpointSlices ──▶ pods of the Service's namespace that are ready ──▶ over their nodes     proxy, webhooks, others
-//!                └─▶ addresses that people wrote themselves ──────────▶ from this server            webhooks, others
+//! EndpointSlices ──▶ ready pods in the Service's namespace ──▶ through their nodes     proxy, webhooks, aggregation
+//!                └─▶ manually listed addresses ──────────────▶ from this server               webhooks, aggregation
 //! ```
-//! A server that runs no pods needs no way into their network. What objects name never leads to a machine itself: neither to its loopback interface
-//! nor to its link, where programs listen that trust whoever reaches them.
+//! A server that runs no pods needs no route into the pod network. An address in an object must never lead to loopback
+//! or link-local addresses, where programs may trust any client.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -18,12 +18,12 @@ use phalanx_api::service::SERVICE_NAME;
 use phalanx_api::{Kind, LabelSelector, Object, Status, meta};
 use phalanx_objects::{ListOptions, Registry};
 
-/// Places that are tried for one request, one after another. None is tried after something was sent.
+/// Endpoints that are tried in turn for one request. Nothing is retried once data was sent.
 const TRIES_MAX: usize = 3;
-/// An address that does not take a connection for this long is passed over.
+/// Connect timeout for one address.
 const DIAL_DEADLINE: Duration = Duration::from_secs(5);
 
-/// What a Service leads to, by its objects alone.
+/// An endpoint, as the Service and its slices describe it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Endpoint {
     Pod { name: String, uid: String, port: u16 },
@@ -40,12 +40,12 @@ pub struct Target {
     pub address: String,
 }
 
-/// One place that might answer.
+/// One destination to try.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
     Pod(Target),
     Address(IpAddr, u16),
-    /// The Service is another name for it.
+    /// The target of an ExternalName Service.
     Name(String, u16),
 }
 
@@ -61,26 +61,26 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
 }
 
-/// The ports that the containers of a pod name.
+/// The ports that a pod's containers declare.
 pub fn ports(pod: &Object) -> impl Iterator<Item = &Value> {
     items(&pod["spec"]["containers"]).iter().flat_map(|container| items(&container["ports"]))
 }
 
-/// 503: nobody behind a Service can be asked.
+/// The 503 for a Service without endpoints.
 pub fn nobody(service: &str) -> Status {
     Status::service_unavailable(format!("no endpoints available for service {service:?}"), 0)
 }
 
 impl Target {
     /// # Errors
-    /// 400 for a pod that is on no machine, or shares one's loopback address and does not name the port.
+    /// 400 if the pod has no node, or shares the host's loopback address and does not declare the port.
     pub fn of(pod: &Object, port: u16) -> Result<Target, Status> {
         let (name, node) = (meta::name(pod), text(&pod["spec"], "nodeName"));
         if node.is_empty() {
             return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
         }
         let ip = pod["status"]["podIP"].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
-        // Whatever else listens there is the machine's.
+        // Any other port on that address belongs to the host.
         let on_host =
             pod["spec"]["hostNetwork"] == true || ip.is_some() && pod["status"]["podIP"] == pod["status"]["hostIP"];
         let shares = on_host && ip.is_none_or(|ip| ip.is_loopback());
@@ -100,10 +100,10 @@ impl Target {
     }
 }
 
-/// The name of a port of a Service, as its EndpointSlices have it. `port`: a number or a name; empty for the one there is.
+/// The name of a Service port, as used in EndpointSlices. `port` is a number or a name, or empty for the only port.
 ///
 /// # Errors
-/// 503 when there is none, in Kubernetes' words.
+/// 503 with the message of Kubernetes if there is no such port.
 fn port_name<'a>(service: &'a Object, port: &str) -> Result<&'a str, Status> {
     let ports = items(&service["spec"]["ports"]);
     let found = match port.parse::<u64>() {
@@ -118,10 +118,10 @@ fn port_name<'a>(service: &'a Object, port: &str) -> Result<&'a str, Status> {
     found.map(|of| text(of, "name")).ok_or_else(|| nobody(meta::name(service)))
 }
 
-/// What a port of a Service leads to now, pods first. `slices`: its EndpointSlices.
+/// The current endpoints of a Service port, pods first. `slices` are the Service's EndpointSlices.
 ///
 /// # Errors
-/// 503 when that is nothing, in Kubernetes' words.
+/// 503 with the message of Kubernetes if there are none.
 fn endpoints(service: &Object, slices: &[Object], port: &str) -> Result<Vec<Endpoint>, Status> {
     let mut found: Vec<Endpoint> = Vec::new();
     if service["spec"]["type"] == "ExternalName" {
@@ -136,7 +136,7 @@ fn endpoints(service: &Object, slices: &[Object], port: &str) -> Result<Vec<Endp
             let Some(inside) = inside else { continue };
             let ready = items(&slice["endpoints"]).iter().filter(|of| of["conditions"]["ready"] != false);
             for new in ready.filter_map(|of| endpoint(meta::namespace(service), of, inside)) {
-                // With two families of addresses, each pod is there twice.
+                // A dual-stack Service lists each pod twice.
                 if !found.contains(&new) {
                     found.push(new);
                 }
@@ -146,7 +146,8 @@ fn endpoints(service: &Object, slices: &[Object], port: &str) -> Result<Vec<Endp
     if found.is_empty() { Err(nobody(meta::name(service))) } else { Ok(found) }
 }
 
-/// What a slice says of one endpoint. Pods of other namespaces are left out, as Kubernetes does it: who may write slices could else reach them.
+/// Parses one endpoint of a slice. As in Kubernetes, pods in other namespaces are ignored, because permission to write
+/// slices would otherwise give access to them.
 fn endpoint(namespace: &str, of: &Value, port: u16) -> Option<Endpoint> {
     let to = &of["targetRef"];
     if to["kind"] == "Pod" {
@@ -158,7 +159,7 @@ fn endpoint(namespace: &str, of: &Value, port: u16) -> Option<Endpoint> {
     is_remote(address).then_some(Endpoint::Address(address, port))
 }
 
-/// Whether objects may lead to an address: not to one that means this machine or its link.
+/// Whether an object may point to this address, which excludes the local machine and link-local addresses.
 fn is_remote(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_of_link = match address {
@@ -168,19 +169,20 @@ fn is_remote(address: IpAddr) -> bool {
     !(is_of_link || address.is_loopback() || address.is_unspecified() || address.is_multicast())
 }
 
-/// The places to try for a request to a port of a Service, any one first. `port`: a number or a name; empty for the one there is.
+/// The destinations to try for a Service port, starting at a random one. `port` is a number or a name, or empty for the
+/// only port.
 ///
 /// # Errors
-/// 404 without the Service, 503 when it has no such port, or nobody behind it who is ready.
+/// 404 if the Service does not exist, 503 if it has no such port or no ready endpoint.
 pub async fn places(registry: &Registry, namespace: &str, name: &str, port: &str) -> Result<Vec<Place>, Status> {
     match known(registry, namespace, name, port, true).await {
-        // Refused only by the newest state's word.
+        // Confirm a failure with a consistent read.
         Err(_) => known(registry, namespace, name, port, false).await,
         places => places,
     }
 }
 
-/// `is_local`: by this server's memory, which may be behind.
+/// With `is_local`, reads this server's possibly stale state.
 async fn known(
     registry: &Registry,
     namespace: &str,
@@ -194,7 +196,7 @@ async fn known(
     let options = ListOptions { label, resource_version, ..ListOptions::default() };
     let slices = registry.list(kind(registry, "discovery.k8s.io", "EndpointSlice")?, Some(namespace), &options).await?;
     let mut endpoints = endpoints(&service, &slices.items, port)?;
-    // Each takes its share.
+    // Spread the load.
     let first = rand::random_range(0..endpoints.len());
     endpoints.rotate_left(first);
     let (pods, others): (Vec<_>, Vec<_>) =
@@ -203,7 +205,7 @@ async fn known(
     for endpoint in pods.into_iter().chain(others) {
         match endpoint {
             Endpoint::Pod { name, uid, port } => {
-                // A slice may say anything of a pod, and so only names it.
+                // A slice is not trusted, so take only the pod's name from it.
                 let pod =
                     read(registry, "Pod", namespace, &name, is_local).await.ok().filter(|pod| meta::uid(pod) == uid);
                 places.extend(pod.and_then(|pod| Target::of(&pod, port).ok()).map(Place::Pod));
@@ -231,10 +233,10 @@ fn kind<'a>(registry: &'a Registry, group: &str, kind: &str) -> Result<&'a Kind,
     registry.kinds().by_kind(group, "v1", kind).map(AsRef::as_ref).ok_or_else(Status::unknown_resource)
 }
 
-/// Connects to the first of these places that takes the connection.
+/// Connects to the first destination that accepts the connection.
 ///
 /// # Errors
-/// Why the last one does not.
+/// The error of the last destination.
 pub async fn connect(access: &dyn NodeAccess, places: Vec<Place>) -> Result<Streams, String> {
     let mut failed = String::new();
     for place in places {
@@ -255,12 +257,12 @@ pub async fn connect(access: &dyn NodeAccess, places: Vec<Place>) -> Result<Stre
     Err(failed)
 }
 
-/// Connects to a host that an object names, if it is one that objects may lead to.
+/// Connects to a host that an object names, unless it resolves to a forbidden address.
 async fn dial_remote(host: &str, port: u16) -> Result<Streams, String> {
     let found = lookup_host((host, port)).await.map_err(|error| format!("dial tcp: lookup {host}: {error}"))?;
     let found: Vec<SocketAddr> = found.filter(|address| is_remote(address.ip())).collect();
     if found.is_empty() {
-        return Err(format!("dial tcp {host}:{port}: a Service may not lead to this machine"));
+        return Err(format!("dial tcp {host}:{port}: a Service may not point to this machine"));
     }
     let connected = tokio::time::timeout(DIAL_DEADLINE, TcpStream::connect(&found[..])).await;
     connection(host, port, connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())))
@@ -269,7 +271,7 @@ async fn dial_remote(host: &str, port: u16) -> Result<Streams, String> {
 /// Connects to a host that an administrator has chosen.
 ///
 /// # Errors
-/// Go's words.
+/// The connection error, worded as in Go.
 pub async fn dial(host: &str, port: u16) -> Result<Streams, String> {
     connection(host, port, TcpStream::connect((host, port)).await)
 }

@@ -1,10 +1,13 @@
-//! Priority and fairness: whose requests are answered now, and whose wait, so that nobody who floods this server keeps others out.
+//! API Priority and Fairness: decides which requests run and which wait, so that a flooding client cannot starve
+//! others.
 //!
 //! ```text
-//! request ── schema: FlowSchemas say which priority, and whose flow ──▶ seats: PriorityLevelConfigurations say how many at once
-//! watches, logs, proxies, connections to pods ──────────────────────▶ streams: nobody has more of them than are still free
+//! request ── schema: FlowSchemas select priority level and flow ──▶ seats: PriorityLevelConfigurations limit
+//! concurrency
+//! watches, logs, proxies, connections to pods ────────────────────▶ streams: no user gets more than remain free
 //! ```
-//! Until the cluster's own objects have been read, Kubernetes' defaults hold. Called by `routes` for everybody but administrators.
+//! The Kubernetes defaults apply until the cluster's objects have been read. Called by `routes` for everyone except
+//! administrators.
 
 mod schema;
 mod seats;
@@ -27,25 +30,25 @@ use phalanx_api::rbac::Ask;
 use phalanx_api::{Object, Status, flowcontrol, meta};
 use phalanx_objects::{ApiObject, Informer, InformerEvent, InformerOptions, Registry, WriteOptions};
 
-/// Requests of others than administrators that are worked on at once (Kubernetes: 400 reading and 200 writing).
+/// Concurrent requests of non-administrators. Kubernetes allows 400 reads and 200 writes.
 const SEATS: usize = 600;
-/// Watches, followed logs and connections to pods at once. One user alone gets half of them.
+/// Concurrent watches, followed logs and connections to pods. One user can get half of them.
 const STREAMS_MAX: usize = 40_000;
 /// How long a request waits for a seat (kube-apiserver: a quarter of its `--request-timeout`).
 pub const WAIT_MAX: Duration = Duration::from_secs(15);
-/// When a refused client should come back.
+/// The `Retry-After` of a rejected request.
 const RETRY_AFTER_S: u32 = 1;
-/// After this time a new server looks whether there is what every cluster has, and it is tried again to make what somebody has deleted of that.
+/// The delay before a new server checks the mandatory objects, and between attempts to recreate deleted ones.
 const RESTORE_PAUSE: Duration = Duration::from_secs(5);
-/// The level of what no FlowSchema names.
+/// The priority level of requests that no FlowSchema matches.
 const CATCH_ALL: &str = "catch-all";
 
-/// 429 in Kubernetes' words.
+/// A 429 with the message of Kubernetes.
 pub fn full() -> Status {
     Status::too_many_requests("too many requests, please try again later", RETRY_AFTER_S)
 }
 
-/// A request's place among all, given back when it is dropped.
+/// A request's permit, released on drop.
 #[derive(Default)]
 pub struct Place {
     _permit: Option<OwnedSemaphorePermit>,
@@ -55,18 +58,18 @@ pub struct Place {
 }
 
 impl Place {
-    /// The same for a request that ends when its sender does not count any more.
+    /// Ties the permit to a long-running request that ends when its credentials are revoked.
     #[must_use]
     pub fn staying(self, stay: Stay) -> Place {
         Place { stay: Some(stay), ..self }
     }
 
-    /// What ends the answer when its sender does not count any more, or with the gateway; `None` for one that is given at once.
+    /// The token that ends a long-running response on revocation or shutdown; `None` for a short request.
     pub fn stays(&self) -> Option<&CancellationToken> {
         self.stay.as_ref().map(Stay::end)
     }
 
-    /// The same for all answers. `stopping`: the gateway's.
+    /// Like [`stays`](Self::stays), but falls back to the gateway's `stopping` token.
     pub fn end(&self, stopping: &CancellationToken) -> CancellationToken {
         self.stays().unwrap_or(stopping).clone()
     }
@@ -81,11 +84,11 @@ impl From<OwnedSemaphorePermit> for Place {
 struct Shared {
     schemas: RwLock<Schemas>,
     seats: Mutex<Seats<Waiting>>,
-    /// How many each user has.
+    /// The number of streams per user.
     streams: Mutex<HashMap<String, usize>>,
 }
 
-/// Who may go on now.
+/// The flow control state of one server.
 #[derive(Clone)]
 pub struct Flow(Arc<Shared>);
 
@@ -96,7 +99,7 @@ struct Seat {
     flow: u64,
 }
 
-/// A request that waits for one.
+/// A request that is waiting for a seat.
 struct Waiting(oneshot::Sender<Seat>);
 
 impl Ticket for Waiting {
@@ -109,13 +112,13 @@ impl Drop for Seat {
     fn drop(&mut self) {
         let seated = self.of.seats.lock().leave(&self.level, self.flow);
         for (level, flow, Waiting(to)) in seated {
-            // Who has gone in this moment gives it back, too.
+            // If the waiter has just left, dropping the seat releases it again.
             drop(to.send(Seat { of: Arc::clone(&self.of), level, flow }));
         }
     }
 }
 
-/// Something that goes on for a while.
+/// The permit of a long-running request.
 struct Stream {
     of: Arc<Shared>,
     user: String,
@@ -146,16 +149,16 @@ impl Default for Flow {
 }
 
 impl Flow {
-    /// A place for a request that is answered at once. It may wait for that.
+    /// Acquires a permit for a short request, waiting if necessary.
     ///
     /// # Errors
-    /// 429 when too many wait already, or it has waited for too long.
+    /// 429 if the queue is full or the wait times out.
     pub async fn seat(&self, user: &User, ask: &Ask<'_>) -> Result<Place, Status> {
         let classified = self.0.schemas.read().classify(user, ask).map(|(level, flow)| (level.to_owned(), flow));
         let (mut level, flow) = classified.unwrap_or_else(|| (CATCH_ALL.to_owned(), 0));
         let waiting = {
             let mut seats = self.0.seats.lock();
-            // It may have gone in this moment.
+            // The level may just have been deleted.
             if !seats.has(&level) {
                 CATCH_ALL.clone_into(&mut level);
             }
@@ -180,10 +183,10 @@ impl Flow {
         }
     }
 
-    /// A place for an answer that goes on for a while.
+    /// Acquires a permit for a long-running request.
     ///
     /// # Errors
-    /// 429 for who has as many as are still free.
+    /// 429 if the user already has as many as remain free.
     pub fn stream(&self, user: &User) -> Result<Place, Status> {
         let mut streams = self.0.streams.lock();
         let taken: usize = streams.values().sum();
@@ -199,10 +202,10 @@ impl Flow {
     fn arrange(&self, schemas: &[Object], levels: &[Object]) {
         let missing = |level: &Object| !levels.iter().any(|known| meta::name(known) == meta::name(level));
         let needed = |level: &Object| matches!(meta::name(level), "exempt" | CATCH_ALL) && missing(level);
-        // Without these some requests would belong nowhere.
+        // Without these levels, some requests could not be classified.
         let needed = flowcontrol::levels().into_iter().filter(needed);
         let levels: Vec<Object> = levels.iter().cloned().chain(needed).collect();
-        // One that names a level which is not there counts for nobody, as in Kubernetes: what it matches is for those behind it.
+        // As in Kubernetes, a schema with a missing level is skipped, and later schemas match instead.
         let leads = |schema: &&Object| {
             let level = &schema["spec"]["priorityLevelConfiguration"]["name"];
             levels.iter().any(|known| level == meta::name(known))
@@ -217,13 +220,14 @@ fn objects<K: ApiObject>(informer: &Informer<K>) -> Vec<Object> {
     informer.objects().iter().filter_map(|object| serde_json::to_value(&**object).ok()).collect()
 }
 
-/// When to see whether there are all priorities that every cluster has. Pure.
+/// Decides when to check that the mandatory objects exist. Pure.
 struct Upkeep {
     due: Option<Instant>,
 }
 
 impl Upkeep {
-    /// What was deleted before a server has read its first lists is in none of its events. So it looks once, when a cluster that is being made has them.
+    /// A server gets no event for an object that was deleted before its first list. It therefore checks once, late
+    /// enough for a new cluster to have created them.
     fn begun(now: Instant) -> Upkeep {
         Upkeep { due: Some(now + RESTORE_PAUSE) }
     }
@@ -232,18 +236,18 @@ impl Upkeep {
         self.due = Some(now);
     }
 
-    /// Whoever takes the office next makes what is missing as it begins.
+    /// Only the leader checks. A new leader creates missing objects when it starts.
     fn is_due(&mut self, is_in_office: bool, now: Instant) -> bool {
         self.due = self.due.filter(|_| is_in_office);
         self.due.is_some_and(|due| due <= now)
     }
 
-    fn looked(&mut self, is_whole: bool, now: Instant) {
+    fn checked(&mut self, is_whole: bool, now: Instant) {
         self.due = (!is_whole).then(|| now + RESTORE_PAUSE);
     }
 }
 
-/// Goes by the cluster's objects for as long as the gateway runs.
+/// Applies the cluster's flow control objects for as long as the gateway runs.
 pub async fn follow(flow: Flow, registry: Registry, stopping: CancellationToken) {
     let (schemas, mut schema_events) = Informer::<FlowSchema>::start(&registry, InformerOptions::default());
     let (levels, mut level_events) =
@@ -267,25 +271,25 @@ pub async fn follow(flow: Flow, registry: Registry, stopping: CancellationToken)
         if deleted {
             upkeep.note_end(Instant::now());
         }
-        // Half of them would be other rules.
+        // A partial configuration would classify requests wrongly.
         if !schemas.is_synced() || !levels.is_synced() {
             continue;
         }
-        // Not only while a majority answers: nobody else begins for the moment in which it does not.
+        // This stays true during a brief loss of quorum, in which no other server takes over.
         let leads = registry.store().leadership().borrow().in_office;
         if upkeep.is_due(leads, Instant::now()) {
             let is_whole = restore(&registry).await;
-            upkeep.looked(is_whole, Instant::now());
+            upkeep.checked(is_whole, Instant::now());
         }
         let (schemas, levels) = (objects(&schemas), objects(&levels));
-        // A cluster that is being made has none yet.
+        // A new cluster has none yet.
         if schemas.is_empty() || levels.is_empty() {
             continue;
         }
         flow.arrange(&schemas, &levels);
         if leads {
             for schema in &schemas {
-                say(&registry, schema, &levels).await;
+                write_condition(&registry, schema, &levels).await;
             }
         }
     }
@@ -295,26 +299,26 @@ fn is_end<K>(event: &InformerEvent<K>) -> bool {
     matches!(event, InformerEvent::Deleted(_))
 }
 
-/// Makes what is missing of that which every cluster has. Answers whether it is there.
+/// Creates the mandatory objects that are missing. Returns whether that succeeded.
 async fn restore(registry: &Registry) -> bool {
     let made = registry.unasked().ensure_priorities().await;
     if let Err(status) = &made {
-        tracing::warn!(error = status.message, "cannot make a priority that every cluster has; trying again");
+        tracing::warn!(error = status.message, "cannot create a mandatory flow control object; retrying");
     }
     made.is_ok()
 }
 
-/// Writes down whether a schema names a level that is there, as one server does.
-async fn say(registry: &Registry, schema: &Object, levels: &[Object]) {
+/// Writes the condition that reports whether a schema's priority level exists. Only one server does this.
+async fn write_condition(registry: &Registry, schema: &Object, levels: &[Object]) {
     let Some((kind, judged)) =
         registry.kind_of(schema).zip(flowcontrol::judged(schema, levels, jiff::Timestamp::now()))
     else {
         return;
     };
     let options = WriteOptions::default();
-    // Somebody may have changed it: that is another event.
+    // After a conflict, the other change triggers a new attempt.
     if let Err(status) = registry.update(&kind, None, meta::name(schema), Some("status"), judged, &options).await {
-        tracing::debug!(schema = meta::name(schema), error = status.message, "its condition was not written");
+        tracing::debug!(schema = meta::name(schema), error = status.message, "cannot update the FlowSchema status");
     }
 }
 
@@ -333,7 +337,7 @@ mod tests {
     async fn who_floods_the_server_waits_and_others_do_not() {
         let (flow, flood, other) = (Flow::default(), user("flood"), user("other"));
         let mut places = Vec::new();
-        // A request that has no seat waits until somebody leaves, here for ever.
+        // A request without a seat waits until one is released, which never happens here.
         while let Ok(place) = tokio::time::timeout(Duration::from_millis(1), flow.seat(&flood, &LIST)).await {
             places.push(place.unwrap());
         }
@@ -347,7 +351,7 @@ mod tests {
         let (seated, ()) = tokio::join!(waiting, leaves);
         assert!(seated.is_ok());
         drop((seated, places));
-        // Nothing is left of those who have gone while they waited.
+        // Requests that gave up waiting leave nothing in the queues.
         let again = tokio::time::timeout(Duration::from_millis(1), flow.seat(&flood, &LIST)).await;
         assert!(again.is_ok_and(|place| place.is_ok()));
     }
@@ -375,9 +379,9 @@ mod tests {
         let after = |pauses: u32| begun + RESTORE_PAUSE * pauses;
         let mut upkeep = Upkeep::begun(begun);
         assert!(!upkeep.is_due(true, begun) && upkeep.is_due(true, after(1)), "no event tells of the first moments");
-        upkeep.looked(false, after(1));
+        upkeep.checked(false, after(1));
         assert!(!upkeep.is_due(true, after(1)) && upkeep.is_due(true, after(2)), "it is tried again");
-        upkeep.looked(true, after(2));
+        upkeep.checked(true, after(2));
         assert!(!upkeep.is_due(true, after(3)));
         upkeep.note_end(after(3));
         assert!(upkeep.is_due(true, after(3)));

@@ -1,4 +1,5 @@
-//! What the fuzz target `requests` of `fuzz/` calls, and the test below: whatever somebody asks for, it is taken apart without a panic.
+//! The body of the fuzz target `requests` in `fuzz/`, also run by the test below. No request may cause a panic while it
+//! is parsed.
 
 use std::sync::{Arc, LazyLock};
 
@@ -8,7 +9,7 @@ use phalanx_api::{Kinds, decode, parse_patch};
 
 use super::request::{Query, Target, list_options, target, write_options};
 
-/// Made once: each of millions of inputs needs them.
+/// Built once and shared by all inputs.
 static KINDS: LazyLock<Arc<Kinds>> = LazyLock::new(Kinds::builtin);
 
 /// A request: its method and target, its media type, its user agent, and its body, each on a line.
@@ -97,7 +98,7 @@ mod tests {
         for _ in 0..4_000 {
             let count = random.random_range(0..16);
             let words: String = (0..count).map(|_| WORDS[random.random_range(0..WORDS.len())]).collect();
-            // Most paths lead nowhere; these lead to something.
+            // Most random paths match nothing, so start from some that do.
             for begin in ["", "GET /api/v1/namespaces/a/pods", "PATCH /apis/apps/v1/namespaces/a/deployments/b"] {
                 super::requests(format!("{begin}{words}").as_bytes());
             }

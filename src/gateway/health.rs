@@ -1,5 +1,5 @@
-//! Whether this server can answer: `/livez`, `/readyz` and `/healthz`, for anybody. Each check is asked for below them (`/readyz/store`), and all of
-//! them are named with `?verbose`, in the words of kube-apiserver, which scripts read.
+//! `/livez`, `/readyz` and `/healthz`, served without authentication. Each check has its own subpath (`/readyz/store`),
+//! and `?verbose` lists all of them in kube-apiserver's format, which scripts parse.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,17 +14,17 @@ use super::request::Query;
 use super::respond;
 use super::routes::Gate;
 
-/// How long an answer waits where nobody leads at the moment: an election is over by then, and makes no server unready for those who look every
-/// second. A server that has lost the majority knows it when its lease has lapsed, and so says no within about a second. Kubernetes' probes wait for
-/// longer than this.
+/// How long a check waits for a leader. An election ends within this time, so it does not make a server unready. A
+/// server without a quorum notices when its lease expires, and fails the check within about a second. Kubernetes probes
+/// have a longer timeout.
 const ELECTION: Duration = Duration::from_millis(500);
 
-/// What a server may lack that is to be ready.
+/// The reasons why a server is not ready.
 const LEADER: &str = "no leader can be reached (one needs more than half of the servers)";
-const PAST: &str = "this server has just started, and still lacks some of what was written before";
+const PAST: &str = "this server has just started, and has not caught up with earlier writes yet";
 
 pub async fn answer(State(gate): State<Arc<Gate>>, uri: Uri) -> Response {
-    // Whether a server lives depends on no other, and must be said at once.
+    // Liveness depends on no other server, and must be reported at once.
     let lacks = match uri.path().starts_with("/livez") {
         true => None,
         false => lacks(gate.registry.store().leadership(), gate.cluster_view.in_touch(), gate.has_caught_up()).await,
@@ -35,8 +35,8 @@ pub async fn answer(State(gate): State<Arc<Gate>>, uri: Uri) -> Response {
     }
 }
 
-/// A server without a leader can answer nothing. One that was added or was away, and has not `caught_up`, would deny users their rights, and know no
-/// kinds that came meanwhile.
+/// Why the server is not ready, if so. Without a leader it can serve nothing. A new or returning server that has not
+/// `caught_up` would miss recent permissions and kinds.
 async fn lacks(
     offices: Receiver<Leadership>,
     in_touch: impl Future<Output = ()>,
@@ -49,8 +49,8 @@ async fn lacks(
     (!has_all).then_some(PAST)
 }
 
-/// Whether there is a leader whom a majority answers: this server, or the one that it follows. Who is known to lead may be gone, or have lost the
-/// others: that `in_touch` tells.
+/// Whether there is a leader with a quorum: this server or the one it follows. The known leader may be dead or
+/// partitioned, which `in_touch` detects.
 async fn is_led(mut offices: Receiver<Leadership>, in_touch: impl Future<Output = ()>) -> bool {
     let led = async {
         let leads = offices.borrow().is_self;
@@ -62,12 +62,12 @@ async fn is_led(mut offices: Receiver<Leadership>, in_touch: impl Future<Output 
     tokio::time::timeout(ELECTION, led).await.unwrap_or(false)
 }
 
-/// Code and text; `None` for a check that there is not.
+/// The status code and body; `None` for an unknown check.
 fn report(path: &str, query: &Query, lacks: Option<&str>) -> Option<(u16, String)> {
     let mut parts = path.split('/').filter(|part| !part.is_empty());
     let (of, one) = (parts.next()?, parts.next());
     let mut checks = vec![("ping", None)];
-    // To start a server again does not bring back the others.
+    // Liveness ignores the store, because a restart does not restore a quorum.
     if of != "livez" {
         checks.push(("store", lacks));
     }

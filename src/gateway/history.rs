@@ -1,9 +1,13 @@
-//! What was. `/phalanx/v1/at/MOMENT` stands before any path of the API that is read, and answers as it would have at that revision or time: it
-//! is an API server of its own to any client (`kubectl --server https://HOST:PORT/phalanx/v1/at/2026-01-31T12:00:00Z get deployments`).
-//! `/phalanx/v1/history` before the path of an object lists its versions, and forgets them on `DELETE`.
+//! Serves past states of objects.
 //!
-//! Both are asked about as the object itself is: who may not read a Secret may not read what it was. Whose right is in one namespace alone sees nothing
-//! of an earlier namespace of that name, and nodes, which see what their pods name now, see nothing of the past.
+//! The prefix `/phalanx/v1/at/MOMENT` makes any read return what it would have at that revision or time, so any client
+//! can use it as a server URL (`kubectl --server https://HOST:PORT/phalanx/v1/at/2026-01-31T12:00:00Z get
+//! deployments`). The prefix `/phalanx/v1/history` before an object's path lists its versions, and `DELETE` erases
+//! them.
+//!
+//! Both are authorized like the object itself, so reading a Secret's history requires permission to read the Secret. A
+//! permission in a single namespace does not cover an earlier namespace of the same name. Nodes, whose access follows
+//! their current pods, cannot read history.
 
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, Uri};
@@ -25,20 +29,20 @@ use phalanx_objects::{Moment, Point, Registry, Version};
 
 const AT: &str = "/phalanx/v1/at/";
 const HISTORY: &str = "/phalanx/v1/history/";
-/// As many objects are named whose state is no longer known.
+/// How many objects with an unknown past state a warning names.
 const NAMED_MAX: usize = 5;
 
-/// What is asked about the past.
+/// The kind of history request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Past {
     At(Moment),
     Versions,
 }
 
-/// Takes off a path what it says of the past. What is left is the path of what it is about.
+/// Parses and strips the history prefix, leaving the path of the resource.
 ///
 /// # Errors
-/// 400 for what is no moment, 405 for who wants to change the past.
+/// 400 for an invalid time or revision, 405 for a write to the past.
 pub fn taken(method: &Method, uri: &mut Uri) -> Result<Option<Past>, Status> {
     let whole = uri.path_and_query().map_or("", PathAndQuery::as_str);
     let (past, rest) = if let Some(rest) = whole.strip_prefix(HISTORY) {
@@ -61,13 +65,13 @@ pub fn taken(method: &Method, uri: &mut Uri) -> Result<Option<Past>, Status> {
     Ok(Some(past))
 }
 
-/// As of when somebody may see what was, who may see what is; `None`: as long as it is kept.
+/// The earliest point from which this user may see history; `None` for all that is retained.
 ///
 /// # Errors
-/// 403 for nodes, 404 where there is no such namespace.
+/// 403 for nodes, 404 if the namespace does not exist.
 pub async fn since(gate: &Gate, user: &User, wanted: &ResourceRequest) -> Result<Option<Point>, Status> {
     if user.node().is_some() {
-        return Err(Status::forbidden(&wanted.kind, &wanted.name, "nodes see what is, and not what was"));
+        return Err(Status::forbidden(&wanted.kind, &wanted.name, "nodes cannot read the history of objects"));
     }
     let Some(namespace) = &wanted.namespace else { return Ok(None) };
     let everywhere = ResourceRequest { namespace: None, ..wanted.clone() };
@@ -75,7 +79,7 @@ pub async fn since(gate: &Gate, user: &User, wanted: &ResourceRequest) -> Result
     if decision.allowed { Ok(None) } else { gate.registry.namespace_made(namespace).await.map(Some) }
 }
 
-/// `registry`: as far as who asks may use it; `since`: see [`since`].
+/// `registry` is restricted to the user. For `since`, see [`since`].
 pub async fn serve(
     registry: &Registry,
     wanted: &ResourceRequest,
@@ -92,7 +96,7 @@ pub async fn serve(
     if let (Past::At(moment), Some(made)) = (past, since)
         && !made.is_by(moment)
     {
-        let why = "its namespace was made later, and what was there before is for who may read it in all namespaces";
+        let why = "its namespace was created later; earlier states require read permission in all namespaces";
         return Err(Status::forbidden(kind, name, why));
     }
     match (past, wanted.verb) {
@@ -110,11 +114,11 @@ pub async fn serve(
             if versions.is_empty() {
                 return Err(Status::not_found(kind, name));
             }
-            let versions: Vec<Value> = versions.into_iter().map(told).collect();
+            let versions: Vec<Value> = versions.into_iter().map(render_version).collect();
             Ok(respond::value(200, form.encoding, &json!({ "versions": versions })))
         }
         (Past::Versions, Verb::Delete) => {
-            // Nor does he forget what he may not see.
+            // A user cannot erase versions that they cannot see.
             let after = since.map_or(0, |made| made.revision);
             let count = registry.forget_versions(kind, namespace, name, after).await?;
             Ok(respond::value(200, form.encoding, &json!({ "forgotten": count })))
@@ -139,24 +143,23 @@ async fn list(
         let (count, what) = (list.forgotten.len(), wanted.kind.group_resource());
         let named = list.forgotten.iter().take(NAMED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
         let more = if count > NAMED_MAX { ", ..." } else { "" };
-        warnings
-            .push(format!("{count} {what} were there of which nobody knows any more what they were: {named}{more}"));
+        warnings.push(format!("{count} {what} existed whose state at that time is no longer known: {named}{more}"));
     }
     Ok(respond::warn(respond::value(200, form.encoding, &answer), &warnings))
 }
 
-/// A version as clients see it. `until` is missing in the present one; `object` is, where nobody knows it any more.
-fn told(version: Version) -> Value {
-    let mut told = point(version.from);
-    told["by"] = version.by.into();
+/// Renders a version. The current one has no `until`, and one whose content was not retained has no `object`.
+fn render_version(version: Version) -> Value {
+    let mut render_version = point(version.from);
+    render_version["by"] = version.by.into();
     if let Some(until) = version.until {
-        told["until"] = point(until);
-        told["until"]["by"] = version.ended_by.into();
+        render_version["until"] = point(until);
+        render_version["until"]["by"] = version.ended_by.into();
     }
     if let Some(object) = version.object {
-        told["object"] = object;
+        render_version["object"] = object;
     }
-    told
+    render_version
 }
 
 fn point(point: Point) -> Value {

@@ -1,7 +1,7 @@
-//! Who has shown a certificate of the cluster's authority, or a token of the cluster.
+//! The identity of a client with a certificate or a token of this cluster.
 //!
-//! A client's certificate names it, as in Kubernetes: the common name is the user, organisations are its groups. As whom a request is judged
-//! is in `user`, and what that one may do in `authorize`.
+//! As in Kubernetes, a certificate's common name is the user, and its organizations are the groups. The effective user
+//! is in `user`, and its permissions are in `authorize`.
 
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -11,16 +11,17 @@ use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
 use phalanx_objects::AccountUser;
 
-/// May do everything, in any cluster.
+/// The group that may do everything, in any cluster.
 pub(super) const MASTERS: &str = "system:masters";
-/// The cluster's own machines, servers too: what those need beyond a node's rights they have from their store and over the transport.
+/// The group of the cluster's machines, including servers. Servers need no further API permissions, because they use
+/// their store and the transport.
 pub(super) const NODES: &str = "system:nodes";
-/// Every ServiceAccount.
+/// The group of all service accounts.
 pub(super) const ACCOUNTS: &str = "system:serviceaccounts";
-/// What the name of a node's user begins with.
+/// The prefix of a node's user name.
 pub(super) const NODE_USER: &str = "system:node:";
 
-/// A client whose certificate the cluster's authority signed, or who bears a token of the cluster.
+/// A client with a certificate from the cluster's CA, or with a token of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub user: String,
@@ -28,7 +29,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// From the leaf of a verified chain; `None` when it names nobody.
+    /// Reads the leaf of a verified chain; `None` if it names no user.
     pub fn of_certificate(leaf: &CertificateDer<'_>) -> Option<Identity> {
         let (_, certificate) = X509Certificate::from_der(leaf.as_ref()).ok()?;
         let subject = certificate.subject();
@@ -37,7 +38,7 @@ impl Identity {
         (!user.is_empty()).then_some(Identity { user, groups })
     }
 
-    /// The bearer of a token, named as in Kubernetes.
+    /// The identity of a service account, named as in Kubernetes.
     pub fn of_account(account: &AccountUser) -> Identity {
         let AccountUser { namespace, name } = account;
         Identity {
@@ -46,15 +47,15 @@ impl Identity {
         }
     }
 
-    /// Whether everything is allowed, whatever roles say.
+    /// Whether everything is allowed, regardless of roles.
     pub fn is_trusted(&self) -> bool {
         self.groups.iter().any(|group| group == MASTERS)
     }
 
-    /// For paths that are no resource, without a look at roles.
+    /// Authorizes a non-resource URL without consulting roles.
     ///
     /// # Errors
-    /// 403 with Kubernetes' words.
+    /// 403 with the message of Kubernetes.
     pub fn authorize_path(&self, verb: &str, path: &str) -> Result<(), Status> {
         match self.is_trusted() {
             true => Ok(()),

@@ -1,7 +1,7 @@
-//! `Impersonate-User` and its like: what `kubectl --as` sends, so that who may is judged as somebody else. Pure.
+//! Parses `Impersonate-User` and the related headers that `kubectl --as` sends. Pure.
 //!
-//! Must never be ignored: whoever sends it relies on having other rights. Each header asks for a right of its own (verb `impersonate`), as in
-//! Kubernetes; `authorize` looks whether the sender has them.
+//! These headers must never be ignored, because the sender relies on having other permissions. As in Kubernetes, each
+//! header requires its own `impersonate` permission, which `authorize` checks.
 use axum::http::HeaderMap;
 use phalanx_sys::percent;
 
@@ -15,20 +15,20 @@ use super::Identity;
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
 const UID: &str = "impersonate-uid";
-/// A key follows, with what a header's name cannot hold in percent signs.
+/// The prefix of a header with a percent-encoded key of the user's extra data.
 const EXTRA: &str = "impersonate-extra-";
-/// What all of them begin with.
+/// The prefix of all impersonation headers.
 const ANY: &str = "impersonate-";
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
-/// Somebody to be impersonated, and what that needs.
+/// The user to impersonate, and the permissions that this requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Impersonation {
     pub user: User,
     rights: Vec<Right>,
 }
 
-/// To impersonate one name of a resource.
+/// The permission to impersonate one name of a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Right {
     group: &'static str,
@@ -45,17 +45,19 @@ impl Right {
 }
 
 impl Impersonation {
-    /// Whom a request names; `None` when it names nobody.
+    /// Parses the headers; `None` if there are none.
     ///
     /// # Errors
-    /// 400 without a user, or with what is no text.
+    /// 400 if the user is missing or a header is not valid text.
     pub fn of(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
         if !headers.keys().any(|name| name.as_str().starts_with(ANY)) {
             return Ok(None);
         }
         let texts = |name: &str| -> Result<Vec<String>, Status> {
             let texts = headers.get_all(name).iter().map(|value| value.to_str().map(str::to_owned));
-            texts.collect::<Result<_, _>>().map_err(|_| Status::bad_request("a header of the impersonation is no text"))
+            texts
+                .collect::<Result<_, _>>()
+                .map_err(|_| Status::bad_request("an impersonation header is not valid text"))
         };
         let name = texts(USER)?.into_iter().next().filter(|user| !user.is_empty());
         let name = name.ok_or_else(|| Status::bad_request("requested impersonation without impersonating a user"))?;
@@ -69,7 +71,7 @@ impl Impersonation {
                 let namespace = namespace.to_owned();
                 rights.push(Right { namespace: namespace.clone(), ..Right::of("", "serviceaccounts", account) });
                 if user.groups.is_empty() {
-                    // Every account is in these.
+                    // Every service account is in these groups.
                     user.groups = Identity::of_account(&AccountUser { namespace, name: account.to_owned() }).groups;
                 } else {
                     rights.extend(user.groups.iter().map(|group| Right::of("", "groups", group)));
@@ -98,7 +100,7 @@ impl Impersonation {
         Ok(Some(Impersonation { user: user.known(), rights }))
     }
 
-    /// What who sends it must be allowed, all of it.
+    /// The permissions that the sender needs. All are required.
     pub fn asks(&self) -> impl Iterator<Item = Ask<'_>> {
         self.rights.iter().map(|right| Ask::Resource {
             verb: "impersonate",
@@ -123,7 +125,7 @@ mod tests {
         Impersonation::of(&pairs.collect()).map_err(|status| status.http_code())
     }
 
-    /// Who it is, and the rights for it as `resource/subresource namespace name`.
+    /// The user, and the required permissions as `resource/subresource namespace name`.
     fn asked(headers: &[(&'static str, &'static str)]) -> (User, Vec<String>) {
         let found = of(headers).unwrap().unwrap();
         let right = |ask: Ask<'_>| match ask {
@@ -153,7 +155,7 @@ mod tests {
         let (robot, rights) = asked(&[(USER, "system:serviceaccount:default:robot")]);
         assert_eq!(robot.groups, ["system:serviceaccounts", "system:serviceaccounts:default", "system:authenticated"]);
         assert_eq!(rights, ["serviceaccounts/ default robot"]);
-        // Other groups than its own are groups to be asked for.
+        // Explicit groups need their own permission.
         let (_, rights) = asked(&[(USER, "system:serviceaccount:default:robot"), (GROUP, "system:masters")]);
         assert_eq!(rights, ["serviceaccounts/ default robot", "groups/  system:masters"]);
         let (nobody, _) = asked(&[(USER, "system:anonymous")]);

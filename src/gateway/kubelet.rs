@@ -1,7 +1,7 @@
-//! `nodes/NAME/proxy/...`: what a kubelet answers over HTTP of what is used on its node: `stats/summary`, and for Prometheus `metrics/resource`
-//! and `metrics/cadvisor`; what its member counts: `metrics`; which `pods` it has; and `healthz`.
+//! The kubelet endpoints under `nodes/NAME/proxy/`: `stats/summary`, `metrics/resource`, `metrics/cadvisor`, `metrics`,
+//! `pods` and `healthz`.
 //!
-//! Nothing else of a kubelet is there. Called by `proxy`.
+//! No other kubelet endpoint is served. Called by `proxy`.
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -15,16 +15,16 @@ use super::{cadvisor, respond};
 use phalanx_api::{Object, Status};
 use phalanx_sys::metrics::{MEDIA_TYPE as METRICS, quoted};
 
-/// `path`: of the whole request.
+/// `path` is the full request path.
 pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<Response, Status> {
     if wanted.verb != Verb::Get {
         return Err(Status::method_not_allowed());
     }
     gate.registry.get(&wanted.kind, None, &wanted.name).await?;
-    // Behind `api/v1/nodes/NAME/proxy`.
+    // The segments after `api/v1/nodes/NAME/proxy`.
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).skip(5).collect();
     match parts[..] {
-        // Whoever says what it uses is there.
+        // A node that reports its usage is healthy.
         ["healthz"] => gate.node_access.usage(&wanted.name).await.map(|_| respond::of(200, respond::TEXT, "ok")),
         ["stats", "summary"] => Ok(respond::value(200, Encoding::Json, &gate.node_access.summary(&wanted.name).await?)),
         ["metrics", "resource"] => {
@@ -34,7 +34,7 @@ pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<
             let summary = gate.node_access.summary(&wanted.name).await?;
             Ok(respond::of(200, METRICS, cadvisor::metrics(&summary, &pods(gate, &wanted.name).await?)))
         }
-        // Probes are not counted; who asks for them with all else must not take the node for dead.
+        // There are no probe metrics, but a scraper must not get an error and consider the node down.
         ["metrics", "probes"] => Ok(respond::of(200, METRICS, "")),
         ["pods"] => {
             let pods = pods(gate, &wanted.name).await?;
@@ -44,7 +44,7 @@ pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<
         ["metrics"] => {
             let (figures, summary) =
                 tokio::join!(gate.node_access.figures(&wanted.name), gate.node_access.summary(&wanted.name));
-            // Who does not say what is used has still counted.
+            // Serve the member's metrics even if the usage summary is unavailable.
             let of_volumes = summary.map(|summary| volumes(&summary)).unwrap_or_default();
             Ok(respond::of(200, METRICS, figures? + &of_volumes))
         }
@@ -52,14 +52,14 @@ pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<
     }
 }
 
-/// Those of a node.
+/// The pods of a node.
 async fn pods(gate: &Gate, node: &str) -> Result<Vec<Object>, Status> {
     let pods = gate.registry.kinds().by_resource("", "v1", "pods").ok_or_else(Status::unknown_resource)?;
     let there = Query::parse(Some(&format!("fieldSelector=spec.nodeName%3D{node}")));
     Ok(gate.registry.list(pods, None, &list_options(pods, &there)?).await?.items)
 }
 
-/// Who is measured.
+/// The subject of a metric.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Of {
     Container,
@@ -67,7 +67,7 @@ enum Of {
     Pod,
 }
 
-/// Name, explanation, type, whose, and where it stands in the summary. Names and words are a kubelet's.
+/// Name, help text, type, subject, and the JSON pointer into the summary. Names and help texts are the kubelet's.
 const FAMILIES: [(&str, &str, &str, Of, &str); 7] = [
     (
         "container_cpu_usage_seconds_total",
@@ -146,17 +146,17 @@ fn metrics(summary: &Value) -> String {
             # TYPE resource_scrape_error gauge\nresource_scrape_error 0\n"
 }
 
-/// Of a volume that was claimed: name, explanation, and where it stands in the summary.
+/// Name, help text and summary field of each metric of a claimed volume.
 const OF_VOLUMES: [(&str, &str, &str); 6] = [
-    ("kubelet_volume_stats_available_bytes", "Bytes that are free in the volume", "availableBytes"),
-    ("kubelet_volume_stats_capacity_bytes", "Bytes that the volume holds", "capacityBytes"),
-    ("kubelet_volume_stats_inodes", "Inodes that the volume holds", "inodes"),
-    ("kubelet_volume_stats_inodes_free", "Inodes that are free in the volume", "inodesFree"),
-    ("kubelet_volume_stats_inodes_used", "Inodes that are used in the volume", "inodesUsed"),
-    ("kubelet_volume_stats_used_bytes", "Bytes that are used in the volume", "usedBytes"),
+    ("kubelet_volume_stats_available_bytes", "Available bytes in the volume", "availableBytes"),
+    ("kubelet_volume_stats_capacity_bytes", "Capacity of the volume in bytes", "capacityBytes"),
+    ("kubelet_volume_stats_inodes", "Total inodes in the volume", "inodes"),
+    ("kubelet_volume_stats_inodes_free", "Free inodes in the volume", "inodesFree"),
+    ("kubelet_volume_stats_inodes_used", "Used inodes in the volume", "inodesUsed"),
+    ("kubelet_volume_stats_used_bytes", "Used bytes in the volume", "usedBytes"),
 ];
 
-/// How full claims are, as a kubelet tells it. Several pods may have the same.
+/// The usage of each claim, in the kubelet's format. Several pods may share a claim.
 fn volumes(summary: &Value) -> String {
     let all = |of: &Value, field: &str| of[field].as_array().cloned().unwrap_or_default();
     let mut claims = BTreeMap::new();
@@ -178,7 +178,7 @@ fn volumes(summary: &Value) -> String {
     text
 }
 
-/// What stands there, in seconds where it is a time.
+/// The number at a JSON pointer. Times are converted to seconds.
 pub(super) fn number(of: &Value, place: &str) -> Option<f64> {
     match of.pointer(place)? {
         time @ Value::String(_) => second(time).map(|second| second as f64),
@@ -187,7 +187,7 @@ pub(super) fn number(of: &Value, place: &str) -> Option<f64> {
     }
 }
 
-/// A time as seconds since 1970.
+/// Converts a timestamp to seconds since the epoch.
 pub(super) fn second(time: &Value) -> Option<i64> {
     Some(time.as_str()?.parse::<jiff::Timestamp>().ok()?.as_second())
 }
@@ -223,7 +223,7 @@ mod tests {
         };
         let container = used(json!({"name": "web", "startTime": "1970-01-01T00:00:02Z"}));
         let pod = used(json!({"podRef": {"name": "p", "namespace": "d", "uid": "u"}, "containers": [container]}));
-        // One that has not begun.
+        // A pod that has not started.
         let new = json!({"podRef": {"name": "new", "namespace": "d", "uid": "v"}, "containers": []});
         let text = metrics(&json!({"node": used(json!({})), "pods": [pod, new]}));
         for line in [

@@ -1,7 +1,7 @@
-//! What comes to the port of a kubelet, where monitoring asks each node: 10250. Nodes carry such connections to a server, and this one answers
-//! as it does below `/api/v1/nodes/NAME/proxy`, by the same rights.
+//! Serves the kubelet port, 10250, which monitoring systems scrape on each node. Nodes forward such connections to a
+//! server, which handles them like `/api/v1/nodes/NAME/proxy`, with the same authorization.
 //!
-//! Must never answer for anything that is not below that path. Given out by `server`, used by `cluster`.
+//! Must never serve anything outside that path. Created by `server`, used by `cluster`.
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -21,17 +21,17 @@ use super::respond;
 use super::routes::{self, Gate, Peer};
 use super::server::{End, connection};
 
-/// Answers in the place of the kubelets of all nodes.
+/// Serves the kubelet API on behalf of all nodes.
 #[derive(Clone)]
 pub struct Kubelets {
     pub(super) gate: Arc<Gate>,
     pub(super) tls: Certificates,
     pub(super) end: End,
-    /// Apart from the server's own connections: anybody may come to a node.
+    /// A limit separate from the server's own connections, because anyone can connect to a node.
     pub(super) room: Arc<Semaphore>,
 }
 
-/// Of one node: the path below which it is asked.
+/// The proxy path of one node.
 #[derive(Clone)]
 struct Kubelet {
     gate: Arc<Gate>,
@@ -39,7 +39,7 @@ struct Kubelet {
 }
 
 impl Kubelets {
-    /// Answers a connection to a node until it ends. `client`: who has made it, as the node says. Not `async`, so that what answers is compiled here.
+    /// Serves a connection to a node until it closes. `client` is the peer address that the node reports.
     pub fn serve<'a>(
         &'a self,
         node: &'a str,
@@ -56,12 +56,12 @@ impl Kubelets {
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) {
         let Ok(_place) = self.room.try_acquire() else {
-            return tracing::debug!(%client, node, "too many connections to kubelets: one more is cut off");
+            return tracing::debug!(%client, node, "too many kubelet connections; closing a new one");
         };
         let root = format!("/api/v1/nodes/{}/proxy", percent::encode(node)).into();
         let router = Router::new().fallback(answer).with_state(Kubelet { gate: Arc::clone(&self.gate), root });
         if let Err(error) = connection(stream, client, self.tls.clone(), router, self.end.clone()).await {
-            tracing::debug!(%client, node, error = in_one_line(&*error), "a connection to a kubelet ended badly");
+            tracing::debug!(%client, node, error = in_one_line(&*error), "a kubelet connection failed");
         }
     }
 }

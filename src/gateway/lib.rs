@@ -1,41 +1,42 @@
-//! The HTTPS face: Kubernetes' REST API for any client, over the registry.
+//! The API server: the Kubernetes REST API over HTTPS, on top of the object registry.
 //!
 //! ```text
-//!   server      TLS, connections, who is asking (client certificate); certificates: changed while it runs; unread: bodies of what is refused
+//!   server      TLS, connections and client certificates; certificates: replaced at runtime; unread: drains unread
+//!   bodies
 //!     │
-//!   routes      path and method -> what is wanted (request); as whom (user, impersonation); how many at once; granted: which of these answers
-//!     ├── origin      whose page asks, where a browser shows a certificate
-//!     ├── flow        whose requests are answered now, and whose wait
-//!     ├── lasting     what goes on for long, and ends with the right to it
-//!     ├── audit       what is asked, in a log, by a policy
-//!     ├── authorize   who may: administrators, nodes for their pods (node_authorizer), everybody by roles (rbac)
-//!     ├── bearer      whose token it is: an account's, a joining machine's, or one of another issuer (oidc)
-//!     ├── documents   version, discovery, OpenAPI; openid: who signs the tokens of ServiceAccounts
-//!     ├── health      can this server answer
-//!     ├── process     what this server counts and uses, its `requests` among that
-//!     ├── state       what all objects tell Prometheus
-//!     ├── console     the pages of the console
-//!     ├── reviews     who is it, and what may they do
-//!     ├── resources   get list create update patch delete of any kind
-//!     ├── watch       events as a stream of lines
-//!     ├── past        the same objects as they were
-//!     ├── why         what stands in an object's way
-//!     ├── logs        a container's output from its node
-//!     ├── proxy       HTTP to pods, services and nodes; kubelet: what a kubelet says of its node at length, cadvisor: of its containers;
-//!     │               kubelets: the same for who asks each node
-//!     ├── aggregation the API servers of others, by APIServices
-//!     ├── metrics     metrics.k8s.io: what nodes and pods use, asked of the nodes
-//!     └── connect     into a pod: exec, attach, portforward, over WebSocket and SPDY
-//!   carried     what policies and webhooks are asked of requests that write no object
-//!   callout     the way to webhooks
-//!   endpoints   who is behind a Service
-//!   negotiate   Accept: JSON, YAML, Table, PartialObjectMetadata; protobuf: for who takes nothing else; compress: long answers; pretty: for people
+//!   routes      request: parses the URL; user, impersonation: the effective user; dispatch: selects the handler
+//!     ├── origin        cross-origin checks for browsers with a client certificate
+//!     ├── flow          API Priority and Fairness
+//!     ├── long_running  ends long-running requests when their credentials are revoked
+//!     ├── audit         the audit log
+//!     ├── authorize     administrators, nodes (node_authorizer) and roles (rbac)
+//!     ├── bearer        service account, bootstrap and OIDC (oidc) tokens
+//!     ├── documents     version, discovery, OpenAPI; openid: discovery of the service account issuer
+//!     ├── health        /livez, /readyz, /healthz
+//!     ├── process       this server's metrics, including those of `requests`
+//!     ├── state         metrics about the state of objects
+//!     ├── console       the console's static files
+//!     ├── reviews       token and access reviews
+//!     ├── resources     get, list, create, update, patch and delete for any kind
+//!     ├── watch         streams of events
+//!     ├── history       past states of objects
+//!     ├── why           explains what blocks an object
+//!     ├── logs          container logs, from the node
+//!     ├── proxy         HTTP to pods, services and nodes; kubelet, cadvisor: the kubelet's endpoints;
+//!     │                 kubelets: the same on each node's port
+//!     ├── aggregation   extension API servers (APIServices)
+//!     ├── metrics       metrics.k8s.io: the usage of nodes and pods
+//!     └── connect       exec, attach and portforward, over WebSocket and SPDY
+//!   connect_admission   admission for requests that write no object
+//!   callout     the webhook client
+//!   endpoints   resolves a Service to its endpoints
+//!   negotiate   Accept: JSON, YAML, Table, PartialObjectMetadata; protobuf, compress, pretty: response encodings
 //!   messages    watches and logs over a WebSocket, for browsers
 //! ```
 //!
-//! It knows no kind by name, except where Kubernetes' URLs do (namespaces, pod logs, bindings, metrics) and where it says what nodes may
-//! (`node_authorizer`), and of the cluster's state it holds the roles, the rules of `flow` and the APIs of others alone. Nobody without a certificate
-//! of the cluster's authority or a token gets anything but health, the joining of machines and the console's pages, which hold nothing.
+//! This crate refers to specific kinds only where the Kubernetes URLs do (namespaces, pod logs, bindings, metrics) and
+//! in `node_authorizer`. Of the cluster's state it caches only roles, flow control objects and APIServices. Without a
+//! certificate or a token, a client can only check health, join a machine, and load the console's static files.
 #![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
@@ -118,10 +119,10 @@ pub use oidc::{AuthenticationError, Issuers};
 pub use process::process_metrics;
 pub use server::{GatewayHandle, Loop, StartError};
 
-/// Bytes that arrive in pieces; an error is told as text, as Kubernetes does it in a stream that has begun.
+/// A stream of bytes. As in Kubernetes, an error after the response has started is sent as text.
 pub type ByteStream = Pin<Box<dyn Stream<Item = Result<Bytes, std::io::Error>> + Send>>;
 
-/// Which part of a container's output: the parameters of `pods/NAME/log`.
+/// The parameters of `pods/NAME/log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogRequest {
     pub namespace: String,
@@ -129,7 +130,7 @@ pub struct LogRequest {
     pub uid: String,
     pub container: String,
     pub follow: bool,
-    /// Of the container's run before this one.
+    /// Read the log of the container's previous run.
     pub previous: bool,
     pub tail_lines: Option<u64>,
     pub since_seconds: Option<u64>,
@@ -139,7 +140,7 @@ pub struct LogRequest {
     pub limit_bytes: Option<u64>,
 }
 
-/// A way into a pod.
+/// A request to connect to a pod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Way {
     pub namespace: String,
@@ -148,48 +149,48 @@ pub struct Way {
     pub to: Destination,
 }
 
-/// What of a pod is connected to.
+/// What a connection into a pod leads to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Destination {
     /// A new command in a container.
     Exec { container: String, request: ExecRequest },
     /// The main process of a container.
     Attach { container: String, stdin: bool },
-    /// On its loopback interface, as forwarded ports are.
+    /// A port on the pod's loopback interface, as for port forwarding.
     Port(u16),
-    /// At its address, as others in the cluster reach it.
+    /// A port on the pod's IP address, as other pods reach it.
     Address(u16),
 }
 
-/// What comes from a pod, and what goes to it. Dropping either before its end breaks the connection off.
+/// The streams from and to a pod. Dropping either before its end aborts the connection.
 pub type Streams = (Output, Input);
 
-/// The way to the machines that run pods.
+/// Access to the nodes that run pods.
 #[async_trait]
 pub trait NodeAccess: Send + Sync + 'static {
-    /// A container's output.
+    /// Streams a container's log.
     async fn logs(&self, node: &str, request: LogRequest) -> Result<ByteStream, Status>;
 
-    /// Connects to a pod. For ports the streams are their bytes; for a container they carry the frames of `runtime::attach`, whose last
-    /// is a [`Status`], also when the command could not be started.
+    /// Connects to a pod. For a port, the streams carry raw bytes. For a container, they carry the frames of
+    /// `runtime::attach`, the last of which is a [`Status`], even if the command could not be started.
     async fn open(&self, node: &str, way: Way) -> Result<Streams, Status>;
 
-    /// What one machine and its containers use, within a bounded time.
+    /// The resource usage of a node and its containers. Returns within a bounded time.
     async fn usage(&self, node: &str) -> Result<NodeUsage, Status>;
 
-    /// What the machine used within the last hour, as far as it knows.
+    /// The node's usage during the last hour, as far as it was recorded.
     async fn past_usage(&self, node: &str) -> Result<Vec<PastUsage>, Status> {
         let _ = node;
         Ok(Vec::new())
     }
 
-    /// The same at length, in the form of a kubelet's `Summary`.
+    /// The node's detailed usage, as a kubelet `Summary`.
     async fn summary(&self, node: &str) -> Result<serde_json::Value, Status>;
 
     /// The live supervision tree of one machine, below `path`.
     async fn tree(&self, node: &str, path: &str) -> Result<serde_json::Value, Status>;
 
-    /// What one machine's member counts, in Prometheus' text format.
+    /// The node's metrics, in the Prometheus text format.
     async fn figures(&self, node: &str) -> Result<String, Status> {
         let _ = node;
         Err(Status::method_not_allowed())
@@ -205,25 +206,25 @@ pub trait ClusterView: Send + Sync + 'static {
     /// `/phalanx/v1/tree?path=`; an empty path is the whole tree of all machines.
     async fn tree(&self, path: &str) -> Result<serde_json::Value, Status>;
 
-    /// Resolves at once while this server hears from a leader that has a majority, else when it does again.
+    /// Resolves as soon as this server is in contact with a leader that has a quorum.
     async fn in_touch(&self) {}
 
-    /// What this server's member counts, in Prometheus' text format; `None` where there is no more than what the gateway knows.
+    /// This member's metrics, in the Prometheus text format; `None` if there are only the gateway's own.
     async fn figures(&self) -> Option<String> {
         None
     }
 
-    /// `DELETE /phalanx/v1/members/NAME?force=true`: takes a member out of the cluster for good.
+    /// `DELETE /phalanx/v1/members/NAME?force=true`: permanently removes a member from the cluster.
     async fn remove_member(&self, name: &str, force: bool) -> Result<serde_json::Value, Status> {
         let _ = (name, force);
         Err(Status::method_not_allowed())
     }
 }
 
-/// Admits machines; the only request that needs no certificate, since it carries a token.
+/// Admits joining machines. A join request needs no certificate, because it carries a token.
 #[async_trait]
 pub trait JoinHandler: Send + Sync + 'static {
-    /// `POST /phalanx/v1/join`: the body as it came, and from where.
+    /// `POST /phalanx/v1/join`, with the raw body and the peer's address.
     async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<serde_json::Value, Status>;
 }
 
@@ -231,43 +232,43 @@ pub trait JoinHandler: Send + Sync + 'static {
 #[derive(Debug)]
 pub enum Listen {
     Address(SocketAddr),
-    /// A socket that was bound before.
+    /// A socket that is already bound.
     Bound(std::net::TcpListener),
 }
 
-/// An address that several gateways of one machine answer together. Each has the sockets of all, and takes what comes to any of them, so that one
-/// that dies or is frozen is not missed.
+/// An address that several gateways on one machine serve together. Each accepts on the sockets of all, so no connection
+/// is stranded when one dies or freezes.
 pub struct SharedAddress {
     pub address: SocketAddr,
-    /// Listened on only while this is true: a server that is cut off would make clients wait whom others can serve.
+    /// The gateway listens only while this is true. A partitioned server would stall clients that others could serve.
     pub serving: Receiver<bool>,
     pub sockets: Arc<dyn SharedSockets>,
 }
 
-/// What a gateway has of the sockets of a shared address.
+/// Exchanges the sockets of a shared address between gateways.
 #[async_trait]
 pub trait SharedSockets: Send + Sync + 'static {
-    /// Those that others have and this gateway has not; from now on it has them, too.
+    /// Takes the sockets that other gateways have and this one does not have yet.
     async fn take(&self) -> Vec<std::net::TcpListener>;
 
-    /// This gateway has this one, and others may take it. False if it had it before.
+    /// Offers a socket of this gateway to the others. Returns false if it was already offered.
     fn hold(&self, socket: &std::net::TcpListener) -> bool;
 
-    /// This gateway has none any more.
+    /// Releases all sockets of this gateway.
     fn let_go(&self);
 }
 
-/// What the gateway needs.
+/// The required configuration of a gateway.
 pub struct GatewayConfig {
     pub listen: Listen,
-    /// Beside its own.
+    /// An additional address that is shared with other gateways.
     pub shared: Option<SharedAddress>,
     /// Leaf first.
     pub server_cert_chain: Vec<CertificateDer<'static>>,
     pub server_key: PrivateKeyDer<'static>,
-    /// The roots that clients' certificates must come from.
+    /// The CAs for client certificates.
     pub client_ca: Vec<CertificateDer<'static>>,
-    /// `host:port` that discovery tells clients.
+    /// The `host:port` that discovery advertises to clients.
     pub advertise: String,
     pub registry: Registry,
     pub node_access: Arc<dyn NodeAccess>,
@@ -275,26 +276,26 @@ pub struct GatewayConfig {
     pub join: Arc<dyn JoinHandler>,
 }
 
-/// What a gateway may have beside what it needs.
+/// The optional configuration of a gateway.
 #[derive(Default)]
 pub struct Extras {
-    /// Records what is asked.
+    /// The audit log.
     pub audit: Option<Audit>,
-    /// Others whose tokens count.
+    /// The trusted OIDC issuers.
     pub issuers: Option<Issuers>,
-    /// What time strangers have.
+    /// Timeouts for unauthenticated clients.
     pub patience: Patience,
 }
 
-/// How long somebody is waited for who has shown no certificate. By default long enough for the slowest ways.
+/// Timeouts for clients without a certificate. The defaults allow for very slow networks.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
-    /// For a handshake of TLS.
+    /// Timeout for the TLS handshake.
     pub handshake: Duration,
-    /// For the whole request of a machine that joins.
+    /// Timeout for receiving a whole join request.
     pub join: Duration,
-    /// For how long a connection without a certificate lives, unless a valid token came over it. Whoever is unknown may ask for health and join, and
-    /// neither takes longer; one that says nothing must not hold a place.
+    /// The lifetime of a connection without a certificate, unless it presents a valid token. It is enough for a health
+    /// check or a join, and keeps idle connections from holding a slot.
     pub stranger: Duration,
 }
 
@@ -312,23 +313,23 @@ impl Gateway {
     /// Starts serving on the current tokio runtime.
     ///
     /// # Errors
-    /// When the port is taken or the certificates do not fit.
+    /// The port is in use, or the certificates are invalid.
     pub async fn start(config: GatewayConfig) -> Result<GatewayHandle, StartError> {
         server::start(config, system_clock(), Extras::default()).await
     }
 
-    /// The same, with certificates held against another clock.
+    /// Like [`start`](Self::start), but checks certificates against `clock`.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// See [`start`](Self::start).
     pub async fn start_by(config: GatewayConfig, clock: Clock) -> Result<GatewayHandle, StartError> {
         server::start(config, clock, Extras::default()).await
     }
 
-    /// The same, and records what is asked of it.
+    /// Like [`start_by`](Self::start_by), with an audit log.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// See [`start`](Self::start).
     pub async fn start_audited(
         config: GatewayConfig,
         clock: Clock,
@@ -337,10 +338,10 @@ impl Gateway {
         server::start(config, clock, Extras { audit, ..Extras::default() }).await
     }
 
-    /// The same with all that a server may have.
+    /// Like [`start_by`](Self::start_by), with all options.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// See [`start`](Self::start).
     pub async fn start_with(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<GatewayHandle, StartError> {
         server::start(config, clock, extras).await
     }

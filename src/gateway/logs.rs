@@ -1,4 +1,4 @@
-//! `pods/NAME/log`: a container's output, straight from its node, also over a WebSocket.
+//! `pods/NAME/log`: streams a container's log from its node, over HTTP or a WebSocket.
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ pub async fn serve(
             };
             let (piece, ended) = match piece {
                 Ok(piece) => (piece, false),
-                // The answer has begun, so what went wrong can only be told in its text, as Kubernetes does it.
+                // The response has started, so the error can only be appended to its body, as in Kubernetes.
                 Err(error) => (format!("{error}\n").into(), true),
             };
             Some((piece, (output, permit, stopping, ended)))
@@ -79,7 +79,7 @@ pub async fn serve(
     })
 }
 
-/// The container meant: the one named, or the only one beside those that begin before it.
+/// Selects the named container, or else the only one that is not an init container.
 pub fn container(pod: &Object, named: &str) -> Result<String, Status> {
     let names = |field: &str| {
         let containers = pod["spec"][field].as_array().into_iter().flatten();

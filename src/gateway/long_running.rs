@@ -1,19 +1,20 @@
-//! Requests that go on for long: watches, followed logs, connections into pods, and what is behind a proxy. Each ends when its sender is nobody any
-//! more.
+//! Ends long-running requests (watches, followed logs, connections into pods, proxied requests) when their credentials
+//! are revoked.
 //!
 //! ```text
-//!   a certificate   its machine is removed, or its root is trusted no more         ends at once
-//!   a token         the key that has signed it is refused from now on              ends at once
-//!                   the time is over for which an earlier key was still believed   ends within LOOK_EVERY
-//!                   its account, its pod or its Secret is deleted                  ends within LOOK_EVERY
-//!   either          its time is over, or a role lets its user do less than before  goes on, as in Kubernetes
+//!   certificate   its machine is removed, or its root is no longer trusted   ends at once
+//!   token         its signing key is revoked                                 ends at once
+//!                 its retired signing key expires                            ends within CHECK_INTERVAL
+//!                 its account, its pod or its Secret is deleted              ends within CHECK_INTERVAL
+//!   either        it expires, or its user loses a permission                 continues, as in Kubernetes
 //! ```
-//! The last is so since who renews what they show need not begin anew: a command that runs in a pod would be lost. The next request is refused.
-//! What was opened with a token of another issuer (`oidc`) goes on until the gateway stops: before that nobody can change which issuers count, and
-//! that an issuer replaces its keys is usual.
+//! The last rule lets clients renew credentials without reconnecting, which would kill a command in a pod. Their next
+//! request is rejected. A request with an OIDC token continues until the gateway stops, because the trusted issuers
+//! cannot change before then, and issuers rotate their keys routinely.
 //!
-//! What counts is what the sender has shown, also where that one asks as somebody else. One entry each, which goes with the request's place (`flow`):
-//! there are never more than places. Must never be asked about requests that are answered at once. Made by `server`, entered by `routes`.
+//! The sender's own credentials decide, even under impersonation. Each request has one entry, which lives as long as
+//! its `flow` permit, so their number is bounded. Must never be used for short requests. Created by `server`, used by
+//! `routes`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -30,21 +31,20 @@ use super::bearer::{self, Bonds};
 use super::certificates::{Certificates, Client, Clients};
 use super::oidc::Issuers;
 
-/// How often is looked whether the objects are still there with which tokens end, and whether their keys still count. For as long a signature is
-/// believed that was just checked.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often the bound objects and the keys of tokens are rechecked. A verified signature is cached for the same time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// By what the sender of a request has shown who they are.
+/// The credentials that a request presented.
 #[derive(Clone, Copy)]
 pub struct Shown<'a> {
     pub client: Option<&'a Arc<Client>>,
-    /// With a token, if there is no certificate.
+    /// Contains the token, if there is no certificate.
     pub headers: &'a HeaderMap,
 }
 
 enum Proof {
     Certificate(Arc<Client>),
-    /// A token, by that with which it ends.
+    /// A token, represented by what can revoke it.
     Token(Bonds),
 }
 
@@ -64,19 +64,19 @@ impl Proof {
     }
 }
 
-/// What has changed.
+/// A change that may revoke credentials.
 enum News<'a> {
-    /// Certificates of these users count only if they begin after that second.
+    /// Certificates of these users are valid only if they start after the given second.
     Removed(&'a BTreeMap<String, i64>),
-    /// Other roots are trusted.
+    /// The trusted roots have changed.
     Roots(&'a Arc<Clients>),
-    /// These objects are deleted.
+    /// These objects were deleted.
     Gone(&'a HashSet<Tie>),
-    /// Tokens of these keys are believed, and no others.
+    /// Only these token keys are trusted now.
     Keys(&'a HashSet<String>),
 }
 
-/// Whether a request ends because of it.
+/// Whether the change revokes this credential.
 fn ends(proof: &Proof, news: &News<'_>) -> bool {
     match (proof, news) {
         (Proof::Certificate(client), News::Removed(after)) => client.is_removed(after),
@@ -94,7 +94,7 @@ struct Entry {
 
 #[derive(Default)]
 struct Entries {
-    /// How many there have been.
+    /// The number of entries ever created.
     count: u64,
     open: HashMap<u64, Arc<Entry>>,
 }
@@ -104,11 +104,11 @@ struct Shared {
     entries: Mutex<Entries>,
 }
 
-/// Those of one gateway.
+/// The long-running requests of one gateway.
 #[derive(Clone)]
-pub struct Lasting(Arc<Shared>);
+pub struct LongRunning(Arc<Shared>);
 
-/// One of them, until this is dropped.
+/// Keeps a request registered until it is dropped.
 pub struct Stay {
     of: Arc<Shared>,
     number: u64,
@@ -116,7 +116,7 @@ pub struct Stay {
 }
 
 impl Stay {
-    /// Cancelled when it is to end.
+    /// Canceled when the request must end.
     pub fn end(&self) -> &CancellationToken {
         &self.end
     }
@@ -128,15 +128,15 @@ impl Drop for Stay {
     }
 }
 
-impl Lasting {
-    pub fn new(certificates: Certificates) -> Lasting {
-        Lasting(Arc::new(Shared { certificates, entries: Mutex::default() }))
+impl LongRunning {
+    pub fn new(certificates: Certificates) -> LongRunning {
+        LongRunning(Arc::new(Shared { certificates, entries: Mutex::default() }))
     }
 
-    /// Enters a request, which ends with `stopping` at the latest.
+    /// Registers a request. It ends at the latest when `stopping` is canceled.
     ///
     /// # Errors
-    /// 401 for who has shown nothing that counts now.
+    /// 401 if the credentials are no longer valid.
     pub async fn enter(
         &self,
         shown: Shown<'_>,
@@ -153,7 +153,7 @@ impl Lasting {
         };
         let entry = Arc::new(Entry { proof, end: stopping.child_token() });
         let stay = self.keep(Arc::clone(&entry));
-        // Whoever changes that goes through the entries afterwards. What came before is seen here.
+        // A later revocation finds this entry. An earlier one is detected here.
         let counts = match &entry.proof {
             Proof::Certificate(client) => self.0.certificates.counts(client),
             Proof::Token(Bonds { key: None, .. }) => true,
@@ -179,32 +179,32 @@ impl Lasting {
             if ends(&entry.proof, &news) {
                 entry.end.cancel();
             }
-            // To look at a signature takes a while, and there may be very many.
+            // Verifying a signature is slow, and there may be many.
             tokio::task::yield_now().await;
         }
     }
 
-    async fn keep_looking(&self, registry: &Registry) {
+    async fn check_periodically(&self, registry: &Registry) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            self.look(registry).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.check(registry).await;
         }
     }
 
-    /// Ends those by tokens whose keys are refused, each time that the keys have changed.
+    /// Ends the requests whose token key was revoked, each time the keys change.
     async fn follow_keys(&self, registry: &Registry, mut changes: impl Stream<Item = ()> + Unpin) {
         while changes.next().await.is_some() {
-            self.look_at_keys(registry).await;
+            self.check_keys(registry).await;
         }
     }
 
-    async fn look_at_keys(&self, registry: &Registry) {
+    async fn check_keys(&self, registry: &Registry) {
         let open = self.open();
-        // Where nobody has a token there may be no key: who asks for it would make it.
+        // If no request uses a token there may be no key yet, and reading it would create one.
         if open.iter().all(|entry| entry.proof.key().is_none()) {
             return;
         }
-        // What cannot be read now is looked at the next time.
+        // After a failed read, the next check tries again.
         let Ok(believed) = registry.believed_token_keys().await else { return };
         let news = News::Keys(&believed);
         for entry in open.iter().filter(|entry| ends(&entry.proof, &news)) {
@@ -212,19 +212,19 @@ impl Lasting {
         }
     }
 
-    /// Ends those by tokens that have ended with an object, or with the time of their key.
-    async fn look(&self, registry: &Registry) {
-        self.look_at_keys(registry).await;
+    /// Ends the requests whose token is bound to a deleted object or signed by an expired key.
+    async fn check(&self, registry: &Registry) {
+        self.check_keys(registry).await;
         let open = self.open();
-        // Most are of few programs.
+        // Most requests come from a few programs, so check each object once.
         let ties: HashSet<&Tie> = open.iter().flat_map(|entry| entry.proof.ties()).collect();
         let mut gone = HashSet::new();
         for tie in ties {
-            // What cannot be read now is looked at the next time.
+            // After a failed read, the next check tries again.
             if let Ok(false) = registry.is_there(tie).await {
                 gone.insert(tie.clone());
             }
-            // This server's memory answers at once.
+            // Local reads never yield.
             tokio::task::yield_now().await;
         }
         if !gone.is_empty() {
@@ -233,9 +233,13 @@ impl Lasting {
     }
 }
 
-/// Ends what is to end, for as long as the gateway runs. Nothing is missed from now on.
-pub fn follow(lasting: Lasting, registry: Registry, stopping: CancellationToken) -> impl Future<Output = ()> + Send {
-    let (mut roots, mut removed) = lasting.0.certificates.news();
+/// Ends revoked requests for as long as the gateway runs. No change after this call is missed.
+pub fn follow(
+    long_running: LongRunning,
+    registry: Registry,
+    stopping: CancellationToken,
+) -> impl Future<Output = ()> + Send {
+    let (mut roots, mut removed) = long_running.0.certificates.news();
     // After a restart of this loop, apply what changed in between.
     roots.mark_changed();
     removed.mark_changed();
@@ -244,21 +248,21 @@ pub fn follow(lasting: Lasting, registry: Registry, stopping: CancellationToken)
         let by_roots = async {
             while roots.changed().await.is_ok() {
                 let known = roots.borrow_and_update().clone();
-                lasting.heed(News::Roots(&known)).await;
+                long_running.heed(News::Roots(&known)).await;
             }
         };
         let by_removals = async {
             while removed.changed().await.is_ok() {
                 let after = removed.borrow_and_update().clone();
-                lasting.heed(News::Removed(&after)).await;
+                long_running.heed(News::Removed(&after)).await;
             }
         };
         tokio::select! {
             () = stopping.cancelled() => {}
             () = by_roots => {}
             () = by_removals => {}
-            () = lasting.follow_keys(&registry, keys) => {}
-            () = lasting.keep_looking(&registry) => {}
+            () = long_running.follow_keys(&registry, keys) => {}
+            () = long_running.check_periodically(&registry) => {}
         }
     }
 }
@@ -315,7 +319,8 @@ mod tests {
             Arc::new(Client::of(chain[0].clone(), Arc::clone(&known)).unwrap())
         });
 
-        let (lasting, stopping, none) = (Lasting::new(face.clone()), CancellationToken::new(), HeaderMap::new());
+        let (long_running, stopping, none) =
+            (LongRunning::new(face.clone()), CancellationToken::new(), HeaderMap::new());
         let shown = [
             Shown { client: Some(&node), headers: &none },
             Shown { client: Some(&eve), headers: &none },
@@ -324,38 +329,38 @@ mod tests {
         ];
         let mut stays = Vec::new();
         for shown in shown {
-            stays.push(lasting.enter(shown, &registry, None, &stopping).await.unwrap());
+            stays.push(long_running.enter(shown, &registry, None, &stopping).await.unwrap());
         }
         let ended = || stays.iter().map(|stay| stay.end().is_cancelled()).collect::<Vec<_>>();
         registry.replace_token_key(3_600).await.unwrap();
-        lasting.look(&registry).await;
+        long_running.check(&registry).await;
         assert_eq!(ended(), [false; 4], "tokens of the earlier key count for an hour more");
-        lasting.heed(News::Removed(&[("system:node:n1".to_owned(), i64::MAX)].into())).await;
+        long_running.heed(News::Removed(&[("system:node:n1".to_owned(), i64::MAX)].into())).await;
         assert_eq!(ended(), [true, false, false, false]);
         registry.delete(&accounts, Some("default"), "robot", &DeleteOptions::default()).await.unwrap();
-        lasting.look(&registry).await;
+        long_running.check(&registry).await;
         assert_eq!(ended(), [true, false, true, false]);
         let changes = Box::pin(registry.token_key_changes());
         registry.replace_token_key(0).await.unwrap();
         let in_time = tokio::time::timeout(Duration::from_secs(30), stays[3].end().cancelled());
         tokio::select! {
-            () = lasting.follow_keys(&registry, changes) => panic!("there may be yet another key"),
+            () = long_running.follow_keys(&registry, changes) => panic!("there may be yet another key"),
             ended = in_time => ended.expect("it ends at once"),
         }
         assert_eq!(ended(), [true, false, true, true]);
         let (chain, key, roots) = certificates(&Authority::create("next").unwrap());
         face.set(chain, key, &roots).unwrap();
         let known = face.news().0.borrow().clone();
-        lasting.heed(News::Roots(&known)).await;
+        long_running.heed(News::Roots(&known)).await;
         assert_eq!(ended(), [true; 4]);
 
-        // Who comes in the same moment is too late, and nothing is left of anybody.
+        // A request that arrives at the same moment is rejected, and no entry remains.
         for shown in &shown[1..] {
-            let refused = lasting.enter(*shown, &registry, None, &stopping).await.err();
+            let refused = long_running.enter(*shown, &registry, None, &stopping).await.err();
             assert_eq!(refused.map(|status| status.http_code()), Some(401));
         }
         drop(stays);
-        assert!(lasting.open().is_empty());
+        assert!(long_running.open().is_empty());
         store.shutdown().await;
     }
 }

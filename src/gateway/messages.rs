@@ -1,6 +1,6 @@
-//! An answer that goes on for a while, as messages of a WebSocket: browsers have no other way to read one as it comes.
+//! Sends a streaming response as WebSocket messages, so that browsers can read it incrementally.
 //!
-//! The protocols are those of kube-apiserver's `wsstream`. Must never take anything from the client but its good-bye.
+//! The protocols are those of kube-apiserver's `wsstream`. Must never accept anything from the client except a close.
 
 use std::future::ready;
 use std::pin::pin;
@@ -22,7 +22,7 @@ const WEB_SOCKET: &[u8] = b"websocket";
 const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
 
-/// What becomes of the pieces of an answer.
+/// How the response's chunks become messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Binary,
@@ -31,17 +31,17 @@ enum Form {
     Lines,
 }
 
-/// A client that wants messages.
+/// A client that requested a WebSocket.
 pub struct Messages {
     upgrade: WebSocketUpgrade,
     form: Form,
 }
 
 impl Messages {
-    /// For an answer of any bytes. `None`: the client wants plain HTTP.
+    /// Negotiates a WebSocket for a byte stream. Returns `None` if the client wants plain HTTP.
     ///
     /// # Errors
-    /// 400 when it speaks none of the protocols, or no WebSocket after all.
+    /// 400 if the client supports none of the protocols, or the upgrade request is invalid.
     pub async fn of_bytes(head: &mut Parts) -> Result<Option<Messages>, Status> {
         let Some(upgrade) = upgrade(head).await? else { return Ok(None) };
         let upgrade = upgrade.protocols([BINARY, BASE64]);
@@ -54,10 +54,11 @@ impl Messages {
         Ok(Some(Messages { upgrade, form }))
     }
 
-    /// For an answer of lines, under whatever name the client gives to that. `None`: it wants plain HTTP.
+    /// Negotiates a WebSocket for a stream of lines, accepting any subprotocol name. Returns `None` if the client wants
+    /// plain HTTP.
     ///
     /// # Errors
-    /// 400 when it speaks no WebSocket after all.
+    /// 400 if the upgrade request is invalid.
     pub async fn of_lines(head: &mut Parts) -> Result<Option<Messages>, Status> {
         let Some(mut upgrade) = upgrade(head).await? else { return Ok(None) };
         let first = upgrade.requested_protocols().next().cloned();
@@ -67,10 +68,10 @@ impl Messages {
         Ok(Some(Messages { upgrade, form: Form::Lines }))
     }
 
-    /// Sends the pieces until they end or the client goes.
+    /// Sends the chunks until they end or the client disconnects.
     pub fn answer(self, pieces: impl Stream<Item = Bytes> + Send + 'static) -> Response {
         let form = self.form;
-        // An empty one first tells that the answer has begun.
+        // An empty first message signals that the response has started.
         let pieces = futures::stream::once(ready(Bytes::new())).chain(pieces);
         let messages = pieces.flat_map(move |piece| futures::stream::iter(messages(form, &piece)));
         self.upgrade.on_upgrade(|socket| async move {
@@ -99,13 +100,13 @@ impl Messages {
     }
 }
 
-/// The WebSocket that is asked for, if one is.
+/// The requested WebSocket upgrade, if any.
 async fn upgrade(head: &mut Parts) -> Result<Option<WebSocketUpgrade>, Status> {
     if !head.headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(WEB_SOCKET)) {
         return Ok(None);
     }
     let upgrade = WebSocketUpgrade::from_request_parts(head, &()).await;
-    upgrade.map(Some).map_err(|why| Status::bad_request(format!("this is no WebSocket: {}", why.body_text())))
+    upgrade.map(Some).map_err(|why| Status::bad_request(format!("invalid WebSocket request: {}", why.body_text())))
 }
 
 fn messages(form: Form, piece: &Bytes) -> Vec<Message> {

@@ -1,11 +1,11 @@
-//! `metrics.k8s.io`: what nodes and pods use now, as `kubectl top` asks for it.
+//! `metrics.k8s.io`: the current usage of nodes and pods, as shown by `kubectl top`.
 //!
 //! ```text
-//! objects that are asked for (registry: names, labels, where they run) ──▶ their nodes, all at once ──▶ NodeMetrics, PodMetrics
+//! requested objects (names, labels, nodes) ──▶ their nodes, queried concurrently ──▶ NodeMetrics, PodMetrics
 //! ```
-//! Nothing of it is stored. A node that does not answer in time is left out, with its pods, and keeps nobody waiting for the others. One that is
-//! asked for alone tells of its last hour where `?past=true` wants that, which Kubernetes does not know.
-//! Called by `routes`.
+//! Nothing is stored. A node that does not respond in time is omitted along with its pods, and does not delay the
+//! others. A request for one node with `?past=true`, a Phalanx extension, also returns its last hour. Called by
+//! `routes`.
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const PAST: &str = "past";
 const NODES: &str = "nodes";
 const PODS: &str = "pods";
 
-/// The kinds of a registry, and those that are measured. They are found like the objects that they are about.
+/// Adds the metrics kinds, which are selected like the objects that they describe.
 pub fn beside(kinds: &Kinds) -> Arc<Kinds> {
     let measured = [(NODES, "NodeMetrics"), (PODS, "PodMetrics")].into_iter().filter_map(|(plural, kind)| {
         let about = kinds.by_resource("", "v1", plural)?;
@@ -62,7 +62,7 @@ pub async fn serve(
         let measured = measure(gate, kind, &[object]).await.pop();
         let mut measured = measured.ok_or_else(|| Status::not_found(kind, &wanted.name))?;
         if kind.plural == NODES && query.flag(PAST) {
-            // A node of an earlier version keeps none.
+            // Nodes of earlier versions keep no history.
             let past = gate.node_access.past_usage(&wanted.name).await.unwrap_or_default();
             let moment = |of: &PastUsage| json!({"timestamp": meta::time(of.at), "usage": quantities(of.usage)});
             measured[PAST] = past.iter().map(moment).collect();
@@ -75,7 +75,7 @@ pub async fn serve(
     Ok(respond::value(200, form.encoding, &form.list(kind, measured, &page)))
 }
 
-/// What those of the objects use that run on nodes that answer.
+/// The metrics of those objects whose nodes respond.
 async fn measure(gate: &Gate, kind: &Kind, objects: &[Object]) -> Vec<Object> {
     let place = |object: &Object| match kind.plural.as_str() {
         NODES => meta::name(object).to_owned(),
@@ -86,7 +86,7 @@ async fn measure(gate: &Gate, kind: &Kind, objects: &[Object]) -> Vec<Object> {
         match gate.node_access.usage(&node).await {
             Ok(usage) => Some((node, usage)),
             Err(error) => {
-                tracing::debug!(%node, error = error.message, "a node does not say what it uses");
+                tracing::debug!(%node, error = error.message, "cannot get the usage of a node");
                 None
             }
         }
@@ -114,7 +114,7 @@ async fn measure(gate: &Gate, kind: &Kind, objects: &[Object]) -> Vec<Object> {
         let containers: Vec<Value> =
             own.map(|of| json!({"name": of.container, "usage": quantities(of.usage)})).collect();
         metrics["containers"] = containers.into();
-        // Nothing of it runs, or nothing that can be measured.
+        // Omit a pod without any running, measurable container.
         metrics["containers"].as_array().is_some_and(|containers| !containers.is_empty()).then_some(metrics)
     };
     objects.iter().filter_map(measured).collect()

@@ -1,7 +1,7 @@
-//! Content negotiation: in which form an answer goes out.
+//! Content negotiation.
 //!
-//! JSON for nearly all (clients that prefer protobuf list JSON too); YAML when asked; Tables and bare metadata for objects. Protobuf is made of JSON, by
-//! `protobuf`.
+//! Nearly all responses are JSON, which clients that prefer protobuf also accept. YAML, Tables and bare metadata are
+//! served on request. `protobuf` converts from the JSON.
 
 use axum::http::{HeaderMap, header};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ pub enum Encoding {
     Yaml,
 }
 
-/// The form of an answer.
+/// The negotiated form of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Form {
     pub view: View,
@@ -50,7 +50,7 @@ pub struct Clause<'a> {
     pub version: &'a str,
 }
 
-/// The clauses of `Accept` in the order they stand; Kubernetes' clients put what they prefer first.
+/// The clauses of `Accept` in their given order. Kubernetes clients list their preference first.
 pub fn clauses(accept: &str) -> impl Iterator<Item = Clause<'_>> {
     accept.split(',').map(|clause| {
         let mut parts = clause.split(';').map(str::trim);
@@ -67,7 +67,7 @@ pub fn clauses(accept: &str) -> impl Iterator<Item = Clause<'_>> {
     })
 }
 
-/// The parameter for tables whose rows say no more of their objects than who they are.
+/// The parameter for tables whose rows contain only the identity of each object.
 const BRIEF: &str = "brief";
 
 /// The `Accept` header; empty when there is none.
@@ -75,17 +75,17 @@ pub fn accept(headers: &HeaderMap) -> &str {
     headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// The form for an answer that holds objects.
+/// Negotiates the form of a response that contains objects.
 ///
 /// # Errors
-/// 406 when the client takes nothing that is served.
+/// 406 if the client accepts none of the served media types.
 pub fn form(headers: &HeaderMap, query: &Query) -> Result<Form, Status> {
     let include = IncludeObject::parse(query.text("includeObject"))
         .ok_or_else(|| Status::bad_request("includeObject: must be None, Metadata or Object"))?;
     let mut form = Form {
         view: View::Whole,
         encoding: Encoding::Json,
-        // A parameter of its own: servers that do not know it send more.
+        // A separate parameter, so that servers that do not support it simply send more.
         include: if include == IncludeObject::Metadata && query.flag(BRIEF) {
             IncludeObject::Identity
         } else {
@@ -113,7 +113,7 @@ pub fn form(headers: &HeaderMap, query: &Query) -> Result<Form, Status> {
     views.next().map(|view| Form { view, ..form }).ok_or_else(not_acceptable)
 }
 
-/// How a clause wants to see objects, if that is served.
+/// The view that a clause requests, if it is supported.
 fn view(clause: &Clause<'_>) -> Option<View> {
     let known_group = clause.group.is_empty() || clause.group == "meta.k8s.io";
     let beta = clause.version == "v1beta1";
@@ -139,7 +139,7 @@ fn not_acceptable() -> Status {
 }
 
 impl Form {
-    /// Whether objects of a kind go out as the store has them.
+    /// Whether objects of this kind can be sent exactly as stored.
     pub fn is_as_stored(&self, kind: &Kind) -> bool {
         self.view == View::Whole && self.encoding == Encoding::Json && Registry::shows_as_stored(kind)
     }
@@ -183,7 +183,7 @@ impl Form {
             });
         }
         for object in &mut items {
-            // Go's typed lists carry the type once, for all. Those of custom kinds have it with each object.
+            // Go's typed lists state the type once. Lists of custom kinds repeat it in each object.
             if let Some(object) = object.as_object_mut().filter(|_| kind.custom.is_none()) {
                 object.remove("kind");
                 object.remove("apiVersion");
@@ -197,7 +197,7 @@ impl Form {
         })
     }
 
-    /// A bookmark in this form: nothing but a revision.
+    /// A bookmark in this form. It contains only a revision.
     pub fn bookmark(&self, kind: &Kind, bookmark: Object) -> Value {
         match self.view {
             View::Whole => bookmark,
@@ -214,7 +214,7 @@ impl Form {
         self.of_version(table(kind, items, self.now, self.include, list))
     }
 
-    /// A table under the version that was asked for.
+    /// Sets a table's API version to the requested one.
     fn of_version(&self, mut rows: Value) -> Value {
         if self.view == (View::Table { beta: true }) {
             rows["apiVersion"] = meta_version(true).into();
@@ -234,12 +234,12 @@ fn metadata_of_list(list: &ListMeta<'_>) -> Value {
     metadata
 }
 
-/// What stands before the objects in the text of a list.
+/// The JSON text before the items of a list.
 pub fn head_of_list(kind: &Kind) -> String {
     format!("{{\"apiVersion\":\"{}\",\"items\":[", kind.api_version())
 }
 
-/// What stands behind them.
+/// The JSON text after the items of a list.
 pub fn tail_of_list(kind: &Kind, list: &ListMeta<'_>) -> String {
     format!("],\"kind\":\"{}\",\"metadata\":{}}}", kind.list_kind(), metadata_of_list(list))
 }

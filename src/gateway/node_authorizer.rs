@@ -1,16 +1,16 @@
-//! What a node may ask for over HTTPS: Kubernetes' node authoriser. Pure.
+//! The Kubernetes node authorizer: which API requests a node may make. Pure.
 //!
-//! Must never answer for the content of a write, which `control::restriction` judges. What depends on the pods of the node is
-//! returned as a condition, which `authorize` looks up.
+//! It never inspects the content of a write; `NodeRestriction` does that. A decision that depends on the node's pods is
+//! returned as a condition, which `authorize` evaluates.
 use super::request::{ResourceRequest, Verb};
 use phalanx_agent_api::references::Referred;
 use phalanx_api::FieldSelector;
 
-/// Where nodes have their Leases.
+/// The namespace of node Leases.
 const LEASES: &str = "kube-node-lease";
 
-/// What every node may: group, resource and verbs. `system:node` has these in Kubernetes, and `system:node-proxier` the slices and the lists
-/// of endpoints: a node is the proxy of its services, too.
+/// What every node may do: group, resource and verbs. These are the rules of `system:node`, plus the endpoint rules of
+/// `system:node-proxier`, because a node is also its own service proxy.
 const EVERYBODY: [(&str, &str, &[Verb]); 5] = [
     ("", "endpoints", &[Verb::Get, Verb::List, Verb::Watch]),
     ("", "events", &[Verb::Create, Verb::Update, Verb::Patch]),
@@ -19,22 +19,22 @@ const EVERYBODY: [(&str, &str, &[Verb]); 5] = [
     ("node.k8s.io", "runtimeclasses", &[Verb::Get, Verb::List, Verb::Watch]),
 ];
 
-/// The answer, as far as the request alone tells it.
+/// The decision, as far as it follows from the request alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
     Allowed,
     /// With the reason, which may be empty.
     Refused(String),
-    /// If a pod of the node names this object.
+    /// Allowed if a pod of the node refers to this object.
     Named(Referred, String),
-    /// If a pod of the node uses the claim that has this PersistentVolume.
+    /// Allowed if a pod of the node uses the claim bound to this PersistentVolume.
     Claimed(String),
-    /// If this pod is bound to the node.
+    /// Allowed if this pod is bound to the node.
     Bound(String),
 }
 
-/// The one object that a request is about: by its path, or because a list or a watch selects nothing else. All others do not select: a new
-/// object has no name yet that a right could be limited to, whatever stands in the URL.
+/// The single object that a request targets, from its path or from the field selector of a list or watch. Selectors are
+/// ignored for other verbs: whatever the URL contains, a create has no name that a permission could be limited to.
 pub fn name_of<'a>(request: &'a ResourceRequest, field: &'a FieldSelector) -> &'a str {
     match (request.name.as_str(), request.verb) {
         ("", Verb::List | Verb::Watch) => field.required("metadata.name").unwrap_or_default(),
@@ -72,7 +72,7 @@ pub fn rule(node: &str, request: &ResourceRequest, field: &FieldSelector) -> Rul
             _ if request.namespace.as_deref() != Some(LEASES) => {
                 Rule::Refused(format!("can only access leases in the {LEASES:?} system namespace"))
             }
-            // Its name is in the object.
+            // The name is in the body, which is checked later.
             Verb::Create => Rule::Allowed,
             _ if name == node => Rule::Allowed,
             _ => refused("can only access node lease with the same name as the requesting node"),
@@ -94,7 +94,7 @@ pub fn rule(node: &str, request: &ResourceRequest, field: &FieldSelector) -> Rul
                 refused("can only list/watch pods with spec.nodeName field selector")
             }
             Verb::Get | Verb::List | Verb::Watch => Rule::Bound(name.to_owned()),
-            // Which pods is judged by the object.
+            // The pod itself is checked later.
             Verb::Create | Verb::Delete => Rule::Allowed,
             _ => refused(""),
         },
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
     use phalanx_api::Kinds;
 
-    /// What a line such as `GET pods?watch=1` asks for, and what it selects.
+    /// Parses a line such as `GET pods?watch=1` into a request and its selector.
     fn asked(line: &str) -> (ResourceRequest, FieldSelector) {
         let (method, url) = line.split_once(' ').unwrap();
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
@@ -143,7 +143,7 @@ mod tests {
             ("GET namespaces/a/secrets?fieldSelector=metadata.name%3Ds", "s"),
             ("GET namespaces/a/secrets?watch=1&fieldSelector=metadata.name%3Ds", "s"),
             ("GET namespaces/a/secrets/t?fieldSelector=metadata.name%3Ds", "t"),
-            // Who has all rights on `s` alone makes no others, and deletes none.
+            // Full permissions on `s` alone do not allow creating or deleting other objects.
             ("POST namespaces/a/secrets?fieldSelector=metadata.name%3Ds", ""),
             ("DELETE namespaces/a/secrets?fieldSelector=metadata.name%3Ds", ""),
         ] {

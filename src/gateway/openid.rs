@@ -1,6 +1,7 @@
-//! By what others can believe the tokens of this cluster's ServiceAccounts: the metadata of their issuer, and its public keys.
+//! The discovery document and public keys of the service account issuer, with which other systems verify its tokens.
 //!
-//! For ServiceAccounts, as Kubernetes' ClusterRole `system:service-account-issuer-discovery` has it, and for whom roles name these paths.
+//! Readable by service accounts, as with the ClusterRole `system:service-account-issuer-discovery`, and by users whose
+//! roles name these paths.
 
 use std::net::SocketAddr;
 
@@ -17,13 +18,13 @@ const CONFIGURATION: &str = "/.well-known/openid-configuration";
 const KEYS: &str = "/openid/v1/jwks";
 /// The media type of a set of keys (RFC 7517, section 8.5.1).
 const KEY_SET: &str = "application/jwk-set+json";
-/// How long an answer may be kept; kube-apiserver's own figure.
+/// How long a response may be cached. The same as in kube-apiserver.
 const CACHE: HeaderValue = HeaderValue::from_static("public, max-age=3600");
 
-/// `None` when the path is none of these.
+/// Returns `None` for any other path.
 ///
 /// # Errors
-/// 403 for everybody else.
+/// 403 for other users.
 pub async fn answer(gate: &Gate, user: &User, path: &str) -> Result<Option<Response>, Status> {
     if path != CONFIGURATION && path != KEYS {
         return Ok(None);
@@ -40,7 +41,7 @@ pub async fn answer(gate: &Gate, user: &User, path: &str) -> Result<Option<Respo
     Ok(Some(response))
 }
 
-/// Where the keys are found. An address at which only this machine finds itself is none for pods: they are sent to the service of the API.
+/// The URL of the keys. Pods cannot reach a loopback address, so the API's Service is used in its place.
 fn keys_at(advertise: &str) -> String {
     let is_own = |at: SocketAddr| at.ip().is_loopback() || at.ip().is_unspecified();
     match advertise.parse::<SocketAddr>().is_ok_and(is_own) {

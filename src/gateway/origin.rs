@@ -1,8 +1,8 @@
-//! Whose page asks, where a certificate says who its reader is. Pure; called by `routes`.
+//! Rejects cross-origin requests that authenticate with a client certificate. Pure; called by `routes`.
 //!
-//! A browser shows a certificate to its server for pages of all sites, which could so change the cluster, and run commands in containers: a WebSocket
-//! begins with a GET, and browsers hold none back. A token needs no such rule: it is sent by pages alone that know it. What is only read stays open,
-//! since no page gets to see what another site answers.
+//! A browser presents its certificate for pages of any site. Such a page could change the cluster, or run commands in
+//! containers, because browsers do not restrict cross-origin WebSockets. Tokens need no such rule, because a page must
+//! know a token to send it. Plain reads stay allowed, because a page cannot see a cross-origin response.
 
 use std::net::IpAddr;
 
@@ -11,13 +11,13 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderName, header};
 use phalanx_api::{Reason, Status};
 
-/// What a browser says of the page that asks (W3C's Fetch Metadata). Some say it of no WebSocket.
+/// The browser's statement about the requesting page (W3C Fetch Metadata). Some browsers omit it for WebSockets.
 const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-/// What a page says that hides where it comes from, as any site can.
+/// The origin of a page that hides where it comes from, as any site can.
 const HIDDEN: &str = "null";
 
 /// # Errors
-/// 403 for a page of another site that wants more than to read.
+/// 403 for a cross-origin request other than a plain read.
 pub fn check(head: &Parts) -> Result<(), Status> {
     if head.method.is_safe() && !head.headers.contains_key(header::UPGRADE) {
         return Ok(());
@@ -25,27 +25,27 @@ pub fn check(head: &Parts) -> Result<(), Status> {
     let said = |name: HeaderName| head.headers.get(name).map(|value| value.to_str().unwrap_or(HIDDEN));
     let origin = said(header::ORIGIN);
     let is_own = match (said(SITE), origin) {
-        // True also behind a proxy, whose pages have its name.
+        // This also works behind a proxy, where the origin is the proxy's host.
         (Some(site), _) => site == "same-origin" || site == "none",
         (None, Some(origin)) => {
             let host = head.uri.authority().map(Authority::as_str).or(said(header::HOST));
             is_trusted(origin, host.unwrap_or_default())
         }
-        // No browser.
+        // Not a browser.
         (None, None) => true,
     };
     if is_own {
         return Ok(());
     }
     let message = format!(
-        "pages of {:?} may not use the certificate of their reader: ask with a token instead",
+        "a page from {:?} may not use the browser's client certificate: use a token instead",
         origin.unwrap_or("another site")
     );
     Err(Status { success: false, message, reason: Some(Reason::Forbidden), details: None, code: 403 })
 }
 
-/// Whether a page comes from this server, from a program on its reader's machine (`kubectl proxy`), or from no site at all. Go's WebSockets have to name
-/// some site: Kubernetes' own clients name `http://localhost`.
+/// Whether the origin is this server, a program on the user's machine (`kubectl proxy`), or not a website. Go's
+/// WebSocket client requires an origin, and Kubernetes clients send `http://localhost`.
 fn is_trusted(origin: &str, host: &str) -> bool {
     let (is_secure, site) = match (origin.strip_prefix("https://"), origin.strip_prefix("http://")) {
         (Some(site), _) => (true, site),

@@ -1,6 +1,7 @@
-//! Answers for people: JSON with a line for each field, for who asks by `pretty=true`, with curl, or in the address bar of a browser.
+//! Indents JSON responses for `pretty=true`, curl, and a browser's address bar.
 //!
-//! Only its blanks change, so nothing is read or written anew. Programs, the console's pages among them, get the short form. Called by `routes`.
+//! Only whitespace changes, so the JSON is not parsed. Programs, including the console, get the compact form. Called by
+//! `routes`.
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use axum::response::Response;
@@ -11,26 +12,26 @@ use hyper::body::Body as _;
 use super::request::Query;
 use super::{protobuf, respond};
 
-/// Nobody reads longer ones.
+/// Larger responses are not indented.
 const LEN_MAX: u64 = 4 << 20;
-/// From here on lines begin no further to the right: what is nested a hundred times would be blanks for the most part.
+/// Maximum indentation level. Deeply nested JSON would otherwise be mostly spaces.
 const DEPTH_MAX: usize = 16;
 
-/// Whether a person is likely to read the answer, or asks for that.
+/// Whether the client requests indentation or is probably a person.
 pub fn is_wanted(headers: &HeaderMap, uri: &Uri) -> bool {
     if let Some(query) = uri.query().filter(|query| query.contains("pretty=")) {
         return Query::parse(Some(query)).flag("pretty");
     }
     let text = |name: HeaderName| headers.get(name).map_or(&b""[..], HeaderValue::as_bytes);
     let agent = text(header::USER_AGENT);
-    // A page that asks by itself wants no HTML.
+    // Requests from scripts in a page do not accept HTML.
     agent.starts_with(b"curl") || agent.starts_with(b"Wget") || text(header::ACCEPT).starts_with(b"text/html")
 }
 
-/// The same answer, if it is JSON of this server.
+/// Indents a response if it is JSON from this server.
 pub async fn answer(response: Response) -> Response {
     let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|of| of == respond::JSON);
-    // What has no text, such as that nothing has changed, gets none.
+    // An empty body, such as that of a 304, stays empty.
     let is_short = response.body().size_hint().exact().is_some_and(|length| (1..=LEN_MAX).contains(&length));
     if !is_json || !is_short || protobuf::is_of_others(&response) {
         return response;

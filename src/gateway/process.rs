@@ -1,7 +1,8 @@
-//! `/metrics`: what this server counts, and what its process has used, in Prometheus' text format.
+//! `/metrics`: this server's metrics and process statistics, in the Prometheus text format.
 //!
-//! For whom a role names the path, such as `system:monitoring`. `phalanx bench api` reads the process' part, of other API servers, too, for it has
-//! the names that all such processes have. What the members of other machines count is at `nodes/NAME/proxy/metrics`.
+//! Requires a role that names the path, such as `system:monitoring`. The process metrics have the standard names, so
+//! `phalanx bench api` can read them from other API servers too. The metrics of other members are at
+//! `nodes/NAME/proxy/metrics`.
 
 use std::fmt::Write;
 
@@ -16,10 +17,10 @@ use super::user::User;
 
 const PATH: &str = "/metrics";
 
-/// `None` when the path is another.
+/// Returns `None` for any other path.
 ///
 /// # Errors
-/// 403 for who has no right to it.
+/// 403 if the user lacks permission.
 pub async fn answer(gate: &Gate, user: &User, path: &str) -> Result<Option<Response>, Status> {
     if path != PATH {
         return Ok(None);
@@ -30,7 +31,7 @@ pub async fn answer(gate: &Gate, user: &User, path: &str) -> Result<Option<Respo
     Ok(Some(respond::of(200, MEDIA_TYPE, text)))
 }
 
-/// What this process has used, in Prometheus' text format.
+/// The resource usage of this process, in the Prometheus text format.
 pub fn process_metrics() -> String {
     let pid = std::process::id().cast_signed();
     let stat = proc::stat(pid);
@@ -39,19 +40,16 @@ pub fn process_metrics() -> String {
     text(cpu_ns, proc::resident_bytes(pid), proc::open_files(pid), began_s) + &build()
 }
 
-/// Which version it is, by the name that all parts of Kubernetes tell it.
+/// The version metric, under the name that all Kubernetes components use.
 fn build() -> String {
     let version = discovery::version();
     let labels = [("git_version", "gitVersion"), ("major", "major"), ("minor", "minor"), ("platform", "platform")]
         .map(|(label, field)| format!("{label}={}", quoted(version[field].as_str().unwrap_or_default())));
     let name = "kubernetes_build_info";
-    format!(
-        "# HELP {name} Which version of Kubernetes' API this is.\n# TYPE {name} gauge\n{name}{{{}}} 1\n",
-        labels.join(",")
-    )
+    format!("# HELP {name} The version of the Kubernetes API.\n# TYPE {name} gauge\n{name}{{{}}} 1\n", labels.join(","))
 }
 
-/// What is not known is left out.
+/// Unknown values are omitted.
 fn text(cpu_ns: u64, resident_bytes: u64, open_files: Option<usize>, began_s: Option<f64>) -> String {
     let figures = [
         ("cpu_seconds_total", "counter", "Total user and system CPU time spent in seconds.", Some(cpu_ns as f64 / 1e9)),
@@ -63,7 +61,7 @@ fn text(cpu_ns: u64, resident_bytes: u64, open_files: Option<usize>, began_s: Op
     for (name, kind, help, value) in figures {
         if let Some(value) = value {
             let name = format!("process_{name}");
-            // Writing to a text never fails.
+            // Writing to a `String` never fails.
             let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
         }
     }

@@ -1,5 +1,5 @@
-//! Answers as protobuf, for clients that take nothing else, such as Kubernetes' own for Java. They are made of the JSON that all others get: who takes
-//! either gets JSON, which costs a server less.
+//! Protobuf responses for clients that accept nothing else, such as the official Java client. They are converted from
+//! JSON, so a client that accepts both gets JSON, which is cheaper.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -14,14 +14,14 @@ use super::negotiate::{accept, clauses};
 use super::respond;
 
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
-/// Of a watch.
+/// The media type of a watch.
 pub const EVENTS: &str = "application/vnd.kubernetes.protobuf;stream=watch";
 
-/// On an answer that somebody behind this server has given: it is not touched.
+/// Marks a proxied response, which must not be converted.
 #[derive(Clone)]
 struct OfOthers;
 
-/// Whether a client takes no other form that is served.
+/// Whether the client accepts no other served media type.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
     let mut is_named = false;
     for clause in clauses(accept(headers)) {
@@ -34,18 +34,18 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
     is_named
 }
 
-/// Leaves this answer as it is.
+/// Marks a response as proxied.
 pub fn keep(mut response: Response) -> Response {
     response.extensions_mut().insert(OfOthers);
     response
 }
 
-/// Whether somebody behind this server has given it.
+/// Whether a response is marked as proxied.
 pub fn is_of_others(response: &Response) -> bool {
     response.extensions().get::<OfOthers>().is_some()
 }
 
-/// The same answer as protobuf. What has no such form stays JSON, and says so.
+/// Converts a response to protobuf. One without a protobuf form stays JSON, with that content type.
 pub async fn answer(response: Response) -> Response {
     let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|of| of == respond::JSON);
     if !is_json || is_of_others(&response) || response.body().size_hint().exact().is_none() {
@@ -60,7 +60,7 @@ pub async fn answer(response: Response) -> Response {
     Response::from_parts(head, Body::from(encoded))
 }
 
-/// The events of whole lines of JSON.
+/// Converts complete lines of JSON watch events.
 pub fn events(lines: &[u8]) -> Bytes {
     let lines = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let events = lines.filter_map(|line| serde_json::from_slice::<Value>(line).ok());

@@ -1,13 +1,14 @@
-//! `pods/NAME/proxy/...`, `services/NAME/proxy/...` and `nodes/NAME/proxy/...`: requests of any method for whoever serves HTTP there.
+//! `pods/NAME/proxy/...`, `services/NAME/proxy/...` and `nodes/NAME/proxy/...`: proxies HTTP requests of any method.
 //!
 //! ```text
-//! whom      which pod, and which of its ports, a name such as `https:web:8443` means
-//! exchange  the request and its answer, over `NodeAccess::open`; WebSockets and other upgrades, too
-//! held      the answer's body, and until when it may go on
-//! links     the pages that come back: what leads to the root of the server leads through the proxy
+//! target    resolves a name such as `https:web:8443` to a pod and a port
+//! exchange  sends the request through `NodeAccess::open`, including WebSockets and other upgrades
+//! body      streams the response body until it ends or is revoked
+//! links     rewrites absolute links in HTML responses to go through the proxy
 //! ```
-//! This server connects to pods alone, and over their nodes: never to an address that an object names. What a client has shown to say who it is stays
-//! here. A node's own port is a kubelet's (`kubelet`); its others are those of pods that have them. Called by `routes`.
+//! This server connects only to pods, through their nodes, and never to an address that an object names. The client's
+//! credentials are not forwarded. A node's default port is the kubelet's (`kubelet`); its other ports lead to the pods
+//! that use them. Called by `routes`.
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -42,13 +43,13 @@ use target::Name;
 pub const SUBRESOURCE: &str = "proxy";
 /// Where a kubelet listens.
 const KUBELET_PORT: &str = "10250";
-/// Where clients suppose that this server is, if they do not say.
+/// This server's port, if the client's request names none.
 const HTTPS_PORT: u16 = 443;
-/// What the headers begin with by which API servers of others, and programs like them, learn who asks.
+/// The prefix of the headers from which extension API servers and similar programs read the user.
 pub const REMOTE: &str = "x-remote-";
-/// In which browsers, which cannot set `Authorization` for a WebSocket, send a token.
+/// The subprotocol prefix in which browsers send a token, because they cannot set `Authorization` for a WebSocket.
 pub const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
-/// Which pages of others may read an answer is not for who is behind the proxy to say: they would have this server's name.
+/// CORS headers, which a backend must not control, because they would apply to this server's origin.
 const ABOUT_OTHER_PAGES: [HeaderName; 4] = [
     header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
     header::ACCESS_CONTROL_ALLOW_HEADERS,
@@ -56,22 +57,23 @@ const ABOUT_OTHER_PAGES: [HeaderName; 4] = [
     header::ACCESS_CONTROL_ALLOW_ORIGIN,
 ];
 
-/// A request that is to go on, and who sends it.
+/// A request to proxy, and its sender.
 pub struct Asked {
     pub head: Parts,
     pub body: Body,
     pub client: SocketAddr,
-    /// Its place among all requests, until the answer has gone.
+    /// Its flow control permit, held until the response is complete.
     pub permit: flow::Place,
 }
 
-/// Whether this server answers itself, from what it asks of the node.
+/// Whether this server serves the request itself, on behalf of the kubelet.
 pub fn is_for_kubelet(wanted: &ResourceRequest) -> bool {
     let port = Name::parse(&wanted.name, "").map(|name| name.port);
     wanted.kind.is("", "Node") && matches!(port, Ok("" | KUBELET_PORT))
 }
 
-/// The same request by the name that a kubelet has for the right to it: who may read a node's metrics need not be let into its pods.
+/// The same request with the kubelet's fine-grained subresource, so that reading a node's metrics does not require
+/// access to its pods.
 pub fn by_finer_right(wanted: &ResourceRequest, path: &str) -> Option<ResourceRequest> {
     if wanted.subresource != SUBRESOURCE || wanted.verb != Verb::Get || !is_for_kubelet(wanted) {
         return None;
@@ -81,9 +83,9 @@ pub fn by_finer_right(wanted: &ResourceRequest, path: &str) -> Option<ResourceRe
     Some(ResourceRequest { subresource: right.to_owned(), ..wanted.clone() })
 }
 
-/// What of a request's path is for who is behind the proxy.
+/// The part of the request path that is sent to the backend.
 pub fn path_behind<'a>(wanted: &ResourceRequest, path: &'a str) -> &'a str {
-    // `api/v1/nodes/NAME/proxy`, or that in a namespace.
+    // Skip `api/v1/nodes/NAME/proxy`, or its namespaced equivalent.
     let parts = if wanted.namespace.is_some() { 7 } else { 5 };
     target::split(path, parts).1
 }
@@ -108,14 +110,14 @@ pub async fn serve(gate: Arc<Gate>, wanted: ResourceRequest, asked: Asked) -> Re
             (targets, format!("namespaces/{namespace}/"))
         }
     };
-    // Names that were found, and so nothing that means anything in a page.
+    // These are names of existing objects, so they need no HTML escaping.
     let path = format!("/api/v1/{place}{}/{}/{SUBRESOURCE}", wanted.kind.plural, wanted.name);
     let uri = &asked.head.uri;
     let query = uri.query().map_or_else(String::new, |query| format!("?{query}"));
     let rest = path_behind(&wanted, uri.path()).to_owned();
     let upgrades = upgrade_of(asked.head.version, &asked.head.headers).is_some();
     if rest.is_empty() && !upgrades && matches!(asked.head.method, Method::GET | Method::HEAD) {
-        // Else the relative links of the page would lead beside it.
+        // Without the trailing slash, the page's relative links would resolve outside the proxy.
         return moved(&format!("{path}/{query}"));
     }
     let rest = if rest.is_empty() { "/".to_owned() } else { rest };
@@ -150,7 +152,7 @@ fn kind<'a>(gate: &'a Gate, group: &str, plural: &str) -> Result<&'a Arc<Kind>, 
     gate.registry.kinds().by_resource(group, "v1", plural).ok_or_else(Status::unknown_resource)
 }
 
-/// The pods of a service to try. What else it leads to is no place for whoever may use the proxy, as in Kubernetes.
+/// The pods of a Service to try. As in Kubernetes, the proxy cannot reach endpoints that are not pods.
 async fn of_service(gate: &Gate, namespace: &str, name: Name<'_>) -> Result<Vec<Target>, Status> {
     let places = endpoints::places(&gate.registry, namespace, name.name, name.port).await?;
     let pods = places.into_iter().filter_map(|place| match place {
@@ -161,18 +163,18 @@ async fn of_service(gate: &Gate, namespace: &str, name: Name<'_>) -> Result<Vec<
     if targets.is_empty() { Err(endpoints::nobody(name.name)) } else { Ok(targets) }
 }
 
-/// The pod that has this port of the node.
+/// The pod that uses this port of the node.
 async fn of_node(gate: &Gate, node: &Kind, name: Name<'_>) -> Result<Vec<Target>, Status> {
     gate.registry.get(node, None, name.name).await?;
     let port = name.port.parse::<u16>();
-    let port = port.map_err(|_| Status::bad_request(format!("invalid node request: {:?} is no port", name.port)))?;
+    let port = port.map_err(|_| Status::bad_request(format!("invalid node request: {:?} is not a port", name.port)))?;
     let pods = kind(gate, "", "pods")?;
     let field = FieldSelector::parse(pods, &format!("spec.nodeName={}", name.name))?;
     let options = ListOptions { field, ..ListOptions::default() };
     let pods = gate.registry.list(pods, None, &options).await?;
     match target::on_node(&pods.items, port) {
         Some((pod, inside)) => Ok(vec![Target::of(pod, inside)?]),
-        None => Err(unreached(&format!("no pod of node {} has its port {port}", name.name))),
+        None => Err(unreached(&format!("no pod on node {} uses port {port}", name.name))),
     }
 }
 
@@ -191,7 +193,7 @@ async fn forward(
     head.uri = uri;
     to_pod(&mut head, &host, Origin { client, port: port_of(gate), tls: true }, protocol);
     keep_secrets(&mut head.headers);
-    // What is packed has no links that could be found.
+    // Links cannot be rewritten in a compressed body.
     head.headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     if let Some(host) = head.headers.get(header::HOST).and_then(|host| host.to_str().ok()) {
         page.host = host.to_owned();
@@ -209,21 +211,22 @@ async fn forward(
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(returned(answer.map(|body| held(body, permit, &gate.stopping)), page, is_head));
     }
-    let from_client = from_client.ok_or_else(|| unreached("it changed the protocol, which nobody had asked for"))?;
+    let from_client = from_client.ok_or_else(|| unreached("it switched protocols without being asked to"))?;
     Ok(exchange::switched(answer, from_client, &gate.stopping, permit))
 }
 
-/// The port that clients come to.
+/// The port that clients connect to.
 pub fn port_of(gate: &Gate) -> u16 {
     gate.advertise.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or(HTTPS_PORT)
 }
 
-/// Takes out by what a client has shown this server who it is, as whom it wants to be judged, and whatever would tell others that it is somebody.
+/// Removes the client's credentials, its impersonation headers, and any header that would assert an identity to the
+/// backend.
 pub fn keep_secrets(headers: &mut HeaderMap) {
     headers.remove(header::AUTHORIZATION);
-    // It has been answered here.
+    // This server has already handled it.
     headers.remove(header::EXPECT);
-    // To some servers (CGI, WSGI) `X_Remote_Group` is the same name.
+    // Some servers (CGI, WSGI) treat `X_Remote_Group` as the same header.
     let says_who = |name: &&HeaderName| {
         let name = name.as_str().replace('_', "-");
         ["impersonate-", REMOTE].iter().any(|start| name.starts_with(start))
@@ -237,7 +240,7 @@ pub fn keep_secrets(headers: &mut HeaderMap) {
         let all = protocols.iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
         let others: Vec<&str> = all.map(str::trim).filter(|protocol| !protocol.starts_with(TOKEN_PROTOCOL)).collect();
         headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
-        // These were a header's value before.
+        // These came from a header value, so they are valid in one.
         if let Some(others) = HeaderValue::from_str(&others.join(", ")).ok().filter(|others| !others.is_empty()) {
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
         }
@@ -262,7 +265,7 @@ fn returned(mut answer: Response, at: Page, is_head: bool) -> Response {
     answer.map(|body| page(body, Links::new(at)))
 }
 
-/// Whether the whole of a page comes, as text.
+/// Whether the response is a complete, uncompressed HTML page.
 fn is_page(headers: &HeaderMap) -> bool {
     let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let of = text(header::CONTENT_TYPE);

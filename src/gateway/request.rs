@@ -1,4 +1,4 @@
-//! What a request asks for: Kubernetes' URLs and parameters, taken apart. Pure.
+//! Parses the URLs and parameters of Kubernetes API requests. Pure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +21,15 @@ use super::proxy::SUBRESOURCE as PROXY;
 pub const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Longest name of a field manager; Kubernetes' own limit.
 const MANAGER_BYTES_MAX: usize = 128;
-/// How much of a body that is too large is read and thrown away before the answer; a longer one is cut off.
+/// How much of an oversized body is read and discarded before the response. Beyond this, the connection is closed.
 const DISCARD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A body must have arrived whole within this time (kube-apiserver's `--request-timeout`).
+/// Timeout for receiving a whole body (kube-apiserver's `--request-timeout`).
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Subresources that lead to a pod, a service or a node, which takes its time.
+/// The long-running subresources, which connect to a pod, a service or a node.
 pub const CONNECTS: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
 
-/// Kubernetes' verbs, as authorisation names them.
+/// The Kubernetes verbs, as authorization names them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     Get,
@@ -71,7 +71,7 @@ pub struct ResourceRequest {
 }
 
 impl ResourceRequest {
-    /// Whether somebody else answers than an API server.
+    /// Whether the request connects to a pod, a service or a node.
     pub fn connects(&self) -> bool {
         CONNECTS.contains(&self.subresource.as_str())
     }
@@ -81,7 +81,7 @@ impl ResourceRequest {
 #[derive(Debug)]
 pub enum Target {
     Resource(ResourceRequest),
-    /// Nothing of Kubernetes' API: answered with plain text.
+    /// Not a Kubernetes API path. The 404 is plain text.
     UnknownPath,
 }
 
@@ -116,13 +116,13 @@ impl Query {
         self.0.iter().any(|(key, _)| key == name)
     }
 
-    /// Go's `strconv.ParseBool`, with everything else (and a bare name) true, as Kubernetes' conversion does it.
+    /// Like Go's `strconv.ParseBool`, but any other value and a bare name are true, as in Kubernetes.
     pub fn flag(&self, name: &str) -> bool {
         self.has(name) && !matches!(self.text(name), "false" | "0" | "False" | "FALSE" | "f" | "F")
     }
 
     /// # Errors
-    /// 400 with Go's words.
+    /// 400 with the message of Go.
     pub fn number(&self, name: &str) -> Result<Option<i64>, Status> {
         match self.text(name) {
             "" => Ok(None),
@@ -137,8 +137,8 @@ impl Query {
 /// Subresources of a namespace itself: `/namespaces/NS/status` names no resource in it.
 pub const NAMESPACE_SUBRESOURCES: &[&str] = &["status", "finalize"];
 
-/// Watches once had paths of their own, such as `/api/v1/watch/namespaces/NS/pods/NAME`, and clients in Ruby ask for them to this day, fluentd's
-/// among them. They become what others ask for: a list with the parameter `watch`. All else stays as it is.
+/// Rewrites a legacy watch path, such as `/api/v1/watch/namespaces/NS/pods/NAME`, to a list with the `watch` parameter.
+/// Ruby clients, including fluentd, still use such paths. Other URLs are unchanged.
 pub fn watch_by_parameter(method: &Method, uri: &mut Uri) {
     if method != Method::GET || !uri.path().contains("/watch/") {
         return;
@@ -162,7 +162,7 @@ pub fn watch_by_parameter(method: &Method, uri: &mut Uri) {
         let named = format!("metadata.name={}", percent::decode(name));
         field = if field.is_empty() { named } else { format!("{named},{field}") };
     }
-    // Of a parameter that comes twice the first counts.
+    // The first value of a repeated parameter wins.
     let path = format!("{root}/{list}?watch=1&fieldSelector={}&{query}", percent::encode(&field));
     let Ok(path) = path.parse::<PathAndQuery>() else { return };
     let mut parts = uri.clone().into_parts();
@@ -172,7 +172,7 @@ pub fn watch_by_parameter(method: &Method, uri: &mut Uri) {
     }
 }
 
-/// Takes the path of a resource apart: `/api/v1/...` or `/apis/G/V/...`.
+/// Parses a resource path: `/api/v1/...` or `/apis/G/V/...`.
 ///
 /// # Errors
 /// 404 for a resource that is not served, 405 for a method it does not have.
@@ -197,7 +197,7 @@ pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Resu
         [resource] => (*resource, "", ""),
         [resource, name] => (*resource, *name, ""),
         [resource, name, subresource] => (*resource, *name, *subresource),
-        // What follows is for who is behind it.
+        // The remaining segments belong to the backend.
         [resource, name, PROXY, ..] => (*resource, *name, PROXY),
         _ => return Err(Status::unknown_resource()),
     };
@@ -206,7 +206,7 @@ pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Resu
         return Err(Status::unknown_resource());
     }
     let verb = match (subresource, method) {
-        // Who is behind it has methods of its own, and these two change nothing.
+        // The backend defines its own methods, and these two are read-only.
         (PROXY, &Method::HEAD | &Method::OPTIONS) => Verb::Get,
         _ => verb(method, name, query).ok_or_else(Status::method_not_allowed)?,
     };
@@ -232,7 +232,7 @@ pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Resu
     }))
 }
 
-/// What a method asks of an object, or without a name of a collection.
+/// The verb for an HTTP method on an object, or on a collection if `name` is empty.
 pub fn verb(method: &Method, name: &str, query: &Query) -> Option<Verb> {
     Some(match (method.as_str(), name.is_empty()) {
         ("GET", true) if query.flag("watch") => Verb::Watch,
@@ -247,7 +247,7 @@ pub fn verb(method: &Method, name: &str, query: &Query) -> Option<Verb> {
     })
 }
 
-/// The parameters of a write. Who names no `fieldManager` owns what he writes under the first word of his user agent.
+/// The parameters of a write. The default `fieldManager` is the first word of the user agent.
 ///
 /// # Errors
 /// 422 for a value that Kubernetes does not know.
@@ -287,10 +287,10 @@ pub fn wrong_option(field: &str, reason: &str, why: &str) -> Status {
     Status::invalid_kind("meta.k8s.io", "PatchOptions", "", vec![cause])
 }
 
-/// Whether `dryRun` of these options, such as `CreateOptions`, says that nothing is to be written.
+/// Parses the `dryRun` value of options such as `CreateOptions`.
 ///
 /// # Errors
-/// 422 for anything but nothing and `All`.
+/// 422 unless the value is empty or `All`.
 pub fn dry_run(of: &str, text: &str) -> Result<bool, Status> {
     match text {
         "" => Ok(false),
@@ -302,15 +302,15 @@ pub fn dry_run(of: &str, text: &str) -> Result<bool, Status> {
     }
 }
 
-/// The parameters of a list; a watch begins with the same.
+/// The parameters of a list, which a watch shares.
 ///
 /// # Errors
-/// 400 for a selector or a number that cannot be read, 422 for an unknown match.
+/// 400 for an invalid selector or number, 422 for an unknown `resourceVersionMatch`.
 pub fn list_options(kind: &Kind, query: &Query) -> Result<ListOptions, Status> {
     Ok(ListOptions {
         label: LabelSelector::parse(query.text("labelSelector"))?,
         field: FieldSelector::parse(kind, query.text("fieldSelector"))?,
-        // Fewer than none is no limit, as in Kubernetes.
+        // A negative limit means no limit, as in Kubernetes.
         limit: usize::try_from(query.number("limit")?.unwrap_or(0)).unwrap_or(0),
         continue_token: query.text("continue").to_owned(),
         resource_version: query.text("resourceVersion").to_owned(),
@@ -326,10 +326,10 @@ pub fn list_options(kind: &Kind, query: &Query) -> Result<ListOptions, Status> {
     })
 }
 
-/// The whole body.
+/// Reads the whole body.
 ///
 /// # Errors
-/// 413 when it is too large, 400 when the client breaks off or is too slow.
+/// 413 if it is too large, 400 if the client disconnects or is too slow.
 pub async fn body<B>(body: B) -> Result<bytes::Bytes, Status>
 where
     B: hyper::body::Body,
@@ -338,7 +338,7 @@ where
     body_within(body, BODY_BYTES_MAX, BODY_DEADLINE).await
 }
 
-/// As [`body`], with limits of its own.
+/// Like [`body`], with explicit limits.
 pub async fn body_within<B>(body: B, bytes_max: usize, deadline: Duration) -> Result<bytes::Bytes, Status>
 where
     B: hyper::body::Body,
@@ -348,7 +348,7 @@ where
         Ok(Ok(Some(collected))) => Ok(collected),
         Ok(Ok(None)) => Err(Status::request_entity_too_large(bytes_max)),
         Ok(Err(error)) => {
-            Err(Status::bad_request(format!("the body of the request broke off: {}", in_one_line(&*error))))
+            Err(Status::bad_request(format!("the request body was interrupted: {}", in_one_line(&*error))))
         }
         Err(_) => {
             Err(Status::bad_request(format!("the body of the request did not arrive within {} s", deadline.as_secs())))
@@ -356,8 +356,9 @@ where
     }
 }
 
-/// The whole body; `None` when it is longer than `bytes_max`. What is too much is read and thrown away, within [`DISCARD_BYTES_MAX`]: a
-/// client that is still sending when the connection closes sees a broken pipe instead of the answer that tells it why (RFC 9112, 9.6).
+/// Reads the whole body; `None` if it exceeds `bytes_max`. The excess is discarded, up to [`DISCARD_BYTES_MAX`],
+/// because a client that is still sending when the connection closes sees a broken pipe instead of the response (RFC
+/// 9112, 9.6).
 async fn collect<B>(body: B, bytes_max: usize) -> Result<Option<bytes::Bytes>, Cause>
 where
     B: hyper::body::Body,

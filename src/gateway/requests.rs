@@ -1,7 +1,7 @@
-//! What is counted of requests, under kube-apiserver's names and with its labels.
+//! Request metrics, with the names and labels of kube-apiserver.
 //!
-//! A request counts when its answer begins. How long a watch or a connection into a pod lasts says nothing of this server, and is left out. Called by
-//! `routes`.
+//! A request is counted when its response starts. The duration of a watch or a connection into a pod is not recorded,
+//! because it does not reflect server latency. Called by `routes`.
 
 use std::time::Instant;
 
@@ -14,14 +14,14 @@ use super::request::{Query, ResourceRequest, Verb};
 
 const COUNT: &str = "apiserver_request_total";
 const DURATION: &str = "apiserver_request_duration_seconds";
-/// By which dashboards tell how available an API server is. Its buckets need few labels, and there are many requests.
+/// The histogram from which dashboards compute availability. It has fewer labels, to limit the number of series.
 const SLI_DURATION: &str = "apiserver_request_sli_duration_seconds";
 const IN_FLIGHT: &str = "apiserver_current_inflight_requests";
-/// Of a request, with the code of its answer.
+/// The number of labels, including the response code.
 const LABELS: usize = 9;
 const APPLY: &str = "application/apply-patch";
 
-/// Those of one gateway.
+/// The request metrics of one gateway.
 pub struct Requests {
     figures: Metrics,
     reading: Gauge,
@@ -32,15 +32,15 @@ impl Requests {
     pub fn of(figures: &Metrics) -> Requests {
         let of_kind = |kind: &'static str| ::metrics::gauge!(IN_FLIGHT, "request_kind" => kind);
         figures.record(|| {
-            ::metrics::describe_counter!(COUNT, "Requests, by what they asked for and the code of the answer");
-            ::metrics::describe_histogram!(DURATION, "How long requests took that are answered at once");
-            ::metrics::describe_histogram!(SLI_DURATION, "The same, as what people are promised is measured by");
-            ::metrics::describe_gauge!(IN_FLIGHT, "Requests that are being answered");
+            ::metrics::describe_counter!(COUNT, "Requests, by verb, resource and response code");
+            ::metrics::describe_histogram!(DURATION, "Latency of requests that are not long-running");
+            ::metrics::describe_histogram!(SLI_DURATION, "Request latency, as measured for service level indicators");
+            ::metrics::describe_gauge!(IN_FLIGHT, "Requests in flight");
             Requests { figures: figures.clone(), reading: of_kind("readOnly"), changing: of_kind("mutating") }
         })
     }
 
-    /// A request has come.
+    /// Starts measuring a request.
     pub fn begin(&self, method: &Method) -> Counted {
         let in_flight = if method.is_safe() { &self.reading } else { &self.changing };
         in_flight.increment(1.0);
@@ -63,20 +63,20 @@ impl Requests {
     }
 }
 
-/// One that is being answered. Whose client has gone before the answer is not counted.
+/// A request in flight. It is not counted if its client disconnects before the response.
 pub struct Counted {
     figures: Metrics,
     in_flight: Gauge,
     began: Instant,
     verb: &'static str,
-    /// Empty for what asks for no resource.
+    /// Empty for a non-resource request.
     asked: Vec<Label>,
     lasts: bool,
 }
 
 impl Counted {
-    /// It asks for a resource, of this server or of somebody else's. Which resources those have is not known here: a label of whatever stands in the
-    /// path would have no end.
+    /// Sets the labels of a resource request. The resources of aggregated APIs are not labeled, because arbitrary path
+    /// segments would create unbounded series.
     pub fn asks(&mut self, wanted: &ResourceRequest, is_own: bool, headers: &HeaderMap, query: &Query) {
         let verb = verb(wanted, headers);
         let scope = match wanted.namespace {
@@ -92,7 +92,7 @@ impl Counted {
         self.lasts = matches!(verb, "WATCH" | "CONNECT");
     }
 
-    /// The answer begins.
+    /// Records the request when its response starts.
     pub fn end(mut self, code: StatusCode) {
         let (took, lasts, mut asked) = (self.began.elapsed(), self.lasts, std::mem::take(&mut self.asked));
         if asked.is_empty() {
@@ -132,7 +132,7 @@ fn verb(wanted: &ResourceRequest, headers: &HeaderMap) -> &'static str {
     }
 }
 
-/// `named`: group, version, resource and subresource. Behind them the scope, and whether nothing is to be written.
+/// `named` holds group, version, resource and subresource. The scope and the dry-run flag follow.
 fn labels(verb: &'static str, named: [SharedString; 4], [scope, dry_run]: [&'static str; 2]) -> Vec<Label> {
     let [group, version, resource, subresource] = named;
     let mut labels = Vec::with_capacity(LABELS);
@@ -175,7 +175,7 @@ mod tests {
         ask(Method::POST, "/apis/apps/v1/namespaces/d/deployments", "dryRun=All").end(StatusCode::CREATED);
         ask(Method::GET, "/api/v1/namespaces/d/pods/web/log", "").end(StatusCode::OK);
         ask(Method::GET, "/nowhere", "").end(StatusCode::NOT_FOUND);
-        // Gave up.
+        // The client disconnects.
         drop(ask(Method::GET, "/api/v1/pods", ""));
         let counts = |verb: &str, of: &str, code: u16| {
             let line = format!(r#"{COUNT}{{component="apiserver",verb="{verb}",{of},code="{code}"}} 1"#);

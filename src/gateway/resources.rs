@@ -20,10 +20,10 @@ use phalanx_objects::{
     parse_resource_version,
 };
 
-/// Whose `dryRun` it is that is sent to a subresource.
+/// The options type whose `dryRun` applies to a POST to a subresource.
 const CREATE: &str = "CreateOptions";
 
-/// Media types that are a patch of some kind, whether or not this resource takes it.
+/// The media types of all patch formats, whether or not a given resource supports them.
 const PATCHES: &[&str] = &[
     "application/json-patch+json",
     "application/merge-patch+json",
@@ -32,7 +32,7 @@ const PATCHES: &[&str] = &[
     "application/apply-patch+cbor",
 ];
 
-/// 415 in the words of Kubernetes' patch handler.
+/// A 415 with the message of the Kubernetes patch handler.
 fn unsupported_patch() -> Status {
     Status {
         success: false,
@@ -43,7 +43,7 @@ fn unsupported_patch() -> Status {
     }
 }
 
-/// `registry`: as far as who asks may use it.
+/// `registry` is restricted to what the user may do.
 pub async fn serve(
     registry: &Registry,
     wanted: &ResourceRequest,
@@ -78,7 +78,7 @@ fn object(code: u16, form: &Form, wanted: &ResourceRequest, object: Object) -> R
     respond::value(code, form.encoding, &shown)
 }
 
-/// What a write has made. `text`: what is stored of it, or nothing.
+/// The response to a write. `text` is the stored form of the object, or empty.
 fn written(code: u16, form: &Form, wanted: &ResourceRequest, made: Object, text: &[u8]) -> Response {
     let revision = meta::resource_version(&made).filter(|_| form.is_as_stored(&wanted.kind));
     let told = revision.and_then(|revision| respond::stored(code, text, revision));
@@ -152,7 +152,7 @@ fn media_type(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).filter(|text| !text.is_empty())
 }
 
-/// The object of a body, of the kind that this resource or subresource takes.
+/// Decodes a body as the kind that this resource or subresource takes.
 fn decoded(
     registry: &Registry,
     wanted: &ResourceRequest,
@@ -169,7 +169,8 @@ fn decoded(
     }
 }
 
-/// What a `POST` to an object asks for, such as an Eviction. It may leave out which object it means, but not mean another one.
+/// Decodes the body of a `POST` to an object, such as an Eviction. It may omit the object's name, but must not name
+/// another object.
 fn ordered(registry: &Registry, wanted: &ResourceRequest, headers: &HeaderMap, body: &[u8]) -> Result<Object, Status> {
     let order = decoded(registry, wanted, headers, body, FieldValidation::Ignore)?.object;
     registry.namespace_of(&wanted.kind, wanted.namespace.as_deref(), &order)?;
@@ -188,7 +189,7 @@ fn ordered(registry: &Registry, wanted: &ResourceRequest, headers: &HeaderMap, b
     Err(Status::invalid_kind("authentication.k8s.io", kind, &wanted.name, vec![cause]))
 }
 
-/// What a request has sent in any form, for those who record it.
+/// Decodes a request body of any media type, for the audit log.
 pub fn sent(registry: &Registry, wanted: &ResourceRequest, headers: &HeaderMap, body: &[u8]) -> Option<Object> {
     match wanted.verb {
         Verb::Delete | Verb::DeleteCollection => decode_delete_options(media_type(headers), body).ok(),
@@ -274,7 +275,7 @@ async fn patch(
     Ok(respond::warn(written(code, form, wanted, patched.object, &patched.text), &patched.warnings))
 }
 
-/// `POST pods/NAME/binding`: what a scheduler outside the cluster's own sends.
+/// `POST pods/NAME/binding`, which external schedulers send.
 async fn bind(
     registry: &Registry,
     wanted: &ResourceRequest,
@@ -312,7 +313,7 @@ async fn bind(
     Ok(respond::status(&done))
 }
 
-/// `POST pods/NAME/eviction`: what `kubectl drain` sends. A deletion that the pod's PodDisruptionBudget allows.
+/// `POST pods/NAME/eviction`, which `kubectl drain` sends: a deletion that respects the pod's PodDisruptionBudget.
 async fn evict(
     registry: &Registry,
     wanted: &ResourceRequest,
@@ -324,7 +325,7 @@ async fn evict(
     let body = request::body(body).await?;
     let eviction = ordered(registry, wanted, headers, &body)?;
     let mut options = options_of(&eviction["deleteOptions"], &Query::default())?;
-    // kubectl says so among the options, other clients in the URL.
+    // kubectl sets it in the delete options, other clients in the URL.
     options.dry_run |= dry_run;
     registry.evict(&wanted.kind, wanted.namespace.as_deref().unwrap_or_default(), &wanted.name, &options).await?;
     let mut done = Status::success_deleted(&wanted.kind, "", "");
@@ -333,7 +334,8 @@ async fn evict(
     Ok(respond::status(&done))
 }
 
-/// `POST serviceaccounts/NAME/token`. Nothing is stored of a token, so a dry run is answered with one as in Kubernetes; webhooks are told.
+/// `POST serviceaccounts/NAME/token`. Tokens are not stored, so a dry run also returns one, as in Kubernetes. Webhooks
+/// see the dry-run flag.
 async fn token(
     registry: &Registry,
     wanted: &ResourceRequest,
@@ -385,7 +387,8 @@ fn options_of(given: &Object, query: &Query) -> Result<DeleteOptions, Status> {
     })
 }
 
-/// Whether a deletion is only tried: the options may say so, or the URL. A word that nobody knows is refused, for what it was to keep would be lost.
+/// Whether a deletion is a dry run, by its options or by the URL. An unknown value is rejected, because ignoring it
+/// would delete the object.
 fn is_dry(given: &Object, query: &Query) -> Result<bool, Status> {
     const DELETE: &str = "DeleteOptions";
     let mut is_dry = request::dry_run(DELETE, query.text("dryRun"))?;
@@ -407,7 +410,7 @@ async fn delete(
     let kind = &wanted.kind;
     let deleted = registry.delete(kind, wanted.namespace.as_deref(), &wanted.name, &options).await?;
     Ok(match deleted {
-        // Kubernetes answers with the object where it may go on living for a while, or might have (pods).
+        // Kubernetes returns the object for kinds with graceful deletion (pods), and while it still exists.
         Deleted::Removed(object) if !kind.graceful_delete => {
             respond::status(&Status::success_deleted(kind, meta::name(&object), meta::uid(&object)))
         }

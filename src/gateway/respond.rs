@@ -1,4 +1,4 @@
-//! Answers.
+//! Builds HTTP responses.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -38,9 +38,9 @@ pub fn value(code: u16, encoding: Encoding, value: &Value) -> Response {
     }
 }
 
-/// An object as the store has it, as JSON. `None` for text that has to be read first.
+/// Sends an object as stored, as JSON. Returns `None` if the stored text must be decoded first.
 pub fn stored(code: u16, text: &[u8], revision: u64) -> Option<Response> {
-    /// The revision with its name, and the end of the line.
+    /// Space for the revision field and the final newline.
     const MORE_BYTES: usize = 48;
     let mut body = Vec::with_capacity(text.len() + MORE_BYTES);
     if !stored::tell(text, revision, false, &mut body) {
@@ -60,14 +60,14 @@ pub fn status(status: &Status) -> Response {
     response
 }
 
-/// Kubernetes' answer to a path that is none.
+/// The Kubernetes response for an unknown path.
 pub fn page_not_found() -> Response {
     of(404, TEXT, "404 page not found\n")
 }
 
-/// Characters of all warnings of an answer together; Kubernetes' own figure. Clients take so much and not always more.
+/// Total characters in a response's warnings. The same as in Kubernetes; clients may not accept more.
 const WARNINGS_LEN_MAX: usize = 4096;
-/// What is left of each when they are more.
+/// The length to which each warning is cut if the total is exceeded.
 const WARNING_LEN_MAX: usize = 256;
 
 /// Adds `Warning` headers (RFC 7234, code 299: miscellaneous persistent warning).
@@ -82,7 +82,7 @@ pub fn warn(mut response: Response, warnings: &[String]) -> Response {
         let shown: String = warning.chars().take(most).collect();
         room = room.saturating_sub(length(&shown));
         let quoted = shown.replace('\\', "\\\\").replace('"', "\\\"");
-        // Words may be in any language.
+        // A warning may contain non-ASCII text.
         if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
             response.headers_mut().append(header::WARNING, value);
         }

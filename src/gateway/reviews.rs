@@ -1,7 +1,7 @@
-//! Reviews: who is it, and what may they do? Answered at once and kept nowhere. Called by `routes`.
+//! Token reviews and access reviews, which are answered immediately and never stored. Called by `routes`.
 //!
-//! `kubectl auth can-i` and `whoami` ask about who asks; API servers and proxies beside this one ask about others, for which they need the right
-//! to create such a review (ClusterRole `system:auth-delegator`).
+//! `kubectl auth can-i` and `whoami` review the caller. Extension API servers and proxies review other users, which
+//! requires permission to create such a review (ClusterRole `system:auth-delegator`).
 
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
@@ -36,7 +36,7 @@ pub async fn serve(
     let authorizer = &gate.authorizer;
     let mut form = form(headers, query)?;
     if matches!(form.view, View::Table { .. }) {
-        // What is kept nowhere has no columns. Most who ask for a table take the object, too.
+        // Reviews have no table form. Most clients that request a table also accept the object.
         if !clauses(accept(headers)).any(|clause| clause.kind.is_empty()) {
             return Err(Status::not_acceptable());
         }
@@ -82,7 +82,7 @@ fn texts(value: &Value) -> Vec<String> {
     value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-// ---- what may they do ----------------------------------------------------------------------------------------------------------
+// ---- access reviews ----
 
 fn refuse(kind: &Kind, causes: Vec<Cause>) -> Result<(), Status> {
     if causes.is_empty() { Ok(()) } else { Err(Status::invalid(kind, "", causes)) }
@@ -97,7 +97,7 @@ fn invalid(field: &str, value: &Value, why: &str) -> Cause {
     }
 }
 
-/// `namespace`: that of the request, if the review is about one.
+/// Validates an access review. `namespace` is the request's, for a namespaced review.
 fn access_causes(spec: &Value, namespace: Option<&str>) -> Vec<Cause> {
     let (resource, path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
     let mut causes = Vec::new();
@@ -129,7 +129,7 @@ fn subject_causes(spec: &Value) -> Option<Cause> {
     nobody.then(|| invalid("spec.user", &"".into(), "at least one of user or group must be specified"))
 }
 
-/// About whom the review is. Nothing is added: who asks knows in which groups they are.
+/// The user under review. No groups are added, because the caller supplies them.
 fn subject(spec: &Value) -> User {
     let extra = spec["extra"].as_object().into_iter().flatten();
     User {
@@ -172,14 +172,14 @@ async fn rules(authorizer: &Authorizer, user: &User, spec: &Value) -> Result<Obj
     let mut status =
         json!({"resourceRules": values(resources), "nonResourceRules": values(paths), "incomplete": false});
     if user.node().is_some() {
-        // They depend on the pods of the node.
+        // A node's permissions depend on its pods.
         status["incomplete"] = true.into();
         status["evaluationError"] = "node authorizer does not support user rule resolution".into();
     }
     Ok(status)
 }
 
-// ---- who is it -----------------------------------------------------------------------------------------------------------------
+// ---- token reviews ----
 
 async fn token(gate: &Gate, spec: &Value) -> Result<Object, Status> {
     let token = text(spec, "token");

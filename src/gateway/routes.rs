@@ -1,6 +1,7 @@
-//! From a request to whoever answers it: who asks, what for, may they, and is there room.
+//! Routes a request to its handler, after authentication, authorization and flow control.
 //!
-//! What few requests need is awaited in a box (`Box::pin`): a future has room for all that it may await, and each request would carry that along.
+//! Rarely used futures are boxed (`Box::pin`), because a future reserves space for everything that it may await, and
+//! every request would pay for that.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use super::compress;
 use super::dispatch::Granted;
 use super::documents::{self, Documents, Served};
 use super::flow::{self, Flow, Place};
-use super::long_running::{Lasting, Shown};
+use super::long_running::{LongRunning, Shown};
 use super::negotiate::Encoding;
 use super::oidc::Issuers;
 use super::request::{self, Query, ResourceRequest, Target, Verb};
@@ -40,19 +41,19 @@ use phalanx_api::rbac::Ask;
 use phalanx_objects::{Registry, request_step};
 use phalanx_store::Consistency;
 
-/// Requests of administrators that are worked on at once, and tokens and rights of others that are looked up. All others have places by `flow`.
+/// Concurrent requests of administrators, plus concurrent token and permission lookups. `flow` limits everything else.
 const IN_FLIGHT_MAX: usize = 600;
-/// Machines that join at once; more are told to come back. Apart from the others' places: whoever joins is a stranger, and
-/// strangers must not keep anybody else out.
+/// Concurrent join requests; further ones get 429. The limit is separate, because joins are unauthenticated and must
+/// not crowd out other requests.
 const JOINS_MAX: usize = 64;
-/// Objects that are explained at once, each of which takes whole lists of others into memory; more wait.
+/// Concurrent `why` requests, each of which loads whole lists into memory. Further ones wait.
 const EXPLAINING_MAX: usize = 16;
 /// Largest join request, in bytes: a signing request and some names.
 const JOIN_BYTES_MAX: usize = 64 * 1024;
-/// Names the sender's trace (W3C Trace Context).
+/// The header with the sender's trace (W3C Trace Context).
 const TRACEPARENT: &str = "traceparent";
 
-/// What all requests share.
+/// The state that all requests share.
 pub struct Gate {
     pub registry: Registry,
     pub node_access: Arc<dyn NodeAccess>,
@@ -62,24 +63,24 @@ pub struct Gate {
     pub documents: Documents,
     pub authorizer: Authorizer,
     pub aggregation: Aggregation,
-    /// Counts what is asked.
+    /// Request metrics.
     requests: Requests,
-    /// Records what is asked, if somebody wants that.
+    /// The audit log, if configured.
     pub audit: Option<Arc<Audit>>,
-    /// Others whose tokens count, if there are any.
+    /// The trusted OIDC issuers, if any.
     pub issuers: Option<Arc<Issuers>>,
     /// Ends the streams when the gateway stops.
     pub stopping: CancellationToken,
     in_flight: Arc<Semaphore>,
     in_flight_of_administrators: Arc<Semaphore>,
     pub flow: Flow,
-    /// What goes on for long.
-    lasting: Lasting,
+    /// The long-running requests.
+    long_running: LongRunning,
     joins: Arc<Semaphore>,
-    /// A request to join must have arrived whole within this time.
-    pub join_patience: Duration,
+    /// Timeout for receiving a whole join request.
+    pub join_timeout: Duration,
     pub explaining: Semaphore,
-    /// For answers that are compressed.
+    /// Limits concurrent compression.
     packing: Arc<Semaphore>,
     /// See [`Gate::has_caught_up`].
     caught_up: OnceCell<()>,
@@ -92,7 +93,7 @@ impl Gate {
         cluster_view: Arc<dyn ClusterView>,
         join: Arc<dyn JoinHandler>,
         advertise: String,
-        lasting: Lasting,
+        long_running: LongRunning,
         stopping: CancellationToken,
     ) -> Gate {
         Gate {
@@ -111,9 +112,9 @@ impl Gate {
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             in_flight_of_administrators: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             flow: Flow::default(),
-            lasting,
+            long_running,
             joins: Arc::new(Semaphore::new(JOINS_MAX)),
-            join_patience: Patience::default().join,
+            join_timeout: Patience::default().join,
             explaining: Semaphore::new(EXPLAINING_MAX),
             packing: Arc::new(Semaphore::new(compress::PLACES)),
             caught_up: OnceCell::new(),
@@ -122,7 +123,7 @@ impl Gate {
 }
 
 impl Gate {
-    /// Whether this server has had all that the others have, once since it began. Waits for that as long as a read does.
+    /// Whether this server has caught up with the others at least once since it started. Waits as long as a read would.
     pub async fn has_caught_up(&self) -> bool {
         let store = self.registry.store();
         let caught_up =
@@ -130,7 +131,8 @@ impl Gate {
         caught_up.await.is_ok()
     }
 
-    /// A place for a request that is answered at once. Administrators wait as others do: they are who can mend what holds all places.
+    /// Acquires a permit for a short request. Administrators also wait rather than fail, because they are the ones who
+    /// can fix an overload.
     pub async fn place(&self, user: &User, ask: &Ask<'_>) -> Result<Place, Status> {
         match user.is_trusted() {
             true => {
@@ -142,14 +144,14 @@ impl Gate {
         }
     }
 
-    /// A place for one whose answer may go on for long. Who has sent it is looked at again as long as it does.
+    /// Acquires a permit for a long-running request, whose credentials are rechecked while it runs.
     pub async fn stream(&self, user: &User, shown: Shown<'_>) -> Result<Place, Status> {
         let place = self.flow.stream(user)?;
-        let entered = self.lasting.enter(shown, &self.registry, self.issuers.as_deref(), &self.stopping);
+        let entered = self.long_running.enter(shown, &self.registry, self.issuers.as_deref(), &self.stopping);
         Ok(place.staying(Box::pin(entered).await?))
     }
 
-    /// The one or the other.
+    /// Acquires the permit for either kind of request.
     pub async fn place_or_stream(
         &self,
         user: &User,
@@ -170,7 +172,7 @@ pub struct Peer {
     pub address: SocketAddr,
     /// `None` without a certificate.
     pub client: Option<Arc<Client>>,
-    /// Whether it has shown a token that was believed.
+    /// Whether it has presented a valid token.
     pub vouched: Arc<AtomicBool>,
 }
 
@@ -197,7 +199,7 @@ async fn join(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Peer>, r
         Err(status) => return respond::status(&status),
     };
     let answer = async {
-        let body = request::body_within(request.into_body(), JOIN_BYTES_MAX, gate.join_patience).await?;
+        let body = request::body_within(request.into_body(), JOIN_BYTES_MAX, gate.join_timeout).await?;
         gate.join.join(body, peer.address).await
     };
     answer_value(answer.await)
@@ -243,7 +245,8 @@ async fn remove_member(
     answer_value(answer.await)
 }
 
-/// A place for who may use a path of Phalanx' own: administrators, and whom a role names it for.
+/// Authorizes a Phalanx-specific path and acquires a permit. Allowed for administrators, and by roles that name the
+/// path.
 async fn allowed(gate: &Gate, peer: &Peer, headers: &HeaderMap, verb: &str, path: &str) -> Result<Place, Status> {
     let by = shown(gate, peer, headers).await?;
     let user = gate.authorizer.judged(by.clone(), headers).await?;
@@ -252,7 +255,7 @@ async fn allowed(gate: &Gate, peer: &Peer, headers: &HeaderMap, verb: &str, path
         let (id, ask) = (audit::id_of(headers), Ask::Path { verb, path });
         let came = Came { id: &id, by: &by, user: &user, ask, version: "", uri: &uri, headers, client: peer.address };
         if let Some(record) = Record::begin(audit, &came) {
-            // Before it is done: what takes a machine out of the cluster may be this one's end.
+            // Audit first, because removing a member may stop this server.
             let refused = allowed.as_ref().err().map(respond::status);
             record.end(refused.unwrap_or_default()).await;
         }
@@ -268,7 +271,7 @@ fn answer_value(answer: Result<serde_json::Value, Status>) -> Response {
     }
 }
 
-/// All that has no route of its own: the API of the cluster.
+/// The fallback route, which serves the Kubernetes API.
 pub async fn anything(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Peer>, request: Request) -> Response {
     let sender = request.headers().get(TRACEPARENT).and_then(|value| value.to_str().ok());
     let Some(step) = request_step(request.method().as_str(), request.uri().path(), sender) else {
@@ -306,7 +309,7 @@ async fn answer(gate: Arc<Gate>, peer: Peer, request: Request) -> Response {
     if let Ok(id) = HeaderValue::from_str(&id) {
         response.headers_mut().insert(audit::ID, id);
     }
-    // What one user may see is not for whoever comes next through the same proxy.
+    // A shared cache must not serve one user's response to another.
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
     response
 }
@@ -331,7 +334,8 @@ async fn serve(
     let judged = gate.authorizer.judged(by, &head.headers).await;
     let query = Query::parse(head.uri.query());
     let path = head.uri.path();
-    // One look for the whole request: what is somebody else's must not become the cluster's own on the way.
+    // Take one snapshot for the whole request, so that an aggregated resource cannot become a local one after
+    // authorization.
     let others = gate.aggregation.now();
     let served = gate.documents.beside(gate.registry.served(), &others);
     let target = || -> Result<(Target, Option<Arc<Api>>), Status> {
@@ -341,7 +345,7 @@ async fn serve(
         })
     };
     if let (Some(audit), Some(by)) = (&gate.audit, &audited) {
-        // Who may not be somebody else is recorded as who it is.
+        // A denied impersonation is audited under the sender's own name.
         let user = judged.as_ref().unwrap_or(by);
         let wanted = target();
         let verb = head.method.as_str().to_ascii_lowercase();
@@ -377,7 +381,7 @@ async fn serve(
     let Peer { address, client: by, .. } = peer;
     let granted = Granted { gate, registry, user, by, client: address, wanted, query, head, body };
     match (past, api) {
-        // Nobody here knows what others served.
+        // Aggregated APIs have no history here.
         (Some(_), Some(_)) => Err(Status::method_not_allowed()),
         (Some(past), None) => granted.of_the_past(past).await,
         (None, Some(api)) => granted.by_others(&api).await,
@@ -387,7 +391,7 @@ async fn serve(
     }
 }
 
-/// What is read at a path that is no resource: descriptions, keys, figures, and the state of the cluster, which is that of now alone.
+/// Serves a non-resource path: documents, keys, metrics and the cluster's state. These have no history.
 async fn page(
     gate: &Gate,
     user: &User,
@@ -399,7 +403,7 @@ async fn page(
 ) -> Result<Option<Response>, Status> {
     let path = head.uri.path();
     if documents::may_have(path) {
-        // Some are long, and anybody may ask for them.
+        // Some documents are large, and any user may request them.
         let _place = gate.place(user, &Ask::Path { verb: "get", path }).await?;
         if let Some(response) = documents::answer(gate, served, others, path, &head.headers, query) {
             return Ok(Some(response));
@@ -418,7 +422,7 @@ async fn page(
     Ok(None)
 }
 
-/// The registry, as far as the user may use it for this.
+/// Authorizes the request, and returns a registry that is restricted to the user.
 async fn entitled(
     gate: &Gate,
     user: &User,
@@ -426,9 +430,10 @@ async fn entitled(
     path: &str,
     query: &Query,
 ) -> Result<Registry, Status> {
-    // What a node may depends on its pods, and who writes roles is held against all of them: this costs a look.
+    // This can be expensive: a node's permissions depend on its pods, and a write to roles is checked against all
+    // roles.
     let _permit = (!user.is_trusted()).then(|| room(&gate.in_flight)).transpose()?;
-    // What nodes may is said by what is asked for alone.
+    // Nodes are authorized by the original request only.
     let finer = proxy::by_finer_right(wanted, path).filter(|_| user.node().is_none());
     let allowed = match &finer {
         Some(finer) => gate.authorizer.resource(user, finer, query).await.ok(),
@@ -440,7 +445,7 @@ async fn entitled(
     }
 }
 
-/// Who has sent a request: by its certificate, or else by its token.
+/// Authenticates a request by its certificate, or else by its token.
 async fn shown(gate: &Gate, peer: &Peer, headers: &HeaderMap) -> Result<User, Status> {
     match &peer.client {
         Some(client) => Ok(client.user.clone()),

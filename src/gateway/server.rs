@@ -1,13 +1,13 @@
 //! TLS and connections.
 //!
-//! A connection without a certificate ends after 20 s unless a valid token came over it, and machines that join are counted apart from all other
-//! requests. So nobody without a certificate can keep out those who have one.
+//! A connection without a certificate is closed after 20 s unless it presented a valid token, and join requests have
+//! their own limit. Unauthenticated clients therefore cannot lock out authenticated ones.
 //!
-//! The servers of one machine may share an address beside their own: kubectl, which knows one server only, does not miss one that was killed or is
-//! frozen (SIGSTOP). Each takes what comes to the sockets of all.
+//! The servers on one machine may share an additional address, and each accepts on the sockets of all. kubectl, which
+//! knows only one address, then keeps working when a server is killed or frozen (SIGSTOP).
 //!
-//! A server that is stopped while others go on leaves first: it takes no new connections, answers whatever comes over those that it has, and says
-//! with it that the next request belongs elsewhere. So nobody's request meets a closed door.
+//! A server that stops while others keep running drains first: it accepts no new connections, serves requests on the
+//! open ones, and signals those clients to reconnect. No request is lost.
 
 use std::convert::Infallible;
 use std::io;
@@ -36,36 +36,37 @@ use tokio_util::task::TaskTracker;
 
 use super::certificates::{Certificates, Client};
 use super::kubelets::Kubelets;
-use super::long_running::{self, Lasting};
+use super::long_running::{self, LongRunning};
 use super::routes::{self, Gate, Peer};
 use super::{Extras, GatewayConfig, Listen, Patience, SharedAddress, aggregation, flow, respond, unread};
 use phalanx_security::renewal::{Clock, now_s};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Connections at once to an address, of which 10,000 may be watches of clients that speak HTTP/1; more wait in the socket's queue. As many may come
-/// over the nodes, in the place of their kubelets; more are cut off. A low limit of open files allows fewer: see [`open_files::admit`].
+/// Concurrent connections per address, enough for 10,000 HTTP/1 watches. Further ones wait in the socket's backlog. As
+/// many kubelet connections may arrive through the nodes, and further ones are closed. A low limit of open files allows
+/// fewer: see [`open_files::admit`].
 const CONNECTIONS_MAX: usize = 16_384;
-/// How long a connection may take to send the head of a request; longer than clients keep idle connections (Go: 90 s).
+/// Timeout for a request's headers. Longer than clients keep idle connections (Go: 90 s).
 const HEAD_DEADLINE: Duration = Duration::from_secs(120);
-/// How often a silent HTTP/2 connection is asked whether it is alive, and how long it may take to answer.
+/// The interval and the timeout of HTTP/2 keepalive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_DEADLINE: Duration = Duration::from_secs(15);
-/// After how many seconds without a packet the system asks a client's machine whether it is there.
+/// The idle time before the first TCP keepalive probe, in seconds.
 #[cfg(target_os = "linux")]
 const SILENCE_S: u32 = 60;
 #[cfg(target_os = "linux")]
 const SILENCE_PROBE_S: u32 = 10;
-/// So many questions without an answer end the connection.
+/// This many unanswered probes close the connection.
 #[cfg(target_os = "linux")]
 const SILENCE_PROBES: u32 = 6;
-/// Connections that wait in the socket of a shared address to be accepted.
+/// The listen backlog of a shared address.
 const SHARED_BACKLOG: u32 = 1_024;
-/// How often a gateway looks for further sockets of a shared address, and tries again where it could not listen.
-const SHARED_LOOK: Duration = Duration::from_secs(1);
-/// What requests under way get to end in when the gateway stops.
+/// How often a gateway checks for further sockets of a shared address, and retries after a failure to listen.
+const SHARED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The grace period for requests in flight at shutdown.
 const DRAIN: Duration = Duration::from_secs(2);
-/// For how long a server that leaves waits for its clients to go. Those that ask nothing meanwhile find their connection closed, as they do after a
-/// while anyway.
+/// How long a draining server waits for its clients to disconnect. Idle connections are then closed, as they eventually
+/// would be anyway.
 const LEAVE: Duration = Duration::from_millis(250);
 
 /// Why the gateway cannot start.
@@ -97,12 +98,12 @@ pub struct GatewayHandle {
 }
 
 impl GatewayHandle {
-    /// A way to change what new connections are shown, and which clients are known.
+    /// A handle for replacing the server certificate and the client CAs.
     pub fn certificates(&self) -> Certificates {
         self.certificates.clone()
     }
 
-    /// Who answers where a kubelet is looked for.
+    /// The handler for connections to the kubelet port.
     pub fn kubelets(&self) -> Kubelets {
         self.kubelets.clone()
     }
@@ -111,7 +112,8 @@ impl GatewayHandle {
         self.local_addr
     }
 
-    /// Has clients go to other servers. Returns when all have gone, or after a moment. What is asked until [`GatewayHandle::shutdown`] is answered.
+    /// Starts draining, so that clients move to other servers. Returns when all have disconnected, or after a short
+    /// time. Requests are served until [`GatewayHandle::shutdown`].
     pub async fn leave(&mut self) {
         self.leaving.cancel();
         let _ = tokio::time::timeout(LEAVE, self.listeners.wait()).await;
@@ -169,21 +171,21 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
     let local_addr =
         listener.local_addr().map_err(|source| StartError::Listen { address: "its socket".to_owned(), source })?;
     let stopping = CancellationToken::new();
-    // Who stops leaves.
+    // Shutdown also starts draining.
     let leaving = stopping.child_token();
-    let lasting = Lasting::new(tls.clone());
+    let long_running = LongRunning::new(tls.clone());
     let mut gate = Gate::new(
         config.registry,
         config.node_access,
         config.cluster_view,
         config.join,
         if config.advertise.is_empty() { local_addr.to_string() } else { config.advertise },
-        lasting.clone(),
+        long_running.clone(),
         stopping.clone(),
     );
     gate.audit = extras.audit.map(Arc::new);
     gate.issuers = extras.issuers.map(Arc::new);
-    gate.join_patience = extras.patience.join;
+    gate.join_timeout = extras.patience.join;
     let gate = Arc::new(gate);
     let end = End { leaving: leaving.clone(), stopping: stopping.clone(), patience: extras.patience };
     let kubelets = Kubelets { gate: Arc::clone(&gate), tls: tls.clone(), end: end.clone(), room: room() };
@@ -212,7 +214,7 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
         "long-running",
         false,
         Box::new(move |gate| {
-            Box::pin(long_running::follow(lasting.clone(), gate.registry.clone(), gate.stopping.clone()))
+            Box::pin(long_running::follow(long_running.clone(), gate.registry.clone(), gate.stopping.clone()))
         }),
     );
     if let Some(issuers) = gate.issuers.clone() {
@@ -276,7 +278,7 @@ struct Sharing {
     sockets: Vec<Arc<Mutex<Socket>>>,
 }
 
-/// How connections end: with the gateway, which leaves and then stops, or when a stranger's time is over.
+/// What ends a connection: draining, shutdown, or the timeout for unauthenticated clients.
 #[derive(Clone)]
 pub(super) struct End {
     leaving: CancellationToken,
@@ -284,7 +286,7 @@ pub(super) struct End {
     patience: Patience,
 }
 
-/// Answers the shared address for as long as it is to be served.
+/// Serves the shared address while `serving` is true.
 async fn share(sharing: Arc<Mutex<Sharing>>, acceptor: Acceptor) {
     let mut sharing = sharing.lock().await;
     let Sharing { shared, sockets } = &mut *sharing;
@@ -305,7 +307,7 @@ async fn share(sharing: Arc<Mutex<Sharing>>, acceptor: Acceptor) {
         let found = stream::unfold((Duration::ZERO, sockets.is_empty()), |(delay, is_first)| async move {
             tokio::time::sleep(delay).await;
             let new = new_sockets(shared, is_first).await;
-            let next = (SHARED_LOOK, is_first && new.is_empty());
+            let next = (SHARED_CHECK_INTERVAL, is_first && new.is_empty());
             Some((new, next))
         });
         let mut found = Box::pin(found);
@@ -329,7 +331,7 @@ async fn share(sharing: Arc<Mutex<Sharing>>, acceptor: Acceptor) {
     }
 }
 
-/// The sockets of a shared address that this gateway has not listened on yet. Where nobody has one it makes its own.
+/// The sockets of a shared address that this gateway does not listen on yet. Creates one if there is none.
 async fn new_sockets(shared: &SharedAddress, is_first: bool) -> Vec<TcpListener> {
     let mut sockets = shared.sockets.take().await;
     if is_first && sockets.is_empty() {
@@ -344,7 +346,7 @@ async fn new_sockets(shared: &SharedAddress, is_first: bool) -> Vec<TcpListener>
     sockets.into_iter().filter_map(|socket| TcpListener::from_std(socket).ok()).collect()
 }
 
-/// Several gateways that start together have a socket each: the kernel shares out among them what comes.
+/// Gateways that start together each get a socket, and the kernel distributes connections among them.
 fn listen_shared(address: SocketAddr) -> io::Result<StdListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
@@ -373,7 +375,7 @@ fn listen(listen: Listen) -> Result<TcpListener, StartError> {
     listener.map_err(|source| StartError::Listen { address, source })
 }
 
-/// For the connections to an address, or to kubelets.
+/// The connection limit for one address, or for the kubelet port.
 fn room() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(CONNECTIONS_MAX))
 }
@@ -402,13 +404,13 @@ async fn accept(socket: Arc<Mutex<Socket>>, Acceptor { room, tls, router, end }:
                 });
             }
             Err(error) => {
-                // Most often too many open files: connections that end make room.
+                // Usually too many open files, which resolves as connections close.
                 tracing::warn!(%error, "the gateway cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
     }
-    // The kernel has connected them already, and would cut them off.
+    // The kernel has already accepted these connections, and would reset them.
     for (tcp, address) in open.take().map(waiting).unwrap_or_default() {
         connections.spawn(serve(tcp, address, tls.clone(), router.clone(), end.clone()));
     }
@@ -425,7 +427,7 @@ async fn accept(socket: Arc<Mutex<Socket>>, Acceptor { room, tls, router, end }:
     connections.abort_all();
 }
 
-/// Closes a socket; gives the connections that wait in it.
+/// Closes a listener and returns the connections in its backlog.
 fn waiting(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     let Ok(listener) = listener.into_std() else { return Vec::new() };
     let accepted = std::iter::from_fn(|| listener.accept().ok());
@@ -436,13 +438,13 @@ fn waiting(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     accepted.take(CONNECTIONS_MAX).filter_map(usable).collect()
 }
 
-/// Has the system ask a silent client whether its machine is there: a command for one that is gone must not run for ever. One that
-/// only does not read answers, and stays.
+/// Enables TCP keepalive, so that a command does not run forever for a client whose machine is gone. A client that
+/// merely stops reading still answers the probes.
 fn notice_silence(tcp: &TcpStream) {
     #[cfg(target_os = "linux")]
     {
         use nix::sys::socket::{setsockopt, sockopt};
-        // A connection without it works as well.
+        // The connection also works without it.
         let _ = setsockopt(tcp, sockopt::KeepAlive, &true);
         let _ = setsockopt(tcp, sockopt::TcpKeepIdle, &SILENCE_S);
         let _ = setsockopt(tcp, sockopt::TcpKeepInterval, &SILENCE_PROBE_S);
@@ -453,15 +455,15 @@ fn notice_silence(tcp: &TcpStream) {
 }
 
 async fn serve(tcp: TcpStream, address: SocketAddr, tls: Certificates, router: Router, end: End) {
-    // Only a matter of speed.
+    // This only affects latency.
     let _ = tcp.set_nodelay(true);
     notice_silence(&tcp);
     if let Err(error) = connection(tcp, address, tls, router, end).await {
-        tracing::debug!(%address, error = in_one_line(&*error), "an HTTPS connection ended badly");
+        tracing::debug!(%address, error = in_one_line(&*error), "an HTTPS connection failed");
     }
 }
 
-/// Answers whoever is at the other end of a stream, which `address` names.
+/// Serves one connection from the peer at `address`.
 pub(super) async fn connection(
     client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     address: SocketAddr,
@@ -474,7 +476,7 @@ pub(super) async fn connection(
     let leaf = client.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
     let ended = leaf.as_ref().and_then(|leaf| tls.ended(leaf));
     let known = leaf.filter(|_| ended.is_none()).and_then(|leaf| Client::of(leaf, by)).map(Arc::new);
-    let (stranger, vouched) = (known.is_none(), Arc::new(AtomicBool::new(false)));
+    let (is_anonymous, vouched) = (known.is_none(), Arc::new(AtomicBool::new(false)));
     let peer = Peer { address, client: known.clone(), vouched: Arc::clone(&vouched) };
     let clock = tls.clock();
     let router = TowerToHyperService::new(router);
@@ -484,7 +486,7 @@ pub(super) async fn connection(
         request.extensions_mut().insert(peer.clone());
         let (leaves, is_one_by_one) = (leaves.clone(), request.version() < Version::HTTP_2);
         multiplexed.store(!is_one_by_one, Ordering::Relaxed);
-        // Who stays connected is not who they were for ever.
+        // A certificate can expire while its connection stays open.
         let over = || peer.client.as_ref().and_then(|client| client.ended(now_s(&clock)));
         let refused = ended.as_ref().map(respond::status).or_else(|| over().map(|why| respond::status(&why)));
         let request = unread::read_to_the_end(request);
@@ -493,7 +495,7 @@ pub(super) async fn connection(
             None => Either::Right(hyper::service::Service::call(&router, request)),
         };
         answer.map_ok(move |mut answer| {
-            // One that changes the protocol has a word of its own there.
+            // An upgrade response needs its own `Connection` header.
             if is_one_by_one && leaves.is_cancelled() && !answer.status().is_informational() {
                 answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -511,7 +513,7 @@ pub(super) async fn connection(
             std::future::pending::<()>().await;
         }
     };
-    // HTTP/2 has a word for it, after which no request is lost. With HTTP/1 the next answer says it.
+    // HTTP/2 has GOAWAY, which loses no request. With HTTP/1, the next response closes the connection.
     let told = async {
         leaving.cancelled().await;
         if !multiplexes.load(Ordering::Relaxed) {
@@ -520,9 +522,9 @@ pub(super) async fn connection(
     };
     tokio::select! {
         ended = serving.as_mut() => return ended,
-        () = unknown, if stranger => return Ok(()),
-        // At once, with all that is under way.
-        () = tls.removed(known.as_deref(), clients), if !stranger => return Ok(()),
+        () = unknown, if is_anonymous => return Ok(()),
+        // Close immediately, including requests in flight.
+        () = tls.removed(known.as_deref(), clients), if !is_anonymous => return Ok(()),
         () = told => serving.as_mut().graceful_shutdown(),
         () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
     }

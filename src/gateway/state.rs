@@ -1,7 +1,7 @@
-//! `/metrics/state`: what all objects tell Prometheus. kube-state-metrics need not run for it.
+//! `/metrics/state`: Prometheus metrics about the state of objects, in place of kube-state-metrics.
 //!
-//! Who may list a kind in all namespaces is told of it. The others are left out, and a comment names them. What is told is in `phalanx_api::state_metrics`.
-//! Called by `routes`.
+//! A kind is included if the user may list it in all namespaces, and a comment names the omitted kinds. The metrics are
+//! defined in `phalanx_api::state_metrics`. Called by `routes`.
 
 use axum::response::Response;
 use phalanx_api::Status;
@@ -15,11 +15,11 @@ use super::user::User;
 use super::{flow, respond};
 
 pub const PATH: &str = "/metrics/state";
-/// Objects that are looked at together.
+/// Objects per page.
 const PAGE_OBJECTS: usize = 500;
 
 /// # Errors
-/// 403 for who may list nothing of it.
+/// 403 if the user may list none of the kinds.
 pub async fn answer(gate: &Gate, user: &User) -> Result<Response, Status> {
     let Ok(Ok(_turn)) = tokio::time::timeout(flow::WAIT_MAX, gate.explaining.acquire()).await else {
         return Err(flow::full());
@@ -33,7 +33,7 @@ pub async fn answer(gate: &Gate, user: &User) -> Result<Response, Status> {
             continue;
         }
         let Some(kind) = gate.registry.kinds().by_resource(group, told.version, resource) else { continue };
-        // This server's own memory: who asks each half minute needs no newer news, and the others shall not wait for it.
+        // Read locally: a periodic scrape tolerates stale data, and should not load the other servers.
         let mut page = ListOptions { limit: PAGE_OBJECTS, resource_version: "0".to_owned(), ..ListOptions::default() };
         loop {
             let list = gate.registry.list(kind, None, &page).await?;
@@ -42,12 +42,14 @@ pub async fn answer(gate: &Gate, user: &User) -> Result<Response, Status> {
                 break;
             }
             page.continue_token = list.continue_token;
-            // What lies in memory is read without a pause.
+            // Local reads never yield.
             tokio::task::yield_now().await;
         }
     }
     if hidden.len() == KINDS.len() {
-        return Err(user.refused(&Ask::Path { verb: "get", path: PATH }, "it may list no kind that this is about"));
+        return Err(
+            user.refused(&Ask::Path { verb: "get", path: PATH }, "the user may list none of the reported kinds")
+        );
     }
     let left_out = match hidden.is_empty() {
         true => String::new(),

@@ -1,8 +1,9 @@
-//! What is left of a request's body when nobody wants it any more.
+//! Drains a request body that its handler did not read.
 //!
-//! Who refuses a request does not read it. Over HTTP/2 a reset of the stream then follows the answer (RFC 9113, 8.1), and some clients drop the
-//! answer for that: curl says `Stream error in the HTTP/2 framing layer`. So the rest is read beside the answer, which never waits for it, and thrown
-//! away. With HTTP/1 hyper itself sees to it. Called by `server`.
+//! A rejected request's body is not read. Over HTTP/2, a stream reset then follows the response (RFC 9113, 8.1), and
+//! some clients drop the response because of it: curl reports `Stream error in the HTTP/2 framing layer`. The rest of
+//! the body is therefore discarded in the background, without delaying the response. For HTTP/1, hyper does this
+//! itself. Called by `server`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -15,12 +16,12 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::{Request, Version};
 use tokio::runtime::Handle;
 
-/// Most that is read and thrown away: as much as hyper lets a client send before anybody reads.
+/// How much is discarded at most: the amount that hyper lets a client send before the body is read.
 const UNREAD_BYTES_MAX: usize = 1024 * 1024;
-/// For how long.
+/// Timeout for draining.
 const UNREAD_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A body whose rest is read when it is dropped. At most as many are being read at once as their connections may have streams.
+/// A body that is drained when dropped. The connection's stream limit bounds how many are drained at once.
 struct Unread(Option<Incoming>);
 
 impl HttpBody for Unread {
@@ -54,7 +55,7 @@ impl Drop for Unread {
     }
 }
 
-/// The same request. Where its client must not see a reset, its body is read whoever drops it.
+/// Wraps the request's body so that it is drained on drop, if the client would otherwise see a reset.
 pub fn read_to_the_end(request: Request<Incoming>) -> Request<Body> {
     let is_http2 = request.version() == Version::HTTP_2;
     request.map(|body| match is_http2 && !body.is_end_stream() {
@@ -72,6 +73,6 @@ async fn discard(mut body: Incoming) {
             bytes += frame.data_ref().map_or(0, Bytes::len);
         }
     };
-    // Who sends more, or more slowly, has had the answer for long when the reset comes.
+    // A client that sends more, or more slowly, has received the response long before the reset.
     let _ = tokio::time::timeout(UNREAD_DEADLINE, read).await;
 }

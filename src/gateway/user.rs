@@ -1,4 +1,4 @@
-//! As whom a request is judged: who sent it, or whom that one stands for (`impersonation`). Pure.
+//! The effective user of a request: its sender, or the user that the sender impersonates (`impersonation`). Pure.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use phalanx_api::status::Details;
 use phalanx_api::{Reason, Status};
 use phalanx_objects::{Bearer, Bootstrapper};
 
-/// What the names of ServiceAccounts' users begin with; namespace and name follow.
+/// The prefix of a service account's user name. The namespace and the name follow.
 pub const ACCOUNT_USER: &str = "system:serviceaccount:";
-/// The same of who bears a bootstrap token; the token's id follows.
+/// The prefix of a bootstrap token's user name. The token ID follows.
 const BOOTSTRAP_USER: &str = "system:bootstrap:";
-/// Everybody who has shown who they are, and everybody else.
+/// The groups of all authenticated and all unauthenticated users.
 const AUTHENTICATED: &str = "system:authenticated";
 const UNAUTHENTICATED: &str = "system:unauthenticated";
 const ANONYMOUS: &str = "system:anonymous";
@@ -24,19 +24,20 @@ const ANONYMOUS: &str = "system:anonymous";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     pub name: String,
-    /// Empty for those who have none, as who shows a certificate.
+    /// Empty if the user has no UID, as with certificates.
     pub uid: String,
     pub groups: Vec<String>,
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl User {
-    /// Who has this name and is in these groups.
+    /// A user with this identity's name and groups.
     pub fn of_identity(identity: &Identity) -> User {
         User { name: identity.user.clone(), groups: identity.groups.clone(), ..User::default() }.known()
     }
 
-    /// Who shows a certificate. `fingerprint`: its SHA-256, by which audits and reviews tell it from others of the same name.
+    /// The user of a client certificate. `fingerprint` is its SHA-256, which distinguishes certificates with the same
+    /// name in audits and reviews.
     pub fn of_certificate(identity: &Identity, fingerprint: &str) -> User {
         let mut user = User::of_identity(identity);
         let id = vec![format!("X509SHA256={fingerprint}")];
@@ -44,7 +45,7 @@ impl User {
         user
     }
 
-    /// Who bears a token of the cluster.
+    /// The user of a service account token.
     pub fn of_bearer(bearer: &Bearer) -> User {
         let Identity { user, groups } = Identity::of_account(&bearer.account);
         let mut extra = BTreeMap::new();
@@ -63,13 +64,13 @@ impl User {
         User { name: user, uid: bearer.uid.clone(), groups, extra }
     }
 
-    /// Who bears a bootstrap token.
+    /// The user of a bootstrap token.
     pub fn of_bootstrapper(bootstrapper: Bootstrapper) -> User {
         let Bootstrapper { id, groups, .. } = bootstrapper;
         User { name: format!("{BOOTSTRAP_USER}{id}"), groups, ..User::default() }.known()
     }
 
-    /// With the group that all have who have shown who they are, or that all others have.
+    /// Adds the group `system:authenticated` or `system:unauthenticated`.
     #[must_use]
     pub fn known(mut self) -> User {
         if !self.is_in(AUTHENTICATED) && !self.is_in(UNAUTHENTICATED) {
@@ -88,17 +89,17 @@ impl User {
         self.is_in(MASTERS)
     }
 
-    /// Whether a ServiceAccount asks.
+    /// Whether the user is a service account.
     pub fn is_account(&self) -> bool {
         self.is_in(ACCOUNTS)
     }
 
-    /// The name of the node that asks, if it is one.
+    /// The node's name, if the user is a node.
     pub fn node(&self) -> Option<&str> {
         self.name.strip_prefix(NODE_USER).filter(|name| !name.is_empty() && self.is_in(NODES))
     }
 
-    /// As reviews show it.
+    /// The user as it appears in reviews.
     pub fn to_value(&self) -> Value {
         let mut value = json!({"username": self.name});
         if !self.uid.is_empty() {
@@ -113,7 +114,7 @@ impl User {
         value
     }
 
-    /// What the user may not do, in Kubernetes' words. `why` may be empty.
+    /// Describes a denied request, worded as in Kubernetes. `why` may be empty.
     pub fn cannot(&self, ask: &Ask<'_>, why: &str) -> String {
         let said = match *ask {
             Ask::Path { verb, path } => format!("User {:?} cannot {verb} path {path:?}", self.name),
@@ -130,7 +131,7 @@ impl User {
         if why.is_empty() { said } else { format!("{said}: {why}") }
     }
 
-    /// 403 with these words.
+    /// A 403 with the message of [`cannot`](Self::cannot).
     pub fn refused(&self, ask: &Ask<'_>, why: &str) -> Status {
         let said = self.cannot(ask, why);
         let (message, details) = match *ask {

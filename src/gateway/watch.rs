@@ -22,10 +22,10 @@ use super::{protobuf, respond};
 use phalanx_api::{Cause, Status};
 use phalanx_objects::{ObjectEvent, ObjectWatch, VersionMatch, WatchOptions};
 
-/// A watch without `timeoutSeconds` ends after a random time of once to twice this, so that clients spread over the
-/// servers again; Kubernetes' own figure.
+/// A watch without `timeoutSeconds` ends after a random time between once and twice this, so that clients rebalance
+/// across servers. The same as in Kubernetes.
 const TIMEOUT_MIN_S: u64 = 1_800;
-/// Bytes of events put together when many are ready at once.
+/// How many bytes of ready events are batched into one chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 struct Stream {
@@ -48,11 +48,11 @@ pub async fn serve(
     permit: Place,
 ) -> Result<Response, Status> {
     let form = form(&head.headers, query)?;
-    // What a custom kind has no numbers for stays JSON.
+    // Custom kinds have no protobuf schema, and stay JSON.
     let as_protobuf = protobuf::is_wanted(&head.headers) && wanted.kind.custom.is_none();
     let options = options(&gate, &wanted, query)?;
     let seconds = match query.number("timeoutSeconds")? {
-        // Less than no time is over at once, as in Kubernetes.
+        // A negative timeout expires at once, as in Kubernetes.
         Some(seconds) if seconds != 0 => u64::try_from(seconds).unwrap_or(0),
         _ => rand::rng().random_range(TIMEOUT_MIN_S..=2 * TIMEOUT_MIN_S),
     };
@@ -60,7 +60,7 @@ pub async fn serve(
     let bookmarks = options.bookmarks;
     let (watch, first) = match gate.registry.watch(&wanted.kind, wanted.namespace.as_deref(), &options).await {
         Ok(watch) => (Some(watch), None),
-        // Clients take this one as an event, after which they list again.
+        // Clients expect a 410 as an event, after which they list again.
         Err(status) if status.http_code() == 410 => (None, Some(error(&status))),
         Err(status) => return Err(status),
     };
@@ -93,7 +93,7 @@ fn options(gate: &Gate, wanted: &ResourceRequest, query: &Query) -> Result<Watch
     }
     let mut resource_version = list.resource_version;
     if query.has("sendInitialEvents") && !initial && matches!(resource_version.as_str(), "" | "0") {
-        // Explicitly nothing of what is there: from now on.
+        // The client declined initial events, so start at the current revision.
         resource_version = gate.registry.store().revision().max(1).to_string();
     }
     Ok(WatchOptions {
@@ -145,7 +145,7 @@ impl Stream {
             }
         }?;
         self.push(&mut lines, event);
-        // What is ready now goes out together.
+        // Batch the events that are ready now.
         while lines.len() < CHUNK_BYTES && !self.ended {
             let Some(event) = self.watch.as_mut().and_then(ObjectWatch::try_next) else { break };
             self.push(&mut lines, event);
@@ -170,7 +170,7 @@ impl Stream {
     }
 
     fn line(&self, lines: &mut Vec<u8>, event: &Value) {
-        // Writing JSON to memory fails for nothing that is JSON already.
+        // Serializing a JSON value to memory cannot fail.
         if serde_json::to_writer(&mut *lines, event).is_ok() {
             lines.push(b'\n');
         }

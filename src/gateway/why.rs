@@ -1,7 +1,7 @@
-//! `/phalanx/v1/why` before the path of an object: what stands in its way, in the words of `phalanx why`.
+//! `/phalanx/v1/why` before an object's path: explains what blocks the object, as `phalanx why` does.
 //!
-//! The server asks itself, by its own routes and with what the client has shown. So each read is judged, counted and recorded as that client's, and
-//! nobody learns here what he may not read elsewhere.
+//! The server reads through its own routes with the client's credentials. Each read is therefore authorized, counted
+//! and audited as the client's, and reveals nothing that the client could not read directly.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,15 +21,15 @@ use super::negotiate::Encoding;
 use super::routes::{self, Gate, Peer};
 use super::{flow, respond};
 
-/// What stands before the object's path.
+/// The prefix of the object's path.
 const PATH: &str = "/phalanx/v1/why";
-/// The longest answer that is looked through, in bytes. With more an object is not explained.
+/// Size limit for each internal response. The explanation fails if one is larger.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// How long logs are waited for, all together: what is known without them is worth more.
+/// Total timeout for logs. An explanation without logs is better than none.
 const LOG_DEADLINE: Duration = Duration::from_secs(3);
-/// How long one explanation may take in all: a path may lead to who never ends his answer.
+/// Timeout for one explanation, because a path may lead to a response that never ends.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// What begins the names of headers that say as whom one asks.
+/// The prefix of impersonation headers.
 const IMPERSONATE: &str = "impersonate-";
 
 pub async fn answer(
@@ -46,7 +46,7 @@ pub async fn answer(
     let facts = match tokio::time::timeout(DEADLINE, phalanx_why::ask(&own, path)).await {
         Ok(Ok(facts)) => facts,
         Ok(Err(status)) => return respond::status(&status),
-        Err(_) => return respond::status(&Status::timeout("not all that is to be looked at has answered", 1)),
+        Err(_) => return respond::status(&Status::timeout("the explanation timed out", 1)),
     };
     if phalanx_why::text::name(&facts.object).is_empty() {
         return respond::status(&Status::bad_request(format!("{path} is not the path of an object")));
@@ -54,7 +54,7 @@ pub async fn answer(
     respond::value(200, Encoding::Json, &phalanx_why::json(&facts))
 }
 
-/// The headers that say who asks.
+/// The authentication and impersonation headers.
 fn shown(headers: &HeaderMap) -> HeaderMap {
     let says_who = |name: &HeaderName| {
         [header::AUTHORIZATION, header::USER_AGENT].contains(name) || name.as_str().starts_with(IMPERSONATE)
@@ -66,12 +66,12 @@ fn shown(headers: &HeaderMap) -> HeaderMap {
     shown
 }
 
-/// This server, asked by one of its clients.
+/// Reads from this server on behalf of a client.
 struct Own {
     gate: Arc<Gate>,
     peer: Peer,
     headers: HeaderMap,
-    /// Since the first of them was asked for.
+    /// The deadline for logs, set when the first log is requested.
     logs_until: OnceLock<Instant>,
 }
 
@@ -88,7 +88,7 @@ impl Own {
         };
         let code = answer.status();
         let body = axum::body::to_bytes(answer.into_body(), ANSWER_BYTES_MAX).await;
-        let body = body.map_err(|error| Status::internal(format!("{path} cannot be looked through: {error}")))?;
+        let body = body.map_err(|error| Status::internal(format!("cannot read {path}: {error}")))?;
         if code.is_success() {
             return Ok(body);
         }
@@ -111,7 +111,7 @@ impl phalanx_why::Api for Own {
     async fn text(&self, path: &str) -> Result<String, Status> {
         let until = *self.logs_until.get_or_init(|| Instant::now() + LOG_DEADLINE);
         let read = tokio::time::timeout_at(until, self.read(path, "*/*")).await;
-        let text = read.map_err(|_| Status::timeout("the node does not answer", 1))??;
+        let text = read.map_err(|_| Status::timeout("the node did not respond", 1))??;
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
 

@@ -1,11 +1,13 @@
-//! The keys for tokens of service accounts as they follow each other: one signs, and those before it are believed until their time is over.
+//! Rotation of the keys for service account tokens: one key signs, and earlier keys are trusted until they expire.
 //!
 //! ```text
-//! -----BEGIN PRIVATE KEY-----                          signs; earlier versions read no further, and know this one alone
+//! -----BEGIN PRIVATE KEY-----                          the signing key; earlier versions read only this
 //! -----END PRIVATE KEY-----
-//! {"earlier":[{"id":"..","point":"..","untilS":..}]}   public halves: nobody signs with these any more. Missing until there are any
+//! {"earlier":[{"id":"..","point":"..","untilS":..}]}   public keys for verification only; absent before the first
+//! rotation
 //! ```
-//! A function of that text and the time, which is always given. Must never keep the private half of a key that does not sign. Called by `registry`.
+//! Pure: the caller passes this text and the time. Must never keep the private part of a retired key. Called by
+//! `objects`.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,13 +16,13 @@ use serde_json::{Value, json};
 
 use super::service_account::{AccountKey, AccountTokenError, PublicKey, SecretClaims, TokenClaims, named_key};
 
-/// Earlier keys that are believed at the same time. Who wants another one still waits, or ends the trust in all of them.
+/// Maximum number of earlier keys that are trusted at once. A further rotation must wait, or revoke all of them.
 pub const EARLIER_KEYS_MAX: usize = 16;
 
-/// All keys of a cluster that tokens may be signed with.
+/// The current and earlier token keys of a cluster.
 pub struct AccountKeys {
     signing: AccountKey,
-    /// Each with the second since the epoch in which it is no longer believed.
+    /// Each key with its expiry, in seconds since the epoch.
     earlier: Vec<(PublicKey, i64)>,
 }
 
@@ -42,7 +44,7 @@ impl AccountKeys {
     /// # Errors
     /// One of the keys is damaged.
     pub fn read(text: &str) -> Result<AccountKeys, AccountTokenError> {
-        // No PEM has such a letter.
+        // This character never occurs in PEM.
         let rest = match text.find('{') {
             Some(begin) => serde_json::from_str(&text[begin..]).map_err(|e| AccountTokenError::Key(e.into()))?,
             None => Rest { earlier: Vec::new() },
@@ -55,8 +57,8 @@ impl AccountKeys {
         Ok(AccountKeys { signing: AccountKey::from_pem(text)?, earlier })
     }
 
-    /// What is to be read when a new key, `pem`, has begun to sign now. Those before it are believed for `keep_s` more seconds, or for as long as was
-    /// said of them before; with 0 none of them is.
+    /// Returns the text to store after rotating to the key `pem`. The current key is trusted for `keep_s` more
+    /// seconds, and earlier keys keep their expiry. A `keep_s` of 0 revokes all of them.
     ///
     /// # Errors
     /// There would be more than [`EARLIER_KEYS_MAX`].
@@ -77,52 +79,52 @@ impl AccountKeys {
         Ok(format!("{pem}{rest}\n"))
     }
 
-    /// The one that signs.
+    /// The signing key.
     pub fn signing(&self) -> &AccountKey {
         &self.signing
     }
 
-    /// Those by which tokens are believed now.
+    /// The keys that are trusted at `now_s`.
     fn believed(&self, now_s: i64) -> impl Iterator<Item = &PublicKey> {
         let earlier = self.earlier.iter().filter(move |(_, until_s)| now_s < *until_s);
         std::iter::once(self.signing.public()).chain(earlier.map(|(key, _)| key))
     }
 
-    /// Their ids. What any other key has signed is not believed.
+    /// The IDs of the trusted keys.
     pub fn believed_ids(&self, now_s: i64) -> impl Iterator<Item = &str> {
         self.believed(now_s).map(|key| key.id.as_str())
     }
 
-    /// They for others who are to believe the tokens: a JSON Web Key Set, whose first key signs.
+    /// The trusted keys as a JSON Web Key Set, with the signing key first.
     pub fn published(&self, now_s: i64) -> Value {
         let keys: Vec<Value> = self.believed(now_s).map(PublicKey::published).collect();
         json!({ "keys": keys })
     }
 
-    /// Whether a token names a key that is none of these.
+    /// Whether a token names a key that is not in this set.
     pub fn lacks_key_of(&self, token: &str) -> bool {
         let named = named_key(token);
         let known = |key: &PublicKey| key.id == named;
         !named.is_empty() && !known(self.signing.public()) && !self.earlier.iter().any(|(key, _)| known(key))
     }
 
-    /// As [`AccountKey::read_for_anybody`], by any of the keys that are believed; with the id of the one that has signed it.
+    /// Like [`AccountKey::read_for_anybody`], but accepts any trusted key. Also returns that key's ID.
     ///
     /// # Errors
-    /// When the token is not ours, or has ended, or its key has.
+    /// The token was not issued by this cluster, or the token or its key has expired.
     pub fn read_for_anybody(&self, token: &str, now_s: i64) -> Result<(TokenClaims, &str), AccountTokenError> {
         self.read_by(token, now_s, |key| key.read_for_anybody(token, now_s))
     }
 
-    /// As [`AccountKey::read_for_secret`], by any of the keys that are believed; with the id of the one that has signed it.
+    /// Like [`AccountKey::read_for_secret`], but accepts any trusted key. Also returns that key's ID.
     ///
     /// # Errors
-    /// When it is no such token, or its key has ended.
+    /// The token is not a valid Secret token, or its key has expired.
     pub fn read_for_secret(&self, token: &str, now_s: i64) -> Result<(SecretClaims, &str), AccountTokenError> {
         self.read_by(token, now_s, |key| key.read_for_secret(token))
     }
 
-    /// By the key that the token names; by whichever fits where it names none.
+    /// Uses the key that the token names, or tries every key if it names none.
     fn read_by<T>(
         &self,
         token: &str,
@@ -130,7 +132,7 @@ impl AccountKeys {
         read: impl Fn(&PublicKey) -> Result<T, AccountTokenError>,
     ) -> Result<(T, &str), AccountTokenError> {
         let named = named_key(token);
-        let mut why = AccountTokenError::Invalid("no key that this cluster believes has signed it".into());
+        let mut why = AccountTokenError::Invalid("it is not signed by a key that this cluster trusts".into());
         for key in self.believed(now_s).filter(|key| named.is_empty() || key.id == named) {
             match read(key) {
                 Ok(claims) => return Ok((claims, key.id.as_str())),
@@ -188,7 +190,7 @@ mod tests {
         }
         assert_eq!(ids(&third, 100)[0], ids(&third, DAY_S)[0], "the one that signs comes first");
 
-        // A server that has not heard of the last one asks the others, and one that believes it no more does not.
+        // A key that is not known yet triggers a refresh. An expired key does not.
         assert!(second.lacks_key_of(&new) && !third.lacks_key_of(&old) && !third.lacks_key_of("nonsense"));
         assert!(third.signing().has_not_signed(&old, &claims) && !third.signing().has_not_signed(&new, &claims));
         assert!(!third.signing().has_not_signed("somebody's own", &claims), "it stays where it lies");

@@ -1,13 +1,13 @@
-//! What a cluster encrypts before it stores it, and where people keep the keys for that: `encryption.yaml`.
+//! `encryption.yaml`: which resources a cluster encrypts at rest, and where the keys come from.
 //!
 //! ```yaml
-//! resources: [secrets]                     # that is the default; others by name, or "*"
-//! keys:                                    # the first one encrypts, all of them open
+//! resources: [secrets]                     # the default; list other resources by name, or "*"
+//! keys:                                    # the first key encrypts, every key decrypts
 //! - file: /etc/phalanx/key                 # 32 random bytes in base64
 //! - env: PHALANX_KEY
 //! - command: [vault, kv, get, -field=key, secret/phalanx]
 //! ```
-//! Must never log a key, nor keep one on disk. Read by servers, again and again, and by `phalanx restore`.
+//! Must never log a key or write one to disk. Servers reread the file periodically, and `phalanx restore` reads it too.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -26,26 +26,26 @@ use tokio::process::Command;
 
 /// Length of a key.
 pub const KEY_BYTES: usize = 32;
-/// A command that has not printed its key by then is given up.
+/// Timeout for a key command.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(10);
-/// What is read of its output, or of a file: a key is much shorter.
+/// Read limit for a command's output or a key file. A key is much shorter.
 const TEXT_BYTES_MAX: u64 = 4096;
-/// Anybody on the machine may read such a file, or put another key there.
+/// The mode bits that let any user read or replace the key.
 const OTHERS: u32 = 0o006;
 
 /// `encryption.yaml`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EncryptionFile {
-    /// Names of resources, with `.GROUP` behind those that have one. Empty: nothing is encrypted any more.
+    /// Resource names, followed by `.GROUP` outside the core group. An empty list turns encryption off.
     #[serde(default = "secrets", deserialize_with = "named")]
     pub resources: Vec<String>,
-    /// Where the keys are.
+    /// The sources of the keys.
     #[serde(default)]
     pub keys: Vec<KeySource>,
 }
 
-/// Where a key is: one of these.
+/// The source of one key. Exactly one field must be set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeySource {
@@ -53,11 +53,11 @@ pub struct KeySource {
     pub file: Option<PathBuf>,
     /// A variable in the environment of the server.
     pub env: Option<String>,
-    /// A program with its arguments, which prints it.
+    /// A program that prints the key, with its arguments.
     pub command: Option<Vec<String>>,
 }
 
-/// Why there are no keys.
+/// Why a key or the configuration could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {why}")]
 pub struct KeyError {
@@ -70,7 +70,7 @@ fn secrets() -> Vec<String> {
     vec!["secrets".to_owned()]
 }
 
-/// Where nothing stands behind the name, nobody has asked for `[]`, and what is encrypted stays so.
+/// Reads null as the default rather than as `[]`, so that an empty `resources:` does not turn encryption off.
 fn named<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_else(secrets))
 }
@@ -80,10 +80,10 @@ fn wrong(place: &dyn Display, why: &dyn Display) -> KeyError {
 }
 
 impl EncryptionFile {
-    /// `None` where there is no such file.
+    /// Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// It cannot be read, or means nothing.
+    /// The file cannot be read or is invalid.
     pub fn read(path: &Path) -> Result<Option<EncryptionFile>, KeyError> {
         let text = match phalanx_yaml::file(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -92,7 +92,7 @@ impl EncryptionFile {
         phalanx_yaml::read(&text).map(Some).map_err(|why| wrong(&path.display(), &why))
     }
 
-    /// Those of its keys that can be had, in their order, and why the first of the others cannot.
+    /// Returns the available keys in order, and the error of the first unavailable one.
     pub async fn keys_at_hand(&self) -> (Vec<[u8; KEY_BYTES]>, Option<KeyError>) {
         let (mut keys, mut missing) = (Vec::new(), None);
         for source in &self.keys {
@@ -110,16 +110,17 @@ impl KeySource {
         let (place, text) = match (&self.file, &self.env, &self.command) {
             (Some(file), None, None) => (file.display().to_string(), of_file(file).await),
             (None, Some(name), None) => {
-                let text = std::env::var(name).map_err(|_| "the server's environment does not have it".to_owned());
+                let text =
+                    std::env::var(name).map_err(|_| "the variable is not set in the server's environment".to_owned());
                 (format!("${name}"), text)
             }
             // Its arguments may be secret.
             (None, None, Some(command)) => (command.first().cloned().unwrap_or_default(), of_command(command).await),
-            _ => return Err(wrong(&"a key in encryption.yaml", &"name one of file, env and command")),
+            _ => return Err(wrong(&"a key in encryption.yaml", &"set exactly one of file, env and command")),
         };
         let text = text.map_err(|why| wrong(&place, &why))?;
         let key = STANDARD.decode(phalanx_yaml::plain(&text).trim()).ok().and_then(|bytes| bytes.try_into().ok());
-        key.ok_or_else(|| wrong(&place, &"it is no key of 32 bytes in base64; `openssl rand -base64 32` makes one"))
+        key.ok_or_else(|| wrong(&place, &"not a 32-byte key in base64; create one with `openssl rand -base64 32`"))
     }
 }
 
@@ -132,15 +133,15 @@ async fn of_file(path: &Path) -> Result<String, String> {
         Ok::<_, io::Error>((mode, text))
     };
     match read.await {
-        Ok((mode, _)) if mode & OTHERS != 0 => Err("it is open to everybody on this machine; chmod 600".to_owned()),
+        Ok((mode, _)) if mode & OTHERS != 0 => Err("every user of this machine can access it; chmod 600".to_owned()),
         Ok((_, text)) => phalanx_yaml::text(&text).map(Cow::into_owned).map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// What it complains about goes where the server's own words go.
+/// Runs a key command. It inherits the server's stderr.
 async fn of_command(command: &[String]) -> Result<String, String> {
-    let (program, args) = command.split_first().ok_or("there is no command")?;
+    let (program, args) = command.split_first().ok_or("the command is empty")?;
     let mut command = Command::new(program);
     command.args(args).process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(|error| error.to_string())?;
@@ -152,7 +153,7 @@ async fn of_command(command: &[String]) -> Result<String, String> {
         Ok::<_, io::Error>((child.wait().await?, text))
     };
     let ended = tokio::time::timeout(COMMAND_DEADLINE, run).await;
-    // A shell's own commands would run on, and servers ask again and again.
+    // Kill the whole process group: a shell's children would keep running, and pile up as the server retries.
     if !matches!(ended, Ok(Ok(_)))
         && let Some(group) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
     {
@@ -162,7 +163,7 @@ async fn of_command(command: &[String]) -> Result<String, String> {
         Ok(Ok((status, text))) if status.success() => Ok(text),
         Ok(Ok((status, _))) => Err(format!("it failed ({status})")),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("nothing within {} s", COMMAND_DEADLINE.as_secs())),
+        Err(_) => Err(format!("it printed no key within {} s", COMMAND_DEADLINE.as_secs())),
     }
 }
 
@@ -221,10 +222,10 @@ mod tests {
         assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("run").success());
         let command = format!("[sh, -c, '(sleep 20; echo late) > \"$0\" & wait', {}]", pipe.display());
         let sources = file(&format!("keys:\n- command: {command}\n")).expect("read");
-        // Time stands still until this is done: when somebody writes there.
+        // The paused clock does not advance until this returns, which is when the command opens the pipe.
         let opened = tokio::task::spawn_blocking(|| std::fs::File::open(pipe));
         let (refusal, opened) = tokio::join!(keys(&sources), opened);
-        assert_eq!(refusal.expect_err("too late").to_string(), "sh: nothing within 10 s");
+        assert_eq!(refusal.expect_err("too late").to_string(), "sh: it printed no key within 10 s");
         let left = std::io::read_to_string(opened.expect("ended").expect("opened")).expect("read");
         assert_eq!(left, "", "what the shell has started ends with it");
     }
@@ -233,11 +234,11 @@ mod tests {
     async fn what_is_no_key_says_where_and_why() {
         for (source, why) in [
             ("file: /does/not/exist", "/does/not/exist: "),
-            ("env: PHALANX_NO_SUCH_KEY", "$PHALANX_NO_SUCH_KEY: the server's environment does not have it"),
-            ("command: [echo, aHVzaA==]", "echo: it is no key of 32 bytes in base64"),
+            ("env: PHALANX_NO_SUCH_KEY", "$PHALANX_NO_SUCH_KEY: the variable is not set in the server's environment"),
+            ("command: [echo, aHVzaA==]", "echo: not a 32-byte key in base64"),
             ("command: [\"false\"]", "false: it failed"),
-            ("command: []", ": there is no command"),
-            ("{file: a, env: b}", "a key in encryption.yaml: name one of"),
+            ("command: []", ": the command is empty"),
+            ("{file: a, env: b}", "a key in encryption.yaml: set exactly one of"),
         ] {
             let named = file(&format!("keys:\n- {source}\n")).expect("read");
             let error = keys(&named).await.expect_err("no key");

@@ -16,55 +16,55 @@ use super::files::{self, FileError};
 use super::join::CLOCK_SKEW_MAX_S;
 use super::renewal::{Clock, Life, now_s, system_clock};
 
-/// Life of a node's or client's certificate, in days. Nodes renew theirs after 40 % of it (see `renewal`), so a cluster may be off for half a
-/// year. A shorter life would lock that one out, and with it every copy of a kubeconfig, which nobody renews, and versions of Phalanx that
-/// renew nothing.
+/// Lifetime of a node or client certificate, in days. Nodes renew theirs after 40% of it (see `renewal`), so a cluster
+/// may be powered off for half a year. A shorter lifetime would lock out such a cluster, copies of a kubeconfig (which
+/// are never renewed), and versions of Phalanx without renewal.
 pub const NODE_CERT_DAYS: i64 = 365;
-/// Life of the authority, in days.
+/// Lifetime of a CA certificate, in days.
 pub(super) const CA_DAYS: i64 = 3650;
-/// Certificates start this much before they are issued, in minutes, so that small clock differences do no harm.
+/// Certificates are backdated by this many minutes, to tolerate clock skew.
 const BACKDATE_MINUTES: i64 = 60;
 const DAY_S: i64 = 86_400;
 /// Kubernetes' group of nodes.
 pub(super) const NODES: &str = "system:nodes";
-/// The group of machines that only vote. No role names it, and a node's rights are those of the group above.
+/// The group of witnesses. No role is bound to it, so it has none of a node's permissions.
 pub(super) const WITNESSES: &str = "phalanx:witnesses";
 
-/// Its files are `ca.crt` and `ca.key`.
+/// The base name of `ca.crt` and `ca.key`.
 const CA: &str = "ca";
-/// Likewise a node's.
+/// The base name of `node.crt` and `node.key`.
 const NODE: &str = "node";
 
-/// Why the authority could not be made, loaded or used.
+/// Why the CA could not be created, loaded or used.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     /// A file is missing or unreadable.
     #[error("{}", in_one_line(.0))]
     File(#[from] FileError),
-    /// The key or certificate on disk is not one.
+    /// A key or certificate cannot be parsed.
     #[error("{what} is damaged: {why}")]
     Damaged {
         /// Which part.
         what: String,
-        /// What the parser said.
+        /// The parser's error.
         #[source]
         why: Cause,
     },
     /// The request of a node is not a valid signing request.
     #[error("the certificate signing request is not valid: {0}")]
     Request(#[source] rcgen::Error),
-    /// The certificate that came with a request leads to no root of this cluster.
-    #[error("the certificate was not given by this cluster: {0}")]
+    /// The certificate that came with a request does not chain to a root of this cluster.
+    #[error("the certificate was not issued by this cluster: {0}")]
     Foreign(#[source] Cause),
-    /// It was given to somebody else than who asks.
-    #[error("the certificate is that of {user}, not of node {node}")]
+    /// The certificate was issued to someone other than the requester.
+    #[error("the certificate belongs to {user}, not to node {node}")]
     OfAnother {
-        /// Whose it is.
+        /// The certificate's user.
         user: String,
-        /// Who asks.
+        /// The requesting node.
         node: String,
     },
-    /// A client's certificate may not be used for this, or has to be for something else, too.
+    /// The requested usages include one that a client certificate cannot have, or lack a required one.
     #[error("{0}")]
     Usage(String),
     /// Signing failed.
@@ -75,14 +75,14 @@ pub enum AuthorityError {
 /// A certificate with the chain up to the root, PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// Leaf first, then the authority.
+    /// Leaf first, then the CA.
     pub chain_pem: String,
 }
 
 /// A key with its certificate chain, as PEM.
 #[derive(Clone)]
 pub struct ClientIdentity {
-    /// Leaf first, then the authority.
+    /// Leaf first, then the CA.
     pub chain_pem: String,
     /// PKCS#8.
     pub key_pem: String,
@@ -95,12 +95,13 @@ impl ClientIdentity {
         Ok(Self { chain_pem, key_pem })
     }
 
-    /// Writes `node.crt` and `node.key` into a directory, so that they fit whenever the machine ends; the key is readable by its owner only.
+    /// Writes `node.crt` and `node.key` into a directory, so that a matching pair survives a crash at any point. Only
+    /// the owner can read the key.
     pub fn save(&self, dir: &Path) -> Result<(), FileError> {
         files::write_pair(dir, NODE, &self.chain_pem, &self.key_pem)
     }
 
-    /// From when until when the certificate counts.
+    /// The certificate's validity period.
     pub fn life(&self) -> Result<Life, AuthorityError> {
         certificate_life(&first_certificate(&self.chain_pem)?)
     }
@@ -116,7 +117,7 @@ impl ClientIdentity {
     }
 }
 
-/// What a node asks for when it joins. The key stays on the node.
+/// The key for which a joining node requests a certificate. The private key stays on the node.
 pub struct NodeRequest {
     key: KeyPair,
 }
@@ -127,13 +128,13 @@ impl NodeRequest {
         Ok(Self { key: KeyPair::generate().map_err(sign)? })
     }
 
-    /// With a key that the node has: by that it shows that it is the one that a certificate was given to.
+    /// Uses an existing key, which proves that an earlier certificate was issued to this node.
     pub fn with_key(key_pem: &str) -> Result<Self, AuthorityError> {
         Ok(Self { key: KeyPair::from_pem(key_pem).map_err(damaged("the private key"))? })
     }
 
-    /// The key that an earlier try has left in a directory, or a fresh one, which is kept there until its certificate has come: who is
-    /// interrupted while it joins is known by it.
+    /// Reuses the key that an earlier attempt left in `dir`, or generates one and stores it there until its certificate
+    /// arrives. The cluster recognizes an interrupted join by this key.
     pub fn kept(dir: &Path) -> Result<Self, AuthorityError> {
         let left = files::kept_keys(dir, NODE);
         if let Some(request) = left.iter().find_map(|key_pem| Self::with_key(key_pem).ok()) {
@@ -144,13 +145,13 @@ impl NodeRequest {
         Ok(request)
     }
 
-    /// The signing request, PEM. It carries the public key alone: names are the authority's to give.
+    /// The signing request, PEM. It contains only the public key, because the CA assigns the names.
     pub fn csr_pem(&self) -> Result<String, AuthorityError> {
         let params = CertificateParams::default();
         params.serialize_request(&self.key).and_then(|csr| csr.pem()).map_err(sign)
     }
 
-    /// Joins the key with the certificate that came back.
+    /// Combines the key with the issued certificate.
     pub fn accept(self, issued: IssuedCertificate) -> ClientIdentity {
         ClientIdentity { chain_pem: issued.chain_pem, key_pem: self.key.serialize_pem() }
     }
@@ -171,13 +172,13 @@ impl Authority {
         Self::create_by_clock(cluster, system_clock())
     }
 
-    /// The same by another clock, by which it also signs.
+    /// Like [`create`](Self::create), but uses `clock`, also for signing.
     pub fn create_by_clock(cluster: &str, clock: Clock) -> Result<Self, AuthorityError> {
         Self::create_by(&format!("phalanx-ca {cluster}"), clock)
     }
 
-    /// A new root of this name. It begins a day ago: where a machine has just started, its clock may be a time zone ahead, and what was signed then
-    /// can only be signed anew if the root counts by the right time.
+    /// Creates a root that is backdated by a day. Just after boot a clock may be a time zone ahead, and certificates
+    /// signed then can be reissued only if the root is valid at the correct time.
     pub(super) fn create_by(name: &str, clock: Clock) -> Result<Self, AuthorityError> {
         let begins_s = now_s(&clock).saturating_sub(DAY_S).max(0);
         Self::self_signed(name, KeyPair::generate().map_err(sign)?, clock, begins_s)
@@ -196,27 +197,27 @@ impl Authority {
         Ok(Self::from_pem(&cert_pem, &key.serialize_pem())?.by_clock(clock))
     }
 
-    /// The same root with a longer life: who trusts its name and key trusts it as before. It begins when it did: this clock may be ahead, and the
-    /// root has to count by the right time, too.
+    /// Reissues the root with a later expiry and the same name and key, so that existing trust continues. The start of
+    /// validity is kept, because this clock may be ahead.
     pub fn prolonged(&self) -> Result<Self, AuthorityError> {
-        let certificate = "the authority's certificate";
+        let certificate = "the CA certificate";
         let der = self.certificate()?;
         let (_, cert) = x509_parser::parse_x509_certificate(&der).map_err(damaged(certificate))?;
         let name = cert.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let name = name.ok_or("it has no name").map_err(damaged(certificate))?;
-        let key = KeyPair::from_pem(&self.key_pem).map_err(damaged("the authority's key"))?;
+        let key = KeyPair::from_pem(&self.key_pem).map_err(damaged("the CA key"))?;
         Self::self_signed(name, key, self.clock.clone(), self.life.begins_s)
     }
 
-    /// From the PEM of its certificate and key.
+    /// Loads a CA from its certificate and key, both PEM.
     pub fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Self, AuthorityError> {
-        let key = KeyPair::from_pem(key_pem).map_err(damaged("the authority's key"))?;
-        let issuer = Issuer::from_ca_cert_pem(cert_pem, key).map_err(damaged("the authority's certificate"))?;
+        let key = KeyPair::from_pem(key_pem).map_err(damaged("the CA key"))?;
+        let issuer = Issuer::from_ca_cert_pem(cert_pem, key).map_err(damaged("the CA certificate"))?;
         let life = certificate_life(&first_certificate(cert_pem)?)?;
         Ok(Self { cert_pem: cert_pem.into(), key_pem: key_pem.into(), issuer, life, clock: system_clock() })
     }
 
-    /// Signs by this clock from now on.
+    /// Uses `clock` for signing from now on.
     pub fn by_clock(self, clock: Clock) -> Self {
         Self { clock, ..self }
     }
@@ -237,7 +238,7 @@ impl Authority {
         first_certificate(&self.cert_pem)
     }
 
-    /// From when until when the root counts. What it signs does not outlive it.
+    /// The root's validity period. No certificate that it signs outlives it.
     pub fn life(&self) -> Life {
         self.life
     }
@@ -252,19 +253,19 @@ impl Authority {
         &self.key_pem
     }
 
-    /// A secret for another purpose than signing: whoever has the root's key can make it, and nobody else. It tells nothing of that key.
+    /// Derives a secret for `purpose` from the root's private key. The secret reveals nothing about that key.
     ///
     /// # Errors
     /// The key is damaged.
     pub fn secret(&self, purpose: &str) -> Result<[u8; 32], AuthorityError> {
-        let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes()).map_err(damaged("the authority's key"))?;
+        let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes()).map_err(damaged("the CA key"))?;
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.secret_der()), purpose.as_bytes());
         let mut secret = [0; 32];
         secret.copy_from_slice(tag.as_ref());
         Ok(secret)
     }
 
-    /// Signs the public key of a node's request under the names that *we* give it: `dns` and `ips` as subject
+    /// Signs the public key of a node's request with names that the CA assigns: `dns` and `ips` as subject
     /// alternative names, user `system:node:<node>` in group `system:nodes` (Kubernetes' node identity). Usable as
     /// server and as client, since each side of a QUIC connection presents it.
     pub fn sign_node(
@@ -277,8 +278,8 @@ impl Authority {
         self.sign_node_after(0, csr_pem, node, dns, ips)
     }
 
-    /// As [`sign_node`](Self::sign_node), with a certificate that begins after this second (since the epoch): those that begin up to it may
-    /// be of another machine that had the name.
+    /// Like [`sign_node`](Self::sign_node), but validity starts after the given second since the epoch. Certificates
+    /// that start earlier may belong to a previous machine with the same name.
     pub fn sign_node_after(
         &self,
         after_s: i64,
@@ -290,7 +291,7 @@ impl Authority {
         self.sign_member(NODES, beginning_after(after_s), csr_pem, node, dns, ips)
     }
 
-    /// As [`sign_node_after`](Self::sign_node_after), for a machine that only votes: to the API it is nobody who may do anything.
+    /// Like [`sign_node_after`](Self::sign_node_after), for a witness. The certificate grants no API permissions.
     pub fn sign_witness_after(
         &self,
         after_s: i64,
@@ -301,7 +302,7 @@ impl Authority {
         self.sign_member(WITNESSES, beginning_after(after_s), csr_pem, node, dns, &[])
     }
 
-    /// The certificate neither begins nor ends before `least` does, whatever the clock says.
+    /// The certificate starts and expires no earlier than `least`, regardless of the clock.
     pub(super) fn sign_member(
         &self,
         group: &str,
@@ -322,7 +323,7 @@ impl Authority {
         Ok(IssuedCertificate { chain_pem: format!("{}{}", cert.pem(), self.cert_pem) })
     }
 
-    /// A key and certificate for an HTTPS client: `user` is its common name, `groups` its organisations.
+    /// Issues a key and certificate for an HTTPS client: `user` is its common name, `groups` its organizations.
     pub fn issue_client(&self, user: &str, groups: &[String]) -> Result<ClientIdentity, AuthorityError> {
         let key = KeyPair::generate().map_err(sign)?;
         let cert = self.leaf(user, groups, &[], &[])?.signed_by(&key, &self.issuer).map_err(sign)?;
@@ -339,7 +340,7 @@ impl Authority {
         let now_s = now_s(&self.clock);
         let left_days = self.life.ends_s.saturating_sub(now_s) / DAY_S;
         if left_days <= 0 {
-            return Err(AuthorityError::Sign("the authority's own certificate has ended".into()));
+            return Err(AuthorityError::Sign("the CA certificate has expired".into()));
         }
         let mut params = leaf(user, groups, dns, ips)?;
         validity(&mut params, now_s, NODE_CERT_DAYS.min(left_days));
@@ -352,13 +353,14 @@ pub fn node_user(node: &str) -> String {
     format!("system:node:{node}")
 }
 
-/// The last second in which a certificate may begin that was signed by `now_s`, with a signer's clock as far ahead as one may be. Those of
-/// a node that is removed now begin no later; those of the next machine of its name begin after it, and count at once.
+/// The latest start of validity of any certificate signed up to `now_s`, allowing for the maximum clock skew.
+/// Certificates of a node that is removed now start no later. Those of the next machine with its name start after it,
+/// and are still valid immediately.
 pub fn last_beginning_s(now_s: i64) -> i64 {
     now_s.saturating_sub(BACKDATE_MINUTES * 60).saturating_add(CLOCK_SKEW_MAX_S)
 }
 
-/// For a certificate that begins after this second, and ends whenever it does.
+/// The lower bound for a certificate that must start after `second` and may expire at any time.
 pub(super) fn beginning_after(second: i64) -> Life {
     Life { begins_s: second.saturating_add(1), ends_s: 0 }
 }
@@ -368,12 +370,12 @@ pub fn fingerprint(der: &[u8]) -> String {
     ring::digest::digest(&ring::digest::SHA256, der).as_ref().iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// From when until when a certificate counts, in seconds since the epoch.
+/// A certificate's start and end of validity, in seconds since the epoch.
 pub fn certificate_window(der: &[u8]) -> Result<(i64, i64), AuthorityError> {
     certificate_life(der).map(|life| (life.begins_s, life.ends_s))
 }
 
-/// From when until when a certificate counts.
+/// A certificate's validity period.
 pub fn certificate_life(der: &[u8]) -> Result<Life, AuthorityError> {
     let (_, cert) = x509_parser::parse_x509_certificate(der).map_err(damaged("a certificate"))?;
     let validity = cert.validity();
@@ -393,7 +395,7 @@ fn damaged<E: Into<Cause>>(what: &str) -> impl FnOnce(E) -> AuthorityError {
     move |why| AuthorityError::Damaged { what: what.into(), why: why.into() }
 }
 
-/// Whether the key is that of the first certificate.
+/// Whether the key matches the first certificate.
 pub(super) fn key_fits(cert_pem: &str, key_pem: &str) -> bool {
     let Ok((der, key)) = first_certificate(cert_pem).and_then(|der| Ok((der, NodeRequest::with_key(key_pem)?.key)))
     else {
@@ -408,14 +410,14 @@ fn leaf(user: &str, groups: &[String], dns: &[String], ips: &[IpAddr]) -> Result
     params.subject_alt_names.extend(ips.iter().map(|ip| SanType::IpAddress(*ip)));
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, user);
-    // One organisation only: rcgen keeps one value a type. Groups beyond the first would be lost silently.
+    // rcgen keeps one value per attribute type, so further groups would be lost silently.
     if let [group] = groups {
         params.distinguished_name.push(DnType::OrganizationName, group.as_str());
     } else if !groups.is_empty() {
-        return Err(AuthorityError::Sign("a certificate carries one group".into()));
+        return Err(AuthorityError::Sign("a certificate can have only one group".into()));
     }
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Clients that keep to RFC 5280 (section 4.2.1.1) take no certificate without it, as Python does from 3.13 on.
+    // Clients that enforce RFC 5280 (section 4.2.1.1), such as Python 3.13 and later, require this extension.
     params.use_authority_key_identifier_extension = true;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if !dns.is_empty() || !ips.is_empty() {

@@ -1,4 +1,4 @@
-//! How secrets and certificates are written: whole, and to stay. Must never leave a secret readable by others.
+//! Writes keys and certificates atomically and durably. Must never leave a secret readable by other users.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 pub use phalanx_sys::files::{FileError, read_to_string};
 use phalanx_sys::files::{Survives, replace, sync_directory};
 
-/// A certificate and a key that do not fit are read again so often: somebody may be writing them.
+/// How often a certificate and key that do not match are reread, because a write may be in progress.
 const READS_MAX: u32 = 3;
 
 /// Replaces `path` with `bytes` so that a reader, also after a crash, sees the old content or the new, never a part.
@@ -19,8 +19,8 @@ pub fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     replace(path, bytes, 0o600, Survives::PowerCut)
 }
 
-/// Writes `<name>.crt` and `<name>.key`, the key readable by its owner only, so that [`read_pair`] finds a certificate with its key whenever
-/// the machine ends.
+/// Writes `<name>.crt` and `<name>.key`, so that [`read_pair`] finds a matching pair after a crash at any point. Only
+/// the owner can read the key.
 pub fn write_pair(dir: &Path, name: &str, cert: &str, key: &str) -> Result<(), FileError> {
     let next = next_key(dir, name);
     write_secret(&next, key.as_bytes())?;
@@ -28,14 +28,14 @@ pub fn write_pair(dir: &Path, name: &str, cert: &str, key: &str) -> Result<(), F
     take_next(&next, &dir.join(format!("{name}.key")))
 }
 
-/// The certificate and key of [`write_pair`], also while that is at work. `fits` says whether a key is that of a certificate.
+/// Reads the pair that [`write_pair`] wrote, even during a write. `fits` checks whether a key matches a certificate.
 pub fn read_pair(dir: &Path, name: &str, fits: impl Fn(&str, &str) -> bool) -> Result<(String, String), FileError> {
     let (certificate, path, next) =
         (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")), next_key(dir, name));
     let mut tries = 1;
     loop {
         let cert = read_to_string(&certificate)?;
-        // Whoever wrote it ended between the certificate and the key.
+        // The writer crashed after the certificate and before the key.
         if let Ok(key) = fs::read_to_string(&next)
             && fits(&cert, &key)
         {
@@ -50,12 +50,12 @@ pub fn read_pair(dir: &Path, name: &str, fits: impl Fn(&str, &str) -> bool) -> R
     }
 }
 
-/// Keeps a key whose certificate is still to come; [`write_pair`] takes both.
+/// Stores a key whose certificate has not arrived yet. [`write_pair`] later stores both.
 pub fn keep_key(dir: &Path, name: &str, key: &str) -> Result<(), FileError> {
     write_secret(&next_key(dir, name), key.as_bytes())
 }
 
-/// The keys that are there, with a certificate or without, the newest first.
+/// The stored keys, with or without a certificate, newest first.
 pub fn kept_keys(dir: &Path, name: &str) -> Vec<String> {
     [next_key(dir, name), dir.join(format!("{name}.key"))]
         .iter()
@@ -69,7 +69,7 @@ fn next_key(dir: &Path, name: &str) -> PathBuf {
 
 fn take_next(next: &Path, path: &Path) -> Result<(), FileError> {
     match fs::rename(next, path) {
-        // A reader and the writer both do it.
+        // A reader and the writer may race to do this.
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
             Err(FileError { verb: "rename", path: path.into(), source })
         }
@@ -88,15 +88,15 @@ mod tests {
     fn whenever_its_writer_ends_a_certificate_is_found_with_its_key() {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
-        // Here a key fits the certificate of the same number.
+        // In this test, a key matches the certificate with the same number.
         let fits = |cert: &str, key: &str| cert.trim_start_matches("cert") == key.trim_start_matches("key");
         let read = || read_pair(dir, "node", fits).expect("a pair");
         write_pair(dir, "node", "cert1", "key1").expect("written");
         assert_eq!(read(), ("cert1".into(), "key1".into()));
-        // The next key is there, its certificate is not.
+        // The next key was written, but its certificate was not.
         write_secret(&dir.join("node.key.next"), b"key2").expect("written");
         assert_eq!(read(), ("cert1".into(), "key1".into()));
-        // The certificate came, and then the end.
+        // The writer crashed after writing the certificate.
         write_atomic(&dir.join("node.crt"), b"cert2").expect("written");
         assert_eq!(read(), ("cert2".into(), "key2".into()));
         assert!(!dir.join("node.key.next").exists());

@@ -1,7 +1,7 @@
-//! What a certificate that the cluster gave says of its holder, whether it still counts or not: by it a node asks for the next one.
+//! Reads a certificate that this cluster issued, even an expired one. A node presents it to request a renewal.
 //!
-//! Must never believe one that no root of the cluster has signed, nor take holding it for having its key. Called by `cluster` and
-//! `kubeconfig`.
+//! Must never accept a certificate that no root of the cluster signed, nor treat having a certificate as proof of
+//! having its key. Called by `cluster` and `kubeconfig`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use super::renewal::{Life, now_s};
 pub struct GivenCertificate {
     /// Its common name.
     pub user: String,
-    /// Its organisations.
+    /// Its organizations.
     pub groups: Vec<String>,
-    /// From when until when it counts.
+    /// Its validity period.
     pub life: Life,
-    /// The root that has signed it, by its SHA-256, hexadecimal.
+    /// The SHA-256 of the root that signed it, hexadecimal.
     pub root_sha256: String,
     dns: Vec<String>,
     ips: Vec<IpAddr>,
@@ -37,13 +37,13 @@ pub struct GivenCertificate {
 }
 
 impl GivenCertificate {
-    /// Reads a chain, leaf first, and sees that it leads to one of the roots, at the time when it counted.
+    /// Parses a chain, leaf first, and verifies it against the roots as of a time when it was valid.
     ///
     /// # Errors
-    /// It does not, or cannot be read.
+    /// The chain cannot be parsed or verified.
     pub fn read(chain_pem: &str, roots_pem: &str) -> Result<Self, AuthorityError> {
         let chain = certificates(chain_pem)?;
-        let (leaf, rest) = chain.split_first().ok_or_else(|| AuthorityError::Foreign("there is none".into()))?;
+        let (leaf, rest) = chain.split_first().ok_or_else(|| AuthorityError::Foreign("the chain is empty".into()))?;
         let life = certificate_life(leaf)?;
         let trusted = certificates(roots_pem)?;
         verify(leaf, rest, &trusted, life).map_err(AuthorityError::Foreign)?;
@@ -77,7 +77,7 @@ impl GivenCertificate {
         })
     }
 
-    /// The member that it names, if it is that of a node or a witness.
+    /// The member's name, if this is the certificate of a node or a witness.
     pub fn node(&self) -> Option<&str> {
         self.group().and_then(|_| self.user.strip_prefix("system:node:"))
     }
@@ -86,29 +86,30 @@ impl GivenCertificate {
         [NODES, WITNESSES].into_iter().find(|known| self.groups.iter().any(|group| group == known))
     }
 
-    /// Whether who made this signing request has the key that the certificate was given for.
+    /// Whether the signing request was signed with this certificate's key.
     pub fn is_asked_by_its_holder(&self, csr_pem: &str) -> bool {
-        // Reading it checks its signature.
+        // Parsing verifies the request's signature.
         CertificateSigningRequestParams::from_pem(csr_pem).is_ok_and(|csr| csr.public_key.der_bytes() == self.key)
     }
 
-    /// The next one for the same node, with the names and addresses of this one and no others, for the key of a signing request. It neither begins
-    /// nor ends earlier, unless a clock that was ahead has signed this one.
+    /// Issues the node's next certificate for the key in a signing request, with exactly the same names and addresses.
+    /// It starts and expires no earlier than this one, unless this one was signed by a clock that was ahead.
     ///
     /// # Errors
-    /// It is not `node`'s, the request is none, or the authority does not count yet by its clock.
+    /// The certificate does not belong to `node`, the request is invalid, or the CA is not valid yet by its clock.
     pub fn renew(&self, authority: &Authority, node: &str, csr_pem: &str) -> Result<IssuedCertificate, AuthorityError> {
         if now_s(&authority.clock) < authority.life().begins_s {
-            let why = "the authority does not count yet by this machine's time; set the clock";
+            let why = "the CA certificate is not valid yet by this machine's clock; set the clock";
             return Err(AuthorityError::Sign(why.into()));
         }
         self.renew_at(authority, node, csr_pem, &[])
     }
 
-    /// The same for a node that has moved, with these addresses more. By a clock that is behind it counts once that is right.
+    /// Like [`renew`](Self::renew), with additional addresses for a node that has moved. If the clock is behind, the
+    /// certificate becomes valid once the clock is corrected.
     ///
     /// # Errors
-    /// It is not `node`'s, or the request is none.
+    /// The certificate does not belong to `node`, or the request is invalid.
     pub fn renew_at(
         &self,
         authority: &Authority,
@@ -122,7 +123,7 @@ impl GivenCertificate {
         let (ips, now_s) = ([&self.ips, more].concat(), now_s(&authority.clock));
         let least = match self.life.is_ahead(authority.life(), now_s) {
             true => beginning_after(last_beginning_s(now_s)),
-            // By a clock that is behind it would end before it begins.
+            // With a clock that is behind, it would expire before it starts.
             false => self.life,
         };
         authority.sign_member(group, least, csr_pem, node, &self.dns, &ips)
@@ -133,7 +134,7 @@ impl GivenCertificate {
         self.dns.iter().cloned().chain(self.ips.iter().map(IpAddr::to_string)).collect()
     }
 
-    /// The same with these subject alternative names in place of its own, for a [renewal](Self::renew_at).
+    /// Replaces the subject alternative names, for a [renewal](Self::renew_at).
     #[must_use]
     pub fn with_names(mut self, names: &[String]) -> Self {
         self.ips = names.iter().filter_map(|name| name.parse().ok()).collect();
@@ -141,16 +142,16 @@ impl GivenCertificate {
         self
     }
 
-    /// Whether clients may find the node at this address.
+    /// Whether the certificate is valid for this address.
     pub fn is_for(&self, address: IpAddr) -> bool {
         self.ips.contains(&address)
     }
 }
 
-/// SHA-256 of the public key of a signing request, hexadecimal: by it a machine is known that asks again.
+/// The SHA-256 of a signing request's public key, hexadecimal. It identifies a machine that retries a request.
 ///
 /// # Errors
-/// The request is none, or was not made by who has the key.
+/// The request cannot be parsed, or its signature is invalid.
 pub fn key_of_request(csr_pem: &str) -> Result<String, AuthorityError> {
     let csr = CertificateSigningRequestParams::from_pem(csr_pem).map_err(AuthorityError::Request)?;
     Ok(fingerprint(csr.public_key.der_bytes()))
@@ -220,7 +221,7 @@ mod tests {
         let there = GivenCertificate::read(&there.chain_pem, ca.cert_pem()).expect("ours");
         assert!(there.is_for(moved) && there.ips.len() == 3 && !given.is_for(moved));
         let error = given.renew(&ca, "w2", &csr).expect_err("another's").to_string();
-        assert_eq!(error, "the certificate is that of system:node:w1, not of node w2");
+        assert_eq!(error, "the certificate belongs to system:node:w1, not to node w2");
         let admin = ca.issue_client("kubernetes-admin", &["system:masters".into()]).expect("client");
         let admin = GivenCertificate::read(&admin.chain_pem, ca.cert_pem()).expect("ours");
         assert!(admin.renew(&ca, "kubernetes-admin", &csr).is_err(), "not a node");
@@ -258,7 +259,7 @@ mod tests {
         let (ours, theirs) = (Authority::create("t").expect("ca"), Authority::create("t").expect("ca"));
         let (_, chain) = node(&theirs, "w1");
         let error = GivenCertificate::read(&chain, ours.cert_pem()).expect_err("foreign").to_string();
-        assert!(error.starts_with("the certificate was not given by this cluster: "), "{error}");
+        assert!(error.starts_with("the certificate was not issued by this cluster: "), "{error}");
         let both = format!("{}{}", ours.cert_pem(), theirs.cert_pem());
         let given = GivenCertificate::read(&chain, &both).expect("one of two roots");
         assert_eq!(given.root_sha256, fingerprint(&theirs.certificate().expect("a root")));

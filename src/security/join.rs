@@ -6,8 +6,8 @@
 //!     ├─ POST /phalanx/v1/join {token id, secret, node, role, CSR, clock} ▶│ admits, signs
 //!     │◀─ {certificate, root, cluster, index, members, (root key)} ────────┤
 //! ```
-//! Must never: send the secret before the server has proven that it holds the pinned root, or let the machine choose
-//! its own certificate's names. Called by `cluster` when a member starts.
+//! Must never send the secret before the server has proven that it holds the pinned root, nor let the machine choose
+//! the names in its certificate. Called by `cluster` when a member starts.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,15 +28,15 @@ use super::{JoinToken, TokenRole, fingerprint};
 
 /// The path of the endpoint.
 pub const JOIN_PATH: &str = "/phalanx/v1/join";
-/// Clocks of a machine and the cluster may differ by this much, in seconds. Certificates are backdated by more.
+/// Maximum clock skew between a joining machine and the cluster, in seconds. Certificates are backdated by more.
 pub const CLOCK_SKEW_MAX_S: i64 = 300;
-/// The whole exchange must end within this time.
+/// Timeout for the whole exchange.
 const JOIN_DEADLINE: Duration = Duration::from_secs(20);
-/// For how long is waited where it is only asked who answers there: a member waits for that as it starts.
+/// Timeout for [`answers`]. Short, because it delays a member's startup.
 const GREETING_DEADLINE: Duration = Duration::from_secs(3);
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// What the machine sends.
+/// The request of a joining machine.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct JoinRequest {
@@ -44,47 +44,46 @@ pub struct JoinRequest {
     pub token_id: String,
     /// Secret part of the token.
     pub token_secret: String,
-    /// The name it wants.
+    /// The requested node name.
     pub node: String,
-    /// What it wants to be.
+    /// The requested role.
     pub role: TokenRole,
     /// Signing request for its key, PEM.
     pub csr_pem: String,
-    /// Addresses under which others will reach it: where its transport listens, and where its HTTPS face does or would. Who cannot say one of them
-    /// leaves it out.
+    /// The addresses at which others will reach its transport and its API server, as far as they are known.
     pub addresses: Vec<std::net::IpAddr>,
     /// Its clock, in seconds since the epoch.
     pub clock_s: i64,
 }
 
-/// One member of the cluster, as every member knows it.
+/// One member of the cluster. Every member has a copy of this record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberRecord {
     /// Unique; its name in certificates and in Kubernetes.
     pub name: String,
-    /// Small number, no other member's: pod address ranges are derived from it.
+    /// A small unique number from which pod address ranges are derived.
     pub index: u32,
-    /// Part of the control plane; by this number in Raft.
+    /// Its Raft ID, if it is a server.
     pub server_id: Option<u64>,
     /// Runs pods.
     pub agent: bool,
-    /// `host:port` of its transport; empty until it has said it for the first time.
+    /// `host:port` of its transport; empty until the member first reports it.
     pub transport: String,
-    /// `host:port` of its HTTPS face, servers only.
+    /// `host:port` of its API server, for servers only.
     pub api: Option<String>,
-    /// A witness, no server and no agent: by this number in Raft.
+    /// Its Raft ID, if it is a witness.
     #[serde(default)]
     pub witness_id: Option<u64>,
 }
 
 impl MemberRecord {
-    /// Its number in Raft, if it has one: servers and witnesses vote there.
+    /// Its Raft ID, if it is a server or a witness.
     pub fn raft_id(&self) -> Option<u64> {
         self.server_id.or(self.witness_id)
     }
 
-    /// What it is.
+    /// The member's role.
     pub fn role(&self) -> TokenRole {
         match (self.server_id, self.witness_id) {
             (Some(_), _) => TokenRole::Server,
@@ -94,7 +93,7 @@ impl MemberRecord {
     }
 }
 
-/// What the cluster answers.
+/// The cluster's response to a join request.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct JoinResponse {
@@ -102,7 +101,7 @@ pub struct JoinResponse {
     pub cluster_id: String,
     /// Its name.
     pub cluster: String,
-    /// Its ranges of addresses, as `network` writes them.
+    /// The cluster's address ranges, as serialized by `network`.
     #[serde(default)]
     pub network: serde_json::Value,
     /// The new member.
@@ -111,69 +110,69 @@ pub struct JoinResponse {
     pub chain_pem: String,
     /// The root, PEM.
     pub ca_pem: String,
-    /// The root's key: to servers only.
+    /// The root's private key, sent only to servers.
     pub ca_key_pem: Option<String>,
-    /// Everybody, the new member included.
+    /// All members, including the new one.
     pub members: Vec<MemberRecord>,
-    /// All roots that the cluster trusts, PEM; empty from versions that know of one alone.
+    /// All roots that the cluster trusts, PEM; empty from versions that support only one root.
     #[serde(default)]
     pub roots_pem: String,
-    /// As of which revision of the cluster's store; 0 while there has been one alone, and from versions that do not say it.
+    /// The store revision of `roots_pem`; 0 if the roots have never changed, and from versions that do not send it.
     #[serde(default)]
     pub roots_as_of: u64,
 }
 
-/// What a machine sends beside its request that was a member and whose certificate has ended.
+/// Sent with the join request by a former member whose certificate has expired.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Returning {
-    /// That certificate with its chain, PEM. The request is signed with its key.
+    /// The expired certificate with its chain, PEM. The request is signed with its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_pem: Option<String>,
 }
 
-/// Why a machine could not join. One line each, for the person at the machine.
+/// Why a machine could not join. Each message is one line for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// Nobody answers there.
+    /// The server cannot be reached.
     #[error("cannot reach the cluster at {address}: {}; is a server running there?{}", in_one_line(&**why), elsewhere(address))]
     Unreachable {
-        /// Where the token points.
+        /// The address in the token.
         address: String,
-        /// What the network said.
+        /// The network error.
         #[source]
         why: Cause,
     },
-    /// Another cluster answers there.
+    /// The server belongs to another cluster.
     #[error(
-        "the server at {address} belongs to another cluster than the join token, or has another root certificate since; make a new token with `phalanx token create` on a server"
+        "the server at {address} belongs to another cluster than the join token, or its root certificate has changed; create a new token with `phalanx token create` on a server"
     )]
     OtherCluster {
-        /// Where the token points.
+        /// The address in the token.
         address: String,
     },
-    /// TLS failed because of time.
+    /// The server's certificate is expired or not yet valid by this machine's clock.
     #[error(
         "the certificate of the server at {address} is not valid by this machine's clock: {why}; set the clock and join again"
     )]
     Clock {
-        /// Where the token points.
+        /// The address in the token.
         address: String,
-        /// What this machine takes for now, and by how much that is outside.
+        /// This machine's time, and how far it is outside the validity period.
         why: String,
     },
-    /// The cluster said no, and why.
-    #[error("the cluster at {address} refuses: {message}")]
+    /// The cluster rejected the request.
+    #[error("the cluster at {address} rejected the request: {message}")]
     Refused {
-        /// Where the token points.
+        /// The address in the token.
         address: String,
-        /// Its words.
+        /// The server's reason.
         message: String,
     },
-    /// The answer makes no sense.
-    #[error("the server at {address} gave an answer that is none: {why}")]
+    /// The response is invalid.
+    #[error("the server at {address} sent an invalid response: {why}")]
     Nonsense {
-        /// Where the token points.
+        /// The address in the token.
         address: String,
         /// What was wrong.
         #[source]
@@ -181,17 +180,17 @@ pub enum JoinError {
     },
 }
 
-/// What to do where a token that was made on another machine names this one.
+/// Advice for a token that contains a loopback address, and may have been created on another machine.
 fn elsewhere(address: &str) -> &'static str {
     match address.parse::<SocketAddr>() {
         Ok(at) if at.ip().is_loopback() => {
-            " That is this machine: if the server is on another, start it again there with --listen ADDR:PORT --api ADDR:PORT, addresses that others reach, and make a new token"
+            " That address is this machine: if the server runs on another, restart it there with --listen ADDR:PORT --api ADDR:PORT, using addresses that other machines can reach, and create a new token"
         }
         _ => "",
     }
 }
 
-/// Says whether two clocks are near enough; the text is for the one who joins.
+/// Checks the clock skew. The error message is for the operator of the joining machine.
 pub fn check_clock(theirs_s: i64, ours_s: i64) -> Result<(), String> {
     let ahead = theirs_s - ours_s;
     if ahead.abs() <= CLOCK_SKEW_MAX_S {
@@ -204,12 +203,12 @@ pub fn check_clock(theirs_s: i64, ours_s: i64) -> Result<(), String> {
     ))
 }
 
-/// Carries the request to the cluster that the token names.
+/// Sends the request to the cluster that the token names.
 pub async fn join(token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
     join_by(token, request, &Returning::default(), &system_clock()).await
 }
 
-/// The same by another clock, and for a machine that comes back.
+/// Like [`join`], but takes a clock and supports a returning member.
 pub async fn join_by(
     token: &JoinToken,
     request: &JoinRequest,
@@ -225,13 +224,13 @@ pub async fn join_by(
     }
 }
 
-/// Whether a server of the cluster that this token names answers where the token says. It hears neither who asks nor the token.
+/// Whether a server of the token's cluster responds at the token's address. Sends neither an identity nor the token.
 pub async fn answers(token: &JoinToken, clock: &Clock) -> bool {
     let connected = tokio::time::timeout(GREETING_DEADLINE, connect(token, clock)).await;
     connected.is_ok_and(|connected| connected.is_ok())
 }
 
-/// A connection to a server that has shown the root which the token names.
+/// Connects to a server and verifies it against the root that the token pins.
 async fn connect(
     token: &JoinToken,
     clock: &Clock,
@@ -306,7 +305,7 @@ fn tls_error(address: &str, error: std::io::Error) -> JoinError {
     }
 }
 
-/// What a certificate that is not valid now says of the clock.
+/// Explains a certificate error that is caused by the time.
 fn clock_fault(error: &CertificateError) -> Option<String> {
     let date = |time: &UnixTime| {
         let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
@@ -314,12 +313,12 @@ fn clock_fault(error: &CertificateError) -> Option<String> {
     };
     Some(match error {
         CertificateError::NotValidYetContext { time, not_before } => format!(
-            "it is {} here, {} s before the certificate begins",
+            "it is {} here, {} s before the certificate becomes valid",
             date(time),
             not_before.as_secs().saturating_sub(time.as_secs())
         ),
         CertificateError::ExpiredContext { time, not_after } => format!(
-            "it is {} here, {} s after the certificate ended",
+            "it is {} here, {} s after the certificate expired",
             date(time),
             time.as_secs().saturating_sub(not_after.as_secs())
         ),
@@ -338,7 +337,7 @@ fn pinned_config(token: &JoinToken, clock: &Clock) -> Result<rustls::ClientConfi
         .with_no_client_auth())
 }
 
-/// Trusts the roots that a token pins, known by their hashes only; then verifies as usual against it.
+/// Finds a root that the token pins by its hash, then verifies the chain against it as usual.
 #[derive(Debug)]
 struct PinnedRoot {
     token: JoinToken,

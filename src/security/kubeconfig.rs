@@ -1,4 +1,4 @@
-//! The kubeconfig file: server, authority, client certificate; and how it is renewed where it lies, with all that people have written there.
+//! Renders a kubeconfig file, and updates an existing one while preserving the user's edits.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::issued::GivenCertificate;
 use super::renewal::Life;
 use super::{ADMIN_GROUP, ADMIN_USER, ClientIdentity};
 
-/// What goes into the file.
+/// The contents of a new kubeconfig.
 pub struct Kubeconfig<'a> {
     /// Names the cluster, the user and the context.
     pub cluster: &'a str,
@@ -19,11 +19,11 @@ pub struct Kubeconfig<'a> {
     pub server: &'a str,
     /// The root certificate, PEM; several while the root is replaced.
     pub ca_pem: &'a str,
-    /// Who the client is.
+    /// The client's certificate and key.
     pub identity: &'a ClientIdentity,
 }
 
-/// The file's text. It is JSON, which is YAML: kubectl, kube-rs and client-go read it, and no quoting rule can bite.
+/// Renders the file as JSON, which is valid YAML without its quoting pitfalls. kubectl, kube-rs and client-go read it.
 pub fn render(config: &Kubeconfig<'_>) -> String {
     let name = config.cluster;
     let user = format!("{name}-admin");
@@ -44,27 +44,29 @@ pub fn render(config: &Kubeconfig<'_>) -> String {
     text_of(&value)
 }
 
-/// What a cluster owns in its kubeconfig beside its address. The contexts of its servers have the same.
+/// The fields that a cluster manages in its kubeconfig besides its address. The per-server contexts share them.
 const OWNED: [(&str, &str); 3] = [
     ("clusters", "/cluster/certificate-authority-data"),
     ("users", "/user/client-certificate-data"),
     ("users", "/user/client-key-data"),
 ];
 
-/// The text of a kubeconfig file after its cluster has [rendered](render) `new`: the cluster's address, its roots and its certificate are those of
-/// `new`, and entries that are missing are added. It is the current one from now on if it was not there before, or if one of those is that were begun
-/// `beside` it, in the same directory: whoever starts it means it. All else that people have written there stays; who has put a token or a file in the
-/// place of a certificate wants it so.
+/// Merges a freshly [rendered](render) kubeconfig `new` into the existing `text`. The cluster's address, roots and
+/// client certificate are taken from `new`, and missing entries are added.
+///
+/// The cluster becomes the current context if it was not in the file before, or if the current context is one of the
+/// clusters `beside` it in the same directory. All other edits are preserved, including a token or a file that replaced
+/// the certificate.
 ///
 /// # Errors
-/// It is no such file; the text says why.
+/// The text is not a kubeconfig.
 pub fn renewed_by(text: &str, new: &str, beside: &[String]) -> Result<String, String> {
     if text.trim().is_empty() {
         return Ok(new.to_owned());
     }
     let (mut config, new): (Value, Value) = (phalanx_yaml::read(text)?, phalanx_yaml::read(new)?);
     if !config.is_object() {
-        return Err("it is no kubeconfig".to_owned());
+        return Err("it is not a kubeconfig".to_owned());
     }
     let is_new = entries(&mut config, "clusters").all(|entry| entry["name"] != new["clusters"][0]["name"]);
     for list in ["clusters", "users", "contexts"] {
@@ -75,7 +77,7 @@ pub fn renewed_by(text: &str, new: &str, beside: &[String]) -> Result<String, St
         match known.as_array_mut() {
             Some(known) if known.iter().any(|entry| entry["name"] == own["name"]) => {}
             Some(known) => known.push(own.clone()),
-            None => return Err(format!("{list} is no list")),
+            None => return Err(format!("{list} is not a list")),
         }
     }
     for (list, field) in OWNED {
@@ -99,29 +101,30 @@ pub fn renewed_by(text: &str, new: &str, beside: &[String]) -> Result<String, St
     Ok(text_of(&config))
 }
 
-/// What somebody is told whose certificate has ended: the copy of a kubeconfig, most likely, which nobody renews.
+/// Advice for a user whose certificate has expired, most likely in a copy of the kubeconfig, which is never renewed.
 pub fn ended_advice(life: Life) -> String {
     let date = jiff::Timestamp::from_second(life.ends_s).map(|at| at.strftime("%Y-%m-%d").to_string());
     format!(
-        "your certificate ended on {}; copy the kubeconfig from the cluster's directory on a server again: there it is renewed by itself",
+        "your certificate expired on {}; copy the kubeconfig again from the cluster's directory on a server, where it is renewed automatically",
         date.unwrap_or_default()
     )
 }
 
-/// The text of a kubeconfig file with new certificates for the cluster's administrator in place of his old ones, if they are due or the
-/// cluster's roots have changed; `None` when there is nothing to renew. All else that people have written there stays.
+/// Replaces the administrator's certificates in a kubeconfig if they are due for renewal or the cluster's roots have
+/// changed. Returns `None` if there is nothing to renew. All other edits are preserved.
 ///
-/// `roots_pem` are the roots that are trusted, `is_due` says whether a certificate is to be renewed, `issue` gives the next.
+/// `roots_pem` holds the trusted roots, `is_due` decides whether a certificate needs renewal, and `issue` issues the
+/// new one.
 ///
 /// # Errors
-/// A new certificate cannot be made.
+/// A new certificate cannot be issued.
 pub fn renewed(
     text: &str,
     roots_pem: &str,
     is_due: impl Fn(&GivenCertificate) -> bool,
     issue: impl Fn() -> Result<ClientIdentity, AuthorityError>,
 ) -> Result<Option<String>, AuthorityError> {
-    // Other tools write it as YAML. What cannot be read is somebody else's.
+    // Other tools rewrite the file as YAML. A file that cannot be parsed is left alone.
     let Ok(mut config) = phalanx_yaml::read::<Value>(text) else { return Ok(None) };
     let roots = certificates(roots_pem)?;
     let mut changed = false;
@@ -148,9 +151,9 @@ pub fn renewed(
     Ok(changed.then(|| text_of(&config)))
 }
 
-/// The text of the kubeconfig file of `cluster` with a context for each of these servers, which have names and URLs: `CLUSTER@SERVER`. Those of
-/// others go, and who used one of them is back at the cluster's own. `None` when it is so already, or is no such file. All else that people have
-/// written there stays.
+/// Updates the kubeconfig of `cluster` to have a context `CLUSTER@SERVER` for each of `servers` (name to URL). Contexts
+/// of other servers are removed; if one was current, the cluster's main context becomes current. Returns `None` if
+/// nothing changes or the text is not a kubeconfig. All other edits are preserved.
 pub fn with_servers(text: &str, cluster: &str, servers: &BTreeMap<String, String>) -> Option<String> {
     let before = phalanx_yaml::read::<Value>(text).ok()?;
     let mut config = before.clone();
@@ -161,7 +164,7 @@ pub fn with_servers(text: &str, cluster: &str, servers: &BTreeMap<String, String
             let name = entry["name"].as_str()?.strip_prefix(cluster)?;
             name.strip_prefix('@').map(str::to_owned)
         };
-        // A context of such a name that leads elsewhere is somebody's own.
+        // A context with such a name that points to another cluster belongs to the user.
         let is_ours = |entry: &Value| list == "clusters" || entry["context"]["cluster"] == entry["name"];
         entries.retain(|entry| {
             let server = server_of(entry).filter(|_| is_ours(entry));
@@ -224,7 +227,7 @@ mod tests {
         let next = || ca.issue_client(ADMIN_USER, &[ADMIN_GROUP.into()]);
         assert_eq!(renewed(&text, ca.cert_pem(), |_| false, next).expect("read"), None);
 
-        // A person has changed it since: a namespace, and a user of his own.
+        // The user has since added a namespace and another user.
         let mut edited: Value = serde_json::from_str(&text).expect("JSON");
         edited["contexts"][0]["context"]["namespace"] = "shop".into();
         let other = issue("anna", "viewers");
@@ -290,7 +293,7 @@ mod tests {
         let config = Kubeconfig { cluster: "t", server: "https://n1:1", ca_pem: ca.cert_pem(), identity: &identity };
         let new = render(&config);
         let value: Value = serde_json::from_str(&new).expect("JSON");
-        // As kubectl writes it: nobody is to look at the root, and another file has the certificate.
+        // As written by kubectl: TLS verification is off, and the certificate is in a separate file.
         let text = "
 kind: Config
 current-context: gone

@@ -1,16 +1,16 @@
-//! Who somebody is, and what only some may read: keys, what they sign, and what they close.
+//! Identity and encryption: the cluster's CA, certificates, tokens and keys.
 //!
 //! ```text
-//! authority, roots        the cluster's own, and what it has signed; `renewal`: when that is made anew
-//! token, join             how a machine comes to its certificate; `given`: by which it asks for the next one
-//! requests, kubeconfig    certificates of clients, and the file that carries one
-//! service_account         the tokens of pods; `account_keys`: which keys sign them, and which are believed
-//! at_rest, sealed         what is encrypted in the store, and files that a passphrase opens
-//! aws                     requests that Amazon's stores believe
-//! files                   how secrets are written
+//! authority, roots        the cluster's CA and its roots; `renewal`: when certificates and roots are replaced
+//! token, join             how a machine gets its first certificate; `issued`: how it requests the next one
+//! requests, kubeconfig    client certificates and kubeconfig files
+//! service_account         service account tokens; `account_keys`: rotation of their keys
+//! at_rest, sealed         configuration of encryption at rest, and files encrypted with a passphrase
+//! aws                     AWS Signature Version 4 (deprecated)
+//! files                   writing secrets to disk
 //! ```
-//! Must never: send or log a private key, or accept a certificate or token that it cannot verify. Whatever it writes
-//! that is secret is readable by its owner only. Called by `cluster` (assembly, joining, backups), `gateway` (TLS) and the CLI.
+//! Must never send or log a private key, nor accept a certificate or token that it cannot verify. Every secret that it
+//! writes is readable only by its owner. Called by `cluster` (assembly, joining, backups), `gateway` (TLS) and the CLI.
 #![forbid(unsafe_code)]
 
 pub mod account_keys;
@@ -44,5 +44,5 @@ pub use token::{JoinToken, TOKEN_TTL_HOURS_DEFAULT, TokenError, TokenRecord, Tok
 
 /// The user of the kubeconfig that a new cluster writes.
 pub const ADMIN_USER: &str = "kubernetes-admin";
-/// Its group, which may do everything.
+/// That user's group, which has every permission.
 pub const ADMIN_GROUP: &str = "system:masters";

@@ -1,16 +1,17 @@
-//! When what the cluster's authority has signed is made anew, and which of the authority's roots signs, is added and let go.
+//! Decides when certificates are renewed, and when a root CA is added, starts signing and is dropped.
 //!
 //! ```text
-//!   a certificate   ├──────── 40 % ─ due, give or take ─┼──────────── time to be off ────────────┤ ended
-//!   the old root    ├────────────── 2/3 ──┼─ signs ─┼─ trusted ─┤ let go          (OVERLAP_DAYS each)
+//!   a certificate   ├──────── 40 % ─ due, with jitter ──┼──────────── allowed downtime ──────────┤ expired
+//!   the old root    ├────────────── 2/3 ──┼─ signs ─┼─ trusted ─┤ dropped         (OVERLAP_DAYS each)
 //!   the new root                          ├─ trusted ┼─ signs ──────────────────────────────────
 //! ```
-//! Whoever is given a certificate is told all roots of that moment. So a new root signs only when every certificate that was given
-//! before it existed has ended: whoever still has one that counts trusts it, also who was off all the while, and nobody has to be
-//! asked. For the same reason the old root is needed by nobody when the last certificate that it signed has ended.
+//! Every certificate is issued together with all current roots. A new root starts signing only after every certificate
+//! issued before its creation has expired. Every holder of a valid certificate therefore trusts it, even after being
+//! offline, and no coordination is needed. Likewise, the old root is no longer needed once its last certificate has
+//! expired.
 //!
-//! Pure: time is given. Must never let a root go that signed a certificate which still counts. Called by `authority`, `roots` and
-//! `cluster`.
+//! Pure: the caller passes the time. Must never drop a root that signed a certificate that is still valid. Called by
+//! `authority`, `roots` and `cluster`.
 
 use std::sync::Arc;
 
@@ -18,10 +19,10 @@ use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 
 use super::authority::NODE_CERT_DAYS;
 
-/// Tells the wall clock's time. Tests bring their own.
+/// A source of wall-clock time. Tests supply their own.
 pub type Clock = Arc<dyn TimeProvider>;
 
-/// That of this machine.
+/// The system clock.
 pub fn system_clock() -> Clock {
     Arc::new(DefaultTimeProvider)
 }
@@ -32,20 +33,20 @@ pub fn now_s(clock: &Clock) -> i64 {
 }
 
 const DAY_S: i64 = 86_400;
-/// Part of its life after which a certificate is renewed, give or take a fifteenth. What is left then is how long a machine may be
-/// off and still come back by itself: more than half a year of [`NODE_CERT_DAYS`], whenever it was switched off.
+/// The fraction of its lifetime after which a certificate is renewed, plus or minus 1/15. The remainder is how long a
+/// machine may be offline and still rejoin automatically: always more than half of [`NODE_CERT_DAYS`].
 pub const RENEW_AFTER: f64 = 0.4;
-/// This part of a life earlier to as much later, so that not all come at once. The transport keeps the same.
+/// Jitter as a fraction of the lifetime, so that nodes do not all renew at once. The transport uses the same value.
 const RENEW_SPREAD: f64 = 1.0 / 15.0;
-/// People are told when a certificate could not be renewed and less than this part of its life is left.
+/// A warning is due when less than 1/`SHORT_PART` of the lifetime remains.
 const SHORT_PART: i64 = 4;
-/// Part of its life after which a root is followed by another: 2/3.
+/// The fraction of its lifetime after which a root gets a successor: 2/3.
 const ROOT_PARTS: (i64, i64) = (2, 3);
-/// For how long a new root is known before it signs, and for how long the old one is trusted after that: a certificate's life, and a month
-/// for clocks that differ and servers that are late.
+/// How long a new root is distributed before it signs, and how long the old one stays trusted after that: one
+/// certificate lifetime, plus a month for clock skew and late servers.
 const OVERLAP_DAYS: i64 = NODE_CERT_DAYS + 30;
 
-/// From when until when a certificate counts, both included, in seconds since the epoch.
+/// A certificate's validity period, inclusive, in seconds since the epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
     /// Its first second.
@@ -59,72 +60,72 @@ impl Life {
         self.ends_s.saturating_sub(self.begins_s)
     }
 
-    /// Whether it does not count any more.
+    /// Whether the certificate has expired.
     pub fn has_ended(self, now_s: i64) -> bool {
         now_s > self.ends_s
     }
 
-    /// Whether it is time to renew it. `dice` is from 0 to 1 and stays the same for one certificate.
+    /// Whether renewal is due. `dice` is a random number from 0 to 1 that stays the same for one certificate.
     pub fn is_due(self, now_s: i64, dice: f64) -> bool {
         let part = RENEW_AFTER + RENEW_SPREAD * (2.0 * dice - 1.0);
         // Whole seconds: the loss of precision is below one for every certificate.
         now_s >= self.begins_s.saturating_add((self.length_s() as f64 * part) as i64)
     }
 
-    /// Whether a clock that was ahead has signed it: it does not count yet, and its root does. Where that does not either, it is this clock that
-    /// is behind.
+    /// Whether it was signed by a clock that was ahead: it is not valid yet, but its root is. If the root is not valid
+    /// yet either, the local clock is behind.
     pub fn is_ahead(self, root: Life, now_s: i64) -> bool {
         (root.begins_s..self.begins_s).contains(&now_s)
     }
 
-    /// Whether people must be told that it was not renewed.
+    /// Whether so little lifetime remains that a failed renewal must be reported.
     pub fn runs_short(self, now_s: i64) -> bool {
         self.ends_s.saturating_sub(now_s) < self.length_s() / SHORT_PART
     }
 }
 
-/// One root of the authority in time.
+/// The timeline of one root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stage {
-    /// Its certificate's.
+    /// The root certificate's validity period.
     pub life: Life,
-    /// Since when those who are given a certificate are told of it.
+    /// Since when the root has been distributed with new certificates.
     pub since_s: i64,
 }
 
-/// What is to be done with the roots.
+/// The next change to the set of roots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RootStep {
-    /// The newest has ended, since the whole cluster was off for years: it is signed anew, with its own key and name, so that those who trust
-    /// it go on.
+    /// The newest root expired while the cluster was off for years. Reissue it with the same key and name, so that
+    /// members still trust it.
     Prolong,
-    /// The newest has lived for most of its time: another one is made, and trusted beside it.
+    /// The newest root has used up most of its lifetime. Create another and trust both.
     Add,
-    /// Nobody needs the oldest any more.
+    /// The oldest root is no longer needed.
     Drop,
 }
 
-/// From when on `new` signs instead of `old`.
+/// The time from which `new` signs instead of `old`.
 fn takes_over_s(old: &Stage, new: &Stage) -> i64 {
-    // One that came late does so when half of the old one's time is over: certificates do not outlive their root, so that by then all that
-    // are renewed in time have been given anew.
+    // A root that was added late takes over halfway through the old root's remaining time. Certificates do not outlive
+    // their root, so by then all that are renewed on time have been reissued.
     let rest_s = old.life.ends_s.saturating_sub(new.since_s).max(0);
     new.since_s.saturating_add((OVERLAP_DAYS * DAY_S).min(rest_s / 2))
 }
 
-/// Which of the roots, oldest first, signs now.
+/// The index of the root that signs now. `roots` is sorted oldest first.
 pub fn signing(roots: &[Stage], now_s: i64) -> usize {
     let takes_over = |pair: &[Stage]| takes_over_s(&pair[0], &pair[1]) <= now_s;
     roots.windows(2).rposition(takes_over).map_or(0, |older| older + 1)
 }
 
-/// Since when a root counts as known that is to sign from now on, whatever the one before it is: because all have been asked. A day more than it
-/// takes, for servers whose clocks are behind.
+/// A backdated `since_s` that makes a root sign immediately, for use once all members have confirmed it. Includes an
+/// extra day for servers whose clocks are behind.
 pub fn known_for_long_s(now_s: i64) -> i64 {
     now_s.saturating_sub((OVERLAP_DAYS + 1) * DAY_S)
 }
 
-/// What is to be done with the roots, oldest first, now.
+/// The change that is due now, if any. `roots` is sorted oldest first.
 pub fn root_step(roots: &[Stage], now_s: i64) -> Option<RootStep> {
     let newest = roots.last()?;
     if newest.life.has_ended(now_s) {

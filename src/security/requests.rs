@@ -1,7 +1,7 @@
-//! Signing requests of clients: people and programs that want a certificate for the API, and whom somebody has approved.
+//! Signs the approved certificate signing requests of API clients.
 //!
-//! Must never sign a name of the cluster's own (`system:...`): who has such a certificate is a node, or an administrator. What a request wants
-//! beside its name, such as other hosts' names, is left out.
+//! Must never sign a reserved name (`system:...`), which would identify a node or an administrator. Everything in a
+//! request other than its subject and key, such as alternative names, is ignored.
 
 use std::time::Duration;
 
@@ -13,27 +13,28 @@ use x509_parser::prelude::FromDer;
 use super::authority::{Authority, AuthorityError, IssuedCertificate};
 use super::renewal::now_s;
 
-/// Names that only the cluster itself gives.
+/// The prefix of names that only the cluster itself assigns.
 const OWN: &str = "system:";
-/// What each client's certificate is for, as Kubernetes calls it.
+/// Key usages, as Kubernetes names them. Every client certificate needs the first.
 const CLIENT_AUTH: &str = "client auth";
 const DIGITAL_SIGNATURE: &str = "digital signature";
 const KEY_ENCIPHERMENT: &str = "key encipherment";
 
 impl Authority {
-    /// As [`sign_client_for`](Self::sign_client_for), for who shows that they have the key by signing.
+    /// Like [`sign_client_for`](Self::sign_client_for), with the usages `client auth` and `digital signature`.
     ///
     /// # Errors
-    /// As there.
+    /// See [`sign_client_for`](Self::sign_client_for).
     pub fn sign_client(&self, csr_pem: &str, life_s: Option<u64>) -> Result<IssuedCertificate, AuthorityError> {
         self.sign_client_for(&[CLIENT_AUTH, DIGITAL_SIGNATURE], csr_pem, life_s)
     }
 
-    /// Signs the public key of a request, for the user and the group that it names, and for these usages, in Kubernetes' words. It counts for
-    /// `life_s` seconds at most, and never longer than every client's.
+    /// Signs the request's public key for the user and group that it names, with the given Kubernetes key usages. The
+    /// certificate is valid for at most `life_s` seconds, and never longer than other client certificates.
     ///
     /// # Errors
-    /// It is no request, or names nobody, several groups, or one of the cluster's own names; or the usages are not those of a client.
+    /// The request is invalid, or names no user, several groups or a reserved name; or the usages are not valid for a
+    /// client.
     pub fn sign_client_for(
         &self,
         usages: &[impl AsRef<str>],
@@ -41,15 +42,15 @@ impl Authority {
         life_s: Option<u64>,
     ) -> Result<IssuedCertificate, AuthorityError> {
         let key_usages = key_usages(usages)?;
-        // Reading it checks its signature.
+        // Parsing verifies the request's signature.
         let mut request = CertificateSigningRequestParams::from_pem(csr_pem).map_err(AuthorityError::Request)?;
         let (user, groups) = subject_of_request(csr_pem).map_err(AuthorityError::Sign)?;
         if user.is_empty() {
-            return Err(AuthorityError::Sign("it names nobody".into()));
+            return Err(AuthorityError::Sign("the request has no common name".into()));
         }
         let own = std::iter::once(&user).chain(&groups).find(|name| name.starts_with(OWN));
         if let Some(own) = own {
-            return Err(AuthorityError::Sign(format!("{own:?} is a name that only the cluster gives").into()));
+            return Err(AuthorityError::Sign(format!("the name {own:?} is reserved for the cluster").into()));
         }
         let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_s(&self.clock).unsigned_abs());
         request.params = self.leaf(&user, &groups, &[], &[])?;
@@ -62,7 +63,7 @@ impl Authority {
     }
 }
 
-/// What the key of a client may do, beside showing who it is: the rules and the words of Kubernetes' signer `kube-apiserver-client`.
+/// Validates and converts key usages, with the rules and messages of the Kubernetes signer `kube-apiserver-client`.
 fn key_usages(usages: &[impl AsRef<str>]) -> Result<Vec<KeyUsagePurpose>, AuthorityError> {
     let (mut allowed, mut is_client) = (Vec::new(), false);
     for usage in usages {
@@ -79,10 +80,10 @@ fn key_usages(usages: &[impl AsRef<str>]) -> Result<Vec<KeyUsagePurpose>, Author
     }
 }
 
-/// Whom a signing request names: common name, which may be empty, and organisations.
+/// The subject of a signing request: its common name, which may be empty, and its organizations.
 ///
 /// # Errors
-/// It is no signing request.
+/// The request cannot be parsed.
 pub fn subject_of_request(csr_pem: &str) -> Result<(String, Vec<String>), Cause> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(csr_pem.as_bytes())?;
     let (_, csr) = X509CertificationRequest::from_der(&pem.contents)?;

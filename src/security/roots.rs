@@ -1,50 +1,54 @@
-//! The roots of a cluster with their keys, as its servers keep them: one, and for two years of ten a second.
+//! The root CAs of a cluster with their private keys, as servers store them. There is one root, and a second for about
+//! two years in ten.
 //!
-//! When one is added, signs and goes is decided in `renewal`, or by an administrator who wants another one at once ([`Haste`]). Must never reach
-//! anybody but servers: who has it can be anybody in the cluster. Called by `cluster`.
+//! `renewal` decides when a root is added, signs and is dropped, unless an administrator forces a rotation ([`Haste`]).
+//! Must never be sent to anything but a server, because the keys can impersonate anyone in the cluster. Called by
+//! `cluster`.
 
 use serde::{Deserialize, Serialize};
 
 use super::authority::{Authority, AuthorityError, certificate_life, certificates};
 use super::renewal::{Clock, RootStep, Stage, known_for_long_s, now_s, root_step, signing};
 
-/// One of them.
+/// One root CA.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Root {
     cert_pem: String,
     key_pem: String,
-    /// Since when those who are given a certificate are told of it, in seconds since the epoch.
+    /// Since when it has been distributed with new certificates, in seconds since the epoch.
     #[serde(default)]
     since_s: i64,
-    /// It is to take the place of all others as soon as the members are ready, and not within years. Earlier versions leave it out.
+    /// Set by a forced rotation: this root replaces all others as soon as the members are ready. Earlier versions omit
+    /// the field.
     #[serde(default)]
     at_once: bool,
 }
 
 impl Root {
-    /// A new one.
+    /// Generates a root.
     fn create(cluster: &str, clock: &Clock) -> Result<Self, AuthorityError> {
         let since_s = now_s(clock);
-        // A name of its own, by which clients find the issuer of a certificate. Two of one day they tell apart by their keys.
+        // Clients find a certificate's issuer by name, so the name includes the date. They tell two roots of the same
+        // day apart by key.
         let date = jiff::Timestamp::from_second(since_s).unwrap_or_default().strftime("%Y-%m-%d").to_string();
         let new = Authority::create_by(&format!("phalanx-ca {cluster} {date}"), clock.clone())?;
         Ok(Self { cert_pem: new.cert_pem().into(), key_pem: new.key_pem().into(), since_s, at_once: false })
     }
 }
 
-/// How far a root is that takes the place of all others at once.
+/// The phase of a forced root rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Haste {
-    /// It is to be trusted beside the others, and signs nothing yet.
+    /// The new root is trusted along with the others, but does not sign yet.
     Known,
-    /// It signs, and the others are still trusted.
+    /// The new root signs, and the others are still trusted.
     Signs,
-    /// The others are not to be trusted any more.
+    /// Only the new root is trusted.
     Alone,
 }
 
-/// All that are trusted, oldest first; never none.
+/// All trusted roots, oldest first. Never empty.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roots(Vec<Root>);
 
@@ -56,30 +60,30 @@ impl std::fmt::Debug for Roots {
 }
 
 impl Roots {
-    /// The first root of a cluster alone.
+    /// A set that contains only a cluster's first root.
     pub fn of(authority: &Authority) -> Self {
         let (cert_pem, key_pem) = (authority.cert_pem().into(), authority.key_pem().into());
         Self(vec![Root { cert_pem, key_pem, since_s: 0, at_once: false }])
     }
 
-    /// The certificates, PEM: whom to trust.
+    /// The trust bundle: all root certificates, PEM.
     pub fn bundle_pem(&self) -> String {
         self.0.iter().map(|root| root.cert_pem.as_str()).collect()
     }
 
-    /// The one that signs now.
+    /// The root that signs now.
     ///
     /// # Errors
-    /// It is damaged.
+    /// A root is damaged.
     pub fn signing(&self, clock: &Clock) -> Result<Authority, AuthorityError> {
         let root = &self.0[signing(&self.stages()?, now_s(clock))];
         Ok(Authority::from_pem(&root.cert_pem, &root.key_pem)?.by_clock(clock.clone()))
     }
 
-    /// A secret of each for this purpose, that of the one that signs now first.
+    /// Derives a secret for `purpose` from each root. The signing root's secret comes first.
     ///
     /// # Errors
-    /// One is damaged.
+    /// A root is damaged.
     pub fn secrets(&self, purpose: &str, clock: &Clock) -> Result<Vec<[u8; 32]>, AuthorityError> {
         let secret = |root: &Root| Authority::from_pem(&root.cert_pem, &root.key_pem)?.secret(purpose);
         let mut secrets = self.0.iter().map(secret).collect::<Result<Vec<_>, _>>()?;
@@ -87,17 +91,18 @@ impl Roots {
         Ok(secrets)
     }
 
-    /// What they are to be instead, if it is time for a change. Each call does one thing.
+    /// The roots after the next scheduled change, if one is due. Each call makes one change.
     ///
     /// # Errors
-    /// One is damaged, or a new one cannot be made.
+    /// A root is damaged, or a new one cannot be created.
     pub fn next(&self, cluster: &str, clock: &Clock) -> Result<Option<Self>, AuthorityError> {
         let now_s = now_s(clock);
         let Some(step) = root_step(&self.stages()?, now_s) else { return Ok(None) };
         let mut roots = self.0.clone();
         match step {
             RootStep::Add => roots.push(Root::create(cluster, clock)?),
-            // One that was to be alone at once, and is only now, stays so: what else was to be replaced with the old one has not been.
+            // A forced rotation that only ends here keeps its flag, because the other secrets that depend on the old
+            // root have not been replaced yet.
             RootStep::Drop => drop(roots.remove(0)),
             RootStep::Prolong => {
                 if let Some(root) = roots.last_mut() {
@@ -109,10 +114,10 @@ impl Roots {
         Ok(Some(Self(roots)))
     }
 
-    /// How far the newest one is, if it is to take the place of the others at once.
+    /// The phase of the forced rotation, if there is one.
     ///
     /// # Errors
-    /// One is damaged.
+    /// A root is damaged.
     pub fn haste(&self, clock: &Clock) -> Result<Option<Haste>, AuthorityError> {
         let signs = signing(&self.stages()?, now_s(clock)) + 1 == self.0.len();
         Ok(self.0.last().filter(|newest| newest.at_once).map(|_| match (self.0.len(), signs) {
@@ -122,24 +127,26 @@ impl Roots {
         }))
     }
 
-    /// With a root made now that is to take the place of all others at once, also of one that was made for that before: its key may be stolen, too.
+    /// Starts a forced rotation with a new root. It also supersedes the root of an earlier forced rotation, whose key
+    /// may have been stolen too.
     ///
     /// # Errors
-    /// One is damaged, or a new one cannot be made.
+    /// A root is damaged, or a new one cannot be created.
     pub fn with_hurried(&self, cluster: &str, clock: &Clock) -> Result<Self, AuthorityError> {
         let mut roots = self.0.clone();
         if self.haste(clock)? == Some(Haste::Known) {
-            // It has signed nothing. So those that never come further do not pile up.
+            // That root has signed nothing. Dropping it keeps unfinished rotations from piling up.
             roots.pop();
         }
         roots.push(Root { at_once: true, ..Root::create(cluster, clock)? });
         Ok(Self(roots))
     }
 
-    /// The next step of the newest one, as [`Haste`] says; the same roots when it is in no hurry. Whoever takes it sees that all members are ready.
+    /// Advances a forced rotation to its next [`Haste`] phase, or returns the same roots if there is none. The caller
+    /// must ensure that all members are ready.
     ///
     /// # Errors
-    /// One is damaged.
+    /// A root is damaged.
     pub fn hurried(&self, clock: &Clock) -> Result<Self, AuthorityError> {
         let step = self.haste(clock)?;
         let (mut roots, newest) = (self.0.clone(), self.0.len() - 1);
@@ -176,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    /// That many days after 1970.
+    /// A clock fixed at this many days after 1970.
     #[derive(Debug)]
     struct Day(u64);
 
@@ -208,12 +215,12 @@ mod tests {
             let (mut roots, count) = (begin.with_hurried("t", &clock).expect("a new one"), begin.0.len());
             let mut seen = Vec::new();
             for _ in 0..4 {
-                // As the next server reads it.
+                // Round trip through the stored format.
                 roots = serde_json::from_value(serde_json::to_value(&roots).expect("JSON")).expect("roots");
                 let signing = roots.signing(&clock).expect("whole").cert_pem().to_owned();
                 seen.push((roots.haste(&clock).expect("whole"), roots.0.len(), begin.bundle_pem().contains(&signing)));
                 assert_eq!(roots.next("t", &clock).expect("whole"), None, "nothing else is to be done meanwhile");
-                // Whoever begins again ends with a root that nobody had before.
+                // Restarting the rotation creates a different root.
                 let mut again = roots.with_hurried("t", &clock).expect("a new one");
                 assert!(again.0.len() <= count + 2);
                 while again.haste(&clock).expect("whole").is_some() {

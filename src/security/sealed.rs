@@ -1,13 +1,15 @@
-//! Files that only a passphrase opens.
+//! Encrypts files with a passphrase.
 //!
 //! ```text
-//! PHXSEAL1 │ rounds (4 bytes) │ salt (16) │ pieces: 64 KiB each, encrypted, with a tag of 16 bytes behind; the last may be shorter
+//! PHXSEAL1 │ rounds (4 bytes) │ salt (16) │ encrypted chunks of 64 KiB (the last may be shorter), each followed by a
+//! 16-byte tag
 //! ```
-//! The key comes from the passphrase by PBKDF2 (RFC 8018) with HMAC-SHA256, the pieces are encrypted by ChaCha20-Poly1305 (RFC 8439). The nonce of
-//! a piece is its number and whether it is the last, as in STREAM (Hoang, Reyhanitabar, Rogaway, Vizár 2015): no piece can be left out, moved or
-//! repeated. What stands before them is part of each tag. No key is used for two files, since the salt is random.
+//! The key is derived with PBKDF2-HMAC-SHA256 (RFC 8018), and chunks are encrypted with ChaCha20-Poly1305 (RFC 8439). A
+//! chunk's nonce is its index plus a last-chunk flag, as in STREAM (Hoang, Reyhanitabar, Rogaway, Vizár 2015), so no
+//! chunk can be dropped, moved or repeated. The header is authenticated with each chunk. The random salt gives every
+//! file its own key.
 //!
-//! Must never give out a piece that was not checked. All functions block. Used for backups.
+//! Must never output an unauthenticated chunk. All functions block. Used for backups.
 
 use std::io::{self, Read, Write};
 use std::num::NonZeroU32;
@@ -21,20 +23,20 @@ const HEAD_BYTES: usize = MAGIC.len() + 4 + SALT_BYTES;
 const PIECE_BYTES: usize = 64 * 1024;
 const TAG_BYTES: usize = 16;
 const KEY_BYTES: usize = 32;
-/// OWASP's figure for PBKDF2 with HMAC-SHA256: a guess costs as much as opening the file.
+/// OWASP's recommendation for PBKDF2-HMAC-SHA256.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("not zero");
-/// A file that asks for more was made to keep a machine busy.
+/// Limits the CPU time that a crafted file can consume.
 const ROUNDS_MAX: u32 = 10_000_000;
 
-/// Whether a file that begins so was sealed.
+/// Whether a file that starts with these bytes is encrypted.
 pub fn is_sealed(begin: &[u8]) -> bool {
     begin.starts_with(MAGIC)
 }
 
-/// Encrypts all that `from` has.
+/// Encrypts everything in `from`.
 ///
 /// # Errors
-/// It cannot be read or written, or the system gives no random numbers.
+/// Reading, writing or the system's random number generator fails.
 pub fn seal(from: impl Read, to: impl Write, passphrase: &[u8]) -> io::Result<()> {
     seal_by(from, to, passphrase, ROUNDS)
 }
@@ -59,16 +61,16 @@ fn seal_by(mut from: impl Read, mut to: impl Write, passphrase: &[u8], rounds: N
     to.flush()
 }
 
-/// Decrypts what [`seal`] has made. What was written before an error is of no use.
+/// Decrypts the output of [`seal`]. After an error, discard anything that was written.
 ///
 /// # Errors
-/// The passphrase is another one, the file is damaged or cut off, or it cannot be read or written.
+/// The passphrase is wrong, the file is damaged or truncated, or reading or writing fails.
 pub fn open(mut from: impl Read, mut to: impl Write, passphrase: &[u8]) -> io::Result<()> {
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
     let head = take(&mut from, HEAD_BYTES)?;
     let (Some(rounds), true) = (head.get(MAGIC.len()..MAGIC.len() + 4), head.len() == HEAD_BYTES && is_sealed(&head))
     else {
-        return Err(invalid("it was not made with a passphrase, or is damaged"));
+        return Err(invalid("it was not encrypted with a passphrase, or is damaged"));
     };
     let rounds = rounds.iter().fold(0, |rounds, byte| (rounds << 8) | u32::from(*byte));
     let rounds = NonZeroU32::new(rounds).filter(|rounds| rounds.get() <= ROUNDS_MAX);
@@ -79,8 +81,8 @@ pub fn open(mut from: impl Read, mut to: impl Write, passphrase: &[u8]) -> io::R
         let next = take(&mut from, PIECE_BYTES + TAG_BYTES)?;
         let opened = key.open_in_place(nonce(number, next.is_empty()), Aad::from(&head), &mut piece);
         let opened = opened.map_err(|_| match number {
-            0 => invalid("the passphrase is not the one that it was made with, or it is damaged"),
-            _ => invalid("it is damaged, or a part of it is missing"),
+            0 => invalid("the passphrase is wrong, or the file is damaged"),
+            _ => invalid("it is damaged or truncated"),
         })?;
         to.write_all(opened)?;
         if next.is_empty() {
@@ -105,7 +107,7 @@ fn nonce(number: u64, is_last: bool) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// So many bytes, or as many as there are.
+/// Reads `bytes` bytes, or fewer at the end of the input.
 fn take(from: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
     let mut taken = Vec::new();
     from.take(bytes as u64).read_to_end(&mut taken)?;
@@ -134,7 +136,7 @@ mod tests {
             let sealed = sealed(&text);
             assert!(is_sealed(&sealed) && !is_sealed(&text));
             assert_eq!(opened(&sealed, "secret").as_ref(), Ok(&text), "{length} bytes");
-            assert!(opened(&sealed, "Secret").expect_err("another").contains("the passphrase is not the one"));
+            assert!(opened(&sealed, "Secret").expect_err("another").contains("the passphrase is wrong"));
             assert!(sealed.windows(8).all(|bytes| bytes != [0, 1, 2, 3, 4, 5, 6, 7]), "nothing can be read");
         }
         assert!(sealed(b"x") != sealed(b"x"), "nobody sees that two are the same");

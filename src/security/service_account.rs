@@ -1,7 +1,7 @@
-//! Tokens by which pods say who they are: JWTs of ServiceAccounts, signed with a key that all servers of the cluster have.
+//! Service account tokens: JWTs that identify pods, signed with a key that all servers share.
 //!
-//! The claims are Kubernetes', so that clients and other systems can read them. Must never decide whether an account or a pod still
-//! exists: whoever takes a token asks the registry. Which key signs, and which others are believed, is in `account_keys`. Called by `registry`.
+//! The claims are those of Kubernetes, so that clients and other systems can read them. This module never checks
+//! whether an account or a pod still exists; the caller must. Key rotation is in `account_keys`. Called by `objects`.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -17,18 +17,18 @@ use serde_json::{Value, json};
 
 use super::account_keys::EARLIER_KEYS_MAX;
 
-/// Who gives the tokens, and whom they are for when nobody says otherwise: the cluster's own API.
+/// The issuer of tokens, and their default audience: the cluster's own API.
 pub const ISSUER: &str = "https://kubernetes.default.svc";
-/// Who gives the tokens that lie in Secrets.
+/// The issuer of tokens that are stored in Secrets.
 const SECRET_ISSUER: &str = "kubernetes/serviceaccount";
-/// The one algorithm, as RFC 7518 calls it.
+/// The only supported algorithm (RFC 7518).
 const ALGORITHM: &str = "ES256";
 /// Length of a coordinate of P-256.
 const COORDINATE_BYTES: usize = 32;
-/// How far the clocks of two servers may differ, in seconds; kube-apiserver's own number.
+/// Tolerated clock skew between servers, in seconds. The same as in kube-apiserver.
 const LEEWAY_S: i64 = 60;
 
-/// What a token says.
+/// The claims of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenClaims {
     pub aud: Vec<String>,
@@ -45,7 +45,7 @@ pub struct TokenClaims {
     pub sub: String,
 }
 
-/// Whose token it is, and with whom it ends.
+/// The token's service account, and the objects that the token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSubject {
     pub namespace: String,
@@ -58,7 +58,7 @@ pub struct TokenSubject {
     pub serviceaccount: NamedUid,
 }
 
-/// What a token says that lies in a Secret: it counts for as long as the Secret and the account exist.
+/// The claims of a token that is stored in a Secret. It is valid as long as the Secret and the account exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretClaims {
     iss: String,
@@ -87,51 +87,52 @@ impl SecretClaims {
     }
 }
 
-/// One incarnation of a name.
+/// An object's name and UID.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NamedUid {
     pub name: String,
     pub uid: String,
 }
 
-/// Why a token cannot be made or is not believed.
+/// Why a token cannot be issued or is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AccountTokenError {
-    #[error("the key for tokens of service accounts is damaged: {0}")]
+    #[error("the key for service account tokens is damaged: {0}")]
     Key(#[source] Cause),
     #[error("cannot sign a token: {0}")]
     Sign(#[source] Cause),
     #[error("the token is not valid: {0}")]
     Invalid(#[source] Cause),
     #[error(
-        "{} earlier keys for tokens are still believed; wait until the time of one is over, or refuse all of them with --now",
+        "{} earlier token keys are still trusted; wait until one expires, or revoke all of them with --now",
         EARLIER_KEYS_MAX
     )]
     TooMany,
 }
 
-/// What a signature is for.
+/// The JOSE header.
 #[derive(Serialize, Deserialize)]
 struct Header {
     #[serde(default)]
     typ: String,
     alg: String,
-    /// Which of the issuer's published keys it is.
+    /// The ID of the signing key.
     #[serde(default)]
     kid: String,
 }
 
-/// Signs tokens and reads them: compact JSON Web Signatures by ECDSA with P-256 and SHA-256 (RFC 7515 and RFC 7518, section 3.4).
+/// Signs and verifies tokens: compact JSON Web Signatures with ECDSA P-256 and SHA-256 (RFC 7515 and RFC 7518, section
+/// 3.4).
 pub struct AccountKey {
     signing: EcdsaKeyPair,
     public: PublicKey,
-    /// Encoded: what each of its tokens begins with.
+    /// The encoded header, with which each of its tokens starts.
     header: String,
 }
 
-/// The half of a key by which its tokens are believed.
+/// The public key that verifies tokens.
 pub(super) struct PublicKey {
-    /// Of the issuer's published keys it is this one.
+    /// The key ID (`kid`).
     pub id: String,
     reading: UnparsedPublicKey<Vec<u8>>,
 }
@@ -140,20 +141,20 @@ impl AccountKey {
     /// A new key (ECDSA P-256), as PEM.
     ///
     /// # Errors
-    /// When the system gives no random bytes.
+    /// The system's random number generator fails.
     pub fn generate_pem() -> Result<String, AccountTokenError> {
         KeyPair::generate().map(|key| key.serialize_pem()).map_err(|e| AccountTokenError::Key(e.into()))
     }
 
     /// # Errors
-    /// When it is no such key.
+    /// The text is not an ECDSA P-256 private key.
     pub fn from_pem(pem: &str) -> Result<AccountKey, AccountTokenError> {
         let pair = KeyPair::from_pem(pem).map_err(|e| AccountTokenError::Key(e.into()))?;
         let (rule, der) = (&ECDSA_P256_SHA256_FIXED_SIGNING, pair.serialize_der());
         let signing = EcdsaKeyPair::from_pkcs8(rule, &der, &SystemRandom::new());
-        // ring's errors are none of the standard library's.
+        // ring's errors do not implement `std::error::Error`.
         let signing = signing.map_err(|e| AccountTokenError::Key(e.to_string().into()))?;
-        // As Kubernetes names its keys: by the digest of the whole public key.
+        // As in Kubernetes, the key ID is the digest of the SubjectPublicKeyInfo.
         let id = URL_SAFE_NO_PAD.encode(digest(&SHA256, &pair.subject_public_key_info()));
         let header = Header { typ: "JWT".to_owned(), alg: ALGORITHM.to_owned(), kid: id.clone() };
         let header = serde_json::to_vec(&header).map_err(|e| AccountTokenError::Key(e.into()))?;
@@ -161,12 +162,12 @@ impl AccountKey {
         Ok(AccountKey { signing, public, header: URL_SAFE_NO_PAD.encode(header) })
     }
 
-    /// The public key for others who are to believe the tokens: a JSON Web Key Set (RFC 7517 and, for the key, RFC 7518, section 6.2).
+    /// The public key as a JSON Web Key Set (RFC 7517, and RFC 7518, section 6.2), for external verifiers.
     pub fn published(&self) -> Value {
         json!({"keys": [self.public.published()]})
     }
 
-    /// The metadata of the issuer (OpenID Connect Discovery 1.0), whose keys are found at `keys`, a URL.
+    /// The issuer's discovery document (OpenID Connect Discovery 1.0). `keys` is the URL of the key set.
     pub fn issuer(keys: &str) -> Value {
         json!({
             "issuer": ISSUER,
@@ -181,7 +182,7 @@ impl AccountKey {
         &self.public
     }
 
-    /// What each token begins with that it signs, and no other: nobody need decode one to see whether it is of this key.
+    /// The prefix of every token that this key signs. It identifies the key without decoding the token.
     pub fn beginning(&self) -> &str {
         &self.header
     }
@@ -192,7 +193,7 @@ impl AccountKey {
         self.sign_any(claims)
     }
 
-    /// A token to lie in a Secret.
+    /// Signs a token to be stored in a Secret.
     ///
     /// # Errors
     /// When signing fails.
@@ -204,42 +205,42 @@ impl AccountKey {
         let claims = serde_json::to_vec(claims).map_err(|e| AccountTokenError::Sign(e.into()))?;
         let signed = format!("{}.{}", self.header, URL_SAFE_NO_PAD.encode(claims));
         let signature = self.signing.sign(&SystemRandom::new(), signed.as_bytes());
-        let signature = signature.map_err(|_| AccountTokenError::Sign("the system gives no random bytes".into()))?;
+        let signature = signature.map_err(|_| AccountTokenError::Sign("the random number generator failed".into()))?;
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// Whether a token says just this, and another key has signed it. Nothing of it is believed by that.
+    /// Whether a token has exactly these claims but was not signed by this key. This does not authenticate the token.
     pub fn has_not_signed(&self, token: &str, claims: &SecretClaims) -> bool {
         let said = token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
         let said = said.and_then(|json| serde_json::from_slice::<SecretClaims>(&json).ok());
         said.as_ref() == Some(claims) && verified(&self.public.reading, token).is_err()
     }
 
-    /// The claims of a token that is ours, for `audience`, and has not ended.
+    /// Verifies a token and returns its claims.
     ///
     /// # Errors
-    /// When it is not.
+    /// The token was not issued with this key, is not for `audience`, or is outside its validity period.
     pub fn read(&self, token: &str, audience: &str) -> Result<TokenClaims, AccountTokenError> {
         self.read_at(token, audience, jiff::Timestamp::now().as_second())
     }
 
-    /// The same whomever it is for: whoever takes it looks at `aud`.
+    /// Like [`read`](Self::read), but the caller must check `aud`.
     ///
     /// # Errors
-    /// When it is not ours, or has ended.
+    /// The token was not issued with this key, or is outside its validity period.
     pub fn read_for_anybody(&self, token: &str) -> Result<TokenClaims, AccountTokenError> {
         self.public.read_for_anybody(token, jiff::Timestamp::now().as_second())
     }
 
-    /// The claims of a token that is ours and lies in a Secret. Whoever takes it compares it with the Secret.
+    /// Verifies a token that is stored in a Secret. The caller must compare it with the Secret.
     ///
     /// # Errors
-    /// When it is none.
+    /// The token is not a Secret token that this key signed.
     pub fn read_for_secret(&self, token: &str) -> Result<SecretClaims, AccountTokenError> {
         self.public.read_for_secret(token)
     }
 
-    /// The same at a time, in seconds since the epoch.
+    /// Like [`read`](Self::read), at `now` seconds since the epoch.
     fn read_at(&self, token: &str, audience: &str, now: i64) -> Result<TokenClaims, AccountTokenError> {
         let claims = self.public.read_for_anybody(token, now)?;
         match claims.aud.iter().any(|aud| aud == audience) {
@@ -251,11 +252,11 @@ impl AccountKey {
 
 impl PublicKey {
     /// # Errors
-    /// `point` is no uncompressed one of this curve.
+    /// `point` is not an uncompressed P-256 point.
     pub fn new(id: String, point: Vec<u8>) -> Result<PublicKey, AccountTokenError> {
-        // A byte 4, then both coordinates.
+        // The byte 4, followed by both coordinates.
         if point.len() != 1 + 2 * COORDINATE_BYTES || point[0] != 4 {
-            return Err(AccountTokenError::Key("it is no point of P-256".into()));
+            return Err(AccountTokenError::Key("it is not a P-256 point".into()));
         }
         Ok(PublicKey { id, reading: UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point) })
     }
@@ -278,7 +279,7 @@ impl PublicKey {
         let account = NamedUid { name: claims.account.clone(), uid: claims.account_uid.clone() };
         match claims == SecretClaims::new(&claims.namespace, &claims.secret, &account) {
             true => Ok(claims),
-            false => Err(wrong("another issuer gave it, or it is for somebody else than it says")),
+            false => Err(wrong("it has another issuer, or its subject does not match its service account")),
         }
     }
 
@@ -287,38 +288,38 @@ impl PublicKey {
         let claims: TokenClaims = serde_json::from_slice(&verified(&self.reading, token).map_err(wrong)?)
             .map_err(|e| AccountTokenError::Invalid(e.into()))?;
         if claims.iss != ISSUER {
-            return Err(wrong("another issuer gave it"));
+            return Err(wrong("it has another issuer"));
         }
         if claims.exp < now - LEEWAY_S {
-            return Err(wrong("it has ended"));
+            return Err(wrong("it has expired"));
         }
         if claims.nbf > now + LEEWAY_S {
-            return Err(wrong("it does not count yet"));
+            return Err(wrong("it is not valid yet"));
         }
         Ok(claims)
     }
 }
 
-/// By which of the issuer's keys a token says that it is signed; empty where it does not say: the first versions did not.
+/// The unverified key ID of a token. Empty if there is none, as in tokens of the first versions.
 pub(super) fn named_key(token: &str) -> String {
     let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default()).ok();
     let header = header.and_then(|header| serde_json::from_slice::<Header>(&header).ok());
     header.map(|header| header.kid).unwrap_or_default()
 }
 
-/// What is kept of a token where that itself must not lie.
+/// A digest of a token, for places where the token itself must not be stored.
 pub fn mark_of(token: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(digest(&SHA256, token))
 }
 
-/// What a token with a good signature of ours holds. Nothing of it is looked at before, but its algorithm: a token must not choose that.
+/// Verifies the signature and returns the payload. The algorithm is fixed, so a token cannot choose how it is verified.
 fn verified(key: &UnparsedPublicKey<Vec<u8>>, token: &str) -> Result<Vec<u8>, &'static str> {
     let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "a part of it is not base64url");
     let (signed, signature) = token.rsplit_once('.').ok_or("it has no signature")?;
-    let (header, claims) = signed.split_once('.').ok_or("it has no three parts")?;
+    let (header, claims) = signed.split_once('.').ok_or("it does not have three parts")?;
     let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| "its header cannot be read")?;
     if header.alg != ALGORITHM {
-        return Err("it is signed by another algorithm");
+        return Err("it is signed with another algorithm");
     }
     key.verify(signed.as_bytes(), &decode(signature)?).map_err(|_| "its signature is not this cluster's")?;
     decode(claims)
@@ -376,7 +377,7 @@ mod tests {
         let other = key.sign(&claims(i64::MAX)).expect("signed");
         assert!(key.read_for_secret(&other).is_err(), "it would outlive its end");
 
-        // As somebody else reads it, who knows nothing but what is published.
+        // Verify as a third party would, with only the published key.
         let keys = key.published();
         let published = &keys["keys"][0];
         let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).expect("base64url");
@@ -391,7 +392,7 @@ mod tests {
         }
     }
 
-    /// The example of RFC 7515, appendix A.3: what others sign is read, and what is signed here can be read by others.
+    /// The example in RFC 7515, appendix A.3, which shows interoperability with other implementations.
     #[test]
     fn signatures_are_those_of_the_standard() {
         let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).expect("base64url");

@@ -1,18 +1,18 @@
-//! Join tokens: what a machine needs to find a cluster, to know that it is the right one, and to be let in.
+//! Join tokens, with which a machine finds a cluster, authenticates it, and is admitted to it.
 //!
 //! A token is `phx1.` and base64url of JSON: the server's API address, the SHA-256 of the cluster's root certificate,
-//! and an id with a secret. The cluster keeps only a hash of the secret (in a [`TokenRecord`]), and when it ends.
+//! and an ID with a secret. The cluster stores only a hash of the secret and the expiry, in a [`TokenRecord`].
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-/// How long a token counts unless told otherwise, in hours (kubeadm's default).
+/// The default lifetime of a token, in hours. The same as in kubeadm.
 pub const TOKEN_TTL_HOURS_DEFAULT: u64 = 24;
 const PREFIX: &str = "phx1.";
 const ID_BYTES: usize = 6;
 const SECRET_BYTES: usize = 24;
-/// A token longer than this is not one of ours.
+/// Longer input is rejected without parsing.
 const TOKEN_CHARS_MAX: usize = 2048;
 
 /// What a token lets its holder become.
@@ -21,36 +21,36 @@ const TOKEN_CHARS_MAX: usize = 2048;
 pub enum TokenRole {
     /// A machine that runs pods.
     Agent,
-    /// A machine that is also part of the control plane. It receives the authority's key.
+    /// A machine that is also part of the control plane. It receives the CA key.
     Server,
-    /// A machine that only votes on who leads and what is stored. It receives no key, and cannot read what is written.
+    /// A machine that only votes in Raft. It receives no key, and cannot read the stored data.
     Witness,
 }
 
-/// Why a token is refused. Each is one line for the person who typed it.
+/// Why a token is rejected. Each message is one line for the operator.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Not a token at all.
-    #[error("the join token is not valid ({0}); make one with `phalanx token create` on a server")]
+    /// The text cannot be parsed as a token.
+    #[error("the join token is not valid ({0}); create one with `phalanx token create` on a server")]
     Malformed(&'static str),
-    /// The cluster does not know it, or the secret is another.
-    #[error("the cluster does not know this join token; make one with `phalanx token create` on a server")]
+    /// The token ID is unknown, or the secret is wrong.
+    #[error("the cluster does not know this join token; create one with `phalanx token create` on a server")]
     Unknown,
-    /// It has ended.
-    #[error("the join token expired {ago_s} s ago; make a new one with `phalanx token create` on a server")]
+    /// The token has expired.
+    #[error("the join token expired {ago_s} s ago; create a new one with `phalanx token create` on a server")]
     Expired {
-        /// For how long, in seconds.
+        /// Seconds since it expired.
         ago_s: i64,
     },
-    /// An agent's token cannot make a server.
+    /// An agent token cannot admit a server.
     #[error("this join token is for an agent; a server needs one from `phalanx token create --role server`")]
     Role,
-    /// An agent's token cannot make a witness.
+    /// An agent token cannot admit a witness.
     #[error("this join token is for an agent; a witness needs one from `phalanx token create --role witness`")]
     NoWitness,
-    /// A witness's token makes nothing else.
+    /// A witness token admits only a witness.
     #[error(
-        "this join token is for a witness, which `phalanx server --witness` starts; others need another one from `phalanx token create`"
+        "this join token is only for a witness (`phalanx server --witness`); other roles need another token from `phalanx token create`"
     )]
     OnlyWitness,
 }
@@ -58,13 +58,13 @@ pub enum TokenError {
 /// A token as its holder sees it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
-    /// `host:port` of a server's HTTPS face.
+    /// `host:port` of an API server.
     #[serde(rename = "a")]
     pub address: String,
     /// SHA-256 of the root certificate, hexadecimal.
     #[serde(rename = "c")]
     pub ca_sha256: String,
-    /// The same of the other roots that the cluster trusts, while one takes the place of another.
+    /// The hashes of the cluster's other trusted roots, during a rotation.
     #[serde(rename = "r", default, skip_serializing_if = "Vec::is_empty")]
     pub roots_sha256: Vec<String>,
     /// Public part.
@@ -84,12 +84,12 @@ pub struct TokenRecord {
     pub secret_sha256: String,
     /// What it lets its holder become.
     pub role: TokenRole,
-    /// When it ends, in seconds since the epoch.
+    /// The expiry, in seconds since the epoch.
     pub expires_s: i64,
 }
 
 impl JoinToken {
-    /// A fresh token and what the cluster keeps of it.
+    /// Creates a token and the record that the cluster stores for it.
     pub fn create(address: &str, ca_sha256: &str, role: TokenRole, expires_s: i64) -> (Self, TokenRecord) {
         let token = Self {
             address: address.into(),
@@ -107,13 +107,13 @@ impl JoinToken {
         self.ca_sha256 == fingerprint || self.roots_sha256.iter().any(|root| root == fingerprint)
     }
 
-    /// As a person copies it.
+    /// The token's text form.
     pub fn render(&self) -> String {
         let json = serde_json::to_vec(self).unwrap_or_default();
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(json))
     }
 
-    /// From what a person pasted; white space around it is no error.
+    /// Parses the text form, ignoring surrounding whitespace.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         if text.len() > TOKEN_CHARS_MAX {
@@ -133,10 +133,10 @@ impl std::fmt::Debug for JoinToken {
 }
 
 impl TokenRecord {
-    /// Whether `secret` opens this record for `role` at `now_s` (seconds since the epoch). A server's token also makes
-    /// an agent or a witness.
+    /// Checks that `secret` matches this record and admits `role` at `now_s` (seconds since the epoch). A server token
+    /// also admits an agent or a witness.
     pub fn admit(&self, secret: &str, role: TokenRole, now_s: i64) -> Result<(), TokenError> {
-        // Both sides are hashes of the same length, and what differs tells nothing about the secret.
+        // Both sides are hashes, so the comparison's timing reveals nothing about the secret.
         if hash(secret) != self.secret_sha256 {
             return Err(TokenError::Unknown);
         }

@@ -1,14 +1,16 @@
-//! How far a follower's log agrees with a new leader's: asked at once, where openraft would search for it.
+//! Finds how far a follower's log matches a new leader's with one request, in place of openraft's binary search.
 //!
 //! ```text
-//!   openraft   500 to 507? ─ yes ─► 754 to 761? ─ yes ─► 880 to 887? ─► ..    a dozen requests, and nothing is committed until the last is answered
-//!   here       have you 999, the last one before my term? ─ yes ─► what openraft asks next is answered from that
+//!   openraft   500 to 507? ─ yes ─► 754 to 761? ─ yes ─► 880 to 887? ─► ..    a dozen requests, and no commit until
+//!   the last reply
+//!   here       do you have 999, the last entry before my term? ─ yes ─► openraft's further probes are answered locally
 //! ```
-//! Who has an entry has all before it (Raft, section 5.3), and nearly every follower has the last one, or has said which is its last when it was asked
-//! for its vote. Pure, but for [`Ends`], which remembers that.
+//! A server that has an entry has all earlier ones (Raft, section 5.3). Nearly every follower has the last entry, or
+//! reported its own last entry in its vote response. Pure, except for [`Ends`], which stores those reports.
 //!
-//! Must never take an earlier answer for a sign of life: a leader counts on who answers, as of when it asked. So what is answered from here is that the
-//! entry before the requested ones is there, and nothing of these: openraft goes on from there, and takes it for no sign.
+//! Must never pass off an earlier reply as a heartbeat acknowledgment, because the leader's lease runs from the time of
+//! the acknowledged request. A local answer therefore confirms only the entry before the requested ones. openraft
+//! continues from there, and does not count it as an acknowledgment.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,12 +20,12 @@ use parking_lot::Mutex;
 use super::ServerId;
 use super::types::{LogId, Vote};
 
-/// The last entry of each server, as it said when it was last asked for its vote. Clones are the same.
+/// The last entry of each server, from its latest vote response. Clones share the data.
 #[derive(Clone, Default)]
 pub struct Ends(Arc<Mutex<HashMap<ServerId, LogId>>>);
 
 impl Ends {
-    /// What a server has said.
+    /// Records a server's last entry.
     pub fn note(&self, id: ServerId, last: Option<LogId>) {
         let mut ends = self.0.lock();
         ends.remove(&id);
@@ -35,12 +37,12 @@ impl Ends {
     }
 }
 
-/// What becomes of a request for entries.
+/// What to do with an append request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Search {
     /// First ask whether the follower has this entry.
     Ask(LogId),
-    /// The follower has this entry, which is the one before the requested ones. Answer that, and send nothing.
+    /// The follower has this entry, which precedes the requested ones. Report that to openraft, and send nothing.
     Known(LogId),
     /// Send it.
     Send,
@@ -49,17 +51,17 @@ pub enum Search {
 /// What a leader knows of one follower's log.
 #[derive(Debug, Default)]
 pub struct Agreement {
-    /// The leader that has asked.
+    /// The leader's vote for which this state is valid.
     of: Option<Vote>,
     /// The follower has everything up to here.
     upto: Option<LogId>,
-    /// Openraft knows so much of that.
+    /// How much of that was reported to openraft.
     told: Option<LogId>,
 }
 
 impl Agreement {
-    /// Decides about a leader's request for the entries behind `prev` up to `last`. `end` finds an entry that the follower is likely to have, as late
-    /// as possible.
+    /// Decides about a request for the entries after `prev` up to `last`. `end` finds the latest entry that the
+    /// follower is likely to have.
     pub fn search(
         &mut self,
         leader: Vote,
@@ -69,12 +71,12 @@ impl Agreement {
     ) -> Search {
         if self.of != Some(leader) {
             *self = Agreement { of: Some(leader), ..Agreement::default() };
-            // The request itself finds out as much where it reaches as far.
+            // A probe is useless if the request itself reaches as far.
             if let Some(end) = end().filter(|end| end.index > last.index) {
                 return Search::Ask(end);
             }
         }
-        // One that openraft knows of brings it no further.
+        // Reporting an entry that openraft already knows about would make no progress.
         match prev.filter(|prev| Some(*prev) <= self.upto && Some(*prev) > self.told) {
             Some(prev) => {
                 self.told = Some(prev);
@@ -84,17 +86,17 @@ impl Agreement {
         }
     }
 
-    /// The follower has said that it has everything up to here.
+    /// Records that the follower confirmed all entries up to `upto`.
     pub fn found(&mut self, upto: LogId) {
         self.upto = self.upto.max(Some(upto));
     }
 
-    /// Openraft was told that the follower has everything up to here.
+    /// Records that a match up to `upto` was reported to openraft.
     pub fn tell(&mut self, upto: LogId) {
         self.told = self.told.max(Some(upto));
     }
 
-    /// The question was lost.
+    /// Resets the state after a probe was lost.
     pub fn forget(&mut self) {
         *self = Agreement::default();
     }
@@ -111,8 +113,9 @@ mod tests {
         LogId::new(CommittedLeaderId { term, node_id: LEADER }, index)
     }
 
-    /// Openraft's search (its `ProgressEntry::next_send`, with eight entries at a time) in a log whose first `purged` entries are gone and whose entry
-    /// `end` is the new leader's first, until a follower that has all others has that one, too. Answers with how many requests were sent.
+    /// Models openraft's search (`ProgressEntry::next_send`, eight entries at a time) and returns the number of
+    /// requests sent. The first `purged` entries are gone, `end` is the new leader's first entry, and the follower has
+    /// all others.
     fn requests(purged: u64, end: u64) -> u64 {
         let of = |index| id(if index == end { 2 } else { 1 }, index);
         let mut agreement = Agreement::default();
@@ -133,7 +136,7 @@ mod tests {
             agreement.tell(last);
             matching = last.index + 1;
         }
-        // What it lacks then comes without a search.
+        // The missing entries are then sent without a search.
         if matching == end { sent + 1 } else { sent }
     }
 

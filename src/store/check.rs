@@ -1,13 +1,13 @@
-//! Whether a transaction may be proposed: the store's limits. Pure; called by `raft` before anything is sent.
+//! Validates a transaction against the store's limits. Pure; called by `raft` before it proposes anything.
 
 use std::collections::BTreeSet;
 
 use super::{Compare, KEY_BYTES_MAX, Op, StoreError, TXN_BYTES_MAX, TXN_OPS_MAX, Txn};
 
-/// What encoding adds to the key and value of an operation, at most.
+/// Upper bound of the encoding overhead per operation.
 const OP_OVERHEAD_BYTES: usize = 32;
 
-/// Gives the size of the transaction in bytes, at most.
+/// Returns an upper bound of the transaction's size in bytes.
 ///
 /// # Errors
 /// It is too large, has an empty key, or writes a key twice.

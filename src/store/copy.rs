@@ -1,10 +1,11 @@
-//! The state of a store apart from the servers that keep it: taken from a running one, kept in a file, found in the directory of a server whose
-//! others are gone, and begun anew with one server.
+//! A standalone copy of a store's state, for backup and recovery. It is taken from a running server, read from a file,
+//! or recovered from the directory of a surviving server, and can seed a new single-server store.
 //!
-//! A copy's file is a snapshot as `snapshot` writes it. A store that is begun from a copy may lack what was acknowledged after it. So its revisions
-//! and terms begin far above all that anybody can have seen: no client takes a new object for an old one, and no node believes a leader of before.
+//! The file is in the format of `snapshot`. A restored store may lack writes that were acknowledged after the copy. Its
+//! revisions and terms therefore start far above any that were in use, so that no client mistakes a new object for an
+//! old one, and no node follows an earlier leader.
 //!
-//! Must never change the directory that it reads, nor begin where something is.
+//! Must never modify the directory that it reads, nor restore into one that is not empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,45 +29,45 @@ use super::state::{Command, Image, State};
 use super::types::{CommittedLeaderId, LogId, Peer, SnapshotMeta, StoredMembership, Vote, log_index};
 use super::{HistoryLimits, KeyValue, Revision, ServerId, StoreError, StoreFaults};
 
-/// More revisions than a cluster makes in a week of nothing but writes, and more terms than it has in a year of nothing but elections.
+/// More revisions than a week of continuous writes produces, and more terms than a year of continuous elections.
 const AHEAD: u64 = 1_000_000_000;
-/// A clock that says less, in milliseconds since the epoch, was never set, and begins anew with the machine. This was in 2001.
+/// A time in 2001, in milliseconds since the epoch. An earlier clock was never set, and restarts at each boot.
 const CLOCK_MS_MIN: u64 = 1_000_000_000_000;
 
-/// See the module.
+/// A consistent copy of a store's state, which can be saved to a file or used to start a new store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreCopy {
     image: Image,
-    /// Of the last entry of the log that is in it, or newer.
+    /// The term of the last included log entry, or a later one.
     term: u64,
-    /// Of that entry.
+    /// The index of that entry.
     index: u64,
 }
 
-/// What a server's directory holds.
+/// The state that can be recovered from a server's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remains {
-    /// With everything at the end of the log, whether it was acknowledged or not.
+    /// Includes the end of the log, whether or not it was acknowledged.
     pub copy: StoreCopy,
-    /// Up to here this server knew that a majority has it.
+    /// The last revision that this server knew to be committed.
     pub confirmed: Revision,
     /// The keys that were written after that, each once.
     pub unconfirmed: BTreeSet<Arc<str>>,
-    /// Who votes, as of the end of the log. Nobody where a server has never got anything.
+    /// The voters as of the end of the log. Empty if the server never received an entry.
     pub voters: BTreeSet<ServerId>,
 }
 
 impl StoreCopy {
     pub(super) fn new(mut image: Image, term: u64, index: u64) -> StoreCopy {
-        // Nobody asks a copy for the answers to earlier requests, and they may have in plain text what is encrypted by now.
+        // A copy needs no cached responses, which may contain plaintext of values that are encrypted by now.
         image.sessions.clear();
         StoreCopy { image, term, index }
     }
 
-    /// Reads a copy that is whole. Blocking.
+    /// Reads and verifies a copy. Blocking.
     ///
     /// # Errors
-    /// It cannot be read, is damaged, or is no copy.
+    /// The file cannot be read, is damaged, or is not a copy.
     pub fn read(path: &Path) -> io::Result<StoreCopy> {
         let (meta, image) = snapshot::read(path)?;
         let term = meta.last_log_id.map_or(0, |last| last.committed_leader_id().term);
@@ -81,41 +82,42 @@ impl StoreCopy {
         self.write_within(path, |_| Ok(()))
     }
 
-    /// The same for as long as `room` does not refuse: it is asked before the file is made, and after each large piece, whether about so many bytes
-    /// more fit. Nothing is left of what it refuses. Blocking.
+    /// Like [`write`](Self::write), but calls `room` with the approximate remaining bytes before creating the file and
+    /// after each large chunk. If `room` fails, the file is removed. Blocking.
     ///
     /// # Errors
-    /// It exists, or cannot be written, or has no room.
+    /// The file exists or cannot be written, or `room` fails.
     pub fn write_within(&self, path: &Path, room: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
         let bytes = self.bytes();
         room(bytes)?;
-        // Made before it is filled, so that nobody else reads it at any time.
+        // Create the file with its final mode first, so that it is never readable by others.
         std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
         let last = LogId::new(CommittedLeaderId { term: self.term, node_id: 0 }, self.index);
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::default() };
         let go_on = |written: u64| room(bytes.saturating_sub(written));
         snapshot::write_file(path, &meta, &self.image, &go_on).inspect_err(|_| {
-            // The first error is the one to tell.
+            // Report the first error.
             let _ = std::fs::remove_file(path);
         })
     }
 
-    /// What its file takes, about.
+    /// The approximate size of its file.
     pub fn bytes(&self) -> u64 {
         self.image.kvs.iter().map(|kv| kv.size() as u64 + KEY_OVERHEAD_BYTES).sum()
     }
 
-    /// As of which revision it is.
+    /// The revision of the copy.
     pub fn revision(&self) -> Revision {
         self.image.revision
     }
 
-    /// For comparing what the servers of one store have left: who has the greatest position has everything that was acknowledged, if one of them has.
+    /// Orders the copies from one store's servers. If any has all acknowledged writes, the one with the greatest
+    /// position does.
     pub fn position(&self) -> (u64, u64) {
         (self.term, self.index)
     }
 
-    /// How many keys it has.
+    /// The number of keys.
     pub fn keys(&self) -> usize {
         self.image.kvs.len()
     }
@@ -124,22 +126,22 @@ impl StoreCopy {
         self.image.kvs.iter().find(|kv| kv.key() == key.as_bytes()).map(|kv| KeyValue::from(kv).value)
     }
 
-    /// Whether there are values in it that only a key opens.
+    /// Whether it contains encrypted values.
     pub fn is_encrypted(&self) -> bool {
         self.image.is_encrypted()
     }
 
-    /// The id of the key that the value of `key` needs; `None` for one in plain text.
+    /// The ID of the encryption key for the value of `key`; `None` for a plaintext value.
     pub fn closed_by(&self, key: &str) -> Option<String> {
         let generation = envelope::generation(&self.get(key)?)?;
         let mut record = Keys::new(self.get(RECORD_KEY).as_ref(), &[]).record;
         record.generations.remove(&generation).map(|wrapped| wrapped.by)
     }
 
-    /// Puts the text of a value in its place, if it is encrypted and one of `keys` opens it.
+    /// Decrypts the value of `key` in place, if it is encrypted.
     ///
     /// # Errors
-    /// None of them does.
+    /// None of `keys` decrypts it.
     pub fn reveal(&mut self, key: &str, keys: &[SecretKey]) -> Result<(), StoreError> {
         let keys = Keys::new(self.get(RECORD_KEY).as_ref(), keys);
         let Some(closed) = self.image.kvs.iter_mut().find(|kv| kv.key() == key.as_bytes()) else { return Ok(()) };
@@ -167,11 +169,11 @@ impl StoreCopy {
         self.image.kvs.retain(|kv| kv.key() != key.as_bytes());
     }
 
-    /// Makes the directory of a server that begins a store with this, alone, and is started with `known`. The file that says whose it is comes last:
-    /// a directory without it is not whole. Gives the revision with which it begins.
+    /// Creates the directory of a new single-server store from this copy, to be started with `known` set. Returns the
+    /// initial revision. The identity file is written last, and a directory without it is incomplete.
     ///
     /// # Errors
-    /// Something is there, or it cannot be written.
+    /// The directory is not empty, or cannot be written.
     pub async fn begin(mut self, cluster: &str, me: Peer, dir: &Path) -> io::Result<Revision> {
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |passed| passed.as_millis());
         let now_ms = u64::try_from(now_ms).unwrap_or(0);
@@ -185,7 +187,7 @@ impl StoreCopy {
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), alone) };
         let (place, cluster) = (dir.to_owned(), cluster.to_owned());
         let made = tokio::task::spawn_blocking(move || {
-            // Every Secret is in it, and its server may start much later.
+            // It contains every Secret, and its server may start much later.
             std::fs::DirBuilder::new().mode(0o700).create(&place)?;
             SnapshotDir::open(&place.join("snapshots"), StoreFaults::default())?.write(meta, &self.image)?;
             LogStore::open(&place.join("log.redb"), StoreFaults::default())
@@ -205,10 +207,10 @@ impl StoreCopy {
 }
 
 impl Remains {
-    /// Reads the directory of a server that does not run.
+    /// Reads the directory of a stopped server.
     ///
     /// # Errors
-    /// It is damaged, or its server runs.
+    /// The directory is damaged, or its server is running.
     pub async fn of(dir: &Path) -> Result<Remains, StartError> {
         let failed = |source| StartError::Io { dir: dir.display().to_string(), source };
         let place = dir.to_owned();
@@ -252,13 +254,14 @@ async fn read(log: &mut LogStore, found: Option<(SnapshotMeta, Image)>) -> io::R
     Ok(Remains { copy: StoreCopy::new(state.image(), term, index), confirmed, unconfirmed, voters })
 }
 
-/// Where a store begins whose copy is as of `seen`. By the clock, in milliseconds since the epoch: somebody may have begun another one from the same
-/// copy before, and no cluster writes or elects a thousand times a second for long. Where the clock says nothing, at least above the copy.
+/// The initial revision or term for a copy taken at `seen`. It is based on the clock in milliseconds, because another
+/// store may have been restored from the same copy before, and no cluster sustains a thousand writes or elections a
+/// second. Without a valid clock, it is at least above the copy.
 fn far_above(seen: u64, now_ms: u64) -> u64 {
     if now_ms > seen.max(CLOCK_MS_MIN) { now_ms } else { seen.saturating_add(AHEAD) }
 }
 
-/// The keys that a command has changed after `before`, or deleted.
+/// The keys that a command changed or deleted after the revision `before`.
 fn written(command: &Command, state: &State, before: Revision) -> Vec<Arc<str>> {
     let Command::Txns { txns, .. } = command else { return Vec::new() };
     let keys = txns.iter().flat_map(|txn| txn.success.iter().chain(&txn.failure)).filter_map(|op| match op {

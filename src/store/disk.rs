@@ -1,7 +1,8 @@
-//! The disk below a store: how much room it has, what may still be written when that is little, and a file as the disk itself has it.
+//! Free disk space, the writes that are allowed when it is low, and reads that bypass the page cache.
 //!
-//! A log that finds no room holds up its server. So before the disk is full nothing new is taken, while deletions, and small changes on the way to
-//! them, go on. Must never refuse a deletion because a disk is nearly full: that is how people make room. Used by `raft`, `log` and `machine`.
+//! A log without space blocks its server. New data is therefore rejected before the disk is full, while deletions and
+//! the small updates that precede them continue. Must never reject a deletion because of low space, since that is how
+//! users free it. Used by `raft`, `log` and `machine`.
 
 use std::fs::File;
 use std::io;
@@ -13,26 +14,26 @@ use serde::{Deserialize, Serialize};
 use super::Op;
 use super::state::{Command, State};
 
-/// Below so much free space, in bytes, nothing new is written.
+/// Below this much free space, new data is rejected.
 pub const RESERVE_BYTES: u64 = 32 * 1024 * 1024;
-/// Below so much nothing is but deletions.
+/// Below this much free space, only deletions are allowed.
 pub const LAST_RESERVE_BYTES: u64 = 16 * 1024 * 1024;
-/// What a change may add to a value that is there, in bytes: a time of deletion, a condition.
+/// How much an existing value may grow when space is low: enough for a deletion timestamp or a condition.
 const GROWTH_BYTES_MAX: usize = 1_024;
 
-/// How much room there is for writes.
+/// Which writes the free space allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Room {
-    /// Keys may be deleted, and that is all.
+    /// Only deletions.
     Least,
-    /// What is there may change a little.
+    /// Also small changes to existing values.
     Little,
     #[default]
     Enough,
 }
 
 impl Room {
-    /// With so many free bytes.
+    /// The level for this many free bytes.
     pub fn of(free: u64) -> Room {
         match free {
             RESERVE_BYTES.. => Room::Enough,
@@ -41,7 +42,7 @@ impl Room {
         }
     }
 
-    /// Whether this may be written.
+    /// Whether this command is allowed.
     pub fn takes(self, command: &Command, state: &State) -> bool {
         let Command::Txns { txns, .. } = command else { return true };
         let fits = |op: &Op| match op {
@@ -55,28 +56,28 @@ impl Room {
     }
 }
 
-/// Free bytes on the disk of a directory, for this user. `None` when it cannot be asked, or counts nothing: a tmpfs without a limit, for one, says 0
-/// of everything, and has room.
+/// The bytes available to this user on a directory's file system. `None` if the query fails or the file system reports
+/// no size, as an unlimited tmpfs does.
 pub fn free_bytes(dir: &Path) -> Option<u64> {
     let disk = nix::sys::statvfs::statvfs(dir).ok()?;
     (disk.blocks() > 0).then(|| disk.blocks_available() * disk.fragment_size())
 }
 
-/// Whether this says that the disk is full, or this user's part of it.
+/// Whether the error means that the disk is full or a quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Has the next reader of a file find what is on the disk. After a failed fsync Linux may go on showing pages that the disk never got.
+/// Drops a file from the page cache. After a failed fsync, Linux may keep serving pages that never reached the disk.
 pub fn forget_cached(path: &Path) {
-    // One that is not there has nothing to forget.
+    // A missing file has no cached pages.
     let Ok(file) = File::open(path) else { return };
-    // What is still to be written first: only clean pages are let go.
+    // Flush first, because only clean pages are dropped.
     if let Err(error) = file.sync_all() {
-        tracing::warn!(path = %path.display(), %error, "the disk does not take what was written");
+        tracing::warn!(path = %path.display(), %error, "cannot flush the file to disk");
     }
     if let Err(error) = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED) {
-        tracing::warn!(path = %path.display(), %error, "the file may be read from memory");
+        tracing::warn!(path = %path.display(), %error, "cannot drop the file from the page cache");
     }
 }
 

@@ -22,44 +22,44 @@ pub struct StoreFaults {
 }
 
 impl StoreFaults {
-    /// From now on every write to the log or a snapshot fails as on a full disk (ENOSPC), or works again.
+    /// Makes every write to the log or a snapshot fail with ENOSPC, or work again.
     pub fn disk_full(&self, full: bool) {
         self.disk_full.store(full, Ordering::SeqCst);
     }
 
-    /// From now on the disk has room for the log, and none for a snapshot, or for both again.
+    /// Makes only snapshot writes fail for lack of space, or work again.
     pub fn no_snapshots(&self, none: bool) {
         self.no_snapshots.store(none, Ordering::SeqCst);
     }
 
-    /// From now on the disk counts as nearly full: what is new is refused before it is tried, until there is room again.
+    /// Treats the disk as nearly full, so that new data is rejected before it is written.
     pub fn low_disk(&self, low: bool) {
         self.disk_low.store(low, Ordering::SeqCst);
     }
 
-    /// From now on the disk takes so long for each write to the log.
+    /// Makes each write to the log take this long.
     pub fn slow_disk(&self, write: Duration) {
         self.slow_ms.store(u64::try_from(write.as_millis()).unwrap_or(u64::MAX), Ordering::SeqCst);
     }
 
-    /// For simulations, before the store is started: it has no threads of its own, and a slow disk takes virtual time. A disk without room would hold
-    /// up everything.
+    /// For simulations; call before starting the store. The store then uses no threads of its own, and a slow disk
+    /// takes virtual time. A full disk would block everything in this mode.
     pub fn virtual_time(&self) {
         self.virtual_time.store(true, Ordering::SeqCst);
     }
 
-    /// For simulations, before the store is started: its log lies here in memory, and is there again for the next start with these switches. What was
-    /// not written when the server ended is lost, as on a disk.
+    /// For simulations; call before starting the store. The log is kept in this value, and survives a restart with the
+    /// same value. As on a disk, unwritten data is lost when the server stops.
     pub fn log_in_memory(&self) {
         self.log.get_or_init(Mutex::default);
     }
 
-    /// Changes one bit of a log that lies here, while its server is down; `which` says which. False when there is nothing.
+    /// Flips the bit selected by `which` in the in-memory log of a stopped server. Returns false if the log is empty.
     pub fn damage_log(&self, which: u64) -> bool {
         self.log_rows().is_some_and(|mut rows| rows.damage(which))
     }
 
-    /// The rows of the log, if they lie here.
+    /// The rows of the log, if it is in memory.
     pub(super) fn log_rows(&self) -> Option<MutexGuard<'_, Rows>> {
         self.log.get().map(|rows| rows.lock())
     }
@@ -68,7 +68,7 @@ impl StoreFaults {
         self.virtual_time.load(Ordering::SeqCst)
     }
 
-    /// Blocks as long as a slow disk does.
+    /// Blocks for the injected write delay.
     pub(super) fn write_slowly(&self) {
         let ms = self.slow_ms.load(Ordering::SeqCst);
         if ms > 0 && !self.is_virtual_time() {
@@ -76,7 +76,7 @@ impl StoreFaults {
         }
     }
 
-    /// The same in virtual time, before the write.
+    /// Waits for the injected write delay in virtual time, before the write.
     pub(super) async fn write_later(&self) {
         let ms = self.slow_ms.load(Ordering::SeqCst);
         if ms > 0 && self.is_virtual_time() {
@@ -84,7 +84,7 @@ impl StoreFaults {
         }
     }
 
-    /// Whether the disk counts as nearly full, though it may not be.
+    /// Whether [`low_disk`](Self::low_disk) is set.
     pub fn disk_low(&self) -> bool {
         self.disk_low.load(Ordering::SeqCst)
     }

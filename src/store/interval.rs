@@ -1,27 +1,31 @@
-//! After how much log a server makes a snapshot: each writes the whole state, so the more is stored, the later.
+//! How much log a server accumulates between snapshots. Each snapshot writes the whole state, so a larger state has a
+//! longer interval.
 //!
-//! A start reads the newest snapshot and applies the log behind it: half as much again at most, or 64 MiB. The log reaches back to the snapshot before
-//! the newest. So with the two that are kept and one that is being written a disk has some four times what is stored, and a follower that was away for
-//! less than that log catches up without a snapshot. For one that takes it slowly there is more, up to the log of five intervals. Pure; used by
-//! `raft/upkeep` and `machine`. Must never change what small states do.
+//! Startup reads the newest snapshot and replays at most half its size in log, or 64 MiB. The log reaches back to the
+//! previous snapshot. With two snapshots kept and one being written, the disk holds about four times the state. A
+//! follower that missed less than this log catches up without a snapshot, and up to five intervals are kept for a slow
+//! one.
+//!
+//! Pure; used by `raft/upkeep` and `machine`. Must never change the behavior for small states.
 
-/// Log between two snapshots, in bytes, at least. Of less nobody needs to ask how large the state is.
+/// The minimum log size between snapshots. Below it, the size of the state is not consulted.
 pub const LOG_BYTES_MIN: u64 = 64 * 1024 * 1024;
 const LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// As much is between them however little room the disk has.
+/// Low disk space never shortens the interval below this.
 const SCARCE_LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// Between these, once the log has grown by this part of the state.
+/// Otherwise, the interval is the state's size divided by this.
 const STATE_PART: u64 = 2;
-/// And by no more than this part of the room that the next snapshot leaves: there is twice as much log, and what else the disk is for.
+/// It is also limited to the space left after the next snapshot divided by this, because two intervals of log are kept
+/// and the disk has other uses.
 const ROOM_PART: u64 = 8;
 
-/// By how many bytes the log grows between two snapshots of a state of this size, on a disk with so much room.
+/// The log bytes between snapshots, for this state size and free space.
 pub fn log_bytes(state_bytes: u64, free_bytes: u64) -> u64 {
     let room = free_bytes.saturating_sub(state_bytes) / ROOM_PART;
     (state_bytes / STATE_PART).clamp(LOG_BYTES_MIN, room.clamp(SCARCE_LOG_BYTES_MAX, LOG_BYTES_MAX))
 }
 
-/// Raft asks for a snapshot after a number of entries, however small they are. One is made when it has asked so many times.
+/// Raft requests a snapshot after a fixed number of entries, however small. Returns how many such requests trigger one.
 pub fn asks(state_bytes: u64) -> u64 {
     log_bytes(state_bytes, u64::MAX) / LOG_BYTES_MIN
 }

@@ -1,7 +1,8 @@
-//! Who does the store's work on files: threads that may wait for the disk, or, in virtual time, whoever needs it done.
+//! Runs the store's file I/O: on blocking threads, or inline in simulations.
 //!
-//! Virtual time goes on while everybody waits, so it would not wait for another thread, and what threads do has another order each time. Must never
-//! do the work in place of a thread elsewhere: all that the server does would wait for its disk. Used by whoever touches a file while a server runs.
+//! Virtual time advances whenever all tasks wait, so it would not wait for another thread, and threads are not
+//! deterministic. Must never run I/O inline outside simulations, because the whole server would wait for its disk. Used
+//! for all file access while a server runs.
 
 use std::fs::File;
 use std::io::{self, Cursor, Seek, SeekFrom, Write};
@@ -14,11 +15,11 @@ use tokio::task::JoinHandle;
 use super::StoreFaults;
 use super::network::SnapshotBody;
 
-/// So much of a snapshot is received at a time.
+/// The chunk size for receiving a snapshot.
 const PIECE_BYTES: usize = 64 * 1024;
 
 impl StoreFaults {
-    /// Does what may take a while.
+    /// Runs blocking work.
     pub(super) fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         match self.is_virtual_time() {
             true => tokio::spawn(async move { work() }),
@@ -26,7 +27,7 @@ impl StoreFaults {
         }
     }
 
-    /// The body of a snapshot that is sent from a file, without its first `from` bytes.
+    /// Streams a snapshot file, skipping its first `from` bytes.
     pub(super) async fn read(&self, path: &Path, from: u64) -> io::Result<SnapshotBody> {
         if self.is_virtual_time() {
             let mut file = Cursor::new(std::fs::read(path)?);
@@ -38,11 +39,13 @@ impl StoreFaults {
         Ok(Box::new(file))
     }
 
-    /// Writes the body of a snapshot that is received into `part`, behind its first `from` bytes, and calls that file `whole` once all has come:
-    /// whoever sends it again must not write over what is being installed. What came before the connection broke off is there still.
+    /// Receives a snapshot into `part` at the offset `from`, and renames the file to `whole` when it is complete, so
+    /// that a retransmission cannot overwrite a snapshot that is being installed. Data received before a disconnect is
+    /// kept.
     ///
     /// # Errors
-    /// It breaks off, or is being received already. It cannot be written: then nothing of it stays, for others need the room.
+    /// The connection breaks, the snapshot is already being received, or a write fails. After a failed write the file
+    /// is removed to free its space.
     pub(super) async fn receive(
         &self,
         part: &Path,
@@ -53,7 +56,7 @@ impl StoreFaults {
         let (part, whole) = (part.to_owned(), whole.to_owned());
         let at = part.clone();
         let mut file = self.blocking(move || behind(&at, from)).await??;
-        // Nobody else gets it before it has its other name.
+        // Keep the lock until the file is renamed.
         let held = file.try_clone()?;
         let written = if self.is_virtual_time() {
             let mut bytes = Vec::new();
@@ -67,7 +70,7 @@ impl StoreFaults {
                 Ok(Ok(())) => std::fs::rename(&part, &whole),
                 Ok(Err(broken_off)) => Err(broken_off),
                 Err(unwritten) => {
-                    // The first error is the one to tell.
+                    // Report the first error.
                     let _ = std::fs::remove_file(&part);
                     Err(unwritten)
                 }
@@ -79,7 +82,7 @@ impl StoreFaults {
     }
 }
 
-/// What the disk says, and in it what the connection says.
+/// The outer result is the disk's, and the inner one is the connection's.
 async fn copy(body: &mut SnapshotBody, mut file: tokio::fs::File) -> io::Result<io::Result<()>> {
     let mut piece = vec![0; PIECE_BYTES];
     let came = loop {
@@ -93,17 +96,17 @@ async fn copy(body: &mut SnapshotBody, mut file: tokio::fs::File) -> io::Result<
     Ok(came)
 }
 
-/// A file to write on behind its first `from` bytes. Nobody else gets it meanwhile.
+/// Opens and locks a file for writing at the offset `from`.
 fn behind(path: &Path, from: u64) -> io::Result<File> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
     file.try_lock().map_err(|_| io::Error::other("it is being received already"))?;
     let found = file.metadata()?;
-    // Who had it until now may just have given it another name.
+    // The previous holder of the lock may just have renamed the file.
     if !std::fs::metadata(path).is_ok_and(|named| (named.dev(), named.ino()) == (found.dev(), found.ino())) {
         return Err(io::Error::other("it has just been received"));
     }
     if found.len() < from {
-        return Err(io::Error::other("what came of it before is gone"));
+        return Err(io::Error::other("the part that was received earlier is gone"));
     }
     file.set_len(from)?;
     file.seek(SeekFrom::Start(from))?;

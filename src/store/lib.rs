@@ -1,7 +1,7 @@
 //! The store: one revisioned key-value map (etcd's model), replicated by Raft, read and watched from memory.
 //!
 //! ```text
-//!   registry, controllers            the only callers; they see `trait Store` and the types of this file
+//!   objects, controllers             the only callers; they see `trait Store` and the types of this file
 //!        │ txn            │ get, range, watch
 //!        ▼                ▼
 //!   ReplicatedStore ── raft ── state (pure: apply(Command) -> Response; keys, revision, history) ── watch hub
@@ -10,12 +10,14 @@
 //!        ▼               └── snapshot  checksummed files, renamed into place
 //!   other servers
 //! ```
-//! Values may be encrypted from where they are written to where they are read (`encryption`): what is between, on disk and on the way, has no key.
-//! A witness gets the whole log in this way (`closed`).
+//! Values may be encrypted between the server that writes them and the one that reads them (`encryption`), so no key is
+//! needed on disk or in transit. A witness receives the whole log encrypted (`witness_log`).
 //!
-//! One number, the revision, grows by one with every transaction that changes something; all that one transaction changes
-//! shares it. A transaction that changes nothing takes none. Writing the bytes that are already there is a change.
-//! It must never name an openraft type outside this folder, read the clock or draw a random number while it applies an entry.
+//! The revision grows by one with every transaction that changes something, and all its changes share that revision. A
+//! transaction that changes nothing gets none. Rewriting identical bytes counts as a change.
+//!
+//! Must never expose an openraft type outside this crate, nor read the clock or draw a random number while applying an
+//! entry.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -28,14 +30,14 @@ use serde::{Deserialize, Serialize};
 /// A point in the history of the store: 0 is the empty store, every transaction that changes something adds one.
 pub type Revision = u64;
 
-/// The number by which Raft knows a server. It never changes and is never given to another server.
+/// A server's Raft ID. It never changes and is never reused.
 pub type ServerId = u64;
 
-/// Numbers from here on are witnesses': servers that vote and keep the end of the log, and no state. No number of a member reaches it, and none
-/// is ever given to another, so a witness never becomes a whole server.
+/// The first ID of witnesses, which vote and keep the end of the log, but no state. Server IDs stay below it and IDs
+/// are never reused, so a witness never becomes a full server.
 pub const WITNESS_IDS: ServerId = 1 << 32;
 
-/// Whether it is a witness's number.
+/// Whether `id` is that of a witness.
 pub fn is_witness(id: ServerId) -> bool {
     id >= WITNESS_IDS
 }
@@ -47,7 +49,7 @@ pub const TXN_OPS_MAX: usize = 4_096;
 /// Longest key in bytes.
 pub const KEY_BYTES_MAX: usize = 1_024;
 
-/// One key with its value and where it stands in history. Cheap to clone: key and value are shared, not copied.
+/// A key with its value and revisions. Cheap to clone: key and value are shared, not copied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
     pub key: Arc<str>,
@@ -56,7 +58,7 @@ pub struct KeyValue {
     pub create_revision: Revision,
     /// The revision that last wrote it; in a delete event, the revision of the deletion.
     pub mod_revision: Revision,
-    /// Writes since its creation, which is 1; 0 in a delete event.
+    /// The number of writes since creation, starting at 1; 0 in a delete event.
     pub version: u64,
 }
 
@@ -65,7 +67,7 @@ pub struct KeyValue {
 pub enum Consistency {
     /// Sees every write acknowledged before the read began, on whichever server (Raft's ReadIndex, Raft thesis 6.4).
     Linearizable,
-    /// What this server has applied, from its memory, without asking anyone; may be behind.
+    /// Reads what this server has applied, without contacting others. May be stale.
     Local,
 }
 
@@ -76,7 +78,7 @@ pub struct RangeRequest {
     pub end: String,
     /// Most keys to return; 0 means all. The next page starts at [`RangeRequest::after`] the last key.
     pub limit: usize,
-    /// Read the store as it was at this revision; `None` means now. For pages that must fit together.
+    /// Read the store as of this revision; `None` means now. Use it for consistent pagination.
     pub revision: Option<Revision>,
     /// Leave the values out.
     pub keys_only: bool,
@@ -100,18 +102,18 @@ impl RangeRequest {
         self
     }
 
-    /// Only keys behind `key`: the page after the one that ended with it.
+    /// Only keys after `key`, for the next page.
     pub fn after(mut self, key: &str) -> RangeRequest {
         self.start = format!("{key}\0");
         self
     }
 }
 
-/// The first string behind all strings that begin with `prefix`; empty (no upper bound) when there is none.
+/// The first string after all strings that begin with `prefix`; empty (no upper bound) if there is none.
 pub fn prefix_end(prefix: &str) -> String {
     let mut end = prefix.to_owned();
     while let Some(last) = end.pop() {
-        // The order of code points is the order of their UTF-8 bytes; surrogates are no characters and are stepped over.
+        // Code points sort like their UTF-8 bytes. Surrogates are not characters, and are skipped.
         let next = if last == '\u{D7FF}' { Some('\u{E000}') } else { char::from_u32(u32::from(last) + 1) };
         if let Some(next) = next {
             end.push(next);
@@ -124,7 +126,7 @@ pub fn prefix_end(prefix: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeResult {
     pub kvs: Vec<KeyValue>,
-    /// There are keys in the range behind the last one returned.
+    /// The range has more keys after the last one returned.
     pub more: bool,
     /// Keys in the whole range, also those that `limit` left out.
     pub count: usize,
@@ -220,7 +222,7 @@ pub struct TxnResult {
 }
 
 impl TxnResult {
-    /// What the first operation answered, as the key's present state: what was put, what a get found, `None` after a delete.
+    /// The key's state from the first operation: the value that was put or read, or `None` after a delete.
     pub fn first(&self) -> Option<&KeyValue> {
         match self.responses.first()? {
             OpResponse::Put { kv, .. } => Some(kv),
@@ -237,15 +239,15 @@ pub enum OpResponse {
     Get { kv: Option<KeyValue> },
 }
 
-/// Who leads, as this server knows it.
+/// This server's view of the leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leadership {
     pub leader: Option<ServerId>,
     pub term: u64,
-    /// This server holds the office: Raft calls it leader, and an entry of its own term is applied. It may be cut off and not
-    /// know of a successor yet.
+    /// Raft considers this server the leader, and an entry of its own term is applied. It may be partitioned and
+    /// unaware of a successor.
     pub in_office: bool,
-    /// It is in office *and* a majority answered lately: nobody else can be leading.
+    /// It is `in_office` *and* a quorum responded recently, so no other server can be the leader.
     pub is_self: bool,
 }
 
@@ -267,7 +269,7 @@ pub struct Member {
     pub name: String,
     /// `host:port`.
     pub addr: String,
-    /// Votes; else a learner that is still catching up.
+    /// Whether it votes. Otherwise it is a learner that is still catching up.
     pub voter: bool,
 }
 
@@ -286,22 +288,23 @@ pub struct StoreStatus {
     /// Index of the last entry that the newest snapshot holds.
     pub snapshot_index: u64,
     pub revision: Revision,
-    /// The oldest revision that can still be read; a watch may start behind it.
+    /// The oldest revision that can still be read. A watch may start after it.
     pub oldest_revision: Revision,
     pub keys: u64,
     /// Bytes of all current keys and values.
     pub bytes: u64,
     pub members: Vec<Member>,
-    /// Why writes are refused here, or this server cannot catch up with them, for people; `None` when neither is so.
+    /// A message that explains why this server rejects writes or cannot catch up; `None` if neither is the case.
     pub read_only: Option<String>,
-    /// Nothing that others write can be added to its log, so that it counts for no majority. A disk that is merely short of room takes that.
+    /// Its log cannot accept replicated entries, so it does not count toward a quorum. Low disk space alone does not
+    /// cause this.
     #[serde(default)]
     pub is_stuck: bool,
-    /// What is free on the store's disk; `None` until somebody has looked.
+    /// Free space on the store's disk; `None` until it is first measured.
     #[serde(default)]
     pub free_bytes: Option<u64>,
-    /// Behind which entry the log begins, and with which it ends, each as its term, its leader and its index. They compare as Raft compares entries:
-    /// a server whose log ends before that of a witness begins cannot have from there what it lacks.
+    /// The entry after which the log starts, and its last entry, each as term, leader and index. They compare like Raft
+    /// log IDs. A server whose log ends before a witness's log starts cannot catch up from that witness.
     #[serde(default)]
     pub log_begins: [u64; 3],
     #[serde(default)]
@@ -323,7 +326,7 @@ pub struct WatchEvent {
     pub prev: Option<KeyValue>,
 }
 
-/// Everything that happened in the watched range from the end of the previous batch up to and with `revision`.
+/// All events in the watched range after the previous batch, up to and including `revision`.
 /// What one transaction changed is never split between two batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
@@ -334,7 +337,7 @@ pub struct WatchBatch {
 /// Why a watch ended. The watcher lists again and watches from the list's revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The events it would need next were dropped from history: it was too slow.
+    /// The watcher was too slow, and its next events were dropped from the history.
     #[error("the watch fell behind: it needs revision {wanted}, and the history begins at {oldest}; list again")]
     Lagged { wanted: Revision, oldest: Revision },
     /// The history was replaced under it, because this server received a snapshot from the leader.
@@ -346,10 +349,10 @@ pub enum WatchError {
     Closed,
 }
 
-/// Why the store refused or lost a request. The text is for people: what happened and what to do.
+/// Why a request to the store failed. Each message states what happened and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum StoreError {
-    /// No server leads that this one can reach, within the deadline. Nothing was written: retry.
+    /// No leader could be reached within the deadline. Nothing was written: retry.
     #[error(
         "the store has no leader that can be reached (one needs more than half of the servers): {reason}; retry, and \
          see `phalanx status` if it stays so"
@@ -367,15 +370,15 @@ pub enum StoreError {
     TooLarge { what: String, actual: usize, limit: usize },
     #[error("the transaction is not valid: {reason}")]
     Invalid { reason: String },
-    /// The disk of the leader is full: writes are refused until there is room. `reason` names the server: people do not know its number.
+    /// The leader's disk is full, and writes are rejected until space is freed. `reason` includes the server's name.
     #[error("{reason}")]
     DiskFull { server: ServerId, reason: String },
-    /// The store of a server stopped. `reason` names it, too.
+    /// The store of a server has stopped. `reason` includes the server's name.
     #[error("{reason}")]
     Corrupt { server: ServerId, reason: String },
     #[error("the store is closed")]
     Closed,
-    /// This server lacks the key of a value. Said by the server that is asked, never by another.
+    /// This server lacks the key for a value. The error is always local, never forwarded.
     #[error("{reason}")]
     Encrypted { reason: String },
 }
@@ -400,7 +403,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// The store as everything above it sees it.
+/// The interface of the store for all higher layers.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
     /// One key, and the store's revision at that moment.
@@ -409,8 +412,8 @@ pub trait Store: Send + Sync + 'static {
     /// A range of keys, now or at an older revision.
     async fn range(&self, request: RangeRequest, consistency: Consistency) -> Result<RangeResult, StoreError>;
 
-    /// Run one transaction; forwarded to the leader when this server is not it. It returns once a majority has it on disk
-    /// *and this server has applied it*, so that a local read behind it sees it.
+    /// Runs one transaction, forwarding it to the leader if necessary. Returns once a quorum has it on disk *and this
+    /// server has applied it*, so that a later local read sees it.
     async fn txn(&self, txn: Txn) -> Result<TxnResult, StoreError>;
 
     /// Many independent transactions in as few log entries as possible: one network round and one disk write for thousands.
@@ -420,10 +423,10 @@ pub trait Store: Send + Sync + 'static {
 
     /// Events of the keys from `start` to `end` (exclusive; empty means no upper bound) with a revision of `from` or higher,
     /// without gap or duplicate; 0 means from now on. [`StoreError::Compacted`] when `from` is older than the history.
-    /// A `from` behind the store's next revision waits for it.
+    /// If `from` is in the future, the watch waits for it.
     fn watch(&self, start: String, end: String, from: Revision) -> Result<Watch, StoreError>;
 
-    /// Forget the history before `upto`, on all servers: older revisions can no longer be read or watched.
+    /// Discards the history before `upto` on all servers. Older revisions can no longer be read or watched.
     async fn compact(&self, upto: Revision) -> Result<(), StoreError>;
 
     /// The revision that this server has applied.
@@ -431,7 +434,7 @@ pub trait Store: Send + Sync + 'static {
 
     fn status(&self) -> StoreStatus;
 
-    /// Follows who leads.
+    /// Subscribes to leadership changes.
     fn leadership(&self) -> tokio::sync::watch::Receiver<Leadership>;
 }
 

@@ -5,13 +5,17 @@
 //!        ◄─ read ── tail in memory, older entries from redb                                └─► journal ──► redb, many at once
 //! ```
 //!
-//! One thread owns all writing, so writes keep their order, and whatever waits while one fsync runs shares the next
-//! (group commit). Nothing is acknowledged before it is on disk. A write that finds no room waits for it, and all others behind it. After any other
-//! failure the log is read-only until the server is started again: what was and was not written behind a failed fsync is not known, and guessing
-//! loses votes. The next start reads what the disk has, and not what the system remembers of it.
-//! The file grows with the entries between two snapshots, and is made smaller again once most of it is free.
-//! It must never answer a write early, reorder writes, or run redb on a tokio worker. What is no promise is written along with the next entries: up to
-//! where the log is committed, and that the candidate leads for whom the vote on disk is.
+//! One thread does all writing, so writes keep their order, and everything that queues during one fsync shares the next
+//! (group commit). Nothing is acknowledged before it is on disk. On a full disk, a write and all later ones wait for
+//! space. After any other failure the log is read-only until the server restarts, because the disk's contents are
+//! unknown after a failed fsync, and guessing could lose votes. The next start reads from the disk rather than the page
+//! cache.
+//!
+//! The file grows between snapshots, and is compacted once most of it is free.
+//!
+//! Must never acknowledge a write early, reorder writes, or run redb on a tokio worker. Two values that need no
+//! durability are written lazily with the next entries: the committed position, and the fact that the stored vote's
+//! candidate was elected.
 
 pub mod journal;
 pub mod rows;
@@ -47,37 +51,37 @@ const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
-/// The last generation of the journal that is in here.
+/// The key for the last journal generation that was merged into redb.
 const TAKEN: &str = "journal";
 
-/// Writes that may wait for the writer thread; when full, Raft waits, and with it whoever proposes.
+/// The queue length of the writer thread. When it is full, Raft and all proposers wait.
 const LOG_QUEUE_MAX: usize = 1_024;
 /// The newest entries stay in memory, for replication and for applying, up to this many bytes. Most go sooner, see `Tail::settle`.
 const TAIL_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// As many stay when memory is given back: small pieces that lie between what is free would keep whole pages of it.
+/// The size to which the tail shrinks when memory is reclaimed. Scattered small allocations would pin whole pages.
 const TAIL_BYTES_MIN: usize = 64 * 1024;
 /// Bytes of entries that one read returns at most (at least one entry): the size of an append request to a follower.
 /// One entry is little over 3 MiB at most, and a frame of the transport 4 MiB.
 pub const APPEND_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// More is purged in steps, and writes go on in between.
+/// A larger purge runs in steps, with writes in between.
 const PURGE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// redb's own page cache. Its default of 1 GiB is for databases that are read; this one is written.
+/// redb's page cache. Its default of 1 GiB suits databases that are mostly read, and this one is mostly written.
 const REDB_CACHE_BYTES: usize = 4 * 1024 * 1024;
-/// A write that takes longer hangs. A machine that is merely busy takes less.
+/// A write that takes longer counts as hanging. A machine that is merely busy is faster.
 const HANGING: Duration = Duration::from_secs(3);
-/// One that takes longer is slow, and after so many of them, one after the other, the disk is.
+/// A write that takes longer is slow. After this many consecutive slow writes, the disk counts as slow.
 const SLOW_WRITE: Duration = Duration::from_millis(250);
 const SLOW_WRITES: u32 = 8;
-/// Between two looks whether there is room.
+/// The interval between checks for free space.
 const ROOM_PAUSE: Duration = Duration::from_millis(50);
-/// How often a read is tried: a write that finds no room takes redb with it, until the writer has opened the file again.
+/// Attempts for a read. A write to a full disk makes redb unusable until the writer reopens the file.
 const READ_TRIES: u32 = 4;
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("another process has it open")]
     InUse,
-    /// There is no room, or the system does not let this process write. Nothing is wrong with what it holds.
+    /// The disk is full or the process may not write. The log's contents are intact.
     #[error("{0}")]
     Refused(io::Error),
     #[error("{0}")]
@@ -98,43 +102,43 @@ struct Shared {
     tail: Mutex<Tail>,
     panics: Panics,
     path: PathBuf,
-    /// `None` once closed, so that the file's lock is gone, and where simulations have the rows in memory.
+    /// `None` once closed, which releases the file lock, and in simulations with an in-memory log.
     database: RwLock<Option<Database>>,
-    /// `None` where there is no file for it. The writer's.
+    /// `None` if there is no journal file. Used only by the writer.
     journal: Mutex<Option<Journal>>,
     /// Written with the next transaction: an fsync of its own for each commit would double the cost of a write.
     committed: Mutex<Option<LogId>>,
-    /// The same vote as on disk, with the word that its candidate leads. Written with the next transaction, too.
+    /// The stored vote, marked as committed because its candidate was elected. Also written with the next transaction.
     elected: Mutex<Option<Vec<u8>>>,
     /// See [`LogStore::before_vote`].
     expected: Mutex<Option<(Vote, OnVote)>>,
     killed: AtomicBool,
-    /// Others may have the directory by now. Locked while this server changes what that says of itself.
+    /// Once true, another process may own the directory. Locked while this server changes the identity file.
     ended: Mutex<bool>,
-    /// The server is to end: a full disk is waited for no more.
+    /// The server is stopping, so writes no longer wait for disk space.
     hurried: AtomicBool,
-    /// Why nothing is written; taken back when it was a full disk that has room again.
+    /// Why the log is read-only. Cleared when a full disk has space again.
     failed: Mutex<Option<Failure>>,
-    /// Since when a write has been under way.
+    /// When the current write started.
     writing: Mutex<Option<Instant>>,
-    /// How many of the last writes were slow, since one that was not.
+    /// The number of consecutive slow writes.
     slow_writes: AtomicU32,
-    /// Bytes appended since the start: what makes a snapshot worth it.
+    /// Bytes appended since startup, which decide when a snapshot is worthwhile.
     grown_bytes: AtomicU64,
-    /// Entries up to this one are sent to nobody any more.
+    /// Entries up to this index are no longer replicated.
     withheld: AtomicU64,
     faults: StoreFaults,
-    /// How long the disk takes to keep a group; bound to who opens the log.
+    /// The duration of each group commit, in the recorder that was current when the log was opened.
     syncs: metrics::Histogram,
 }
 
-/// Is told the last entry.
+/// Called with the ID of the last entry.
 type OnVote = Box<dyn FnOnce(Option<LogId>) + Send>;
 
-/// Why the log writes nothing.
+/// Why the log is read-only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// It goes on by itself once there is room, unless the server has ended.
+    /// The log recovers once there is space, unless the server has stopped.
     pub disk_full: bool,
     pub reason: String,
 }
@@ -147,11 +151,11 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Open or create the file. Blocking: call it where that is allowed.
+    /// Opens or creates the file. Blocking.
     pub fn open(path: &Path, faults: StoreFaults) -> Result<LogStore, OpenError> {
         let (database, journal, tail) = match faults.log_rows() {
             Some(rows) => {
-                // Whoever starts looks whether there is a file.
+                // Startup checks that the file exists.
                 let kept = std::fs::write(path, "in memory").and_then(|()| rows.load());
                 (None, None, kept?)
             }
@@ -183,7 +187,7 @@ impl LogStore {
             withheld: AtomicU64::new(0),
             faults,
             syncs: metrics::histogram!(
-                description: "How long the disk takes to keep what was written to the log",
+                description: "Time to write and sync a group of log entries",
                 "etcd_disk_wal_fsync_duration_seconds"
             ),
         });
@@ -204,12 +208,12 @@ impl LogStore {
         self.shared.panics.clone()
     }
 
-    /// From now on everything goes to redb, which has all that the journal had.
+    /// Stops using the journal. redb must already contain all its records.
     pub fn leave_journal(&self) {
         *self.shared.journal.lock() = None;
     }
 
-    /// From now on small groups of writes go to the journal, which has just been made beside the log. Blocking.
+    /// Starts writing small groups to the journal, which was just created next to the log. Blocking.
     pub fn use_journal(&self) -> io::Result<()> {
         if let Some(database) = &*self.shared.database.read() {
             *self.shared.journal.lock() = Journal::open(&self.shared.path.with_file_name(JOURNAL), taken(database)?)?;
@@ -222,23 +226,23 @@ impl LogStore {
         self.shared.failed.lock().clone()
     }
 
-    /// Whether a write takes longer than any disk that is well.
+    /// Whether the current write has taken longer than any healthy disk needs.
     pub fn hangs(&self) -> bool {
         self.shared.writing.lock().is_some_and(|since| since.elapsed() >= HANGING)
     }
 
-    /// Whether each write takes long, without hanging.
+    /// Whether writes are consistently slow, without hanging.
     pub fn is_slow(&self) -> bool {
         self.shared.slow_writes.load(Ordering::Relaxed) >= SLOW_WRITES
     }
 
-    /// Has the last writes count as slow.
+    /// Marks the recent writes as slow.
     #[cfg(test)]
     pub fn drag(&self) {
         self.shared.slow_writes.store(SLOW_WRITES, Ordering::Relaxed);
     }
 
-    /// Has the write that is under way count as one that hangs.
+    /// Marks the current write as hanging.
     #[cfg(test)]
     pub fn hang(&self) {
         self.shared.writing.lock().as_mut().into_iter().for_each(|since| *since = Instant::now() - HANGING);
@@ -249,38 +253,39 @@ impl LogStore {
         self.shared.tail.lock().flushed.unwrap_or(0)
     }
 
-    /// Whether this very entry is on disk, as far as memory knows: of older ones it may say no.
+    /// Whether exactly this entry is on disk. Only the in-memory tail is checked, so an older entry may give false.
     pub fn has_kept(&self, id: LogId) -> bool {
         let tail = self.shared.tail.lock();
         Some(id.index) <= tail.flushed && tail.has(id)
     }
 
-    /// The last entry before the first ones of a leader that is new, and whose these are: `said`, which a follower has named as its last, if it is
-    /// here and earlier.
+    /// The last entry before those of the new `leader`, or the follower's reported last entry `said`, if that is
+    /// earlier and in this log.
     pub fn before(&self, leader: CommittedLeaderId, said: Option<LogId>) -> Option<LogId> {
         let tail = self.shared.tail.lock();
         let before = tail.before(leader)?;
         Some(said.filter(|said| *said < before && tail.has(*said)).unwrap_or(before))
     }
 
-    /// Has `tell` be called when this vote is given, while it is on its way to the disk. It must not block. Only the last one counts.
+    /// Registers `tell` to be called when this vote is cast, before it reaches the disk. It must not block, and
+    /// replaces any earlier callback.
     pub fn before_vote(&self, vote: Vote, tell: impl FnOnce(Option<LogId>) + Send + 'static) {
         *self.shared.expected.lock() = Some((vote, Box::new(tell)));
     }
 
-    /// Take no more writes, because something beside the log could not be written.
+    /// Makes the log read-only, because another file of the store could not be written.
     pub fn fail(&self, what: &str, error: &io::Error) {
         self.shared.fail(what, error);
     }
 
-    /// Counts what lies in the log behind this entry, the last of the newest snapshot, as if it had been appended since the start: a server that is
-    /// started often makes its snapshots all the same.
+    /// Counts the log after `index`, the end of the newest snapshot, as appended since startup, so that a server that
+    /// restarts often still takes snapshots.
     pub fn grown_since(&self, index: u64) {
         let bytes = self.shared.tail.lock().bytes_behind(index);
         self.shared.grown_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes appended since the newest snapshot that was there at the start, about.
+    /// The approximate bytes appended since the snapshot that was newest at startup.
     pub fn grown_bytes(&self) -> u64 {
         self.shared.grown_bytes.load(Ordering::Relaxed)
     }
@@ -289,23 +294,24 @@ impl LogStore {
         self.shared.tail.lock().purged
     }
 
-    /// The last entry that was purged, and the last of all.
+    /// The last purged entry, and the last entry.
     pub fn ends(&self) -> [Option<LogId>; 2] {
         let tail = self.shared.tail.lock();
         [tail.purged, tail.last]
     }
 
-    /// The server is to end: what waits for room on the disk fails from now on.
+    /// Makes writes that wait for disk space fail, because the server is stopping.
     pub fn hurry(&self) {
         self.shared.hurried.store(true, Ordering::SeqCst);
     }
 
-    /// Write what is pending, close the file and end the thread. Whether redb has everything now, so that nobody needs the journal.
+    /// Writes what is pending, closes the file and stops the thread. Returns whether redb has everything, so that the
+    /// journal is not needed.
     pub async fn close(&self) -> bool {
         self.end(None).await
     }
 
-    /// The same. If redb has everything, `last` is done before anybody else can open the file.
+    /// Like [`close`](Self::close). If redb has everything, runs `last` before another process can open the file.
     pub async fn close_after(&self, last: impl FnOnce() + Send + 'static) -> bool {
         self.end(Some(Box::new(last))).await
     }
@@ -316,10 +322,10 @@ impl LogStore {
         self.queue.send(Job::Close(last, done)).await.is_ok() && matches!(closed.await, Ok(Ok(())))
     }
 
-    /// Changes what the directory says of itself. Blocking.
+    /// Runs `work`, which changes the identity file, while this server still owns the directory. Blocking.
     ///
     /// # Errors
-    /// As `work`, or the log is closed, and others may have the directory.
+    /// `work` fails, or the log is closed.
     pub fn while_open<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let ended = self.shared.ended.lock();
         if *ended { Err(closed()) } else { work() }
@@ -331,25 +337,26 @@ impl LogStore {
         self.close().await;
     }
 
-    /// All servers have the entries up to this one, and it is applied here: few of them stay in memory.
+    /// Drops most entries up to `upto` from memory. They are applied here and replicated to all servers.
     pub fn settle(&self, upto: u64) {
         self.shared.tail.lock().settle(upto);
     }
 
-    /// Entries up to this one are sent to nobody any more: who lacks them needs a snapshot.
+    /// Stops replicating entries up to `upto`. A follower that lacks them needs a snapshot.
     pub fn withhold(&self, upto: u64) {
         self.shared.withheld.store(upto, Ordering::Relaxed);
     }
 
-    /// Whether what follows this entry is sent to nobody any more.
+    /// Whether the entry after `behind` is no longer replicated.
     pub fn withholds(&self, behind: Option<LogId>) -> bool {
         log_index(behind).unwrap_or(0) < self.shared.withheld.load(Ordering::Relaxed)
     }
 
-    /// Keeps in memory only what Raft asks for all the time; the rest is read from the disk.
+    /// Shrinks the in-memory tail to what Raft reads constantly. The rest is read from disk.
     pub fn rest(&self) {
         self.shared.tail.lock().shrink(TAIL_BYTES_MIN);
-        // What only the journal has goes once redb has it. A writer that has other work will be asked again.
+        // Entries that are only in the journal can be dropped once redb has them. If the writer is busy, a later call
+        // retries.
         let _ = self.queue.try_send(Job::Rest);
     }
 
@@ -381,7 +388,7 @@ impl LogStore {
             if !entries.is_empty() || to == end {
                 return Ok(entries);
             }
-            // Purged meanwhile, or a log that does not begin with entry 0: the rest is in memory.
+            // The entries were purged in the meantime, or the log does not start at 0. The rest is in memory.
             start = to;
         }
     }
@@ -408,7 +415,7 @@ impl Shared {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut next = None;
-        // The one before tells whether the first is missing.
+        // Start one entry earlier, to detect a missing first entry.
         for row in table.range(start.saturating_sub(1)..end).map_err(broken)? {
             let (index, encoded) = row.map_err(broken)?;
             let index = index.value();
@@ -425,17 +432,17 @@ impl Shared {
     }
 }
 
-/// Reads what lies under an index, where `expected` has to come if there are others beside it. A checksum does not say where its row belongs: one
-/// wrong bit of an index would hide an entry, and the server would go on without what was acknowledged.
+/// Decodes the entry at `index` and checks that it is the `expected` one. The checksum does not cover the index, so one
+/// flipped index bit could otherwise hide an acknowledged entry.
 fn entry_at(index: u64, expected: Option<u64>, encoded: &[u8]) -> io::Result<Entry> {
     let entry: Entry = decode(encoded)?;
     match entry.log_id.index == index && expected.is_none_or(|expected| expected == index) {
         true => Ok(entry),
-        false => Err(damaged(&format!("{index} is not where it belongs, or one beside it is missing"))),
+        false => Err(damaged(&format!("entry {index} is out of place, or an adjacent entry is missing"))),
     }
 }
 
-/// What opens the file, as it is on the disk.
+/// A builder that opens the file from disk, bypassing stale cached pages.
 fn opener(path: &Path) -> redb::Builder {
     disk::forget_cached(path);
     let mut opener = Database::builder();
@@ -445,7 +452,7 @@ fn opener(path: &Path) -> redb::Builder {
 
 fn load(database: &Database, journal: &Path) -> io::Result<(Option<Journal>, Tail)> {
     let read = database.begin_read().map_err(broken)?;
-    // Only a new file is written to: a server starts on a full disk, too.
+    // Write only to a new file, so that a server can start on a full disk.
     if read.open_table(META).is_err() {
         let write = database.begin_write().map_err(broken)?;
         write.open_table(LOG).map_err(broken)?;
@@ -467,7 +474,7 @@ fn load(database: &Database, journal: &Path) -> io::Result<(Option<Journal>, Tai
         tail.purged = Some(decode(purged.value())?);
     }
     tail.last = tail.purged;
-    // The newest entries are what Raft reads first; they are brought into memory so that the tail has no gap to its end.
+    // Raft reads the newest entries first. Load them so that the tail is contiguous up to the end of the log.
     for row in log.range::<u64>(..).map_err(broken)?.rev() {
         let (index, encoded) = row.map_err(broken)?;
         if !tail.take_older(index.value(), encoded.value())? {
@@ -487,7 +494,7 @@ fn load(database: &Database, journal: &Path) -> io::Result<(Option<Journal>, Tai
     Ok((journal, tail))
 }
 
-/// The last generation of the journal that redb has taken over.
+/// The last journal generation that was merged into redb.
 fn taken(database: &Database) -> io::Result<u64> {
     let meta = database.begin_read().map_err(broken)?.open_table(META).map_err(broken)?;
     meta.get(TAKEN).map_err(broken)?.map_or(Ok(0), |taken| decode(taken.value()))
@@ -514,7 +521,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, APPEND_BYTES_MAX).await
     }
 
-    // Applying reads this way; a long catch-up must not be in memory at once.
+    // Used for applying entries. A long catch-up must not be in memory all at once.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -549,9 +556,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    // A vote is saved twice: when it is given, and when its candidate leads. The second time says nothing that others count on: no other vote lies between
-    // the two, and who starts again neither leads nor follows by what was on its disk. So it does not hold up the first entry of a new leader, on two
-    // disks. Whatever Raft wrote before is there since the first time.
+    // A vote is saved twice: when it is cast, and when its candidate is elected. Nothing depends on the second save
+    // being durable: no other vote lies between the two, and a restarted server neither leads nor follows based on its
+    // disk. It is therefore deferred, so that it does not delay a new leader's first entry on two disks. Earlier writes
+    // were flushed by the first save.
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let encoded = encode(vote)?;
         let (saved, last) = {
@@ -559,7 +567,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             (tail.vote, tail.last)
         };
         let is_won = saved.is_some_and(|saved| !saved.committed && vote.committed && saved.leader_id == vote.leader_id);
-        // Who was elected before is of no interest any more.
+        // This replaces any earlier deferred vote.
         *self.shared.elected.lock() = is_won.then(|| encoded.clone());
         if !is_won {
             let expected = self.shared.expected.lock().take_if(|(expected, _)| expected == vote);
@@ -572,8 +580,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    // Kept in memory and written along with the next transaction, or on an orderly end. Losing the last one is safe: the leader
-    // names the committed position again, and linearizable reads wait for it.
+    // Kept in memory, and written with the next transaction or at a clean shutdown. Losing the last value is safe: the
+    // leader sends the committed position again, and linearizable reads wait for it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.shared.tail.lock().committed = committed;
         *self.shared.committed.lock() = committed;
@@ -619,14 +627,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    // Does not wait for the disk: Raft would hear and say nothing meanwhile, and lose its lead where that takes long. What is still there after a
-    // crash is purged again, since the snapshot that made it superfluous is on disk.
+    // Does not wait for the disk, because Raft would be unresponsive in the meantime and could lose leadership. Entries
+    // that survive a crash are purged again, since the snapshot that covers them is on disk.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let position = encode(&upto)?;
         let is_long = {
-            // In memory first: whoever reads meanwhile must not look for what is being removed.
+            // Update memory first, so that concurrent readers do not request entries that are being removed.
             let mut tail = self.shared.tail.lock();
-            // Where nothing is left behind it all goes at once: there must be no gap in front of what comes.
+            // If no entry remains, purge everything at once, so that there is no gap before the next entry.
             let is_long = Some(upto.index) < tail.flushed && tail.bytes_upto(upto.index) > PURGE_BYTES_MAX;
             tail.purged = tail.purged.max(Some(upto));
             tail.last = tail.last.max(Some(upto));
@@ -657,7 +665,7 @@ fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the log is closed")
 }
 
-/// redb's errors as I/O errors that keep their kind, so that a full disk is seen as one.
+/// Converts a redb error to an I/O error of the same kind, so that a full disk is recognized.
 fn broken(error: impl Into<redb::Error>) -> io::Error {
     match error.into() {
         redb::Error::Io(error) => error,

@@ -1,7 +1,7 @@
 //! openraft's state machine: feeds committed entries to the [`Replica`] and makes and installs its snapshots.
 //!
-//! The state lives in memory; on disk are snapshots and the log behind them. After a start openraft installs the newest snapshot and
-//! applies the log from there. A witness counts what it applies and keeps nothing of it but who the servers are.
+//! The state is in memory, and the disk holds snapshots and the log after them. At startup, openraft installs the
+//! newest snapshot and replays the log. A witness tracks only the applied position and the membership.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,11 +22,11 @@ use super::types::{CommittedLeaderId, LogId, Peer, SnapshotMeta, StoredMembershi
 use super::watch::{Copying, Replica};
 
 pub struct Machine {
-    /// It keeps no state: `replica` stays empty.
+    /// A witness keeps no state, so `replica` stays empty.
     pub is_witness: bool,
     pub replica: Arc<Replica>,
     pub snapshots: SnapshotDir,
-    /// Told when a snapshot cannot be installed.
+    /// Made read-only if a snapshot cannot be installed.
     pub log: LogStore,
     pub last_applied: Option<LogId>,
     pub membership: StoredMembership,
@@ -60,8 +60,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         };
         let written = blocking(&self.snapshots, write).await;
         let file = written.unwrap_or_else(|error| {
-            // No reason to end: the log has it all. Raft goes on with the one before, and asks again after as many entries.
-            tracing::warn!(%error, "a snapshot cannot be written, and the log grows until one can");
+            // Not fatal, because the log has everything. Raft keeps the previous snapshot, and requests another after
+            // the same number of entries.
+            tracing::warn!(%error, "cannot write a snapshot; the log grows until one succeeds");
             let nothing = SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() };
             self.snapshots.current().unwrap_or(SnapshotFile { meta: nothing, path: PathBuf::new() })
         });
@@ -86,8 +87,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 EntryPayload::Blank => Response::Nothing,
                 EntryPayload::Normal(_) if self.is_witness => Response::Nothing,
                 EntryPayload::Normal(Command::Closed { by, .. }) => {
-                    // Others know what it does: going on without it would be another state.
-                    return Err(io::Error::other(format!("the log has an entry that only {by} opens")));
+                    // Other servers apply this entry, so skipping it would make the states diverge.
+                    return Err(io::Error::other(format!("the log has an entry that is encrypted with the key {by}")));
                 }
                 EntryPayload::Normal(command) => self.replica.apply(command),
                 EntryPayload::Membership(membership) => {
@@ -96,7 +97,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             };
             self.last_applied = Some(entry.log_id);
-            // Before the answer, so that whoever has it can read here what it wrote.
+            // Publish before responding, so that the client can read its own write here.
             self.applied.send_replace(entry.log_id.index);
             if let Some(responder) = responder {
                 responder.send(response);
@@ -115,7 +116,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         let snapshots = self.snapshots.clone();
         if !force && !blocking(&self.snapshots, move || Ok(snapshots.has_room(bytes))).await.unwrap_or(true) {
-            tracing::warn!(bytes, "the disk has no room for a snapshot, and the log grows until it has");
+            tracing::warn!(bytes, "no disk space for a snapshot; the log grows until there is");
             return None;
         }
         Some(self.get_snapshot_builder().await)
@@ -123,7 +124,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
-        // What is applied while it is taken waits for a moment at most, however much is stored.
+        // The copy is incremental, so applying entries waits only briefly, however large the state is.
         let copy = Some(self.replica.begin_copy());
         Builder { is_witness: self.is_witness, meta, copy, snapshots: self.snapshots.clone() }
     }
@@ -162,7 +163,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // Raft takes the end of its task for an error of the disk, and that only with the next entry.
+        // Raft would notice the end of this task only with the next entry, and report it as a storage error.
         if std::thread::panicking() {
             self.replica.abandon();
         }

@@ -1,5 +1,5 @@
-//! A network within one process: several servers of a store without sockets, for embedding and for tests. Requests are encoded and
-//! decoded as on a real one, and can be cut off per server, one way or both.
+//! An in-process network for a store's servers, for embedding and tests. Requests are encoded as on a real network, and
+//! links can be cut in one or both directions.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -16,16 +16,15 @@ use super::network::{RaftService, RaftTransport, SnapshotBody, TransportError};
 use super::types::Peer;
 use super::{ReplicatedStore, ServerId, StoreConfig};
 
-/// How long the only server of a store may take to lead.
+/// Timeout for a single server to become the leader.
 const LEADS_WITHIN: Duration = Duration::from_secs(30);
 
-/// A store of one server, which leads when this returns, with its files in `dir`: for tests and benchmarks of what lies above it.
+/// Starts a single-server store in `dir` and waits until it is the leader. For tests and benchmarks of higher layers.
 ///
 /// # Errors
-/// It cannot be started there.
+/// The store cannot start.
 pub fn store_of_one(dir: &Path) -> BoxFuture<'static, Result<ReplicatedStore, Cause>> {
     let config = StoreConfig::new("test", 1, "s1", "s1:1", dir, MemoryNetwork::new().transport(1));
-    // Compiled here, as [`StoreConfig::start`] is.
     Box::pin(lead_alone(config))
 }
 
@@ -45,9 +44,9 @@ pub struct MemoryNetwork {
 #[derive(Default)]
 struct Links {
     services: HashMap<ServerId, Arc<dyn RaftService>>,
-    /// Requests from the first to the second get lost, silently, as in a network that drops packets.
+    /// Requests from the first server to the second are dropped silently.
     cut: HashSet<(ServerId, ServerId)>,
-    /// How long each request is on its way, and each answer.
+    /// The one-way latency.
     way: Duration,
 }
 
@@ -56,12 +55,12 @@ impl MemoryNetwork {
         MemoryNetwork::default()
     }
 
-    /// What the server `id` is started with.
+    /// The transport for the server `id`.
     pub fn transport(&self, id: ServerId) -> Arc<dyn RaftTransport> {
         Arc::new(MemoryTransport { id, network: Arc::downgrade(&self.state) })
     }
 
-    /// Lose everything between `id` and `others`, both ways, until [`MemoryNetwork::heal`].
+    /// Drops all traffic between `id` and `others` until [`MemoryNetwork::heal`].
     pub fn cut(&self, id: ServerId, others: impl IntoIterator<Item = ServerId>) {
         let mut links = self.state.lock();
         for other in others {
@@ -69,7 +68,7 @@ impl MemoryNetwork {
         }
     }
 
-    /// Lose only what `from` sends to `to`, answers to `to` included.
+    /// Drops only what `from` sends to `to`, including responses.
     pub fn cut_one_way(&self, from: ServerId, to: ServerId) {
         self.state.lock().cut.insert((from, to));
     }
@@ -78,7 +77,7 @@ impl MemoryNetwork {
         self.state.lock().cut.clear();
     }
 
-    /// From now on each request is on its way for so long, and so is each answer.
+    /// Delays each request and each response by this much.
     pub fn delay(&self, way: Duration) {
         self.state.lock().way = way;
     }

@@ -1,8 +1,8 @@
-//! How servers of one store talk: the requests, and the trait that carries them.
+//! The requests between a store's servers, and the transport trait that carries them.
 //!
-//! The store encodes its requests; a transport moves bytes to a named peer and back, and a snapshot as a stream. Tests move
-//! them in memory, a real server over phalanx-transport. What a peer sends is untrusted in form: what does not decode is refused.
-//! A connection looks its server's address up for each request, since openraft keeps it when nothing but the address changes.
+//! The store encodes its requests. A transport moves bytes to a named peer and back, and streams snapshots: in memory
+//! for tests, and over phalanx-transport in a real server. Input that does not decode is rejected. A connection looks
+//! up its peer's address for each request, because openraft keeps the connection when only the address changes.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -31,17 +31,17 @@ use tokio::io::AsyncRead;
 use super::agreement::{Agreement, Ends, Search};
 use super::disk::Room;
 use super::log::LogStore;
-use super::raft_runtime::PATIENCE;
+use super::raft_runtime::RESPONSE_TIMEOUT;
 use super::snapshot::{SnapshotDir, SnapshotFile};
 use super::state::{Command, Response};
 use super::types::{CommittedLeaderId, LogId, Peer, SnapshotMeta, TypeConfig, Vote, encoded_bytes, log_index};
 use super::witness_log::LogKeys;
 use super::{ServerId, StoreError, StoreFaults, is_witness};
 
-/// The body of a snapshot on its way.
+/// The streamed body of a snapshot.
 pub type SnapshotBody = Box<dyn AsyncRead + Send + Unpin>;
 
-/// A request to a peer failed on the way; whether the peer got it is not known unless it says so.
+/// A request to a peer failed in transit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
     /// It was certainly not delivered: there is no connection.
@@ -55,13 +55,13 @@ pub enum TransportError {
 /// Moves the store's requests between servers.
 #[async_trait]
 pub trait RaftTransport: Send + Sync + 'static {
-    /// Start handing what peers send to `service`; called once by the store when it starts.
+    /// Starts passing peers' requests to `service`. The store calls this once when it starts.
     fn serve(&self, service: Arc<dyn RaftService>);
 
-    /// Drop the service: this server answers nobody any more. Called when the store stops.
+    /// Drops the service, so that this server no longer responds. Called when the store stops.
     fn stop(&self);
 
-    /// Send a request and wait for the answer, at most for `deadline`.
+    /// Sends a request and waits up to `deadline` for the response.
     async fn call(&self, peer: &Peer, request: Bytes, deadline: Duration) -> Result<Bytes, TransportError>;
 
     /// Send a request with a large body, to [`RaftService::snapshot`] of the peer.
@@ -73,18 +73,19 @@ pub trait RaftTransport: Send + Sync + 'static {
         deadline: Duration,
     ) -> Result<Bytes, TransportError>;
 
-    /// Whether nobody listens where the peer was, so that its process has ended. False where nobody can say so at once. It may be wrong.
+    /// Whether nothing listens at the peer's address, which suggests that its process has exited. False if that cannot
+    /// be determined at once. The result is only a hint.
     async fn is_gone(&self, _peer: &Peer) -> bool {
         false
     }
 }
 
-/// What a server answers to its peers; the store implements it. An `Err` is a reason for the log of whoever asked.
+/// Handles requests from peers; the store implements it. An `Err` is a message for the sender's log.
 #[async_trait]
 pub trait RaftService: Send + Sync + 'static {
     /// Whether Raft knows a server of this name as a member.
     fn is_member(&self, name: &str) -> bool;
-    /// Why the member of this name may not ask this, if it may not. Without a request it is about sending a snapshot.
+    /// Why the member `name` may not send this request, if so. `None` as the request stands for a snapshot.
     fn objection(&self, _name: &str, _request: Option<&Bytes>) -> Option<String> {
         None
     }
@@ -103,19 +104,20 @@ pub enum Request {
     Propose(Command),
     ReadIndex,
     Admin(Admin),
-    /// How much of this snapshot has come already. Earlier versions do not answer, and are sent all of it.
+    /// How much of this snapshot the peer has received. Earlier versions do not support this, and are sent all of it.
     SnapshotKept(SnapshotMeta),
-    /// Whether there is room for so many bytes more of a snapshot that ends with this entry. Earlier versions do not answer, and have to try.
+    /// Whether the peer has space for this many more bytes of the snapshot that ends at this entry. Earlier versions do
+    /// not support this, and simply try.
     SnapshotRoom {
         last: u64,
         bytes: u64,
     },
-    /// How fit the server is to lead. Earlier versions do not answer.
+    /// How fit the server is to lead. Earlier versions do not support this.
     Fitness,
 }
 
 impl Request {
-    /// What the entries and commands in it take when they are encoded, about.
+    /// The approximate encoded size of its entries and commands.
     fn encoded_bytes(&self) -> usize {
         match self {
             Request::Append(rpc) => rpc.entries.iter().map(encoded_bytes).sum(),
@@ -124,7 +126,7 @@ impl Request {
         }
     }
 
-    /// What a server answers that does nothing of what only a leader may; `None` for what Raft itself asks.
+    /// The response of a server that is not acting as the leader; `None` for Raft's own requests.
     pub fn refused(&self) -> Option<Answer> {
         let refusal = Refusal::NotLeader { leader: None };
         match self {
@@ -142,7 +144,7 @@ impl Request {
     }
 }
 
-/// Changes of the group of servers, done by the leader.
+/// Membership changes, which the leader performs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Admin {
     AddServer(Peer),
@@ -160,42 +162,42 @@ pub enum Answer {
     Proposed(Result<Proposed, Refusal>),
     ReadIndex(Result<u64, Refusal>),
     Admin(Result<(), Refusal>),
-    /// In bytes; [`HAS_ALL`] once it is taken in. Earlier versions send all of it then, which does no harm.
+    /// In bytes, or [`HAS_ALL`] once it is installed. Earlier versions then resend everything, which is harmless.
     SnapshotKept(u64),
     SnapshotRoom(bool),
     Fitness(Fitness),
 }
 
-/// What a server could do as the leader. Who is fitter is greater: what comes first counts more.
+/// How suitable a server is as the leader. Greater is better, and earlier fields weigh more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fitness {
-    /// Its log takes what comes.
+    /// Its log accepts writes.
     pub writes: bool,
-    /// It can read and write what is encrypted.
+    /// It can read and write encrypted values.
     pub has_key: bool,
     pub room: Room,
     /// Its disk is not slow.
     pub is_quick: bool,
 }
 
-/// More than any snapshot has.
+/// Larger than any snapshot.
 pub const HAS_ALL: u64 = u64::MAX;
 
-/// A command that was applied by the leader, at this index of the log. The results of transactions are not sent: they may be
-/// larger than a frame, and the asking server has them itself once it has applied the entry.
+/// A command that the leader applied at this log index. Transaction results are not sent, because they may exceed a
+/// frame, and the requesting server has them once it applies the entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Proposed {
     pub index: u64,
     pub response: Response,
 }
 
-/// Why the server that was taken for the leader did not do it.
+/// Why the presumed leader did not carry out a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// Nothing happened.
-    #[error("the server that was asked does not lead")]
+    #[error("the contacted server is not the leader")]
     NotLeader { leader: Option<ServerId> },
-    /// The leader lost its office with the entry in its log: it may be committed by the next one, or not.
+    /// The leader lost leadership with the entry in its log. The next leader may or may not commit it.
     #[error("the leader changed")]
     Undecided,
     #[error("{0}")]
@@ -207,7 +209,7 @@ pub enum Refusal {
 pub struct SnapshotHeader {
     pub vote: Vote,
     pub meta: SnapshotMeta,
-    /// So many bytes are left out: the receiver has said that it has them.
+    /// The number of bytes to skip, because the receiver already has them.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub from: u64,
 }
@@ -220,38 +222,28 @@ pub fn encode(value: &impl Serialize) -> Result<Bytes, String> {
     encode_sized(value, 0)
 }
 
-/// The same for a value of about so many bytes: a buffer that has to grow copies them several times.
+/// Like [`encode`], with a size hint that avoids reallocations.
 fn encode_sized(value: &impl Serialize, bytes: usize) -> Result<Bytes, String> {
     let mut encoded = Vec::with_capacity(bytes + MESSAGE_OVERHEAD_BYTES);
     let written = rmp_serde::encode::write(&mut encoded, value);
     written.map(|()| Bytes::from(encoded)).map_err(|error| format!("cannot encode: {error}"))
 }
 
-/// What a message has beside entries and commands; most have neither.
+/// The size of a message without its entries and commands. Most messages have neither.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
-/// So begins the answer to what a server cannot read, in all versions.
+/// The prefix of the error for an undecodable request. All versions match on it, so it must not change.
 const UNREADABLE: &str = "cannot decode what a peer sent";
 
 pub fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     rmp_serde::from_slice(bytes).map_err(|error| format!("{UNREADABLE}: {error}"))
 }
 
-/// Whether a peer is of a version that does not know what it was asked.
+/// Whether the peer's version does not support the request.
 pub fn is_unknown(error: &TransportError) -> bool {
     matches!(error, TransportError::Lost { reason, .. } if reason.contains(UNREADABLE))
 }
 
-/// Here for one type: whoever awaits [`ask`] compiles it, and would else compile all that a request is made of, too.
-fn encode_request(request: &Request) -> Result<Bytes, String> {
-    encode_sized(request, request.encoded_bytes())
-}
-
-/// Likewise.
-fn decode_answer(bytes: &[u8]) -> Result<Answer, String> {
-    decode(bytes)
-}
-
-/// Ask a peer and decode its answer.
+/// Sends a request to a peer and decodes the response.
 pub async fn ask(
     transport: &dyn RaftTransport,
     peer: &Peer,
@@ -259,19 +251,19 @@ pub async fn ask(
     deadline: Duration,
 ) -> Result<Answer, TransportError> {
     let lost = |reason| TransportError::Lost { peer: peer.name.clone(), reason };
-    let request = encode_request(request).map_err(lost)?;
+    let request = encode_sized(request, request.encoded_bytes()).map_err(lost)?;
     let answer = tokio::time::timeout(deadline, transport.call(peer, request, deadline)).await;
     let answer = answer.map_err(|_| lost(format!("no answer within {} ms", deadline.as_millis())))??;
-    decode_answer(&answer).map_err(lost)
+    decode(&answer).map_err(lost)
 }
 
-/// Where each server was last said to be. openraft goes on with the connections that it has when nothing but a server's address
-/// changes; without this they would look for it at the old one for ever.
+/// The latest known address of each server. openraft keeps its connections when only an address changes, so they would
+/// otherwise use the old address forever.
 #[derive(Clone, Default)]
 pub struct AddressBook(Arc<Mutex<HashMap<ServerId, Peer>>>);
 
 impl AddressBook {
-    /// The newest word on where this server is.
+    /// Records a server's latest address.
     pub fn note(&self, peer: Peer) {
         self.0.lock().insert(peer.id, peer);
     }
@@ -281,17 +273,17 @@ impl AddressBook {
     }
 }
 
-/// openraft's side: makes a connection for each peer and purpose.
+/// openraft's network factory: creates a connection for each peer and purpose.
 pub struct Network {
     pub transport: Arc<dyn RaftTransport>,
     pub addresses: AddressBook,
     /// This server is a witness, which has no state to send.
     pub of_witness: bool,
-    /// Least time for an append that carries entries: openraft gives one heartbeat interval, which a slow disk may exceed.
+    /// The delay before retrying an unreachable peer.
     pub backoff_ms: u64,
     pub faults: StoreFaults,
     pub log_keys: Arc<LogKeys>,
-    /// This server's own.
+    /// This server's log.
     pub log: LogStore,
     pub snapshots: SnapshotDir,
     pub ends: Ends,
@@ -299,7 +291,7 @@ pub struct Network {
 
 pub struct Connection {
     transport: Arc<dyn RaftTransport>,
-    /// As it was when the connection was made.
+    /// The peer as of when the connection was created.
     first: Peer,
     addresses: AddressBook,
     of_witness: bool,
@@ -343,22 +335,26 @@ impl Connection {
         ask(&*self.transport, &self.peer(), request, option.hard_ttl()).await.map_err(rpc_error)
     }
 
-    /// For an election: an answer counts until its candidate begins anew, however long it was on its way.
-    async fn ask_patiently(&self, request: &Request, option: &RPCOption) -> Result<Answer, RPCError<TypeConfig>> {
-        self.ask(request, &RPCOption::new(option.hard_ttl().max(PATIENCE))).await
+    /// For votes: a response is useful until the candidate starts a new election, however late it is.
+    async fn ask_with_long_timeout(
+        &self,
+        request: &Request,
+        option: &RPCOption,
+    ) -> Result<Answer, RPCError<TypeConfig>> {
+        self.ask(request, &RPCOption::new(option.hard_ttl().max(RESPONSE_TIMEOUT))).await
     }
 
-    /// Sends a sign of life again while there is no answer to the last, and takes whichever answer is first: one may be lost, or late. Raft counts it
-    /// as of the first, so the leader never counts on anybody for too long.
+    /// Resends a heartbeat while it is unanswered, and returns the first response, because one may be lost or late.
+    /// Raft dates it from the first request, so the leader's lease is never too long.
     async fn beat(&self, request: &Request, pause: Duration) -> Result<Answer, RPCError<TypeConfig>> {
         let (peer, deadline) = (self.peer(), pause * BEATS);
         let mut first = ask(&*self.transport, &peer, request, deadline).boxed();
-        // Mostly there is an answer by then, and no need for a set of them.
+        // Usually the response arrives in time, and no set of requests is needed.
         if let Ok(answer) = tokio::time::timeout(pause, &mut first).await {
             return answer.map_err(rpc_error);
         }
         let mut asked = FuturesUnordered::from_iter([first]);
-        // Ends with the first's deadline at the latest.
+        // This loop ends by the first request's deadline.
         loop {
             asked.push(ask(&*self.transport, &peer, request, deadline).boxed());
             if let Ok(Some(answer)) = tokio::time::timeout(pause, asked.next()).await {
@@ -367,7 +363,7 @@ impl Connection {
         }
     }
 
-    /// A witness gets entries closed, unless it is of a version that does not know that.
+    /// Sends entries. A witness gets them encrypted, unless its version does not support that.
     async fn send_entries(
         &self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -386,7 +382,8 @@ impl Connection {
         self.ask(&Request::Append(rpc), option).await
     }
 
-    /// Answers a request for entries up to `last` where it only asks how far the follower's log agrees, see `agreement`. `None`: it is to be sent.
+    /// Answers an append up to `last` locally if it only probes the follower's log (see `agreement`). `None` means that
+    /// it must be sent.
     async fn search(
         &mut self,
         rpc: &AppendEntriesRequest<TypeConfig>,
@@ -409,7 +406,7 @@ impl Connection {
                 Ok(Some(AppendEntriesResponse::Success))
             }
             Ok(Answer::Append(higher @ AppendEntriesResponse::HigherVote(_))) => Ok(Some(higher)),
-            // It lacks some, and openraft finds out how much.
+            // The follower lacks entries, and openraft searches for how many.
             Ok(Answer::Append(_)) => Ok(None),
             Ok(_) => Err(self.unexpected()),
             Err(error) => {
@@ -419,12 +416,12 @@ impl Connection {
         }
     }
 
-    /// Asks about a snapshot before it is sent; `None` where the peer does not know that question.
+    /// Sends a query that precedes a snapshot; `None` if the peer does not support it.
     async fn ask_before(&self, request: &Request) -> Result<Option<Answer>, RPCError<TypeConfig>> {
         match ask(&*self.transport, &self.peer(), request, KEPT_TIMEOUT).await {
             Ok(answer) => Ok(Some(answer)),
             Err(error) if is_unknown(&error) => Ok(None),
-            // It may still be taking in what it was sent before. So nothing is sent, and nothing is wrong with the snapshot.
+            // The peer may still be installing an earlier snapshot. Send nothing, and do not suspect the snapshot.
             Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
         }
     }
@@ -437,7 +434,7 @@ impl Connection {
         }
     }
 
-    /// Whether the peer has room for so many bytes more of a snapshot.
+    /// Whether the peer has space for this many more bytes of a snapshot.
     async fn has_room(&self, meta: &SnapshotMeta, bytes: u64) -> Result<bool, RPCError<TypeConfig>> {
         let last = log_index(meta.last_log_id).unwrap_or(0);
         let answer = self.ask_before(&Request::SnapshotRoom { last, bytes }).await?;
@@ -452,12 +449,12 @@ impl Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let broken = |reason: String| StreamingError::Network(NetworkError::from_string(reason));
         if self.of_witness {
-            return Err(broken(format!("a witness has no state, and {} needs some", self.first.name)));
+            return Err(broken(format!("{} needs a snapshot, but a witness has no state", self.first.name)));
         }
         let unreadable = |error: io::Error| broken(format!("cannot open the snapshot: {error}"));
         let (path, mut bytes, mut from) = (snapshot.snapshot.path, 0, 0);
         let body: SnapshotBody = if is_witness(self.first.id) {
-            // It would throw the state away.
+            // A witness would discard the state.
             Box::new(tokio::io::empty())
         } else {
             let of = path.clone();
@@ -465,21 +462,21 @@ impl Connection {
             bytes = size.map_err(io::Error::from).flatten().map_err(unreadable)?.len();
             from = self.kept(&snapshot.meta).await?.min(bytes);
             if from < bytes && !self.has_room(&snapshot.meta, bytes - from).await? {
-                // Nor is the log kept for it meanwhile: this disk may soon be as full.
+                // Do not retain the log for it either, because this disk may fill up too.
                 self.snapshots.note_lost(self.first.id);
                 tokio::select! {
                     biased;
                     closed = cancel => return Err(StreamingError::Closed(closed)),
                     () = tokio::time::sleep(ROOM_PAUSE) => {}
                 }
-                let reason = format!("{} has no room for a snapshot", self.first.name);
+                let reason = format!("{} has no disk space for a snapshot", self.first.name);
                 return Err(StreamingError::Unreachable(Unreachable::from_string(reason)));
             }
             self.faults.read(&path, from).await.map_err(unreadable)?
         };
         let header = encode(&SnapshotHeader { vote, meta: snapshot.meta, from }).map_err(broken)?;
         let peer = self.peer();
-        let deadline = snapshot_patience(bytes - from);
+        let deadline = snapshot_timeout(bytes - from);
         let send = self.transport.send_snapshot(&peer, header, body, deadline);
         let answer = tokio::select! {
             biased;
@@ -491,7 +488,7 @@ impl Connection {
     }
 
     fn unexpected(&self) -> RPCError<TypeConfig> {
-        let text = format!("{} answered something else than was asked", self.first.name);
+        let text = format!("{} sent an unexpected response", self.first.name);
         RPCError::Network(NetworkError::from_string(text))
     }
 }
@@ -503,14 +500,14 @@ fn rpc_error(error: TransportError) -> RPCError<TypeConfig> {
     }
 }
 
-/// What [`Connection`] answers to a stream of appends.
+/// The responses of a [`Connection`] to a stream of appends.
 type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkV2<TypeConfig> for Connection {
     type SnapshotData = SnapshotFile;
 
-    // One after the other, as openraft does it. But when a follower has written entries, the leader may learn by its answer that most have them. Its
-    // next request is to say so, or who has written over that follower waits for one more write of its disk.
+    // Sequential, as in openraft. But a follower's response may tell the leader that entries are committed. The next
+    // request must carry that, or a client that wrote through this follower waits for one more disk write.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -543,11 +540,12 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             };
         };
         if self.log.withholds(rpc.prev_log_id) {
-            // Openraft keeps the log for whoever takes it, however slowly. After an error it sees what the follower needs now.
+            // openraft retains the log for any follower that is reading it, however slowly. An error makes it
+            // reevaluate what the follower needs.
             let text = format!("{} is too far behind for the log, and needs a snapshot", self.first.name);
             return Err(RPCError::Network(NetworkError::from_string(text)));
         }
-        // Entries on their way to a slow disk are sent once: sending them again would only add to its load.
+        // Send entries only once: a retry would add to the load of a slow disk.
         let option = RPCOption::new(option.hard_ttl().max(APPEND_TIMEOUT));
         let known = self.search(&rpc, last, &option).await?;
         let answer = match known {
@@ -568,7 +566,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.ask_patiently(&Request::Vote(rpc), &option).await? {
+        match self.ask_with_long_timeout(&Request::Vote(rpc), &option).await? {
             Answer::Vote(answer) => {
                 self.ends.note(self.first.id, answer.last_log_id);
                 Ok(answer)
@@ -582,7 +580,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.ask_patiently(&Request::PreVote(rpc), &option).await? {
+        match self.ask_with_long_timeout(&Request::PreVote(rpc), &option).await? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(self.unexpected()),
         }
@@ -604,7 +602,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         let has_state = !self.of_witness && !is_witness(to);
         if has_state && matches!(sent, Err(StreamingError::Network(_))) {
             let snapshots = self.snapshots.clone();
-            // An error is the end of the runtime.
+            // An error means that the runtime is shutting down.
             let _ = self.faults.blocking(move || snapshots.doubt(&path)).await;
         }
         sent
@@ -615,36 +613,37 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.ask_patiently(&Request::TransferLeader(request), &option).await? {
+        match self.ask_with_long_timeout(&Request::TransferLeader(request), &option).await? {
             Answer::TransferLeader(answer) => Ok(answer),
             _ => Err(self.unexpected()),
         }
     }
 
-    // A peer that comes back is to be found within an election, so the wait does not grow.
+    // The delay is constant, so that a returning peer is found within one election timeout.
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(Duration::from_millis(self.backoff_ms))))
     }
 }
 
-/// How often a sign of life is sent, one heartbeat interval after the other, until it counts as lost. A later answer would be older than a leader may
-/// be silent.
+/// How often a heartbeat is sent, one interval apart, before it counts as lost. A later response would be older than
+/// the leader's lease.
 pub const BEATS: u32 = 3;
-/// How often Raft has its turn to take an answer in, before the next request is made.
+/// How often to yield to Raft so that it processes a response before the next request is built.
 const ANSWER_TURNS: usize = 2;
-/// Longest wait for a follower to put entries on its disk.
+/// Timeout for a follower to write entries to disk.
 pub const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait for a follower to say how much it has of a snapshot, or room for.
+/// Timeout for the queries that precede a snapshot.
 pub const KEPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a follower without room for a snapshot is left alone.
+/// The delay before retrying a follower that has no space for a snapshot.
 const ROOM_PAUSE: Duration = Duration::from_secs(10);
-/// One that is sent more slowly is given up, and gone on with from there.
+/// A slower snapshot transfer is aborted, and later resumed where it stopped.
 const SNAPSHOT_BYTES_PER_S_MIN: u64 = 256 * 1024;
-/// What a follower has beside that to take it in. Whoever is new has nothing else meanwhile, so one that was lost is soon sent again.
+/// Additional time for the follower to install a snapshot. Short, because a new server has no state until a lost
+/// snapshot is resent.
 const SNAPSHOT_TAKING: Duration = Duration::from_secs(5);
 
-/// How long a snapshot of which so much is to be sent may take.
-fn snapshot_patience(bytes: u64) -> Duration {
+/// The timeout for sending this many bytes of a snapshot.
+fn snapshot_timeout(bytes: u64) -> Duration {
     SNAPSHOT_TAKING + Duration::from_secs(bytes / SNAPSHOT_BYTES_PER_S_MIN)
 }
 
@@ -652,7 +651,7 @@ fn snapshot_patience(bytes: u64) -> Duration {
 mod tests {
     use super::*;
 
-    /// Notes where it was sent to, and answers nothing.
+    /// Records the destination addresses, and never responds.
     #[derive(Default)]
     struct Recorder(Mutex<Vec<String>>);
 
@@ -677,7 +676,7 @@ mod tests {
 
     #[test]
     fn a_small_snapshot_that_was_lost_is_soon_sent_again_and_a_large_one_has_its_time() {
-        let seconds = |bytes| snapshot_patience(bytes).as_secs();
+        let seconds = |bytes| snapshot_timeout(bytes).as_secs();
         assert_eq!([0, 1 << 20, 1 << 30].map(seconds), [5, 9, 4_101]);
     }
 

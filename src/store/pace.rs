@@ -1,7 +1,8 @@
-//! How long servers wait for each other, from how fast their disks and the network between them are.
+//! Derives election timings from the latency of disks and of the network.
 //!
-//! A vote is written down before it is given: where that takes longer than until its candidate begins anew, nobody is ever elected. Must never give a
-//! server less time than [`ElectionTimings::default`]: others count on its silence for as long. Used by whoever starts a server.
+//! A vote is persisted before it is sent. If that takes longer than the candidate's election timeout, no leader is ever
+//! elected. Must never return shorter timings than [`ElectionTimings::default`], because other servers' leases rely on
+//! them. Used when a server starts.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -10,29 +11,29 @@ use std::time::{Duration, Instant};
 
 use super::ElectionTimings;
 
-/// The longest way between two servers, there and back, in milliseconds: a leader counts as one while its quorum has answered within
-/// [`ElectionTimings::default`]'s longest time, and beats that often at least.
+/// The longest supported round-trip time between servers, in milliseconds. A leader needs a quorum's response within
+/// the longest timeout of [`ElectionTimings::default`], and sends heartbeats at least that often.
 pub const ROUND_TRIP_MS_MAX: u64 = 50;
-/// A disk that takes longer for a write counts as one that takes so long: a server gives no vote for as long as its leader may be silent, so a single
-/// slow start must not hold up all elections until the next.
+/// The cap for the measured sync time. A server withholds its vote for the whole leader timeout, so one slow
+/// measurement at startup must not delay all elections until the next restart.
 const SYNC_MS_MAX: u64 = 150;
-/// The usual timings do for disks and ways up to these.
+/// The default timings suffice up to this sync time and round-trip time.
 const USUAL_SYNC_MS: u64 = 30;
 const USUAL_WAY_MS: u64 = 10;
-/// What a heartbeat has beside the way there and back.
+/// The margin of the heartbeat interval over the round-trip time.
 const HEARTBEAT_SLACK_MS: u64 = 20;
-/// The quickest of so many writes counts: others may have to do with what else the machine does.
+/// The fastest of this many writes is used, because others may be slowed by unrelated load.
 const SYNCS: usize = 5;
-/// Nobody needs to look further after one that was as quick as this.
+/// The measurement stops after a write that is this fast.
 const QUICK_SYNC: Duration = Duration::from_millis(10);
 const PAGE_BYTES: usize = 4_096;
 
 impl ElectionTimings {
-    /// For disks that take `sync` for a write, and servers whose messages take `round_trip` there and back.
+    /// The timings for a disk sync time of `sync` and a network round-trip time of `round_trip`.
     pub fn for_pace(sync: Duration, round_trip: Duration) -> ElectionTimings {
         let ms = |of: Duration, most: u64| u64::try_from(of.as_millis()).unwrap_or(u64::MAX).min(most);
         let (sync_ms, way_ms) = (ms(sync, SYNC_MS_MAX), ms(round_trip, ROUND_TRIP_MS_MAX));
-        // The candidate and the voter write one after the other, and the candidate asks twice.
+        // The candidate and the voter write in sequence, and there are two round trips (pre-vote and vote).
         let is_usual = sync_ms <= USUAL_SYNC_MS && way_ms <= USUAL_WAY_MS;
         let more_ms = if is_usual { 0 } else { 2 * (sync_ms + way_ms) };
         let usual = ElectionTimings::default();
@@ -44,10 +45,10 @@ impl ElectionTimings {
     }
 }
 
-/// How long the disk of a directory takes to keep a small write. Blocking.
+/// Measures the time to sync a small write in `dir`. Blocking.
 ///
 /// # Errors
-/// What the system says when it cannot be written at all.
+/// The directory cannot be written.
 pub fn sync_time(dir: &Path) -> io::Result<Duration> {
     let path = dir.join("pace.tmp");
     let measured = File::create(&path).and_then(|mut file| {
@@ -63,7 +64,7 @@ pub fn sync_time(dir: &Path) -> io::Result<Duration> {
         }
         Ok(quickest)
     });
-    // What is left is written over by the next start.
+    // A leftover file is overwritten at the next start.
     let _ = std::fs::remove_file(&path);
     measured
 }

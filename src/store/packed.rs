@@ -1,13 +1,13 @@
-//! A key as the state has it: with its revisions and its value in one piece of memory, which the state, its history and copies of it share.
+//! A key, its revisions and its value in a single allocation, shared by the state, its history and its copies.
 //!
 //! ```text
-//! width │ create revision, mod revision, version, length of the key (of so many bytes each) │ key │ value
+//! width │ create revision, mod revision, version, key length (`width` bytes each) │ key │ value
 //! ```
-//! A [`KeyValue`] is of several pieces, each with a head of its own, and its value may be cut from something larger: a small object takes more than
-//! twice what it is. So what is to live for days is copied here, once, when it is applied. Who reads it gets a [`KeyValue`] again, with the value that
-//! lies here.
+//! A [`KeyValue`] has several allocations, and its value may pin a larger buffer, which more than doubles the size of a
+//! small object. Long-lived data is therefore copied into this form once, when it is applied. Readers get a
+//! [`KeyValue`] that shares the value.
 //!
-//! Pure, and in memory alone: what is on a disk or on its way is a [`KeyValue`]. Used by `state`, and by all that has a copy of it.
+//! Pure, and used only in memory: the disk and the network use [`KeyValue`]. Used by `state` and its copies.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -18,14 +18,14 @@ use bytes::Bytes;
 
 use super::{KeyValue, Revision};
 
-/// See the module. Cheap to clone.
+/// A packed key and value. Cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Packed(Arc<[u8]>);
 
 impl Packed {
     pub fn new(key: &str, value: &[u8], create_revision: Revision, mod_revision: Revision, version: u64) -> Packed {
         let numbers = [create_revision, mod_revision, version, key.len() as u64];
-        // As many bytes as the largest needs.
+        // The width that the largest number needs.
         let width = 8 - numbers.into_iter().fold(0_u64, |all, number| all | number).leading_zeros() as usize / 8;
         let mut bytes = Vec::with_capacity(1 + numbers.len() * width + key.len() + value.len());
         bytes.push(width as u8);
@@ -54,13 +54,13 @@ impl Packed {
         self.key_at() + self.number(3) as usize
     }
 
-    /// As bytes, which have the same order as texts.
+    /// The key as bytes, which sort like the string.
     pub fn key(&self) -> &[u8] {
         &self.0[self.key_at()..self.value_at()]
     }
 
     pub fn key_text(&self) -> &str {
-        // It was made of one.
+        // The key was created from a string.
         std::str::from_utf8(self.key()).unwrap_or_default()
     }
 
@@ -116,7 +116,7 @@ impl fmt::Debug for Packed {
     }
 }
 
-/// One of a set that has each key once, in their order.
+/// Compares by key, for use in an ordered set.
 #[derive(Debug)]
 pub struct ByKey(pub Packed);
 

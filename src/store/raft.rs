@@ -1,13 +1,15 @@
-//! [`ReplicatedStore`]: one server of the store. Starting and stopping, the loop that carries a request to whoever leads, and the
-//! [`Store`] trait on top of both.
+//! [`ReplicatedStore`]: one server of the store. Contains startup and shutdown, the loop that forwards a request to the
+//! leader, and the [`Store`] implementation.
 //!
 //! ```text
-//!   txn ─► together with others ─► ticket (request id) ─► who leads? ── this server ─► raft.client_write ─► applied here ─► answer
-//!                                     ▲                      │ another: forward, then wait until it is applied here too
-//!                                     └── not decided: again with the same id, until the deadline
+//!   txn ─► batched with others ─► ticket (request id) ─► leader? ── this server ─► raft.client_write ─► applied here
+//!   ─► result
+//!                                     ▲                     │ another: forward, then wait until it is applied here too
+//!                                     └── outcome unknown: retry with the same id, until the deadline
 //! ```
-//! Pre-vote keeps a server that only itself stood still from disturbing the others. Nothing new is written while less than 32 MiB of the disk are
-//! free, before it is full: a log that cannot be written holds up its server. `upkeep` looks after that, and `fitness` has another server lead.
+//! Pre-vote keeps a server that was paused from disrupting the others. New data is rejected when less than 32 MiB of
+//! the disk are free, because a log that cannot be written blocks its server. `upkeep` monitors that, and `fitness`
+//! moves leadership to another server.
 
 mod batching;
 mod changes;
@@ -67,25 +69,25 @@ use super::{
 const ENTRY_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Transactions that one log entry carries at most.
 const ENTRY_TXNS_MAX: usize = 4_096;
-/// Pause before asking again when nobody leads or the leader refused.
+/// The retry delay when there is no leader or the leader rejected the request.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long an orderly end waits for another server to take over.
+/// How long a clean shutdown waits for another server to take over.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(1);
-/// How long a server whose own log takes nothing waits for what it needs to answer a read.
+/// The read timeout on a server whose own log accepts no writes.
 const STUCK_READ_DEADLINE: Duration = Duration::from_secs(1);
-/// Servers make their snapshots after different numbers of entries: in so many steps, of a part of the usual number.
+/// Servers stagger their snapshots over this many steps, each a fraction of the usual number of entries.
 const SNAPSHOT_STEPS: u64 = 4;
 const SNAPSHOT_STEP_PART: u64 = 16;
 
 pub(super) type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// One server of the store. Clones are handles of the same server; end it with [`ReplicatedStore::shutdown`].
+/// One server of the store. Clones are handles to the same server. Stop it with [`ReplicatedStore::shutdown`].
 #[derive(Clone)]
 pub struct ReplicatedStore {
     inner: Arc<Inner>,
     /// See [`ReplicatedStore::in_term`].
     term: Option<u64>,
-    /// Of this term.
+    /// The write batches of this term.
     groups: Arc<batching::Groups>,
 }
 
@@ -106,40 +108,41 @@ pub(super) struct Inner {
     request_deadline: Duration,
     lease: Duration,
     room: Mutex<Room>,
-    /// On its disk; the most there is when nobody could say.
+    /// Free disk space; the maximum value if it is unknown.
     free_bytes: AtomicU64,
-    /// The disk is being asked for that.
-    looking: tokio::sync::Mutex<Option<JoinHandle<Option<u64>>>>,
-    /// This leader looks for a server that is fitter, see `fitness`: writes that there is no room for wait until it is known whether there is one.
+    /// The running query for free space.
+    space_query: tokio::sync::Mutex<Option<JoinHandle<Option<u64>>>>,
+    /// This leader is searching for a fitter server (see `fitness`). Writes that lack space wait for the result.
     seeks_heir: AtomicBool,
-    /// Another server is being asked to lead: from now on this one does nothing that only the leader may do.
+    /// A leadership transfer is in progress, so this server performs no leader duties.
     handing_over: AtomicBool,
-    /// The term in which it was last asked. Whatever came of that, in this term Raft writes nothing more here, and the others do not wait for this
-    /// server's silence before they elect one.
+    /// The term of the last transfer. Whatever its outcome, Raft writes nothing more here in that term, and the others
+    /// may hold an election without waiting for a timeout.
     given_away_in: AtomicU64,
     /// See [`ReplicatedStore::before_handover`].
     before_handover: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// A witness was asked to let a server lead that lacks some of its log.
+    /// Set on a witness that rejected a candidate because it lacks part of the witness's log.
     called: Mutex<Option<witness::Call>>,
     dir: std::path::PathBuf,
     stopped: AtomicBool,
     /// See `crash`.
     ended: AtomicBool,
-    /// Until then this server votes for nobody. Before it was started again it may have answered a leader, who counts on that for as long, and
-    /// Raft does not remember it.
+    /// This server does not vote until then. Before a restart it may have acknowledged a leader whose lease relies on
+    /// that, and Raft does not persist this.
     silent_until: Instant,
-    /// When a leader was last heard.
+    /// When the last message from a leader arrived.
     pub last_word: Mutex<Option<Instant>>,
-    /// What Raft's clock goes by.
+    /// The state that controls Raft's timer.
     led: Mutex<clock::Led>,
     changes: Mutex<changes::Changes>,
-    /// This server leads, hears from no quorum, and gives the others time to elect another one.
+    /// This leader gets no responses from a quorum, and pauses its heartbeats so that the others can elect a new one.
     keeps_quiet: AtomicBool,
 }
 
 impl ReplicatedStore {
-    /// Open the directory and start. A new server belongs to no cluster until [`ReplicatedStore::bootstrap`] here or
-    /// [`ReplicatedStore::add_server`] on a member; an old one takes its place again by itself.
+    /// Opens the directory and starts the server. A new server belongs to no cluster until
+    /// [`ReplicatedStore::bootstrap`] is called on it or [`ReplicatedStore::add_server`] on a member. An existing
+    /// server rejoins automatically.
     pub async fn start(config: StoreConfig) -> Result<ReplicatedStore, StartError> {
         let timings = config.timings;
         let raft_config = Config {
@@ -148,18 +151,19 @@ impl ReplicatedStore {
             election_timeout_min: timings.min_ms,
             election_timeout_max: timings.max_ms,
             enable_pre_vote: Some(true),
-            // See `Inner::silent_until`. A witness leads only when it is called, see there.
+            // See `Inner::silent_until`. A witness starts elections only on demand (see `witness`).
             enable_elect: !config.known && !is_witness(config.server_id),
-            // A leader that restarts must be elected again: its first entry of the new term is what a linearizable read waits
-            // for. Restored without one it would read at the commit position on its disk, which may be behind what it acknowledged.
+            // A restarted leader must be reelected, because linearizable reads wait for its first entry of the new
+            // term. Without one, it would read at the commit position on its disk, which may be older than what it
+            // acknowledged.
             enable_leader_restore: Some(false),
-            // `clock` sends the signs of life, and keeps quiet where nobody answers them.
+            // `clock` sends the heartbeats, and pauses them when they are unanswered.
             quorum_loss_probe_interval: None,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(
                 config.snapshot_entries
                     + config.server_id % SNAPSHOT_STEPS * (config.snapshot_entries / SNAPSHOT_STEP_PART),
             ),
-            // `upkeep` says what is purged: between two snapshots are more entries where more is stored.
+            // `upkeep` decides what is purged, because the snapshot interval grows with the state.
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: 2 * config.snapshot_entries,
             max_payload_entries: 1_024,
@@ -202,7 +206,8 @@ impl ReplicatedStore {
             Ok(raft) => raft,
             Err(error) => return Err(start::give_up(log, &config.dir, error.into()).await),
         };
-        // Raft's own task tells its metrics once it runs, and answers after that. Without them a server looks like one that nobody has let in.
+        // Raft's task publishes its metrics before it responds to this. Until then, the server would appear not to be a
+        // member.
         if let Err(error) = raft.is_initialized().await {
             return Err(start::give_up(log, &config.dir, error.into()).await);
         }
@@ -212,7 +217,7 @@ impl ReplicatedStore {
             votes_alone(&metrics.membership_config, config.server_id)
         };
         if alone {
-            // Nobody else can lead, so there is nothing to wait for. Should it fail, the election timer does the same.
+            // No other server can be the leader, so do not wait. If this fails, the election timer retries.
             let _ = raft.trigger().elect(false).await;
         }
         let (leadership_to, leadership) = watch::channel(Leadership::default());
@@ -233,7 +238,7 @@ impl ReplicatedStore {
             lease: Duration::from_millis(config.leader_silence_ms.unwrap_or(timings.max_ms)),
             room: Mutex::default(),
             free_bytes: AtomicU64::new(u64::MAX),
-            looking: tokio::sync::Mutex::default(),
+            space_query: tokio::sync::Mutex::default(),
             seeks_heir: AtomicBool::new(false),
             handing_over: AtomicBool::new(false),
             given_away_in: AtomicU64::new(u64::MAX),
@@ -254,14 +259,14 @@ impl ReplicatedStore {
         Ok(ReplicatedStore { inner, term: None, groups: Arc::default() })
     }
 
-    /// Whether this server is in office and its quorum has answered lately, now and not as of the last change: what only the
-    /// leader may do without asking anybody depends on it.
+    /// Whether this server is the leader and a quorum has responded recently, evaluated at the time of the call.
+    /// Actions that the leader takes without consulting others depend on this.
     pub fn is_heard(&self) -> bool {
         self.inner.leadership_now().is_self
     }
 
-    /// How long ago that was sent which the quorum answered last, where [`ReplicatedStore::is_heard`]. Nobody else is elected for
-    /// [`StoreConfig::leader_silence_ms`] after it was sent.
+    /// The age of the last quorum-acknowledged message, if [`ReplicatedStore::is_heard`]. No other leader is elected
+    /// within [`StoreConfig::leader_silence_ms`] after it was sent.
     pub fn heard_ago(&self) -> Option<Duration> {
         let ago = {
             let metrics = self.inner.raft.metrics();
@@ -270,16 +275,16 @@ impl ReplicatedStore {
             let acked = metrics.last_quorum_acked.as_ref().map(|at| at.elapsed());
             if alone { Some(Duration::ZERO) } else { acked }
         };
-        // In this order: an answer that comes in between makes it seem older, and not newer.
+        // In this order, a concurrent acknowledgment can only make the result too old, never too new.
         ago.filter(|_| self.is_heard())
     }
 
-    /// From now on these are the keys for what witnesses get, see [`StoreConfig::log_keys`].
+    /// Replaces the keys that encrypt the log for witnesses. See [`StoreConfig::log_keys`].
     pub fn hold_log_keys(&self, keys: Vec<SecretKey>) {
         self.inner.log_keys.hold(keys);
     }
 
-    /// All that is stored now, as of one revision.
+    /// Copies the whole state as of one revision.
     pub async fn copy(&self) -> Result<StoreCopy, StoreError> {
         self.inner.linearize().await?;
         let (term, index) = {
@@ -290,7 +295,8 @@ impl ReplicatedStore {
         Ok(StoreCopy::new(self.inner.replica.state().image(), term, index))
     }
 
-    /// Wait until a leader is known here that accepted an entry of its term (`Unavailable` after `deadline`).
+    /// Waits until this server knows a leader that has accepted an entry of its term. Returns `Unavailable` after
+    /// `deadline`.
     pub async fn wait_for_leader(&self, deadline: Duration) -> Result<ServerId, StoreError> {
         let mut leadership = self.inner.leadership.clone();
         let leads =
@@ -302,8 +308,8 @@ impl ReplicatedStore {
         }
     }
 
-    /// Resolves once this server's own log takes nothing more, with why. It can neither lead nor catch up then, and who waits for that would learn
-    /// only that it takes long.
+    /// Resolves with the reason once this server's log accepts no more writes. The server can then neither lead nor
+    /// catch up, which a caller would otherwise see only as a timeout.
     pub async fn takes_nothing(&self) -> StoreError {
         loop {
             if let Some(why) = self.inner.refusal() {
@@ -313,7 +319,7 @@ impl ReplicatedStore {
         }
     }
 
-    /// Has one entry of the log carry these. The answers have values as they are stored.
+    /// Writes transactions as one log entry. The results contain values as stored.
     async fn write(&self, txns: Arc<[Txn]>) -> Result<Vec<TxnResult>, StoreError> {
         let ticket = tokio::time::timeout(self.inner.request_deadline, self.inner.requests.begin()).await;
         let ticket =
@@ -325,13 +331,13 @@ impl ReplicatedStore {
         }
     }
 
-    /// End in order: hand over the leadership, write what is pending, close the files.
+    /// Shuts down cleanly: transfers leadership, flushes pending writes and closes the files.
     pub async fn shutdown(&self) {
         self.hand_over().await;
         self.inner.stop(false).await;
     }
 
-    /// End as if the process had died: nothing more is written or sent, nothing is handed over.
+    /// Stops as if the process had crashed: nothing more is written or sent, and leadership is not transferred.
     pub async fn abort(&self) {
         self.inner.stop(true).await;
     }
@@ -341,7 +347,7 @@ impl Inner {
     async fn stop(&self, abruptly: bool) {
         self.stopped.store(true, Ordering::SeqCst);
         self.transport.stop();
-        // Raft may be waiting for the log, and that for room.
+        // Raft may be waiting for the log, which may be waiting for disk space.
         self.log.hurry();
         if abruptly {
             self.log.kill().await;
@@ -387,7 +393,7 @@ impl Inner {
         StoreError::Corrupt { server: self.me.id, reason }
     }
 
-    /// Why this server takes no part any more, or no writes.
+    /// Why this server has stopped or rejects writes.
     fn refusal(&self) -> Option<StoreError> {
         if let Some(failure) = self.log.failure() {
             return Some(match failure.disk_full {
@@ -401,10 +407,10 @@ impl Inner {
         self.end_of_raft().map(|why| self.broken(&why))
     }
 
-    /// Opens what a transaction has answered.
+    /// Decrypts the values in a transaction's result.
     fn reveal_answer(&self, result: &mut TxnResult) {
         for kv in encryption::answered(result) {
-            // It is done. Who reads what was there before without its key finds it closed.
+            // The write has succeeded. A previous value whose key is missing stays encrypted.
             let _ = self.replica.reveal([kv]);
         }
     }
@@ -415,19 +421,20 @@ impl Inner {
 
     fn low_disk_reason(&self) -> String {
         let (reserve, dir) = (disk::RESERVE_BYTES >> 20, self.dir.display());
-        format!("less than {reserve} MiB are free on the disk of {dir}; make room there, and writes go on")
+        format!("less than {reserve} MiB are free on the disk of {dir}; free space there, and writes will resume")
     }
 
-    /// Why this server does not do `request`. What it reads may be had from others, or from memory, while its own log takes nothing.
+    /// Why this server rejects `request`. Reads still work, through other servers or from memory, while its log accepts
+    /// no writes.
     fn refusal_of(&self, request: &Request) -> Option<StoreError> {
         let reads = matches!(request, Request::ReadIndex);
         self.refusal().filter(|why| !(reads && matches!(why, StoreError::DiskFull { .. })))
     }
 
-    /// Propose as the leader, if need be of this term alone.
+    /// Proposes a command as the leader, optionally only in `term`.
     pub async fn propose_here(&self, command: Command, term: Option<u64>) -> Result<Proposed, Refusal> {
         if self.refusal().is_some() {
-            // It leads no more, whatever others still believe: one of them takes over.
+            // This server is no longer the leader, even if others still think so. One of them will take over.
             return Err(Refusal::NotLeader { leader: None });
         }
         let room = *self.room.lock();
@@ -435,7 +442,7 @@ impl Inner {
             let leads = self.leadership_now().leader == Some(self.me.id);
             return Err(match leads && !self.seeks_heir.load(Ordering::SeqCst) {
                 true => Refusal::Final(self.read_only(&self.low_disk_reason())),
-                // The next one may have room, or the one that leads by now.
+                // The next or the current leader may have space.
                 false => Refusal::NotLeader { leader: None },
             });
         }
@@ -446,8 +453,8 @@ impl Inner {
         Ok(Proposed { index: written.log_id.index, response: written.data })
     }
 
-    /// Have Raft take a command. It takes none while no quorum has answered this leader lately, and a new one has its first answer a moment after it is
-    /// known to lead. Whoever comes before that waits for the answer, and not for [`RETRY_PAUSE`].
+    /// Submits a command to Raft. Raft rejects commands until a quorum has acknowledged the leader, which happens
+    /// shortly after an election. An early caller waits for that acknowledgment rather than for [`RETRY_PAUSE`].
     async fn write_here(&self, command: Command) -> Result<ClientWriteResponse<TypeConfig>, Refusal> {
         let written = self.raft.client_write(command.clone()).await;
         let is_early = matches!(
@@ -465,8 +472,8 @@ impl Inner {
         written.map_err(refused)
     }
 
-    /// Carry a command to the leader until it is applied here or the deadline ends. It may be sent more than once: its request id,
-    /// or its nature (a compaction), makes that harmless. What counts for one term alone is carried nowhere.
+    /// Sends a command to the leader until it is applied here or the deadline passes. Duplicates are harmless because
+    /// of the request ID, or because the command is a compaction. A command that is tied to a term is never forwarded.
     async fn propose(&self, command: Command, term: Option<u64>) -> Result<Proposed, StoreError> {
         let deadline = Instant::now() + self.request_deadline;
         let (tries, request) = (Tries::of_write(self.unknown()), Request::Propose(command.clone()));
@@ -483,13 +490,13 @@ impl Inner {
         let (Command::Txns { request, .. }, Response::Nothing) = (&command, &proposed.response) else {
             return Ok(proposed);
         };
-        // Another server leads, and does not send the results: they are here, too, once it is applied here.
+        // A remote leader does not send the results. They are available here once the entry is applied.
         let results = if matches!(applied, Ok(Ok(()))) { self.replica.state().answer(request) } else { None };
         Ok(Proposed { response: results.ok_or_else(|| self.unknown())?, ..proposed })
     }
 
-    /// Have the leader do it, be it this server or another, until one of the tries ends it. `here` does it as the leader, `read` finds in
-    /// another server's answer what became of `request`.
+    /// Runs a request on the leader, with retries. `here` runs it if this server is the leader, and `read` extracts the
+    /// outcome from a remote leader's response to `request`.
     async fn by_leader<T, Doing: Future<Output = Result<T, Refusal>>>(
         &self,
         deadline: Instant,
@@ -502,14 +509,14 @@ impl Inner {
             let left = deadline.saturating_duration_since(Instant::now());
             tries.again(left, self.refusal_of(request))?;
             let known = self.leader();
-            // A witness that leads does nothing of this, and is not to read what clients write.
+            // A witness that is the leader serves no requests, and must not see what clients write.
             let tried = match known.filter(|leader| !is_witness(*leader)) {
                 None => Err(Miss::NoLeader),
                 Some(leader) if leader == self.me.id => match tokio::time::timeout(left, here()).await {
                     Ok(done) => done.map_err(Miss::Refused),
                     Err(_) => Err(Miss::Alone),
                 },
-                Some(leader) => match self.forward(leader, request, left, tries.patience(left)).await {
+                Some(leader) => match self.forward(leader, request, left, tries.attempt_timeout(left)).await {
                     Ok(answer) => read(answer).ok_or(Miss::WrongAnswer).and_then(|done| done.map_err(Miss::Refused)),
                     Err(error) => Err(Miss::Transport(error)),
                 },
@@ -522,24 +529,24 @@ impl Inner {
         }
     }
 
-    /// Rests until somebody else leads than `known`, or for [`RETRY_PAUSE`]: hundreds of requests may be waiting for an
-    /// election, which needs the processor more than they do.
+    /// Waits until the leader differs from `known`, or for [`RETRY_PAUSE`]. Hundreds of requests may be waiting for an
+    /// election, and must not take CPU time from it.
     async fn pause(&self, known: Option<ServerId>, left: Duration) {
         let mut metrics = self.raft.server_metrics();
         let changed = metrics.wait_until(|now| now.current_leader != known);
-        // The next round sees it.
+        // The next attempt detects it.
         if let Ok(Err(_)) = tokio::time::timeout(RETRY_PAUSE.min(left), changed).await {
             self.note_end();
         }
     }
 
-    /// Ask the leader. Gives up at once when another server leads: the answer would never come.
+    /// Forwards a request to the leader. Fails at once if the leader changes, because no response would come.
     async fn forward(
         &self,
         leader: ServerId,
         request: &Request,
         left: Duration,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Answer, TransportError> {
         let Some(peer) = self.peer(leader) else {
             return Err(TransportError::Unreachable {
@@ -548,18 +555,19 @@ impl Inner {
             });
         };
         let attempt = match request {
-            // Catching up takes its time.
+            // A new server may need a long time to catch up.
             Request::Admin(_) => left,
-            _ => patience,
+            _ => time_limit,
         };
-        // These change with the leader and the members alone, and end with Raft: hundreds may wait here, and be woken by each entry otherwise.
+        // These metrics change only with the leader or the membership, and close when Raft stops. The full metrics
+        // would wake hundreds of waiters for each entry.
         let mut metrics = self.raft.server_metrics();
         let replaced = metrics.wait_until(|now| now.current_leader.is_some_and(|now| now != leader));
         tokio::select! {
             biased;
             answer = network::ask(&*self.transport, &peer, request, attempt) => answer,
             _ = replaced => {
-                Err(TransportError::Lost { peer: peer.name.clone(), reason: "it does not lead any more".to_owned() })
+                Err(TransportError::Lost { peer: peer.name.clone(), reason: "it is no longer the leader".to_owned() })
             }
         }
     }
@@ -574,9 +582,9 @@ impl Inner {
         *self.applied.borrow()
     }
 
-    /// Whether all that a snapshot has is applied here.
+    /// Whether everything in a snapshot is already applied here.
     pub fn has_applied(&self, meta: &SnapshotMeta) -> bool {
-        // It is 0 before anything is.
+        // The applied index is also 0 before any entry is applied.
         let last = log_index(meta.last_log_id).filter(|last| *last > 0);
         last.is_some_and(|last| last <= *self.applied.borrow())
     }
@@ -584,23 +592,24 @@ impl Inner {
     /// The log position that a linearizable read must have applied, as the leader (Raft thesis 6.4).
     pub async fn read_index_here(&self) -> Result<u64, Refusal> {
         if self.keeps_quiet.load(Ordering::Relaxed) {
-            // It would ask the others, who would go on waiting for this one.
+            // Raft would send heartbeats, which would keep the others from electing a new leader.
             return Err(Refusal::NotLeader { leader: None });
         }
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => Ok(linearizer.read_log_id().index()),
-            // Where Raft has ended, too: another server leads soon. Whoever asked on this one is told why by `refusal_of`.
+            // If Raft has stopped, another leader will be elected soon. A local caller gets the reason from
+            // `refusal_of`.
             Err(error) => Err(Refusal::NotLeader { leader: error.forward_to_leader().and_then(|to| to.leader_id) }),
         }
     }
 
-    /// Wait until this server has applied everything that was acknowledged before the call.
+    /// Waits until this server has applied everything that was acknowledged before the call.
     async fn linearize(&self) -> Result<(), StoreError> {
-        let patience = match self.log.failure() {
+        let time_limit = match self.log.failure() {
             Some(_) => self.request_deadline.min(STUCK_READ_DEADLINE),
             None => self.request_deadline,
         };
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + time_limit;
         let read = |answer| match answer {
             Answer::ReadIndex(index) => Some(index),
             _ => None,
@@ -624,7 +633,7 @@ impl Inner {
         });
         let alone = votes_alone(&metrics.membership_config, self.me.id);
         let heard = alone || metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.lease);
-        // Raft cannot say that it was replaced while it waits for the log. Nobody replaces a server that is alone.
+        // Raft cannot report that it was replaced while it waits for the log. A single server is never replaced.
         let gives_away = self.handing_over.load(Ordering::SeqCst)
             || self.given_away_in.load(Ordering::SeqCst) == metrics.current_term;
         let able = alone || (self.log.failure().is_none() && !gives_away);
@@ -727,7 +736,7 @@ impl Store for ReplicatedStore {
         let inner = &self.inner;
         let leadership = inner.leadership_now();
         let (refusal, is_over) = (inner.refusal(), inner.end_of_raft().is_some());
-        // A copy: whoever borrows the metrics twice at a time waits for Raft, which waits for the first to end.
+        // Clone the metrics. Borrowing them twice can deadlock with Raft, which waits for the first borrow to end.
         let metrics = inner.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<ServerId> = membership.voter_ids().collect();
@@ -753,7 +762,7 @@ impl Store for ReplicatedStore {
         let applied_index = *inner.applied.borrow();
         let behind = inner.snapshots.lacks_room(applied_index);
         let is_stuck = refusal.is_some() || behind.is_some();
-        // The reason alone, where there is one: this server is named already.
+        // Prefer the bare reason, because the status already names this server.
         let failure = inner.log.failure().map(|failure| failure.reason);
         let failure = failure.or_else(|| refusal.map(|refusal| refusal.to_string()));
         let [log_begins, log_ends] = inner.log.ends().map(position);

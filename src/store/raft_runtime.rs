@@ -1,11 +1,12 @@
-//! The runtime that Raft's tasks have: tokio, with more time for an answer.
+//! The async runtime for openraft: tokio with longer response timeouts.
 //!
-//! Raft gives up an answer to a vote after the shortest time between two elections, and one to a sign of life after the pause between two of them. On
-//! a machine with much else to do every answer is later than that, and nobody would ever lead. What comes late still counts: a vote until its
-//! candidate begins anew, a sign of life as of when it was due. How long each request waits is said in `network`, up to [`PATIENCE`].
-//! Must never change when something is done, only for how long an answer is waited for.
+//! Raft abandons a vote request after the minimum election timeout, and a heartbeat after one interval. On an
+//! overloaded machine every response is later than that, and no leader would be elected. A late response is still
+//! valid: a vote until its candidate starts a new election, and a heartbeat as of when it was due. `network` sets each
+//! request's timeout, up to [`RESPONSE_TIMEOUT`]. Must never change when something is sent, only how long its response is
+//! awaited.
 //!
-//! In simulations what Raft leaves to chance follows from a seed.
+//! In simulations, Raft's randomness is derived from a seed.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -14,31 +15,31 @@ use futures::FutureExt;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::{AsyncRuntime, OptionalSend};
 
-/// The longest wait for an answer to one of Raft's short requests.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+/// The maximum timeout for Raft's short requests.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-// Raft would have it from a crate of its own, which has nothing else for us.
+// The replacement is in a separate crate, which has nothing else that we need.
 #[allow(deprecated)]
 type Tokio = openraft::impls::TokioRuntime;
 
-/// What has randomness of a kind that can be made from a seed.
+/// A runtime whose random numbers can be seeded.
 type Seeded = DeterministicRng<Tokio>;
 
 thread_local! {
-    /// Of the next chance, in simulations.
+    /// The seed for the next random number generator, in simulations.
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// For simulations: from now on all that Raft leaves to chance on this thread follows from `seed`.
+/// For simulations: derives all of Raft's randomness on this thread from `seed`.
 pub fn chance_from(seed: u64) {
     SEED.set(Some(seed));
 }
 
-/// See the module.
+/// Tokio with longer response timeouts.
 #[derive(Debug)]
-pub struct Patient(Tokio);
+pub struct RaftRuntime(Tokio);
 
-impl AsyncRuntime for Patient {
+impl AsyncRuntime for RaftRuntime {
     type JoinError = <Tokio as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <Tokio as AsyncRuntime>::Sleep;
@@ -68,7 +69,7 @@ impl AsyncRuntime for Patient {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        <Tokio as AsyncRuntime>::timeout(duration.max(PATIENCE), future)
+        <Tokio as AsyncRuntime>::timeout(duration.max(RESPONSE_TIMEOUT), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
@@ -88,7 +89,7 @@ impl AsyncRuntime for Patient {
     }
 
     fn new(threads: usize) -> Self {
-        Patient(<Tokio as AsyncRuntime>::new(threads))
+        RaftRuntime(<Tokio as AsyncRuntime>::new(threads))
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T
@@ -108,7 +109,7 @@ mod tests {
     #[test]
     fn chance_follows_from_a_seed_where_there_is_one() {
         let config = Config { election_timeout_min: 1_000, election_timeout_max: 1_000_000_000, ..Config::default() };
-        let draw = || [(); 4].map(|()| config.new_rand_election_timeout::<Patient>());
+        let draw = || [(); 4].map(|()| config.new_rand_election_timeout::<RaftRuntime>());
         assert_ne!(draw(), draw());
         chance_from(7);
         let first = draw();

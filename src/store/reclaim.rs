@@ -1,6 +1,6 @@
-//! What a server holds in memory beside what is stored, and giving it back: it follows what is stored, not the busiest hour.
+//! Reclaims history and freed memory, so that a server's memory use follows the stored data rather than its peak load.
 //!
-//! Pure but for [`Thrift::look`], which `raft` calls now and then.
+//! Pure except for [`Reclaimer::check`], which `raft` calls periodically.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,30 +8,30 @@ use std::time::{Duration, Instant};
 use super::Revision;
 use super::watch::Replica;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(10);
-/// How long history is kept however much it is, within its own limits: as long as kube-apiserver lets etcd keep it. Whoever comes back later
-/// lists again.
+/// The interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long history is kept, within its size limits. The same as kube-apiserver's etcd compaction interval. A client
+/// that returns later lists again.
 const HISTORY_AGE: Duration = Duration::from_secs(300);
-/// History of this size is kept for good, and spares clients of quiet clusters a new list. Each of its small pieces may be all that is left in a
-/// page of memory, so it costs many times its size.
+/// This much history is kept regardless of age, which spares the clients of quiet clusters a relist. Each small entry
+/// may pin a page of memory, so it costs many times its size.
 const HISTORY_BYTES_MIN: usize = 128 * 1024;
-/// So much less than at the last look is worth looking for free memory.
+/// A drop of this size makes it worthwhile to release memory.
 const FREED_BYTES: u64 = 16 * 1024 * 1024;
 
 #[derive(Debug, Default)]
-pub struct Thrift {
+pub struct Reclaimer {
     looked: Option<Instant>,
-    /// Which revision was the newest at which time, one for each look within [`HISTORY_AGE`].
+    /// The newest revision at each check within [`HISTORY_AGE`].
     reached: VecDeque<(Instant, Revision)>,
-    /// The most that was stored, and the most history, since memory was given back.
+    /// The peak sizes of the state and of the history since memory was last released.
     most: (u64, u64),
 }
 
-impl Thrift {
-    /// Forgets history that nobody needs. True when it is time to give memory back.
-    pub fn look(&mut self, replica: &Replica, now: Instant) -> bool {
-        if self.looked.is_some_and(|at| now.duration_since(at) < LOOK) {
+impl Reclaimer {
+    /// Drops old history. Returns true when it is time to release memory.
+    pub fn check(&mut self, replica: &Replica, now: Instant) -> bool {
+        if self.looked.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
             return false;
         }
         self.looked = Some(now);
@@ -47,7 +47,7 @@ impl Thrift {
         self.is_freed((stored, kept as u64))
     }
 
-    /// Up to which revision history is old.
+    /// The revision up to which the history is old.
     fn old(&mut self, revision: Revision, now: Instant) -> Option<Revision> {
         self.reached.push_back((now, revision));
         let mut old = None;
@@ -77,24 +77,24 @@ mod tests {
     #[test]
     fn what_was_deleted_leaves_memory_after_a_while_and_short_history_stays() {
         let replica = Replica::new(State::new(HistoryLimits::default()));
-        let (mut thrift, begin, mut seq) = (Thrift::default(), Instant::now(), 0);
+        let (mut reclaimer, begin, mut seq) = (Reclaimer::default(), Instant::now(), 0);
         let mut apply = |txn: Txn| {
             seq += 1;
             let request = RequestId { session: 1, seq, oldest_open: seq };
             replica.apply(&Command::Txns { request, txns: [txn].into() });
         };
         (0..40).for_each(|n| apply(Txn::put(format!("k{n}"), vec![0; 1024 * 1024])));
-        assert!(!thrift.look(&replica, begin));
+        assert!(!reclaimer.check(&replica, begin));
         (0..40).for_each(|n| apply(Txn::delete(format!("k{n}"))));
-        assert!(!thrift.look(&replica, begin + LOOK / 2), "a moment after the last look");
-        assert!(thrift.look(&replica, begin + LOOK), "what was stored is gone");
+        assert!(!reclaimer.check(&replica, begin + CHECK_INTERVAL / 2), "a moment after the last look");
+        assert!(reclaimer.check(&replica, begin + CHECK_INTERVAL), "what was stored is gone");
         let told = replica.state().oldest_revision();
-        assert!(!thrift.look(&replica, begin + HISTORY_AGE / 2), "once is enough");
+        assert!(!reclaimer.check(&replica, begin + HISTORY_AGE / 2), "once is enough");
         assert_eq!(replica.state().oldest_revision(), told, "watches may still come back");
-        assert!(thrift.look(&replica, begin + HISTORY_AGE + LOOK), "so is its history");
+        assert!(reclaimer.check(&replica, begin + HISTORY_AGE + CHECK_INTERVAL), "so is its history");
         assert!(replica.state().history_bytes() <= HISTORY_BYTES_MIN);
         apply(Txn::put("small", "x"));
-        assert!(!thrift.look(&replica, begin + 3 * HISTORY_AGE));
+        assert!(!reclaimer.check(&replica, begin + 3 * HISTORY_AGE));
         let oldest = replica.state().oldest_revision();
         assert!(oldest < replica.state().revision(), "the last of it stays");
     }

@@ -1,4 +1,4 @@
-//! Numbers the proposals of one start of a server, so that each is applied at most once however often it is sent.
+//! Numbers a server's proposals since its start, so that each is applied at most once, however often it is sent.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use super::state::{RequestId, SESSION_WINDOW};
 
-/// Proposals of one server that may be on their way at once; more wait for a place, within their deadline.
+/// Maximum proposals of one server in flight. Further ones wait, within their deadline.
 const REQUESTS_MAX: usize = 1_024;
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ struct Numbers {
     open: BTreeSet<u64>,
 }
 
-/// A place among the open requests, with its name; given back when dropped, whatever became of the request.
+/// A slot among the open requests, with its request ID. Released on drop, whatever the outcome.
 #[derive(Debug)]
 pub struct Ticket<'a> {
     pub id: RequestId,
@@ -33,7 +33,7 @@ pub struct Ticket<'a> {
 }
 
 impl Requests {
-    /// `session` must be random: it names this start of the server for ever.
+    /// `session` must be random, because it permanently identifies this start of the server.
     pub fn new(session: u128) -> Requests {
         let places = Semaphore::new(REQUESTS_MAX);
         Requests { session, numbers: Mutex::default(), places, freed: Notify::new() }
@@ -43,7 +43,7 @@ impl Requests {
         // The semaphore is never closed.
         let place = self.places.acquire().await.ok();
         loop {
-            // Registered before looking, so that a place freed in between is not missed.
+            // Register before checking, so that a slot freed in between is not missed.
             let freed = self.freed.notified();
             if let Some(id) = self.number() {
                 return Ticket { id, requests: self, _place: place };
@@ -52,7 +52,7 @@ impl Requests {
         }
     }
 
-    /// `None` while an old request holds the window open: the answers behind it must all be kept.
+    /// `None` while an old open request has filled the window, because all later responses must be kept.
     fn number(&self) -> Option<RequestId> {
         let mut numbers = self.numbers.lock();
         let seq = numbers.last + 1;

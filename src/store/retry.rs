@@ -1,15 +1,15 @@
-//! Whether to ask the leader once more, and what to say when not: the same for writes, reads and changes of the group of servers.
-//! Pure: it asks nobody and reads no clock.
+//! Decides whether to retry a request to the leader, and which error to return otherwise. Shared by writes, reads and
+//! membership changes. Pure.
 
 use std::time::Duration;
 
 use super::StoreError;
 use super::network::{Refusal, TransportError};
 
-/// How long a server that leads may take for the first try. One without an answer is sent again, and applied once all the same.
+/// Timeout for the first attempt. An unanswered request is resent, and still applied only once.
 const FIRST_TRY: Duration = Duration::from_secs(1);
 
-/// Why a try did not bring what was asked for.
+/// Why an attempt failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Miss {
     #[error("no leader is known")]
@@ -18,36 +18,37 @@ pub enum Miss {
     Refused(#[from] Refusal),
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// This server leads, as far as it knows, and the time was over before the others agreed.
+    /// This server believes that it is the leader, but a quorum did not respond in time.
     #[error("the other servers did not answer in time")]
     Alone,
-    #[error("the leader answered something else than was asked")]
+    #[error("the leader sent an unexpected response")]
     WrongAnswer,
 }
 
-/// The tries of one request, until one of them ends it.
+/// The retry state of one request.
 #[derive(Debug)]
 pub struct Tries {
-    /// What to say in the end when a try may have done it without telling; `None` for what may be asked again at will.
+    /// The final error if an attempt may have succeeded without a response; `None` for idempotent requests.
     unknown: Option<StoreError>,
     undecided: bool,
     last: Miss,
-    /// What the next try may take, if there is as much left. A large write on a busy machine takes longer than the first, and would else never end.
-    patience: Duration,
+    /// The timeout of the next attempt. It grows, because a large write on a busy machine might otherwise never finish.
+    attempt_timeout: Duration,
 }
 
 impl Tries {
-    /// Of a read, or of a change that is no other when it is made twice.
+    /// For a read or an idempotent change.
     pub fn of_repeatable() -> Tries {
-        Tries { unknown: None, undecided: false, last: Miss::NoLeader, patience: FIRST_TRY }
+        Tries { unknown: None, undecided: false, last: Miss::NoLeader, attempt_timeout: FIRST_TRY }
     }
 
-    /// Of a write, whose client is told `unknown` when it may have been applied.
+    /// For a write, whose client gets `unknown` if it may have been applied.
     pub fn of_write(unknown: StoreError) -> Tries {
         Tries { unknown: Some(unknown), ..Tries::of_repeatable() }
     }
 
-    /// Before each try: `left` of the time, and why this server takes no part any more, if so. An error ends the request.
+    /// Call before each attempt, with the time `left` and the reason why this server has stopped, if any. An error ends
+    /// the request.
     pub fn again(&self, left: Duration, stopped: Option<StoreError>) -> Result<(), StoreError> {
         match stopped {
             Some(error) => Err(self.end(error)),
@@ -56,12 +57,12 @@ impl Tries {
         }
     }
 
-    /// How long the next try may wait for another server's answer, when so much time is `left`.
-    pub fn patience(&self, left: Duration) -> Duration {
-        self.patience.min(left)
+    /// The timeout of the next attempt, limited to the time `left`.
+    pub fn attempt_timeout(&self, left: Duration) -> Duration {
+        self.attempt_timeout.min(left)
     }
 
-    /// After a try that missed. An error ends the request.
+    /// Call after a failed attempt. An error ends the request.
     pub fn missed(&mut self, miss: Miss) -> Result<(), StoreError> {
         match miss {
             Miss::Refused(Refusal::Final(error)) => return Err(self.end(error)),
@@ -74,7 +75,7 @@ impl Tries {
             | Miss::WrongAnswer => self.undecided = true,
         }
         if matches!(miss, Miss::Transport(TransportError::Lost { .. })) {
-            self.patience = self.patience.saturating_mul(2);
+            self.attempt_timeout = self.attempt_timeout.saturating_mul(2);
         }
         self.last = miss;
         Ok(())
@@ -125,7 +126,7 @@ mod tests {
         for miss in [lost(), Refusal::Undecided.into(), Miss::Alone, Miss::WrongAnswer] {
             let mut tries = write();
             tries.missed(miss).unwrap();
-            // A later try that certainly did nothing takes nothing back.
+            // A later attempt that certainly had no effect does not resolve the uncertainty.
             tries.missed(unreachable()).unwrap();
             tries.again(LEFT, None).unwrap();
             assert_eq!(tries.again(Duration::ZERO, None), Err(UNKNOWN));
@@ -141,11 +142,11 @@ mod tests {
         let minute = 60 * LEFT;
         let mut given = Vec::new();
         for miss in [lost(), unreachable(), lost(), lost()] {
-            given.push(tries.patience(minute).as_secs());
+            given.push(tries.attempt_timeout(minute).as_secs());
             tries.missed(miss).unwrap();
         }
         assert_eq!(given, [1, 2, 2, 4]);
-        assert_eq!(tries.patience(LEFT), LEFT, "and never more than there is");
+        assert_eq!(tries.attempt_timeout(LEFT), LEFT, "and never more than there is");
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! How the log writes its entries, its vote and its positions: MessagePack, and behind it a checksum.
+//! The encoding of the log's entries, vote and positions: MessagePack followed by a checksum.
 //!
-//! The checksum is compared with each read from the disk. Earlier versions neither wrote one nor look at what is behind a value, so what they wrote
-//! has none, and they read what this one writes.
+//! The checksum is verified on every read from disk. Earlier versions write none and ignore trailing bytes, so the
+//! formats are compatible in both directions.
 
 use std::io;
 
@@ -9,16 +9,17 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-/// Of SHA-256, the first ones. Not a power of two: a length in which one bit is wrong must not take it for a part of the value.
+/// The length of the truncated SHA-256. Not a power of two, so that one flipped bit in a length cannot make it part of
+/// the value.
 const SUM_BYTES: usize = 11;
-/// For positions and votes.
+/// The initial capacity for positions and votes.
 const ROW_BYTES_MIN: usize = 128;
 
 pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
     encode_sized(value, 0)
 }
 
-/// The same for a value of about so many bytes: a buffer that has to grow copies them several times.
+/// Like [`encode`], with a size hint that avoids reallocations.
 pub fn encode_sized(value: &impl Serialize, bytes: usize) -> io::Result<Vec<u8>> {
     let mut row = Vec::with_capacity(ROW_BYTES_MIN.max(bytes + SUM_BYTES));
     rmp_serde::encode::write(&mut row, value).map_err(io::Error::other)?;
@@ -28,36 +29,35 @@ pub fn encode_sized(value: &impl Serialize, bytes: usize) -> io::Result<Vec<u8>>
 }
 
 /// # Errors
-/// It is not what was written.
+/// The row is damaged.
 pub fn decode<T: DeserializeOwned>(row: &[u8]) -> io::Result<T> {
     read(value_in(row)?)
 }
 
-/// The same for what no version has written without a checksum.
+/// Like [`decode`], for rows that always have a checksum.
 ///
 /// # Errors
-/// It is not what was written.
+/// The row is damaged.
 pub fn decode_summed<T: DeserializeOwned>(row: &[u8]) -> io::Result<T> {
     read(summed(row).ok_or_else(|| damaged("its checksum is wrong"))?)
 }
 
 fn read<T: DeserializeOwned>(value: &[u8]) -> io::Result<T> {
-    // As messages are read: another reader would have all that is read compiled anew.
     rmp_serde::from_slice(value).map_err(|error| damaged(&error.to_string()))
 }
 
-/// What is before the checksum, if that is right.
+/// The value, if a valid checksum follows it.
 fn summed(row: &[u8]) -> Option<&[u8]> {
     let (value, sum) = row.split_last_chunk::<SUM_BYTES>()?;
     (digest(&SHA256, value).as_ref()[..SUM_BYTES] == *sum).then_some(value)
 }
 
-/// What is before the checksum, if there is one.
+/// The value, with or without a checksum.
 fn value_in(row: &[u8]) -> io::Result<&[u8]> {
     if let Some(value) = summed(row) {
         return Ok(value);
     }
-    // An earlier version wrote it, and then nothing is behind the value.
+    // A row from an earlier version has nothing after the value.
     let mut rest = row;
     let skipped: Result<IgnoredAny, _> = rmp_serde::from_read(&mut rest);
     skipped.map_err(|error| damaged(&error.to_string()))?;

@@ -1,4 +1,4 @@
-//! What a server answers to its peers: Raft's own requests, and what is forwarded to the leader.
+//! Handles requests from peers: Raft's own, and those that are forwarded to the leader.
 
 use std::sync::{Arc, Weak};
 
@@ -15,9 +15,9 @@ use super::raft::Inner;
 use super::snapshot::SnapshotFile;
 use super::state::Response;
 
-const SILENT: &str = "this server has just started, and votes in a moment";
+const SILENT: &str = "this server has just started, and cannot vote yet";
 
-/// Does not keep the server alive: a transport may hold it for longer.
+/// Does not keep the server alive, because a transport may hold this for longer.
 pub struct Service {
     pub inner: Weak<Inner>,
 }
@@ -34,7 +34,7 @@ impl RaftService for Service {
         self.inner.upgrade().is_some_and(|inner| inner.is_member(name))
     }
 
-    /// A witness votes, and hands on the end of the log. It forwards nothing to whoever leads, and has no state to send.
+    /// A witness may vote and replicate its log. It may not forward requests to the leader or send a snapshot.
     fn objection(&self, name: &str, request: Option<&Bytes>) -> Option<String> {
         if !self.inner.upgrade()?.has_witness(name) {
             return None;
@@ -64,7 +64,7 @@ impl RaftService for Service {
                 }
                 Answer::Append(inner.raft.append_entries(rpc).await.map_err(|e| in_one_line(&e))?)
             }
-            // A vote that the leader itself has asked for takes nothing from it.
+            // An election that the leader itself requested cannot violate its lease.
             Request::Vote(rpc) if !rpc.leadership_transfer && !inner.has_vote() => return Err(SILENT.to_owned()),
             Request::PreVote(_) if !inner.has_vote() => return Err(SILENT.to_owned()),
             Request::Vote(rpc) => Answer::Vote(inner.raft.vote(rpc).await.map_err(|e| in_one_line(&e))?),
@@ -89,9 +89,9 @@ impl RaftService for Service {
             Request::ReadIndex => Answer::ReadIndex(inner.read_index_here().await),
             Request::Admin(admin) => Answer::Admin(inner.admin_here(admin).await),
             Request::SnapshotKept(meta) => {
-                // Whoever lost the answer to one that has come as a whole hears what has become of it.
+                // Wait for a running installation, so that a sender that lost the response learns the outcome.
                 let taken = timeout(KEPT_TIMEOUT, inner.snapshots.taking.lock()).await.map(drop);
-                taken.map_err(|_| "a snapshot is still being taken in".to_owned())?;
+                taken.map_err(|_| "a snapshot is still being installed".to_owned())?;
                 let snapshots = inner.snapshots.clone();
                 let kept = match inner.has_applied(&meta) {
                     true => Ok(HAS_ALL),
@@ -118,11 +118,11 @@ impl RaftService for Service {
         let inner = self.inner()?;
         let SnapshotHeader { vote, meta, from } = decode(&header)?;
         let (path, faults) = (inner.snapshots.temporary(), &inner.snapshots.faults);
-        // A witness is to know how far it is by then, which is in the header. Who has it all lets the leader know.
+        // A witness needs only the position, which is in the header. A server that has everything just reports that.
         let is_needed = !inner.is_witness() && !inner.has_applied(&meta);
         let came = match is_needed {
             false => tokio::io::copy(&mut body, &mut tokio::io::sink()).await.map(drop),
-            // What has come stays: the next try goes on from there.
+            // The received part is kept, and the next attempt resumes from there.
             true => faults.receive(&inner.snapshots.part(&meta), from, &mut body, &path).await,
         };
         let failed = |error: std::io::Error| {
@@ -135,7 +135,7 @@ impl RaftService for Service {
             if !is_needed {
                 return Ok(());
             }
-            // Before Raft has it, which ends where a snapshot is not what was announced.
+            // Verify it first, because Raft stops if a snapshot differs from its announcement.
             let (snapshots, whole) = (inner.snapshots.clone(), path.clone());
             let found = faults.blocking(move || snapshots.secure(&whole)).await??;
             match found == meta {
@@ -151,7 +151,7 @@ impl RaftService for Service {
             }
             Err(error) => Err(failed(error)),
         };
-        // It is still there when it was not whole, or older than what this server has.
+        // The file remains if it was incomplete, or older than this server's state.
         let _ = faults.blocking(move || std::fs::remove_file(path)).await;
         encode(&installed?)
     }

@@ -1,11 +1,15 @@
-//! Snapshots: the replicated state in one checksummed file, written beside and renamed into place, so that a file with the right
-//! name is whole or was damaged later. The newest two are kept: a damaged one falls back to the one before it, as long as
-//! the log still reaches back that far.
+//! Snapshots: the replicated state in one checksummed file.
 //!
-//! File: `PHXSNAP1`, then MessagePack values (header, then one for each key), then the SHA-256 of everything before it. `PHXSNAP2` if some values are
-//! encrypted, which earlier versions must not take for objects. `PHXPOSN1`: a witness's, which says how far it is and has no keys. Nobody may take
-//! that for an empty store.
-//! All functions block; the Raft glue calls them on blocking threads.
+//! A snapshot is written to a temporary file and renamed, so a file with the final name is complete unless it was
+//! damaged later. The newest two are kept. If the newest is damaged, the previous one is used, provided that the log
+//! reaches back to it.
+//!
+//! The file consists of `PHXSNAP1`, MessagePack values (a header, then one per key), and the SHA-256 of everything
+//! before it. The magic is `PHXSNAP2` if some values are encrypted, so that earlier versions do not read them as
+//! objects. It is `PHXPOSN1` for a witness's snapshot, which has only a position and must not be mistaken for an empty
+//! store.
+//!
+//! All functions block, and are called on blocking threads.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,7 +21,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use phalanx_sys::files::sync_directory;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::disk;
@@ -29,23 +32,24 @@ use super::types::{SnapshotMeta, log_index};
 use super::{KeyValue, Revision, ServerId};
 
 const MAGIC: &[u8; 8] = b"PHXSNAP1";
-/// Of one with encrypted values.
+/// The magic of a snapshot with encrypted values.
 const MAGIC_ENCRYPTED: &[u8; 8] = b"PHXSNAP2";
-/// Of a witness's.
+/// The magic of a witness's snapshot.
 const MAGIC_POSITION: &[u8; 8] = b"PHXPOSN1";
 const SNAPSHOTS_KEPT: usize = 2;
-/// What the file of one ends in that is being received.
+/// The extension of a snapshot that is being received.
 const PART: &str = "part";
-/// And of one that was set aside.
+/// The extension of a damaged snapshot that was set aside.
 const DAMAGED: &str = "damaged";
 const BUFFER_BYTES: usize = 256 * 1024;
-/// The disk is given so much at a time. The log is written meanwhile, and would have to wait for all of a large snapshot.
+/// A snapshot is synced in chunks of this size, so that log writes do not wait for all of it.
 const SYNC_BYTES: usize = 32 * 1024 * 1024;
-/// How often Raft counts as having asked for a snapshot that somebody needs.
+/// A request count that is high enough to force a snapshot.
 const NEEDED: u64 = 1 << 32;
-/// What a snapshot leaves free, for the log. Less than what is free when writes are refused: a small one helps then.
+/// The space that a snapshot leaves for the log. It is below the threshold for rejecting writes, so that a small
+/// snapshot can still free space then.
 const ROOM_BYTES_LEFT: u64 = 8 * 1024 * 1024;
-/// What a snapshot takes for each key, beside the key and its value, about.
+/// The approximate overhead per key in a snapshot.
 pub const KEY_OVERHEAD_BYTES: u64 = 64;
 
 /// A finished snapshot on disk.
@@ -70,26 +74,27 @@ struct Header {
 pub struct SnapshotDir {
     dir: Arc<Path>,
     current: Arc<Mutex<Option<SnapshotFile>>>,
-    /// The current one as it was read when the directory was opened, until somebody wants to know what is in it.
+    /// The current snapshot's contents as read at startup, kept until the first load.
     opened: Arc<Mutex<Option<(SnapshotFile, Image)>>>,
     temporaries: Arc<AtomicU64>,
-    /// How often Raft has asked for a snapshot since the newest.
+    /// How often Raft has requested a snapshot since the newest one.
     asked: Arc<AtomicU64>,
-    /// The current one has to be replaced.
+    /// The current snapshot is damaged and must be replaced.
     damaged: Arc<AtomicBool>,
-    /// Who is being sent one, and its last entry.
+    /// The servers that are being sent a snapshot, with its last entry.
     sent: Arc<Mutex<BTreeMap<ServerId, u64>>>,
-    /// Held while one is taken in that has come as a whole.
+    /// Held while a fully received snapshot is installed.
     pub taking: Arc<tokio::sync::Mutex<()>>,
-    /// The last entry of one that another server has and this disk has no room for, and what to do.
+    /// The last entry of a peer's snapshot for which this disk has no space, and advice for the operator.
     lacking: Arc<Mutex<Option<(u64, String)>>>,
-    /// The last one that came found no room, whatever the disk says of that.
+    /// The last incoming snapshot ran out of space, regardless of the reported free space.
     found_none: Arc<AtomicBool>,
     pub faults: StoreFaults,
 }
 
 impl SnapshotDir {
-    /// Find the newest whole snapshot; leftovers of interrupted writes are removed. Damaged ones stay until [`SnapshotDir::set_aside`].
+    /// Finds the newest intact snapshot, and removes the leftovers of interrupted writes. Damaged ones stay until
+    /// [`SnapshotDir::set_aside`].
     pub fn open(dir: &Path, faults: StoreFaults) -> io::Result<SnapshotDir> {
         fs::create_dir_all(dir)?;
         let snapshots = SnapshotDir {
@@ -127,8 +132,9 @@ impl SnapshotDir {
         Ok(snapshots)
     }
 
-    /// Gives all that are newer than the current one names under which nobody looks for them. Right after [`SnapshotDir::open`], by whoever can do without
-    /// them: what could not be read now may be whole at the next start.
+    /// Renames the snapshots that are newer than the current one, so that they are ignored. Call this right after
+    /// [`SnapshotDir::open`], and only if they are not needed: a file that is unreadable now may be readable at the
+    /// next start.
     pub fn set_aside(&self) -> io::Result<()> {
         let current = self.current().map(|file| file.path);
         for path in self.files()?.into_iter().filter(|path| Some(path) > current.as_ref()) {
@@ -142,63 +148,64 @@ impl SnapshotDir {
         self.current.lock().clone()
     }
 
-    /// What a snapshot holds. That of the one that was found when the directory was opened is here once, and is not read again.
+    /// Loads a snapshot. The first load of the one found at startup does not read it again.
     pub fn load(&self, path: &Path) -> io::Result<(SnapshotMeta, Image)> {
         let opened = self.opened.lock().take().filter(|(file, _)| file.path == path);
         opened.map_or_else(|| read(path), |(file, image)| Ok((file.meta, image)))
     }
 
-    /// Raft asks for a snapshot. One is wanted when it has asked `often` enough since the newest, or somebody needs it.
+    /// Counts a request from Raft. Returns true after `often` requests since the newest snapshot, or if one is needed.
     pub fn is_wanted(&self, often: u64) -> bool {
         self.asked.fetch_add(1, Ordering::Relaxed) + 1 >= often
     }
 
-    /// The next time that Raft asks for a snapshot, one is wanted.
+    /// Makes Raft's next request produce a snapshot.
     pub fn need(&self) {
         self.asked.store(NEEDED, Ordering::Relaxed);
     }
 
-    /// Looks whether a snapshot that could not be sent is damaged here, or gone: whoever needs it would never get it.
+    /// Checks whether a snapshot that could not be sent is damaged or missing, in which case its receiver would never
+    /// get it.
     pub fn doubt(&self, path: &Path) {
         if let Err(error) = check(path)
             && self.current().is_some_and(|current| current.path == path)
         {
-            tracing::error!(snapshot = %path.display(), %error, "a snapshot is damaged, and another one is made");
+            tracing::error!(snapshot = %path.display(), %error, "a snapshot is damaged; taking a new one");
             self.damaged.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether the current one was found to be damaged since this was last asked.
+    /// Whether the current snapshot was found damaged since the last call.
     pub fn was_damaged(&self) -> bool {
         self.damaged.swap(false, Ordering::Relaxed)
     }
 
-    /// A server is being sent a snapshot that ends with this entry.
+    /// Records that a server is being sent a snapshot that ends at `last`.
     pub fn note_sent(&self, to: ServerId, last: u64) {
         self.sent.lock().insert(to, last);
     }
 
-    /// It does not get that one.
+    /// Records that the transfer to a server has failed.
     pub fn note_lost(&self, to: ServerId) {
         self.sent.lock().remove(&to);
     }
 
-    /// Whether a server has yet to take a snapshot that it is being sent. `is_over` says whether one has everything up to an entry, or is of no
-    /// interest any more.
+    /// Whether any server has yet to install a snapshot that it is being sent. `is_over` reports whether a server has
+    /// everything up to an entry, or no longer matters.
     pub fn is_sent(&self, is_over: impl Fn(ServerId, u64) -> bool) -> bool {
         let mut sent = self.sent.lock();
         sent.retain(|to, last| !is_over(*to, *last));
         !sent.is_empty()
     }
 
-    /// Write a snapshot and make it the current one. On disk when it returns.
+    /// Durably writes a snapshot and makes it the current one.
     pub fn write(&self, meta: SnapshotMeta, image: &Image) -> io::Result<SnapshotFile> {
         let temporary = self.temporary();
         let written = self.faults.check_snapshot().and_then(|()| write_file(&temporary, &meta, image, &|_| Ok(())));
         self.finish(written.map(|()| meta), &temporary)
     }
 
-    /// Write down how far a witness is, as the current snapshot. On disk when it returns.
+    /// Durably writes a witness's position as the current snapshot.
     pub fn write_position(&self, meta: SnapshotMeta) -> io::Result<SnapshotFile> {
         let temporary = self.temporary();
         let (written, nothing) = (self.faults.check_snapshot(), Image::default());
@@ -206,45 +213,49 @@ impl SnapshotDir {
         self.finish(written.map(|()| meta), &temporary)
     }
 
-    /// Whether the disk takes a snapshot of about so many bytes. What cannot be asked is taken for room: the write itself will tell.
+    /// Whether the disk has space for a snapshot of about this size. True if that cannot be measured, in which case the
+    /// write itself may fail.
     pub fn has_room(&self, bytes: u64) -> bool {
         disk::free_bytes(&self.dir).is_none_or(|free| free >= bytes.saturating_add(ROOM_BYTES_LEFT))
     }
 
-    /// Notes why a snapshot was not received. Of a quota or a thin pool that is used up, nothing else may tell.
+    /// Records why a snapshot was not received. An exhausted quota or thin pool may show in no other way.
     pub fn note_failed(&self, error: &io::Error) {
         self.found_none.store(disk::is_full(error), Ordering::Relaxed);
     }
 
-    /// Whether the disk takes so many bytes more of a snapshot that another server has, and that ends with this entry. Once not, after one that found no
-    /// room: whoever sends it would begin anew at once, again and again, and so it pauses.
+    /// Whether the disk has space for `bytes` more of a peer's snapshot that ends at `last`. Returns false once after a
+    /// transfer ran out of space, so that the sender pauses instead of retrying at once.
     pub fn takes(&self, last: u64, bytes: u64) -> bool {
         let found_none = self.found_none.swap(false, Ordering::Relaxed);
         let takes = !found_none && self.faults.check_snapshot().is_ok() && self.has_room(bytes);
         let reason = || {
             let (mib, dir) = (bytes.div_ceil(1 << 20), self.dir.display());
-            format!("{dir} has no room for the {mib} MiB that this server lacks; make room there, and it catches up")
+            format!(
+                "{dir} has no space for the {mib} MiB that this server lacks; free space there so that it catches up"
+            )
         };
         let mut lacking = self.lacking.lock();
         let was_lacking = lacking.is_some();
         *lacking = (!takes).then(|| (last, reason()));
         if let Some((_, reason)) = lacking.as_ref().filter(|_| !was_lacking) {
-            tracing::warn!(reason, "this server stays behind the others");
+            tracing::warn!(reason, "this server cannot catch up with the others");
         }
         takes
     }
 
-    /// Why this server stays behind the others, if it has not applied by now what there was no room for.
+    /// Why this server cannot catch up, unless it has since applied what it had no space for.
     pub fn lacks_room(&self, applied: u64) -> Option<String> {
         self.lacking.lock().as_ref().filter(|(last, _)| *last > applied).map(|(_, reason)| reason.clone())
     }
 
-    /// A name for a file that is not whole, or not checked; hand it to [`SnapshotDir::adopt`]. It is nobody else's, and gone after a start.
+    /// A unique name for an incomplete or unverified file, to pass to [`SnapshotDir::adopt`]. Such files are removed at
+    /// startup.
     pub fn temporary(&self) -> PathBuf {
         self.dir.join(format!("{}.tmp", self.temporaries.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// The file to receive a snapshot into. What came of it before a connection broke off is there still, also after a start.
+    /// The file to receive a snapshot into. Partial data survives a disconnect and a restart.
     pub fn part(&self, meta: &SnapshotMeta) -> PathBuf {
         let (leader, index) =
             meta.last_log_id.map_or((None, 0), |last| (Some(*last.committed_leader_id()), last.index));
@@ -252,34 +263,34 @@ impl SnapshotDir {
         self.dir.join(format!("{index:020}-{term}-{server}.{PART}"))
     }
 
-    /// How much of a snapshot has come, in bytes. What came of others is removed: nobody goes on with that.
+    /// How many bytes of a snapshot were received. Removes partial files of other snapshots, which will not be resumed.
     pub fn kept(&self, meta: &SnapshotMeta) -> u64 {
         let wanted = self.part(meta);
         for other in self.ending(&[PART]).into_iter().filter(|path| *path != wanted) {
-            // Whatever stays is tried again with the next one.
+            // A failed removal is retried with the next snapshot.
             let _ = fs::remove_file(other);
         }
         fs::metadata(wanted).map_or(0, |file| file.len())
     }
 
-    /// The files whose names have one of these endings.
+    /// The files with one of these extensions.
     fn ending(&self, endings: &[&str]) -> Vec<PathBuf> {
         let entries = fs::read_dir(&*self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let ends_so = |path: &PathBuf| endings.iter().any(|ending| path.extension().is_some_and(|own| own == *ending));
         entries.filter(ends_so).collect()
     }
 
-    /// Check a received file, and have the disk keep it; gives what it is of. Before Raft has it: a failure there would end the server, and here it costs
-    /// one try.
+    /// Verifies and syncs a received file, and returns its metadata. This runs before Raft gets the file, because a
+    /// failure there would stop the server, while here it costs one retry.
     pub fn secure(&self, received: &Path) -> io::Result<SnapshotMeta> {
         let meta = check(received)?;
-        // Of a quota or a thin pool that is used up, nothing else may tell.
+        // An exhausted quota or thin pool may show only at this sync.
         self.faults.check_snapshot().and_then(|()| File::open(received)?.sync_all())?;
         Ok(meta)
     }
 
-    /// Read a received file that is [secure](SnapshotDir::secure), and make it the current snapshot. It is removed when it is not whole. `known` gives
-    /// what is in memory already and equal.
+    /// Reads a file that passed [`SnapshotDir::secure`] and makes it the current snapshot, or removes it if it is
+    /// damaged. `known` returns equal values that are already in memory.
     pub fn adopt(
         &self,
         temporary: &Path,
@@ -302,7 +313,7 @@ impl SnapshotDir {
             Ok(SnapshotFile { meta, path })
         });
         let Ok(snapshot) = renamed else {
-            // The first error is the one to tell; an unfinished file is also removed at the next start.
+            // Report the first error. An unfinished file is also removed at the next start.
             let _ = fs::remove_file(temporary);
             return renamed;
         };
@@ -311,9 +322,9 @@ impl SnapshotDir {
         if current.as_ref().is_none_or(|current| current.meta.last_log_id <= snapshot.meta.last_log_id) {
             *current = Some(snapshot.clone());
         }
-        // Nobody needs these now that there is a newer one, which is whole.
+        // A newer intact snapshot makes these obsolete.
         for other in self.ending(&[PART, DAMAGED]).into_iter().filter(|other| *other < snapshot.path) {
-            // Whatever stays is tried again with the next one.
+            // A failed removal is retried with the next snapshot.
             let _ = fs::remove_file(other);
         }
         let files = self.files()?;
@@ -337,7 +348,8 @@ impl SnapshotDir {
     }
 }
 
-/// Write a whole file, and have the disk keep it. `go_on` hears after each large piece about how many bytes are there, and may end it.
+/// Writes and syncs a snapshot file. `go_on` is called with the approximate bytes written after each large chunk, and
+/// can abort.
 pub fn write_file(
     path: &Path,
     meta: &SnapshotMeta,
@@ -354,7 +366,7 @@ fn write_as(
     image: &Image,
     go_on: &dyn Fn(u64) -> io::Result<()>,
 ) -> io::Result<()> {
-    // Behind the buffer, so that the checksum is of large pieces: what comes is of a few bytes.
+    // Hash below the buffer, so that the checksum is updated with large chunks rather than a few bytes at a time.
     let file = Hashing { inner: File::create(path)?, hash: Context::new(&SHA256) };
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
     out.write_all(magic)?;
@@ -383,12 +395,12 @@ fn write_as(
     inner.sync_all()
 }
 
-/// Check the whole file against its checksum, then read it.
+/// Verifies the file's checksum, then reads it.
 pub fn read(path: &Path) -> io::Result<(SnapshotMeta, Image)> {
     read_beside(path, |_| None)
 }
 
-/// The same beside a state that is there already: `known` gives what that has of a key if it is equal, so that it is not in memory twice.
+/// Like [`read`], but shares values with an existing state: `known` returns its copy of a key if that is equal.
 fn read_beside(path: &Path, known: impl Fn(&Packed) -> Option<Packed>) -> io::Result<(SnapshotMeta, Image)> {
     check(path)?;
     let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
@@ -404,7 +416,7 @@ fn read_beside(path: &Path, known: impl Fn(&Packed) -> Option<Packed>) -> io::Re
     Ok((meta, Image { revision, compacted, commands, sessions, kvs }))
 }
 
-/// Check the whole file against its checksum; gives what it is of.
+/// Verifies the file's checksum, and returns its metadata.
 fn check(path: &Path) -> io::Result<SnapshotMeta> {
     whole(path, &[MAGIC, MAGIC_ENCRYPTED])
 }
@@ -432,31 +444,14 @@ fn whole(path: &Path, magics: &[&[u8; 8]]) -> io::Result<SnapshotMeta> {
     let mut magic = [0; MAGIC.len()];
     file.read_exact(&mut magic)?;
     if !magics.iter().any(|known| **known == magic) {
-        return Err(damaged("it is no snapshot of this version"));
+        return Err(damaged("it is not a snapshot that this version can read"));
     }
     read_header(&mut file).map(|header| header.meta)
 }
 
-/// Leaves the file where the keys begin. The header is read as messages are, from memory: to read one from a file would be a quarter of a megabyte of
-/// program.
+/// Reads the header, and leaves the file at the first key.
 fn read_header(file: &mut BufReader<File>) -> io::Result<Header> {
-    let mut copying = Copying { file, copy: Vec::new() };
-    IgnoredAny::deserialize(&mut rmp_serde::Deserializer::new(&mut copying)).map_err(damaged)?;
-    rmp_serde::from_slice(&copying.copy).map_err(damaged)
-}
-
-/// Keeps what is read.
-struct Copying<'a> {
-    file: &'a mut BufReader<File>,
-    copy: Vec<u8>,
-}
-
-impl Read for Copying<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read(buffer)?;
-        self.copy.extend_from_slice(&buffer[..count]);
-        Ok(count)
-    }
+    rmp_serde::from_read(file).map_err(damaged)
 }
 
 fn damaged(error: impl std::fmt::Display) -> io::Error {

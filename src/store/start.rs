@@ -1,6 +1,7 @@
-//! Opening a server's directory: whose it is, in which format, and whether it is whole.
+//! Opens a server's directory, and checks its owner, format and integrity.
 //!
-//! A server that lost its store must never come back under its number: its empty log could vote for a leader without writes that were acknowledged.
+//! A server that lost its store must never return with the same ID, because with an empty log it could vote for a
+//! leader that lacks acknowledged writes.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,28 +27,30 @@ use super::snapshot::SnapshotDir;
 use super::types::log_index;
 use super::{HistoryLimits, ReplicatedStore, ServerId, StoreFaults, Witness, is_witness};
 
-/// The newest layout of the directory that this version reads: beside the log there is a journal, which may have what the log has not. So it is while its
-/// server runs, and after one that was killed. An orderly end leaves one of the layouts below.
+/// The newest directory format: the log has a journal, which may hold entries that the log does not. A directory has
+/// this format while its server runs, and after a crash. A clean shutdown leaves one of the formats below.
 pub const FORMAT: u32 = 4;
-/// That of a witness, whose log is closed.
+/// The format of a witness, whose log is encrypted.
 const WITNESS_FORMAT: u32 = 3;
-/// It may hold encrypted values.
+/// The format of a directory that may hold encrypted values.
 const ENCRYPTED_FORMAT: u32 = 2;
-/// What a directory has until then. Earlier versions read it, too.
+/// The initial format, which earlier versions can also read.
 const PLAIN_FORMAT: u32 = 1;
 
 const IDENTITY: &str = "identity.json";
-/// With so many bytes begins each file of redb. They are zeros until it is made.
+/// The length of redb's magic number, which is all zeros until the file is initialized.
 const REDB_MARK_BYTES: usize = 9;
 
 /// Entries between two snapshots.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
-/// How long a write or a linearizable read waits for an answer, through changes of the leader.
+/// Timeout for a write or a linearizable read, including leader changes.
 const REQUEST_DEADLINE_MS: u64 = 5_000;
 
-/// When a server without news from the leader starts an election. Followers wait for `max_ms`, and then ask for votes one after the other, with half of
-/// `min_ms` in between (`raft/succession`). Where all of them fail, Raft asks by itself after `max_ms` and a random time between `min_ms` and `max_ms`.
-/// Where leaders were replaced that had only been late, one that lives has more time (`raft/changes`).
+/// Raft's heartbeat interval and election timeouts.
+///
+/// When the leader is silent, followers wait for `max_ms`, and then start elections in turn, half of `min_ms` apart
+/// (`raft/succession`). If all fail, Raft starts one itself after `max_ms` plus a random time between `min_ms` and
+/// `max_ms`. After unnecessary leader changes, a live leader gets a longer timeout (`raft/changes`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ElectionTimings {
     pub heartbeat_ms: u64,
@@ -56,7 +59,7 @@ pub struct ElectionTimings {
 }
 
 impl Default for ElectionTimings {
-    /// For a local network: the next accepted write within half a second of the leader's death.
+    /// For a local network: writes resume within half a second of the leader's death.
     fn default() -> ElectionTimings {
         ElectionTimings { heartbeat_ms: 40, min_ms: 60, max_ms: 160 }
     }
@@ -64,31 +67,32 @@ impl Default for ElectionTimings {
 
 #[derive(Clone)]
 pub struct StoreConfig {
-    /// The cluster's name or id: a directory of another one is refused.
+    /// The cluster's name or ID. A directory of another cluster is rejected.
     pub cluster: String,
     pub server_id: ServerId,
     /// The node's name, by which the transport of others reaches it.
     pub name: String,
     /// `host:port`.
     pub addr: String,
-    /// Nobody else may use it.
+    /// The data directory, for this server's exclusive use.
     pub dir: PathBuf,
-    /// This server has been started before: others may count on its vote and its log, so an empty directory is a loss and no
-    /// beginning.
+    /// Whether this server has run before. Others may then rely on its vote and log, so an empty directory means data
+    /// loss rather than a first start.
     pub known: bool,
     pub timings: ElectionTimings,
-    /// For how long a server counts as leader after its quorum has answered: at most `max_ms` of every server's timings. `None`: its own.
+    /// How long a server counts as the leader after a quorum responded: at most the `max_ms` of every server. `None`
+    /// uses its own.
     pub leader_silence_ms: Option<u64>,
     pub transport: Arc<dyn RaftTransport>,
     pub history: HistoryLimits,
     /// Entries of the log between two snapshots.
     pub snapshot_entries: u64,
-    /// How long a write or a linearizable read waits for an answer, through changes of the leader.
+    /// Timeout for a write or a linearizable read, including leader changes.
     pub request_deadline: Duration,
     pub faults: StoreFaults,
-    /// What servers have and witnesses have not: these get the log closed with the first.
+    /// Keys that servers have and witnesses do not. The first encrypts the log that is sent to witnesses.
     pub log_keys: Vec<SecretKey>,
-    /// Where it counts.
+    /// The recorder for the store's metrics.
     pub figures: Metrics,
 }
 
@@ -120,13 +124,12 @@ impl StoreConfig {
         }
     }
 
-    /// [`ReplicatedStore::start`], which is compiled by whoever awaits it, with all of Raft behind it. Behind a function that is not `async` it is
-    /// compiled once, here, and as fast as the store is to be.
+    /// Calls [`ReplicatedStore::start`] and boxes the future.
     pub fn start(self) -> BoxFuture<'static, Result<ReplicatedStore, StartError>> {
         Box::pin(ReplicatedStore::start(self))
     }
 
-    /// The same for [`Witness::start`].
+    /// Calls [`Witness::start`] and boxes the future.
     pub fn start_witness(self) -> BoxFuture<'static, Result<Witness, StartError>> {
         Box::pin(Witness::start(self))
     }
@@ -143,15 +146,15 @@ pub enum StartError {
     NewerFormat { dir: String, found: u32 },
     #[error("{dir} is in use by another process; stop it first")]
     InUse { dir: String },
-    /// What is promised to a candidate and to the leader must hold for good (Raft, section 5.2 and 5.4): a server that comes back with an
-    /// older log or vote can make a majority for a state without writes that were acknowledged.
+    /// Votes and acknowledgments must be permanent (Raft, sections 5.2 and 5.4). A server that returns with an older
+    /// log or vote can form a quorum that lacks acknowledged writes.
     #[error(
-        "{dir} is damaged: {reason}; do not start this server with an empty directory or an older copy of it: together with others it could take back what was acknowledged"
+        "{dir} is damaged: {reason}; do not start this server with an empty directory or an older copy of it: the cluster could lose acknowledged writes"
     )]
     Damaged { dir: String, reason: String },
     #[error("cannot use {dir}: {source}")]
     Io { dir: String, source: io::Error },
-    /// Another user's, whom the system protects from this one.
+    /// The directory belongs to another user.
     #[error("{0}")]
     Foreign(String),
     #[error("the election timings are not usable: {0}")]
@@ -161,7 +164,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// The system does not let this process use a directory.
+    /// Converts an I/O error on the directory.
     fn io(dir: &Path) -> impl Fn(io::Error) -> StartError + Copy {
         move |source| match of_another_user("use", dir, &source) {
             Some(why) => StartError::Foreign(why),
@@ -170,19 +173,19 @@ impl StartError {
     }
 }
 
-/// Whose directory it is; the first file written there.
+/// The directory's owner and format. This is the first file that is written.
 #[derive(Serialize, Deserialize)]
 struct Identity {
     format: u32,
     cluster: String,
     server_id: ServerId,
-    /// While there is a journal: the format without it.
+    /// While there is a journal: the format to restore when it is removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     settled: Option<u32>,
 }
 
 impl Identity {
-    /// Without a journal.
+    /// An identity without a journal.
     fn new(cluster: &str, server_id: ServerId, is_encrypted: bool) -> Identity {
         let format = match is_encrypted {
             _ if is_witness(server_id) => WITNESS_FORMAT,
@@ -207,15 +210,15 @@ impl Identity {
     }
 }
 
-/// Check the directory and open what is in it. Blocking.
+/// Checks the directory and opens its contents. Blocking.
 pub fn open(config: &StoreConfig) -> Result<(LogStore, SnapshotDir), StartError> {
     let dir = || config.dir.display().to_string();
     let failed = StartError::io(&config.dir);
     let damaged = |reason| StartError::Damaged { dir: dir(), reason };
     fs::create_dir_all(&config.dir).map_err(failed)?;
-    // Log and snapshots have every Secret, and the keys that sign.
+    // The log and the snapshots contain every Secret and the signing keys.
     if let Err(error) = keep_private(&config.dir) {
-        tracing::warn!(dir = dir(), %error, "others on this machine may be able to read what is stored");
+        tracing::warn!(dir = dir(), %error, "other users of this machine may be able to read the store");
     }
     match fs::read(config.dir.join(IDENTITY)) {
         Ok(bytes) => {
@@ -238,26 +241,27 @@ pub fn open(config: &StoreConfig) -> Result<(LogStore, SnapshotDir), StartError>
         Err(error) => return Err(failed(error)),
     }
     let (log, snapshots) = config.figures.record(|| open_files(&config.dir, config.known, &config.faults))?;
-    // Whoever had the log until now may have changed it.
+    // The previous holder of the log's lock may have changed it.
     let mut identity = Identity::read(&config.dir).map_err(failed)?;
     if identity.format < FORMAT {
-        // An end that was broken off leaves one, of which redb has everything.
+        // An interrupted shutdown leaves a journal that is already merged into redb.
         log.leave_journal();
         if is_witness(identity.server_id) {
             identity.format = WITNESS_FORMAT;
         }
         (identity.settled, identity.format) = (Some(identity.format), FORMAT);
-        // In this order: the directory never says that there is one before there is.
+        // In this order, the identity file never announces a journal that does not exist.
         let made = config.faults.check_write().and_then(|()| journal::make(&config.dir));
         if let Err(error) = made.and_then(|()| identity.write(&config.dir)).and_then(|()| log.use_journal()) {
-            // A server starts on a full disk, too.
-            tracing::warn!(dir = dir(), %error, "writes take longer until the next start: there is no journal");
+            // A server must also start on a full disk.
+            tracing::warn!(dir = dir(), %error, "cannot create the journal; writes are slower until the next start");
         }
     }
     Ok((log, snapshots))
 }
 
-/// Open the log and the newest snapshot, and see that they fit. `known` as in [`StoreConfig`]. Blocking.
+/// Opens the log and the newest snapshot, and checks that they are consistent. For `known`, see [`StoreConfig`].
+/// Blocking.
 pub fn open_files(place: &Path, known: bool, faults: &StoreFaults) -> Result<(LogStore, SnapshotDir), StartError> {
     let dir = || place.display().to_string();
     let failed = StartError::io(place);
@@ -265,7 +269,7 @@ pub fn open_files(place: &Path, known: bool, faults: &StoreFaults) -> Result<(Lo
     match Identity::read(place).map(|identity| identity.format) {
         Ok(found) if found > FORMAT => return Err(StartError::NewerFormat { dir: dir(), found }),
         Ok(FORMAT) if !place.join(JOURNAL).exists() => return Err(damaged("the journal is missing".to_owned())),
-        // Whoever starts here has looked whose it is.
+        // The caller has already checked the identity.
         _ => {}
     }
     let log = place.join("log.redb");
@@ -273,7 +277,7 @@ pub fn open_files(place: &Path, known: bool, faults: &StoreFaults) -> Result<(Lo
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         found => found.map_or(0, |file| file.len()),
     };
-    // An empty file would become a new log, as a missing one.
+    // redb would initialize an empty file as a new log, as it does a missing one.
     if known && bytes == 0 {
         return Err(damaged("the log is missing".to_owned()));
     }
@@ -291,15 +295,15 @@ pub fn open_files(place: &Path, known: bool, faults: &StoreFaults) -> Result<(Lo
     log.grown_since(covered);
     if covered < purged {
         return Err(damaged(format!(
-            "no whole snapshot reaches entry {purged}, where the log begins (best: {covered})"
+            "no intact snapshot reaches entry {purged}, where the log begins (best: {covered})"
         )));
     }
     snapshots.set_aside().map_err(failed)?;
     Ok((log, snapshots))
 }
 
-/// Empties a log whose making was broken off, because there was no room or the process died: redb marks a file as its own last, and takes none without
-/// the mark. Nothing was ever kept in it. Blocking.
+/// Truncates a log whose creation was interrupted by a full disk or a crash. redb writes its magic number last and
+/// rejects a file without it, so such a file never held data. Blocking.
 fn clear_unmade(log: &Path) -> io::Result<()> {
     let file = match File::options().read(true).write(true).open(log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -309,7 +313,7 @@ fn clear_unmade(log: &Path) -> io::Result<()> {
         let mut mark = [0; REDB_MARK_BYTES];
         Ok::<_, io::Error>(file.read_at(&mut mark, 0)? > 0 && mark == [0; REDB_MARK_BYTES])
     };
-    // Whoever holds it is making it now.
+    // If it is locked, another process is creating it now.
     if is_unmade()? && file.try_lock().is_ok() {
         if is_unmade()? {
             file.set_len(0)?;
@@ -319,12 +323,12 @@ fn clear_unmade(log: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Write down whose directory it is, and whether there may be encrypted values in it. Blocking.
+/// Writes the identity file, including whether the directory may hold encrypted values. Blocking.
 pub fn write_identity(dir: &Path, cluster: &str, server_id: ServerId, is_encrypted: bool) -> io::Result<()> {
     Identity::new(cluster, server_id, is_encrypted).write(dir)
 }
 
-/// From now on there may be encrypted values in the directory, so that earlier versions refuse it. Blocking.
+/// Marks the directory as possibly holding encrypted values, so that earlier versions reject it. Blocking.
 pub fn expect_encrypted(dir: &Path) -> io::Result<()> {
     let mut identity = Identity::read(dir)?;
     let format = identity.settled();
@@ -335,11 +339,11 @@ pub fn expect_encrypted(dir: &Path) -> io::Result<()> {
     identity.write(dir)
 }
 
-/// Ends a log with which Raft did not start, and says why. Who opens a log reads its newest entries alone, and Raft does not tell damage further back
-/// from anything else: so all of it is read.
+/// Closes a log with which Raft failed to start, and returns the reason. It reads the whole log, because opening reads
+/// only the newest entries, and Raft does not distinguish older damage from other errors.
 pub async fn give_up(mut log: LogStore, dir: &Path, error: Cause) -> StartError {
     let read = log.entries_stream(..).await.try_for_each(|_| ready(Ok(()))).await;
-    // Where it cannot be written it may not be readable either, and is whole.
+    // A log that cannot be written may also be unreadable without being damaged.
     let damage = read.err().filter(|_| log.failure().is_none());
     close(&log, dir).await;
     match damage {
@@ -351,11 +355,11 @@ pub async fn give_up(mut log: LogStore, dir: &Path, error: Cause) -> StartError 
     }
 }
 
-/// Ends a log in order. Earlier versions read the directory again, unless the journal still has what the log has not.
+/// Closes a log cleanly. Earlier versions can then read the directory, unless the journal still has unmerged entries.
 pub async fn close(log: &LogStore, dir: &Path) {
     let dir = dir.to_owned();
     let settled = move || {
-        // This version takes the directory as it is.
+        // This version can still read the directory.
         if let Err(error) = settle(&dir) {
             tracing::warn!(%error, "earlier versions will not read the directory of the store");
         }
@@ -363,7 +367,7 @@ pub async fn close(log: &LogStore, dir: &Path) {
     log.close_after(settled).await;
 }
 
-/// Nobody needs the journal any more. Blocking.
+/// Removes the merged journal and restores the earlier format. Blocking.
 fn settle(dir: &Path) -> io::Result<()> {
     let mut identity = Identity::read(dir)?;
     let Some(format) = identity.settled.take() else { return Ok(()) };
@@ -387,7 +391,7 @@ mod tests {
         let config = StoreConfig::new("test", 1, "s1", "memory", place.path(), MemoryNetwork::new().transport(1));
         let (log, _) = open(&config).unwrap();
         close(&log, &config.dir).await;
-        // As after an end that was broken off in its last step.
+        // As after a shutdown that was interrupted in its last step.
         journal::make(&config.dir).unwrap();
 
         config.faults.disk_full(true);
@@ -396,7 +400,7 @@ mod tests {
         log.save_vote(&Vote::new(3, 2)).await.unwrap();
         log.kill().await;
 
-        // An earlier version would take the directory, and know nothing of a journal.
+        // An earlier version would accept the directory and ignore the journal.
         assert_eq!(Identity::read(&config.dir).unwrap().format, PLAIN_FORMAT);
         fs::remove_file(config.dir.join(JOURNAL)).unwrap();
         let mut log = LogStore::open(&config.dir.join("log.redb"), StoreFaults::default()).unwrap();
@@ -407,7 +411,7 @@ mod tests {
     #[tokio::test]
     async fn a_new_server_starts_whose_log_was_not_made_to_the_end() {
         let (place, faults) = (tempfile::tempdir().unwrap(), StoreFaults::default());
-        // As redb leaves it when it finds no room.
+        // As redb leaves it on a full disk.
         let mut unmade = vec![0; 100_000];
         unmade[REDB_MARK_BYTES..300].fill(3);
         fs::write(place.path().join("log.redb"), unmade).unwrap();
@@ -431,14 +435,14 @@ mod tests {
         log.purge(last).await.unwrap();
         log.close().await;
 
-        // Whatever name it has by then.
+        // Keep the file open, because it may be renamed.
         let (whole, file) = (fs::read(&path).unwrap(), File::options().write(true).open(&path).unwrap());
         file.write_all_at(b"torn", 0).unwrap();
         assert!(matches!(open_files(place.path(), true, &faults), Err(StartError::Damaged { .. })));
         file.write_all_at(&whole, 0).unwrap();
         let (log, snapshots) = loop {
             match open_files(place.path(), true, &faults) {
-                // By the start that has just failed.
+                // The start that just failed still holds the lock.
                 Err(StartError::InUse { .. }) => std::thread::yield_now(),
                 opened => break opened.unwrap(),
             }

@@ -3,16 +3,19 @@
 //! ```text
 //!            Command (from the Raft log)
 //!                 │
-//!   sessions ── seen? ──► the stored answer, nothing changes        exactly once through every change of leader
+//!   sessions ── seen? ──► the cached response, no change            exactly once, across leader changes
 //!                 │ no
 //!   keys ── compares ── operations ──► revision + 1 ──► history     (history is local, see below)
 //! ```
 //!
-//! Replicated: keys, revision, the compacted revision, sessions. They are what a snapshot holds, and what the answers depend on.
-//! Local: the history, which serves watches and reads at old revisions. No answer to a command depends on it, so each
-//! server bounds its own by count and bytes, and a server that started from a snapshot has none from before. A client
-//! that asks for what is gone here lists again, exactly as after a compaction.
-//! It must never read the clock, draw a random number, do I/O, or depend on the history in `apply`.
+//! The keys, the revision, the compacted revision and the sessions are replicated. Snapshots contain them, and
+//! responses depend on them.
+//!
+//! The history, which serves watches and reads at old revisions, is local. No response to a command depends on it, so
+//! each server bounds its own by count and bytes, and a server that started from a snapshot has none from before. A
+//! client that requests missing history lists again, as after a compaction.
+//!
+//! `apply` must never read the clock, draw a random number, do I/O, or depend on the history.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -28,32 +31,33 @@ use super::{
     WatchEventKind,
 };
 
-/// Clients (one per start of a server) whose recent answers are kept; the least recently used goes first. A retry lives for
-/// seconds, and so many servers do not start in that time.
+/// The number of clients (one per server start) whose recent responses are cached, with LRU eviction. A retry lasts
+/// seconds, and fewer servers start in that time.
 pub const SESSIONS_MAX: usize = 256;
 /// Unacknowledged requests of one client that are kept; a client never has more in flight.
 pub const SESSION_WINDOW: u64 = 4_096;
-/// Bytes of kept answers per client. Beyond it the oldest are dropped, and their retry is answered [`Response::Expired`].
+/// Bytes of cached responses per client. Beyond this the oldest are dropped, and their retry gets
+/// [`Response::Expired`].
 pub const SESSION_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// What one history event or one kept answer costs beside its key and values, about.
+/// The approximate overhead of a history event or a cached response.
 const RECORD_OVERHEAD_BYTES: usize = 192;
 
-/// What encoding adds to each operation and compare, at most.
+/// Upper bound of the encoding overhead per operation and compare.
 const OP_OVERHEAD_BYTES: usize = 32;
 
-/// Names one proposal for ever, so that sending it again through another leader cannot apply it twice.
+/// Permanently identifies a proposal, so that resending it through another leader cannot apply it twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestId {
     /// Random, drawn at each start of a server.
     pub session: u128,
     /// Counts the requests of the session, from 1.
     pub seq: u64,
-    /// The lowest `seq` that the client still waits for: the answers below it may be forgotten (Raft thesis 6.3).
+    /// The lowest `seq` that the client still waits for. Earlier responses may be discarded (Raft thesis 6.3).
     pub oldest_open: u64,
 }
 
-/// What the log carries. Servers of neighbouring versions apply it side by side: one more kind of command, or another outcome of one that is there,
-/// would end the old ones or leave them with another state. So neither may come before all members are known to understand it.
+/// The payload of a log entry. Servers of adjacent versions apply the same log, so a new command or a changed outcome
+/// would stop old servers or make their state diverge. Neither may be used before all members are known to support it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     Txns {
@@ -63,7 +67,7 @@ pub enum Command {
     Compact {
         upto: Revision,
     },
-    /// Another one, as a witness keeps it: see `closed`. It is applied nowhere.
+    /// An encrypted command, as a witness stores it (see `witness_log`). It is never applied.
     Closed {
         by: String,
         command: Bytes,
@@ -71,7 +75,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// What it takes when it is encoded, about.
+    /// The approximate encoded size.
     pub fn encoded_bytes(&self) -> usize {
         let of_op = |op: &Op| match op {
             Op::Put { key, value } => OP_OVERHEAD_BYTES + key.len() + value.len(),
@@ -94,13 +98,13 @@ impl Command {
     }
 }
 
-/// What applying an entry answers.
+/// The result of applying an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// An entry without a command: a new leader's first, or a change of members.
     Nothing,
     Txns(Vec<TxnResult>),
-    /// The request was seen before and its answer is forgotten: it was applied once, or never will be.
+    /// The request is a duplicate whose response was discarded. It was applied once, or never will be.
     Expired,
     Compacted(Result<(), StoreError>),
 }
@@ -119,10 +123,10 @@ impl Default for HistoryLimits {
     }
 }
 
-/// What one transaction made of a key.
+/// The change of one key by one transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Of version 0 and without a value if it was deleted.
+    /// Has version 0 and no value if the key was deleted.
     pub now: Packed,
     pub before: Option<Packed>,
 }
@@ -144,7 +148,7 @@ impl From<&Event> for WatchEvent {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Change {
     first: Event,
-    /// Mostly there are none, and these take no memory.
+    /// Usually empty, and then not allocated.
     others: Box<[Event]>,
 }
 
@@ -202,10 +206,10 @@ impl History {
     }
 }
 
-/// The answers that one client may still ask for again.
+/// The cached responses of one client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Everything below was answered and forgotten.
+    /// Responses below this sequence number were delivered and discarded.
     pub floor: u64,
     /// When it was last used, counted in commands.
     pub used: u64,
@@ -225,16 +229,16 @@ pub struct Image {
 }
 
 impl Image {
-    /// Whether there are values in it that only a key opens.
+    /// Whether it contains encrypted values.
     pub fn is_encrypted(&self) -> bool {
         self.kvs.iter().any(|kv| envelope::generation(kv.value()).is_some())
     }
 }
 
-/// How keys were when a copy was begun that have been written since.
+/// The previous values of keys that were written since a copy started.
 #[derive(Debug)]
 pub struct Past {
-    /// What [`Image::commands`] says of that copy.
+    /// The [`Image::commands`] of that copy.
     commands: u64,
     keys: BTreeMap<Box<[u8]>, Option<Packed>>,
 }
@@ -248,7 +252,7 @@ pub struct State {
     bytes: u64,
     sessions: BTreeMap<u128, Session>,
     history: History,
-    /// Of the copy that is being taken.
+    /// Set while a copy is being taken.
     past: Option<Past>,
 }
 
@@ -295,8 +299,8 @@ impl State {
         }
     }
 
-    /// Adds the next keys behind `last` to a copy, as they were when it was begun; at most so many. Whether it has all now; `None` when it never will:
-    /// another one was begun, or the state was replaced.
+    /// Adds a bounded number of keys after `last` to a copy, with their values from when it started. Returns whether it
+    /// is complete, or `None` if it never will be because another copy started or the state was replaced.
     pub fn copy_keys(&self, copy: &mut Image, last: &mut Option<Box<[u8]>>, count: usize) -> Option<bool> {
         let past = self.past.as_ref().filter(|past| past.commands == copy.commands)?;
         let behind: (Bound<&[u8]>, Bound<&[u8]>) =
@@ -325,7 +329,7 @@ impl State {
         Some(false)
     }
 
-    /// Ends a copy. What was kept for it takes a while to drop, so that is left to the caller.
+    /// Ends a copy. Returns the saved values, because dropping them is slow.
     pub fn end_copy(&mut self, commands: u64) -> Option<Past> {
         self.past.take_if(|past| past.commands == commands)
     }
@@ -362,14 +366,16 @@ impl State {
         self.history.bytes
     }
 
-    /// Forgets history up to and with `upto`, until no more than `bytes` of it are left. Here alone: no answer to a command depends on it.
+    /// Drops local history up to and including `upto`, until at most `bytes` remain. No response to a command depends
+    /// on it.
     pub fn forget(&mut self, upto: Revision, bytes: usize) {
         while self.history.first <= upto && self.history.bytes > bytes && self.history.drop_first() {}
         let count = self.history.changes.len();
         self.history.changes.shrink_to(count + count / 4);
     }
 
-    /// The changes from `from` on, oldest first. The caller has checked that `from` is behind [`State::oldest_revision`].
+    /// The changes starting at `from`, oldest first. The caller has checked that `from` is after
+    /// [`State::oldest_revision`].
     pub fn changes_since(&self, from: Revision) -> impl Iterator<Item = &Change> {
         self.history.since(from)
     }
@@ -378,12 +384,12 @@ impl State {
         self.keys.get(key.as_bytes()).map(|kept| &kept.0)
     }
 
-    /// What it has of this very state of a key: so that it is not in memory twice.
+    /// This state's copy of `kv`, if it is identical, so that the memory can be shared.
     pub fn same(&self, kv: &Packed) -> Option<Packed> {
         self.keys.get(kv.key()).map(|kept| &kept.0).filter(|present| *present == kv).cloned()
     }
 
-    /// All of them, in the order of their keys.
+    /// All keys, in order.
     pub fn all(&self) -> impl Iterator<Item = &Packed> {
         self.keys.iter().map(|kept| &kept.0)
     }
@@ -408,7 +414,7 @@ impl State {
             return Ok(page.result(revision));
         }
 
-        // What each key that changed since was before its first change: the present with these laid over it is the past.
+        // Overlay the present with the value that each key had before its first later change.
         let mut past: BTreeMap<&[u8], Option<&Packed>> = BTreeMap::new();
         for event in self.history.since(revision + 1).flat_map(Change::events) {
             let key = event.now.key();
@@ -430,12 +436,12 @@ impl State {
         Ok(page.result(revision))
     }
 
-    /// Apply one command. Every server applies the same commands in the same order and answers the same.
+    /// Applies one command. Every server applies the same commands in the same order, with the same results.
     pub fn apply(&mut self, command: &Command) -> Response {
         self.commands += 1;
         match command {
             Command::Compact { upto } => Response::Compacted(self.compact(*upto)),
-            // `machine` ends before that.
+            // `machine` stops before applying one.
             Command::Closed { .. } => Response::Nothing,
             Command::Txns { request, txns } => {
                 if let Some(answer) = self.seen(request) {
@@ -456,7 +462,7 @@ impl State {
         Ok(())
     }
 
-    /// The answer to an open request that was applied.
+    /// The cached response to an open request that was applied.
     pub fn answer(&self, request: &RequestId) -> Option<Response> {
         let answer = self.sessions.get(&request.session)?.answers.get(&request.seq)?;
         Some(Response::clone(answer))
@@ -484,7 +490,7 @@ impl State {
         session.floor = session.floor.max(floor);
         while let Some(oldest) = session.answers.first_entry() {
             let seq = *oldest.key();
-            // The newest stays, however large: somebody is about to read it.
+            // Keep the newest response however large it is, because it is about to be read.
             if seq >= session.floor && (session.bytes <= SESSION_BYTES_MAX || seq == request.seq) {
                 break;
             }
@@ -537,7 +543,7 @@ impl State {
         Event { now, before }
     }
 
-    /// `None` when it is not there.
+    /// Returns `None` if the key does not exist.
     fn delete(&mut self, key: &str, revision: Revision) -> Option<Event> {
         let ByKey(before) = self.keys.take(key.as_bytes())?;
         self.bytes -= before.size() as u64;
@@ -575,7 +581,7 @@ impl Page {
     }
 }
 
-/// Deterministic: it decides which answers are forgotten, on all servers alike.
+/// Must be deterministic, because it decides on every server which responses are discarded.
 fn response_bytes(response: &Response) -> usize {
     let kv = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
     let Response::Txns(results) = response else {

@@ -1,8 +1,9 @@
-//! The store's requests over phalanx-transport: asks to the path `store`, snapshots as streams to `store/snapshot`.
+//! Carries the store's requests over phalanx-transport: requests to the path `store`, and snapshots as streams to
+//! `store/snapshot`.
 //!
-//! It knows names of nodes and nothing of Raft. Who may take part is not decided here but by `allow` and by Raft's own list of its
-//! members, whichever knows a newcomer first: every node of a cluster has a certificate, and an agent's must not be enough to write
-//! the log of a server. What a member may ask is said by [`RaftService::objection`].
+//! This module knows node names, and nothing about Raft. A peer is accepted if `allow` or Raft's membership includes
+//! it, whichever learns of a new server first. A certificate is not enough, because an agent must not be able to write
+//! a server's log. [`RaftService::objection`] restricts what a member may request.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -21,7 +22,7 @@ use super::types::Peer;
 
 const PATH: &str = "store";
 const SNAPSHOT_PATH: &str = "store/snapshot";
-/// The answer to a snapshot is a vote or a line of text.
+/// Size limit for the response to a snapshot, which is a vote or a line of text.
 const SNAPSHOT_ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -36,18 +37,18 @@ impl Remote for StoreRequest {
 pub struct QuicTransport {
     transport: Transport,
     allow: Arc<dyn Fn(&str) -> bool + Send + Sync>,
-    /// Where peers were last said to be, so that the transport is told only of changes.
+    /// The last known address of each peer, so that only changes are passed to the transport.
     addresses: Mutex<HashMap<String, SocketAddr>>,
 }
 
 impl QuicTransport {
-    /// Only nodes of which `allow` says that they are servers, or that Raft knows as its members, are answered.
+    /// Serves only the nodes that `allow` accepts as servers, or that are Raft members.
     pub fn new(transport: Transport, allow: impl Fn(&str) -> bool + Send + Sync + 'static) -> Arc<QuicTransport> {
         Arc::new(QuicTransport { transport, allow: Arc::new(allow), addresses: Mutex::default() })
     }
 
-    /// Tell the transport where the peer is, and refuse at once when there is no connection: Raft asks again soon, and an
-    /// ask that waits for a dead server delays the election.
+    /// Passes the peer's address to the transport, and fails at once if there is no connection. Raft retries soon, and
+    /// waiting for a dead server would delay an election.
     fn connected(&self, peer: &Peer) -> Result<(), TransportError> {
         if let Ok(addr) = peer.addr.parse::<SocketAddr>()
             && self.addresses.lock().insert(peer.name.clone(), addr) != Some(addr)
@@ -82,12 +83,12 @@ impl RaftTransport for QuicTransport {
             let (service, allowed) = (answering.clone(), allow(&peer.node) || answering.is_member(&peer.node));
             async move {
                 if !allowed {
-                    return Err(format!("{} is no server of this cluster", peer.node));
+                    return Err(format!("{} is not a server of this cluster", peer.node));
                 }
                 if let Some(objection) = service.objection(&peer.node, Some(&request.0)) {
                     return Err(objection);
                 }
-                // The transport drops an ask whose asker is gone; what Raft has begun is to end.
+                // The transport cancels a request whose sender is gone, but Raft must finish what it has started.
                 let answer = tokio::spawn(async move { service.call(request.0).await }).await;
                 answer.map_err(|error| format!("the store failed: {error}"))?
             }
@@ -96,7 +97,7 @@ impl RaftTransport for QuicTransport {
         self.transport.serve_stream(SNAPSHOT_PATH, move |peer, header, send, recv| {
             let (service, allowed) = (service.clone(), allow(&peer.node) || service.is_member(&peer.node));
             async move {
-                // Dropped without an end, the stream is an error for whoever sent it.
+                // Dropping the stream without finishing it reports an error to the sender.
                 if allowed && service.objection(&peer.node, None).is_none() {
                     receive(&*service, header, send, recv).await;
                 }

@@ -1,4 +1,4 @@
-//! The types that openraft is instantiated with, and their short names within this folder.
+//! The types that openraft is instantiated with, and their aliases within this crate.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use openraft::{EntryPayload, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
 use super::ServerId;
-use super::raft_runtime::Patient;
+use super::raft_runtime::RaftRuntime;
 use super::state::{Command, Response};
 
 openraft::declare_raft_types!(
@@ -16,7 +16,7 @@ openraft::declare_raft_types!(
         R = Response,
         NodeId = ServerId,
         Node = Peer,
-        AsyncRuntime = Patient,
+        AsyncRuntime = RaftRuntime,
 );
 
 type LeaderId = <TypeConfig as RaftTypeConfig>::LeaderId;
@@ -28,10 +28,10 @@ pub type Entry = <TypeConfig as RaftTypeConfig>::Entry;
 pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, ServerId, Peer>;
 pub type SnapshotMeta = openraft::storage::SnapshotMeta<CommittedLeaderId, ServerId, Peer>;
 
-/// What an entry has beside its command: whose it is, and where it stands.
+/// The size of an entry without its command.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// Where a server is: what Raft's membership holds of it.
+/// A server's name and address, as stored in Raft's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub id: ServerId,
@@ -46,12 +46,12 @@ impl fmt::Display for Command {
                 write!(f, "{} transactions of request {:x}/{}", txns.len(), request.session, request.seq)
             }
             Command::Compact { upto } => write!(f, "compact up to {upto}"),
-            Command::Closed { by, .. } => write!(f, "what only {by} opens"),
+            Command::Closed { by, .. } => write!(f, "a command encrypted with the key {by}"),
         }
     }
 }
 
-/// What an entry takes when it is encoded, about.
+/// The approximate encoded size of an entry.
 pub fn encoded_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(command) => ENTRY_OVERHEAD_BYTES + command.encoded_bytes(),
@@ -59,7 +59,7 @@ pub fn encoded_bytes(entry: &Entry) -> usize {
     }
 }
 
-/// Whether this server is the only voter. Asked at each sign of life: `voter_ids` would copy all of them each time.
+/// Whether this server is the only voter. Called for each heartbeat, so it avoids `voter_ids`, which copies them all.
 pub fn votes_alone(membership: &StoredMembership, id: ServerId) -> bool {
     let mut voters = membership.membership().get_joint_config().iter().flatten().peekable();
     voters.peek().is_some() && voters.all(|voter| *voter == id)
@@ -69,7 +69,7 @@ pub fn log_index(id: Option<LogId>) -> Option<u64> {
     id.map(|id| id.index)
 }
 
-/// The same for who knows nothing of Raft: its term, its leader and its index, which compare as the ids do.
+/// A log ID without openraft types: term, leader and index, which compare like the ID.
 pub fn position(id: Option<LogId>) -> [u64; 3] {
     id.map_or([0; 3], |id| {
         let leader = id.committed_leader_id();

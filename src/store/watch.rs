@@ -1,10 +1,11 @@
 //! One server's copy of the state behind a lock, and the watchers that follow it.
 //!
-//! A watcher has no queue of its own: it is a cursor into the one history that the state keeps. So an event is stored once for all
-//! watchers, there is no gap and no duplicate by construction, and the bound of the history is the bound of every watcher:
-//! one that is slower than history is long ends with [`WatchError::Lagged`]. Applying only compares keys and wakes; it
-//! never waits for a watcher. A watcher with nothing to read costs nothing, however far the revision moves on.
-//! Called by the Raft glue (apply, install) and by every reader.
+//! A watcher has no queue. It is a cursor into the state's history, so each event is stored once for all watchers, with
+//! no gaps or duplicates. A watcher that falls out of the history ends with [`WatchError::Lagged`]. Applying a command
+//! only compares keys and wakes watchers, and never waits for one. An idle watcher costs nothing, however far the
+//! revision advances.
+//!
+//! Called by `machine` (apply, install) and by every reader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,19 +21,20 @@ use super::{KeyValue, Revision, StoreError, WatchBatch, WatchError, WatchEvent};
 /// Most events in one batch; a single larger transaction is still one batch.
 pub const WATCH_BATCH_EVENTS_MAX: usize = 1_024;
 
-/// Keys that are copied at a time; what is to be applied waits as long.
+/// Keys that are copied per lock acquisition. Applying entries waits for that long.
 const COPY_KEYS: usize = 1_024;
 
-/// Where one watcher stands. Changed only under the state's lock: by the watcher under a read lock, by apply under the write lock.
+/// One watcher's position. Changed only under the state's lock: by the watcher under a read lock, by apply under the
+/// write lock.
 #[derive(Debug)]
 struct Cursor {
     start: String,
     end: String,
     /// Events before it are not wanted.
     from: Revision,
-    /// The first revision that may hold events for this watcher which it has not taken; 0 when it has taken everything.
+    /// The first revision that may hold unread events for this watcher; 0 if it has read everything.
     pending: AtomicU64,
-    /// The history was replaced by a snapshot while the watcher stood at `pending`.
+    /// A snapshot replaced the history while the watcher was at `pending`.
     replaced: AtomicBool,
     wake: Notify,
 }
@@ -42,7 +44,7 @@ impl Cursor {
         self.meets((key, key))
     }
 
-    /// Whether it wants anything from the first to the last of these.
+    /// Whether the watched range overlaps the keys from `first` to `last`.
     fn meets(&self, (first, last): (&[u8], &[u8])) -> bool {
         last >= self.start.as_bytes() && (self.end.is_empty() || first < self.end.as_bytes())
     }
@@ -52,12 +54,12 @@ impl Cursor {
 #[derive(Debug)]
 pub struct Replica {
     state: RwLock<State>,
-    /// In an order that is the same each time, for simulations.
+    /// Ordered, so that simulations are deterministic.
     watchers: Mutex<BTreeMap<u64, Arc<Cursor>>>,
     watcher_ids: AtomicU64,
     closed: AtomicBool,
     is_abandoned: AtomicBool,
-    /// What opens the values of the state, which holds them as they are on disk.
+    /// Decrypts values, which the state holds as they are on disk.
     pub sealing: Sealing,
 }
 
@@ -73,13 +75,13 @@ impl Replica {
         })
     }
 
-    /// What is encrypted now, and the keys that this server has for it.
+    /// The current encryption record, with the keys that this server has for it.
     pub fn keys(&self) -> Arc<Keys> {
         let record = self.state.read().get(RECORD_KEY).map(KeyValue::from);
         self.sealing.keys(record.as_ref())
     }
 
-    /// Opens the values that are encrypted among these. Not to be called with the state locked.
+    /// Decrypts those of the values that are encrypted. Must not be called with the state locked.
     pub fn reveal<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) -> Result<(), StoreError> {
         let mut keys = None;
         for kv in kvs.into_iter().filter(|kv| envelope::generation(&kv.value).is_some()) {
@@ -88,12 +90,12 @@ impl Replica {
         Ok(())
     }
 
-    /// For reading; hold it briefly, applying waits for it.
+    /// Locks the state for reading. Hold the guard briefly, because it blocks applying.
     pub fn state(&self) -> RwLockReadGuard<'_, State> {
         self.state.read()
     }
 
-    /// Apply one command and wake the watchers of what it changed.
+    /// Applies one command and wakes the watchers of the changed keys.
     pub fn apply(&self, command: &Command) -> Response {
         let mut state = self.state.write();
         let before = state.revision();
@@ -101,7 +103,7 @@ impl Replica {
         let keys = || state.changes_since(before + 1).flat_map(Change::events).map(|event| event.now.key());
         if let (Some(first), Some(last)) = (keys().min(), keys().max()) {
             for cursor in self.watchers.lock().values() {
-                // What is written together is mostly of one kind, and most watchers are for others.
+                // A batch mostly changes one kind, and most watchers follow other kinds.
                 if cursor.pending.load(Ordering::Relaxed) != 0 || !cursor.meets((first, last)) {
                     continue;
                 }
@@ -115,17 +117,18 @@ impl Replica {
         response
     }
 
-    /// Forget history up to `upto` until no more than `bytes` are left. Watchers that still need it end. Answers with what is left.
+    /// Drops history up to `upto` until at most `bytes` remain, and returns the remaining size. Watchers that still
+    /// need it end.
     pub fn forget(&self, upto: Revision, bytes: usize) -> usize {
         let mut state = self.state.write();
         state.forget(upto, bytes);
         state.history_bytes()
     }
 
-    /// Replace everything by what a snapshot holds. Watchers that have not seen its revision end.
+    /// Replaces the state with a snapshot. Watchers that have not reached its revision end.
     pub fn install(&self, image: Image) {
         let limits = self.state.read().limits();
-        // Made before the state is locked, and the old one dropped after that: either takes long where much is stored.
+        // Build the new state before locking and drop the old one afterward, because both are slow for a large store.
         let new = State::from_image(image, limits);
         let mut state = self.state.write();
         let before = state.revision();
@@ -153,14 +156,15 @@ impl Replica {
         Copying { replica: self.clone(), commands: image.commands, image }
     }
 
-    /// End all watches: the server stops.
+    /// Ends all watches, because the server is stopping.
     pub fn close(&self) {
         let _state = self.state.write();
         self.closed.store(true, Ordering::Relaxed);
         self.watchers.lock().values().for_each(|cursor| cursor.wake.notify_one());
     }
 
-    /// Whoever applied to it has panicked: nothing more will be, and the last may be there in part.
+    /// Records that the applying task panicked. Nothing more will be applied, and the last command may be partly
+    /// applied.
     pub fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::SeqCst);
     }
@@ -193,7 +197,7 @@ impl Replica {
     }
 }
 
-/// A copy of the state that is being taken while others are applied to it. It is of the moment in which it was begun.
+/// An incremental copy of the state as of its start, taken while commands continue to be applied.
 #[derive(Debug)]
 pub struct Copying {
     replica: Arc<Replica>,
@@ -202,7 +206,7 @@ pub struct Copying {
 }
 
 impl Copying {
-    /// Takes all keys. `None` when a snapshot has replaced the state meanwhile.
+    /// Copies all keys. Returns `None` if a snapshot replaced the state in the meantime.
     pub fn finish(mut self) -> Option<Image> {
         let mut last = None;
         while !self.replica.state.read().copy_keys(&mut self.image, &mut last, COPY_KEYS)? {}
@@ -227,8 +231,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The next batch; waits for one. After an error the watch has ended and answers `None`. Cancel safe: a batch is
-    /// taken and returned in one step.
+    /// Waits for the next batch. After an error, the watch has ended and this returns `None`. Cancel safe.
     pub async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         loop {
             if self.ended {
@@ -245,7 +248,7 @@ impl Watch {
         }
     }
 
-    /// What is there already, without waiting.
+    /// The next batch, if one is available without waiting.
     pub fn try_next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         if self.ended {
             return None;
@@ -255,8 +258,8 @@ impl Watch {
         taken.transpose()
     }
 
-    /// Everything in the watched range up to this revision has been returned by [`Watch::next`]: what a bookmark may say.
-    /// It moves on with the store also while nothing in the range changes.
+    /// The revision up to which [`Watch::next`] has returned all events, for use in a bookmark. It advances with the
+    /// store even if nothing in the range changes.
     pub fn progress(&self) -> Revision {
         let state = self.replica.state();
         match self.cursor.pending.load(Ordering::Relaxed) {
@@ -269,14 +272,14 @@ impl Watch {
         let mut taken = self.take_closed()?;
         if let Some(WatchBatch { revision, events }) = &mut taken {
             let kvs = events.iter_mut().flat_map(|event| std::iter::once(&mut event.kv).chain(&mut event.prev));
-            // Whoever lists again is told which key is missing.
+            // The client then lists again, and gets the error that names the missing key.
             let lost = |_| WatchError::Compacted { wanted: *revision, oldest: *revision };
             self.replica.reveal(kvs).map_err(lost)?;
         }
         Ok(taken)
     }
 
-    /// With the values as they are stored.
+    /// The next batch, without decrypting its values.
     fn take_closed(&self) -> Result<Option<WatchBatch>, WatchError> {
         let state = self.replica.state();
         if self.replica.closed.load(Ordering::Relaxed) {

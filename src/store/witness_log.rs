@@ -1,10 +1,11 @@
-//! What a witness gets of the log: entries that it keeps and cannot read.
+//! Encrypts the log entries that a witness stores, so that it cannot read them.
 //!
 //! ```text
-//!   leader ── closes ──▶ witness ── hands on what a server lacks ──▶ server ── opens
+//!   leader ── encrypts ──▶ witness ── replicates what a server lacks ──▶ server ── decrypts
 //! ```
-//! Servers have keys for that which no witness has. Entries are closed on their way, so a server's own log has all of them open, and on a witness's disk
-//! are positions and members alone. Must never let a closed entry come into a server's log, nor send an open one once a witness has taken a closed one.
+//! Only servers have the keys. Entries are encrypted when they are sent, so a server's own log is not encrypted this
+//! way, and a witness can read only positions and membership. Must never put an encrypted entry into a server's log,
+//! nor send a plaintext entry once a witness has accepted an encrypted one.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,13 +18,13 @@ use super::network::{decode, encode};
 use super::state::Command;
 use super::types::{Entry, TypeConfig};
 
-/// What a closed entry is bound to, in the place of a key of the store.
+/// The authenticated data of an encrypted entry, in place of a store key. It is part of the stored format.
 const ABOUT: &str = "an entry of the log";
 
 /// One server's keys.
 #[derive(Debug, Default)]
 pub struct LogKeys {
-    /// The first one closes.
+    /// The first key encrypts.
     keys: RwLock<Vec<SecretKey>>,
     is_taken: AtomicBool,
 }
@@ -33,14 +34,14 @@ impl LogKeys {
         LogKeys { keys: RwLock::new(keys), is_taken: AtomicBool::new(false) }
     }
 
-    /// From now on these are the keys. None are no reason to forget those of before: a witness would get open entries again.
+    /// Replaces the keys. An empty list is ignored, because a witness would otherwise get plaintext again.
     pub fn hold(&self, keys: Vec<SecretKey>) {
         if !keys.is_empty() {
             *self.keys.write() = keys;
         }
     }
 
-    /// A witness has taken closed entries: none of an earlier version does.
+    /// Records that a witness accepted encrypted entries, which earlier versions never do.
     pub fn note_taken(&self) {
         self.is_taken.store(true, Ordering::Relaxed);
     }
@@ -50,7 +51,7 @@ impl LogKeys {
         self.is_taken.load(Ordering::Relaxed)
     }
 
-    /// The same request as a witness gets it. `None` without a key.
+    /// Encrypts a request for a witness. `None` if there is no key.
     pub fn close(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequest<TypeConfig>> {
         let key = self.keys.read().first().cloned()?;
         let by = key.id();
@@ -60,23 +61,24 @@ impl LogKeys {
             let payload = EntryPayload::Normal(Command::Closed { by: by.clone(), command });
             Some(Entry { log_id: entry.log_id, payload })
         };
-        // Whatever the store has can be closed.
+        // Every stored command can be encrypted.
         let entries = request.entries.iter().map(close).collect::<Option<Vec<Entry>>>()?;
         let (vote, prev_log_id, leader_commit) = (request.vote, request.prev_log_id, request.leader_commit);
         Some(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
     }
 
-    /// Opens what a witness hands on, but for the entries up to `applied`. It sends some of these, too, as it looks for what this server lacks. Raft takes
-    /// none that is applied here, and their keys may be gone.
+    /// Decrypts entries from a witness, except those up to `applied`. The witness sends some of those while probing
+    /// this server's log. Raft ignores them, and their keys may be gone.
     ///
     /// # Errors
-    /// This server does not have the key: it was off while the cluster changed its keys, and has to get these entries from a server.
+    /// This server lacks the key, because it was down during a key rotation. It must get these entries from a full
+    /// server.
     pub fn open(&self, entries: &mut [Entry], applied: u64) -> Result<(), String> {
         for entry in entries.iter_mut().filter(|entry| entry.log_id.index > applied) {
             let EntryPayload::Normal(Command::Closed { by, command }) = &entry.payload else { continue };
             let key = self.keys.read().iter().find(|key| key.id() == *by).cloned();
             let opened = key.and_then(|key| key.unseal(ABOUT, command));
-            let opened = opened.ok_or_else(|| format!("this server cannot open entries that were closed with {by}"))?;
+            let opened = opened.ok_or_else(|| format!("this server lacks the key {by} to decrypt the entries"))?;
             entry.payload = EntryPayload::Normal(decode(&opened)?);
         }
         Ok(())

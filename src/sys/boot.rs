@@ -1,6 +1,6 @@
-//! Which start of the machine this is: what lived before another one is gone, whatever files say.
+//! Identifies the current boot. Processes recorded during another boot no longer exist, whatever a file claims.
 
-/// The kernel's own name for it; empty where it does not say.
+/// The kernel's boot ID, or an empty string if it is unavailable.
 pub fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
 }

@@ -1,20 +1,21 @@
-//! Errors as people read them. An error keeps its source on its way up; the edge, where it is shown, logged or sent, puts it into words once.
+//! Formats errors for people. An error keeps its source as it propagates, and is formatted once, where it is shown,
+//! logged or sent.
 
 use std::error::Error;
 
-/// What went wrong below an error that says where: whatever a parser, the network or the system gave, or a text.
+/// The source of an error: a parser, network or system error, or a message.
 pub type Cause = Box<dyn Error + Send + Sync>;
 
-/// A chain that goes in circles must not hold us.
+/// Guards against a cyclic chain of sources.
 const DEPTH_MAX: usize = 16;
 
-/// The error and its causes in one line, each said once: `cannot write a.json: No space left on device`.
+/// Formats the error and its sources on one line, without repetition: `cannot write a.json: No space left on device`.
 pub fn in_one_line(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
     for cause in causes(error) {
         let cause = cause.to_string();
         let cause = cause.trim();
-        // Many errors repeat their cause in their own words.
+        // Many errors already include their source in their message.
         if !text.contains(cause) {
             text = format!("{text}: {cause}");
         }
@@ -22,7 +23,7 @@ pub fn in_one_line(error: &(dyn Error + 'static)) -> String {
     text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-/// What really went wrong, below all that wraps it.
+/// The innermost source of an error.
 pub fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     causes(error).last().unwrap_or(error)
 }

@@ -1,7 +1,6 @@
-//! Files that must be whole or absent: written beside their place, then renamed.
+//! Atomic file replacement: write a temporary file in the same directory, then rename it.
 //!
-//! Must name nothing else of this program, so that every part may use it. What a file needs after a power cut is said by
-//! [`Survives`], by the code that writes it.
+//! Must not depend on any other part of Phalanx. The caller chooses the durability with [`Survives`].
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,37 +12,36 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {verb} {}", path.display())]
 pub struct FileError {
-    /// "read", "write", "rename".
+    /// The failed operation, such as "read", "write" or "rename".
     pub verb: &'static str,
-    /// Which file.
+    /// The file's path.
     pub path: PathBuf,
-    /// Why.
+    /// The operating system's error.
     #[source]
     pub source: io::Error,
 }
 
-/// What a new content outlives, from the moment that [`replace`] returns.
+/// The failure that the new content survives once [`replace`] has returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Survives {
-    /// The death of the process. After a power cut the file may be old, empty or absent: for what is written anew by each start.
+    /// A process crash. After a power cut the file may be old, empty or absent. For files that every start rewrites.
     Process,
-    /// A power cut, too: the content and then the directory are flushed, which takes as long as the disk does.
+    /// A power cut as well. The file and then its directory are flushed, which waits for the disk.
     PowerCut,
 }
 
-/// Numbers the files beside, so that two threads never write one.
+/// Numbers the temporary files, so that two threads never write the same one.
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
-/// Replaces `path` with `bytes`, and makes the directories above it. A reader sees the old content or the new, never a part. The file
-/// gets `mode`, less what the umask takes, whatever the old one had. Nothing is left beside it after a failure;
-/// what a process leaves that is killed meanwhile, [`remove_unfinished`] removes.
+/// Replaces `path` with `bytes`, creating its parent directories. A reader sees the old or the new content, never a
+/// partial file. The file gets `mode` minus the umask, regardless of its previous mode. A failure leaves no temporary
+/// file; [`remove_unfinished`] removes those of a killed process.
 ///
 /// # Errors
-/// What the system says, with the file and what was tried. The old content is there still, unless only the directory could not be
-/// flushed.
+/// Any I/O error. The old content remains, unless only flushing the directory failed.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> Result<(), FileError> {
     let fail = |verb| move |source| FileError { verb, path: path.into(), source };
-    // A name alone lies in the working directory.
+    // A bare file name is relative to the working directory.
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(parent).map_err(fail("create the directory of"))?;
     let mut name = path.file_name().unwrap_or_default().to_os_string();
@@ -53,7 +51,7 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> Resu
         .map_err(fail("write"))
         .and_then(|()| fs::rename(&beside, path).map_err(fail("rename")));
     if replaced.is_err() {
-        // It may never have been made.
+        // The temporary file may not exist.
         let _ = fs::remove_file(&beside);
         return replaced;
     }
@@ -63,8 +61,8 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> Resu
     }
 }
 
-/// Removes what [`replace`] left beside the files in `directory` as its process was killed: nobody else ever would. For the start of whoever alone
-/// writes there, before he does. What cannot be removed stays.
+/// Removes the temporary files that [`replace`] left in `directory` when its process was killed. The directory's only
+/// writer calls this at startup, before writing. Errors are ignored.
 pub fn remove_unfinished(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_name().to_str().is_some_and(is_unfinished) {
@@ -73,7 +71,7 @@ pub fn remove_unfinished(directory: &Path) {
     }
 }
 
-/// Whether [`replace`] gives such names to what it has not finished.
+/// Whether `name` is that of a temporary file of [`replace`].
 fn is_unfinished(name: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let numbers = name.strip_suffix(".tmp").and_then(|name| name.rsplit_once('.')?.1.split_once('-'));
@@ -85,19 +83,20 @@ pub fn read_to_string(path: &Path) -> Result<String, FileError> {
     fs::read_to_string(path).map_err(|source| FileError { verb: "read", path: path.into(), source })
 }
 
-/// Whether anybody on this machine can read or change a file: then it is no place for a secret. One that is no file, as a pipe, is its maker's care.
+/// Whether every user of this machine can read or write a file, which makes it unfit for a secret. Only regular files
+/// are checked, not pipes.
 ///
 /// # Errors
-/// It is not there.
+/// The file does not exist.
 pub fn is_everybodys(path: &Path) -> io::Result<bool> {
     let found = fs::metadata(path)?;
     Ok(found.is_file() && found.permissions().mode() & 0o006 != 0)
 }
 
-/// Takes from everybody but its owner what they may do with a directory, so that no file in it needs a care of its own.
+/// Removes a directory's permissions for everyone but its owner, which protects all files in it.
 ///
 /// # Errors
-/// It is not there, or is somebody else's.
+/// The directory does not exist, or belongs to another user.
 pub fn keep_private(directory: &Path) -> io::Result<()> {
     let mode = fs::metadata(directory)?.permissions().mode();
     match mode & 0o077 {
@@ -106,17 +105,17 @@ pub fn keep_private(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes renames and removals in a directory outlive a power cut.
+/// Makes renames and deletions in a directory durable.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     match File::open(path).and_then(|directory| directory.sync_all()) {
-        // Some file systems cannot, and need not.
+        // Some file systems neither support nor need this.
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
         done => done,
     }
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> io::Result<()> {
-    // Of a process that was killed, and had this one's number.
+    // Left by a killed process that had the same PID.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(bytes)?;

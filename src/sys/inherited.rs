@@ -1,7 +1,7 @@
-//! Files that this process was started with, beside the three that every program has: nothing that it starts is to have them, too.
+//! Keeps inherited file descriptors, other than stdin, stdout and stderr, from leaking into child processes.
 //!
-//! Shells leave some open for what they start, such as the pipes of `2> >(tee log)`. Nodes would keep them open for as long as they run, and pods
-//! that are processes could read and write them. The call is our own, and so unsafe. Must never hold anything else that is unsafe.
+//! Shells leave some open, such as the pipes of `2> >(tee log)`. Nodes would hold them for as long as they run, and
+//! process pods could read and write them. This module calls libc directly, and must contain no other unsafe code.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -10,18 +10,19 @@ unsafe extern "C" {
     fn fcntl(file: c_int, command: c_int, ...) -> c_int;
 }
 
-/// Of Linux's `fcntl.h`.
+/// From Linux's `fcntl.h`.
 const F_SETFD: c_int = 2;
 const FD_CLOEXEC: c_int = 1;
-/// What every program is to have: its input, its output, and its complaints.
+/// The highest of stdin, stdout and stderr.
 const STANDARD_MAX: c_int = 2;
 
-/// Keeps all files that are open now from the programs that this process starts from now on. To be called before it opens any for them.
+/// Sets close-on-exec on every other open descriptor. Call this before opening any that a child should inherit.
 pub fn keep_files() {
     let Ok(open) = std::fs::read_dir("/proc/self/fd") else { return };
     let numbers = open.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     for number in numbers.filter(|number: &c_int| *number > STANDARD_MAX) {
-        // SAFETY: it takes three numbers and touches no memory. What has been closed meanwhile is an error without an effect.
+        // SAFETY: the call takes three integers and touches no memory. A descriptor that was closed in the meantime
+        // only causes an error.
         unsafe { fcntl(number, F_SETFD, FD_CLOEXEC) };
     }
 }

@@ -1,39 +1,40 @@
-//! What Landlock leaves to a program, as users write it:
+//! Parses the Landlock rules that users write:
 //!
 //! ```text
 //! read=/etc,/usr; exec=/usr/bin; write=/tmp,/data; bind=8080; connect=443,5432; scope=signals,abstract-sockets
 //! ```
-//! Each word restricts one thing to what follows it (`none`: to nothing), and what no word names stays as it was. What may be executed or
-//! written may be read as well. Pure. Pods say it in an annotation, and the runtime carries it out.
+//! Each keyword restricts one kind of access to the listed values (`none` allows nothing). Access without a keyword is
+//! not restricted. Executable and writable paths are also readable. Pure. Pods set the rules in an annotation, and the
+//! runtime enforces them.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// What is left to a program. `None`: all that it had.
+/// What a program may access. `None` means unrestricted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Landlock {
-    /// Files, and all that is below directories.
+    /// Readable files and directory trees.
     pub read: Option<Vec<PathBuf>>,
-    /// Programs that may be run, beside being read.
+    /// Paths that may be executed and read.
     pub exec: Option<Vec<PathBuf>>,
-    /// What may be changed, made and removed, beside being read.
+    /// Paths that may be modified, created, deleted and read.
     pub write: Option<Vec<PathBuf>>,
-    /// TCP ports to listen on; 0 is one that the kernel chooses.
+    /// TCP ports to listen on; 0 allows an ephemeral port.
     pub bind: Option<Vec<u16>>,
-    /// TCP ports to connect to, anywhere.
+    /// TCP ports to connect to, on any host.
     pub connect: Option<Vec<u16>>,
-    /// Signals reach only what the container's main process, or the command that was run in it, has started itself.
+    /// The container's main process, or an exec command, can signal only the processes that it started.
     pub own_signals: bool,
-    /// The same of abstract Unix sockets.
+    /// The same restriction for abstract Unix sockets.
     pub own_sockets: bool,
 }
 
 impl Landlock {
-    /// Reads the value of an annotation.
+    /// Parses the value of the annotation.
     ///
     /// # Errors
-    /// What is wrong with it, as a part of a sentence.
+    /// A sentence fragment that describes the problem.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut rules = Self::default();
         for clause in text.split(';').map(str::trim).filter(|clause| !clause.is_empty()) {
@@ -58,7 +59,9 @@ impl Landlock {
                     }
                 }
                 other => {
-                    return Err(format!("{other:?} is none of `read`, `exec`, `write`, `bind`, `connect` and `scope`"));
+                    return Err(format!(
+                        "{other:?} is not one of `read`, `exec`, `write`, `bind`, `connect` and `scope`"
+                    ));
                 }
             }
         }
@@ -76,18 +79,18 @@ fn restrict<T>(
     read: fn(&str) -> Result<T, String>,
 ) -> Result<(), String> {
     if field.is_some() {
-        return Err(format!("`{}` is there twice", word.trim()));
+        return Err(format!("`{}` is specified twice", word.trim()));
     }
     *field = Some(list.iter().map(|item| read(item)).collect::<Result<_, _>>()?);
     Ok(())
 }
 
 fn path(text: &str) -> Result<PathBuf, String> {
-    if text.starts_with('/') { Ok(text.into()) } else { Err(format!("{text:?} is no absolute path")) }
+    if text.starts_with('/') { Ok(text.into()) } else { Err(format!("{text:?} is not an absolute path")) }
 }
 
 fn port(text: &str) -> Result<u16, String> {
-    text.parse().map_err(|_| format!("{text:?} is no port"))
+    text.parse().map_err(|_| format!("{text:?} is not a port"))
 }
 
 #[cfg(test)]
@@ -115,12 +118,12 @@ mod tests {
             ("", "restricts nothing"),
             ("scope=none", "restricts nothing"),
             ("/tmp", "has no `=`"),
-            ("ro=/", "is none of"),
-            ("read=", "no absolute path"),
-            ("read=/a,b", "\"b\" is no absolute path"),
+            ("ro=/", "is not one of"),
+            ("read=", "not an absolute path"),
+            ("read=/a,b", "\"b\" is not an absolute path"),
             ("read=/a;read=/b", "twice"),
-            ("bind=80-90", "no port"),
-            ("connect=65536", "no port"),
+            ("bind=80-90", "not a port"),
+            ("connect=65536", "not a port"),
             ("scope=ptrace", "neither"),
         ] {
             assert!(Landlock::parse(text).is_err_and(|error| error.contains(why)), "{text:?}");

@@ -1,9 +1,9 @@
-//! What every layer asks of the machine that it runs on, said once: files that are replaced whole, whose ids there are,
-//! which start of it this is, what Landlock leaves to a program, errors in words, percent-coding, durations that people give, freed memory,
-//! whose files a process keeps to itself, the limit of open files, who goes first on a busy machine, how lists are sorted with little machine code,
-//! and where is kept what is counted.
+//! Operating system helpers and small utilities for every layer: atomic file replacement, user IDs, the boot ID,
+//! Landlock rules, error formatting, percent-encoding, bounded durations, allocator tuning, file descriptors, process
+//! priorities and the metrics recorder.
 //!
-//! The lowest crate: it must never know of nodes, pods or clusters, nor bring a dependency that takes time to build.
+//! This is the lowest crate. It must never refer to nodes, pods or clusters, nor add a dependency that is slow to
+//! build.
 #![deny(unsafe_code)]
 
 mod boot;

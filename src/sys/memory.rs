@@ -1,7 +1,7 @@
-//! Memory that this process has freed, for the rest of the machine.
+//! Returns freed memory to the operating system.
 //!
-//! glibc keeps what was freed between things that are still used, in a pool for each of many threads: after a busy hour most of what a process
-//! holds may be empty. The calls are our own, and so unsafe. Must never hold anything else that is unsafe.
+//! glibc keeps the free space between live allocations, in many per-thread arenas, so after a busy hour most of a
+//! process's memory may be unused. This module calls libc directly, and must contain no other unsafe code.
 #![allow(unsafe_code)]
 
 #[cfg(target_env = "gnu")]
@@ -13,26 +13,27 @@ unsafe extern "C" {
 /// `M_TRIM_THRESHOLD` and `M_MMAP_THRESHOLD` of glibc's `malloc.h`.
 #[cfg(target_env = "gnu")]
 const THRESHOLDS: [i32; 2] = [-1, -3];
-/// What is larger has pages of its own, and as much may lie free at the end of a pool. By itself glibc raises both to 32 and 64 MB for each pool,
-/// after whatever was large once.
+/// Larger allocations get their own mapping, and this much may stay free at the end of an arena. By default, one large
+/// allocation makes glibc raise the two thresholds to as much as 32 and 64 MB for each arena.
 #[cfg(target_env = "gnu")]
 const LARGE_BYTES: i32 = 256 * 1024;
 
-/// Has the process give back what it frees, for one that runs for months. To be called before there are threads.
+/// Configures the allocator of a long-running process to release freed memory. Call this before starting any thread.
 pub fn keep_little() {
     #[cfg(target_env = "gnu")]
     for threshold in THRESHOLDS {
-        // SAFETY: it takes two numbers, and no other thread looks at what it sets (mallopt(3): MT-Unsafe init).
+        // SAFETY: the call takes two integers, and no other thread reads the setting (mallopt(3): MT-Unsafe init).
         unsafe {
             mallopt(threshold, LARGE_BYTES);
         }
     }
 }
 
-/// Gives back what is free. Takes milliseconds, in which other threads may wait for memory: for when much was freed at once.
+/// Releases free memory now, for use after much was freed at once. Takes milliseconds, and may block allocations in
+/// other threads.
 pub fn give_back() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes a number, and locks what it looks at itself (malloc_trim(3): MT-Safe).
+    // SAFETY: the call takes one integer and does its own locking (malloc_trim(3): MT-Safe).
     unsafe {
         malloc_trim(0);
     }

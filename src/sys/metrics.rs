@@ -1,10 +1,11 @@
-//! What a member counts, in Prometheus' text format.
+//! A recorder for the `metrics` crate that renders one member's metrics in the Prometheus text format.
 //!
-//! Everybody records with the crate `metrics`, whose macros ask the current thread for a recorder. So who counts does it within
-//! [`Metrics::record`], or binds its counters there once and keeps them: they may then be used from any thread. Members that share a process
-//! have figures of their own.
+//! The macros of `metrics` use the current thread's recorder. Either record inside [`Metrics::record`], or create the
+//! handles there once and keep them; a handle works from any thread. Members that share a process have separate
+//! metrics.
 //!
-//! Never waits for who reads, and holds a bounded number of series: what would be one more is not kept, and that is counted.
+//! Recording never waits for a reader. The number of series is bounded: further series are dropped, and the drops are
+//! counted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::{self, Write};
@@ -18,19 +19,19 @@ use metrics::{
 /// The media type of [`Metrics::text`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Lines with a value that are kept; a histogram has one for each bucket and three more. The text stays below the 4 MiB that one message between
-/// nodes may have.
+/// Maximum number of sample lines. A histogram has one per bucket and three more. This keeps the text below the 4 MiB
+/// limit of a message between nodes.
 const LINES_MAX: usize = 16_000;
-/// Of one name: how much there is of requests, users decide, and the others need their place.
+/// Maximum per metric name. Users control how many request series exist, and must not crowd out the other metrics.
 const LINES_OF_NAME_MAX: usize = 4_500;
-/// What is not kept any more.
+/// The counter of dropped series.
 const REFUSED: &str = "phalanx_metrics_series_refused_total";
-/// Upper bounds of the buckets of what is measured in seconds. Dashboards of Kubernetes ask for 1, 5 and 30.
+/// Bucket bounds for durations in seconds. Kubernetes dashboards rely on 1, 5 and 30.
 const SECONDS: &[f64] = &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
-/// Of what is counted.
+/// Bucket bounds for counts.
 const NUMBERS: &[f64] = &[0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 256.0, 1_024.0];
 
-/// The figures of one member. Cheap to clone.
+/// The metrics of one member. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Metrics(Arc<Inner>);
 
@@ -44,9 +45,9 @@ struct Inner {
 struct Known {
     series: HashMap<Key, Series>,
     lines: usize,
-    /// How many of them each name has.
+    /// The number of lines per metric name.
     of_name: BTreeMap<String, usize>,
-    /// What a name means, for people.
+    /// The help text of each metric.
     help: BTreeMap<String, String>,
 }
 
@@ -60,19 +61,19 @@ enum Series {
 
 struct Buckets {
     bounds: &'static [f64],
-    /// One more than bounds: what lies above them all.
+    /// One more than there are bounds: the last is the `+Inf` bucket.
     counts: Vec<AtomicU64>,
     /// The bits of an `f64`.
     sum: AtomicU64,
 }
 
 impl Metrics {
-    /// Has the macros of `metrics` record here while `work` runs, on this thread alone.
+    /// Makes this the current thread's recorder while `work` runs.
     pub fn record<T>(&self, work: impl FnOnce() -> T) -> T {
         metrics::with_local_recorder(self, work)
     }
 
-    /// All of them.
+    /// Renders all metrics.
     pub fn text(&self) -> String {
         let (mut series, help) = {
             let known = self.read();
@@ -80,7 +81,7 @@ impl Metrics {
                 known.series.iter().map(|(key, series)| (key.clone(), series.clone())).collect();
             (series, known.help.clone())
         };
-        // By name first, as the format wants it.
+        // The format requires series to be grouped by name.
         series.sort_by(|(one, _), (other, _)| one.cmp(other));
         let (mut text, mut last) = (String::new(), None);
         for (key, series) in &series {
@@ -91,12 +92,13 @@ impl Metrics {
             }
             series.write(&mut text, name, &labels(key.labels()));
         }
-        head(&mut text, REFUSED, Some("Series that were not kept, since there are too many"), "counter");
+        head(&mut text, REFUSED, Some("Series that were dropped because the limit was reached"), "counter");
         let _ = writeln!(text, "{REFUSED} {}", self.0.refused.load(Ordering::Relaxed));
         text
     }
 
-    /// Drops all series of a name, for it is not this member any more that can tell them. Who has bound one counts where nobody reads.
+    /// Drops all series of a metric that this member no longer reports. Existing handles keep working, but are not
+    /// rendered.
     pub fn forget(&self, name: &str) {
         let mut known = self.write();
         let Some(lines) = known.of_name.remove(name) else { return };
@@ -110,7 +112,7 @@ impl Metrics {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Known> {
-        // Nothing panics half way through a change.
+        // No update can panic halfway, so a poisoned lock is safe to use.
         self.0.known.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -122,7 +124,7 @@ impl Metrics {
         self.write().help.entry(name.as_str().to_owned()).or_insert_with(|| help.to_string());
     }
 
-    /// The series of this key, made by `new` if there is none yet. `None` where no more are kept.
+    /// The series for `key`, created by `new` if necessary. `None` if the limit is reached.
     fn series(&self, key: &Key, new: impl FnOnce() -> Series) -> Option<Series> {
         if let Some(series) = self.read().series.get(key) {
             return Some(series.clone());
@@ -201,13 +203,13 @@ impl Series {
         }
     }
 
-    /// `labels`: with a comma behind each.
+    /// Each label in `labels` is followed by a comma.
     fn write(&self, text: &mut String, name: &str, labels: &str) {
         let braces = match labels.trim_end_matches(',') {
             "" => String::new(),
             labels => format!("{{{labels}}}"),
         };
-        // Writing to a text never fails.
+        // Writing to a `String` never fails.
         let _ = match self {
             Series::Counter(count) => writeln!(text, "{name}{braces} {}", count.load(Ordering::Relaxed)),
             Series::Gauge(bits) => writeln!(text, "{name}{braces} {}", f64::from_bits(bits.load(Ordering::Relaxed))),
@@ -234,7 +236,7 @@ impl Buckets {
 
 impl HistogramFn for Buckets {
     fn record(&self, value: f64) {
-        // Each bucket has its upper bound, too.
+        // A bucket includes its upper bound.
         let at = self.bounds.partition_point(|bound| *bound < value);
         self.counts[at].fetch_add(1, Ordering::Relaxed);
         GaugeFn::increment(&self.sum, value);
@@ -249,7 +251,7 @@ fn head(text: &mut String, name: &str, help: Option<&str>, kind: &str) {
     let _ = writeln!(text, "# TYPE {name} {kind}");
 }
 
-/// `name="value",` for each.
+/// Formats each label as `name="value",`.
 fn labels<'a>(labels: impl Iterator<Item = &'a Label>) -> String {
     let mut text = String::new();
     for label in labels {
@@ -258,7 +260,7 @@ fn labels<'a>(labels: impl Iterator<Item = &'a Label>) -> String {
     text
 }
 
-/// The value of a label, with its quotes. Whatever somebody has called something, it stays one value.
+/// Quotes and escapes a label value.
 pub fn quoted(value: &str) -> String {
     format!("\"{}\"", value.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n"))
 }
@@ -282,7 +284,7 @@ mod tests {
             metrics::histogram!("took_seconds", "of" => "x").record(99.0);
             metrics::counter!("asked_total", "who" => "e")
         });
-        // Once bound it counts from anywhere.
+        // A handle works from any thread.
         std::thread::spawn(move || bound.increment(3)).join().unwrap();
         let lines = lines(&figures);
         for line in [
@@ -322,7 +324,7 @@ mod tests {
                 metrics::counter!("many_total", "number" => number.to_string()).increment(1);
             }
             metrics::counter!("other_total").increment(1);
-            // Those that are there count on.
+            // Existing series keep counting.
             metrics::counter!("many_total", "number" => "0").increment(1);
         });
         let lines = lines(&figures);

@@ -1,6 +1,6 @@
-//! Percent-coding, as paths, queries and package URLs have it (RFC 3986, section 2.1).
+//! Percent-encoding for paths, queries and package URLs (RFC 3986, section 2.1).
 
-/// `%XX` for everything that a path or a query may not hold as it is.
+/// Encodes every byte except the unreserved characters as `%XX`.
 pub fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -12,13 +12,13 @@ pub fn encode(text: &str) -> String {
     out
 }
 
-/// `%41+b` as `A+b`; what is no valid escape stays as it is, and what is no UTF-8 becomes U+FFFD. A query writes a blank as `+`:
-/// see [`decode_query`].
+/// Decodes `%41+b` to `A+b`. An invalid escape is kept, and invalid UTF-8 becomes U+FFFD. For queries, see
+/// [`decode_query`].
 pub fn decode(text: &str) -> String {
     decode_bytes(text, false)
 }
 
-/// As [`decode`], with a blank for `+`.
+/// Like [`decode`], but also decodes `+` to a space.
 pub fn decode_query(text: &str) -> String {
     decode_bytes(text, true)
 }

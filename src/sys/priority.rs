@@ -1,35 +1,37 @@
-//! Who goes first on a busy machine: servers, agents and witnesses before all else, and what they run as it always was.
+//! Raises the CPU priority and lowers the OOM score of servers, agents and witnesses, but not of the programs that they
+//! run.
 //!
-//! Who waits for the processor says too late that it lives: then leaders change and nodes lose their leases for want of a moment's work. And where
-//! memory runs out, the kernel would end a node's agent before its best pods, which have their scores from the agent.
-//! A machine that refuses (only root may), or whose administrator has chosen something else, is left as it is.
+//! A process that waits for the CPU sends its heartbeats late, which causes elections and expired leases. And when
+//! memory runs out, the kernel would kill a node's agent before its Guaranteed pods. Nothing changes if the kernel
+//! refuses (only root is allowed), or if the administrator has set other values.
 //!
-//! Must never reach a pod: what runs one calls [`give_up`] first, or [`hold_pod`].
+//! Pods must never inherit these settings: the code that starts one first calls [`give_up`] or [`hold_pod`].
 
 use std::fs;
 
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process, setsid};
 
-/// Of `setpriority(2)`: some three times the share of a program that nobody has spoken for. More would cost the pods beside it dearly where a server
-/// has much to do.
+/// The value for `setpriority(2)`: about three times the default CPU share. More would starve the pods next to a busy
+/// server.
 const NICE: i32 = -5;
-/// What the kernel ends last, but for what it must not end at all: as a kubelet has it.
+/// The lowest OOM score that still allows the kernel to kill the process. The kubelet uses the same.
 const SCORE_OF_MEMBERS: i32 = -999;
-/// What holds a pod's containers goes after the best of them, which have -997. Also as a kubelet has it.
+/// The process that holds a pod's containers is killed after the best protected containers (-997), as with the kubelet.
 const SCORE_OF_HOLDERS: i32 = -998;
 
-/// Begins a session, for a process that is to live on without who started it. Not for one that a terminal must reach.
+/// Starts a new session, for a process that must outlive its parent. This detaches it from the terminal.
 pub fn begin_session() {
-    // Refused where it leads a group of processes already, which does no harm.
+    // Fails harmlessly if the process already leads a process group.
     let _ = setsid();
 }
 
-/// Has this process go first, with all of its threads, and those that it starts.
+/// Raises the priority of this process, including all current and future threads.
 pub fn take() {
     let me = getpid();
     if getpriority_process(Some(me)) == Ok(0) {
         set_nice(me, NICE);
-        // Where each session has the same share of the processor, whatever its programs are. One that others are in is theirs, too.
+        // With autogrouping, each session gets the same CPU share regardless of its nice values. Change that only for a
+        // session that this process leads.
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         if session(&stat) == Some(me.as_raw_nonzero().get()) {
             let _ = fs::write("/proc/self/autogroup", NICE.to_string());
@@ -40,7 +42,7 @@ pub fn take() {
     }
 }
 
-/// Has a process that was started by one of those that go first be like any other again.
+/// Restores the default priority of a process that inherited the raised one.
 pub fn give_up(process: Pid) {
     if getpriority_process(Some(process)).is_ok_and(|nice| nice < 0) {
         set_nice(process, 0);
@@ -50,20 +52,20 @@ pub fn give_up(process: Pid) {
     }
 }
 
-/// For this process, which holds the containers of a pod: they compute as any other, and it ends after them where memory runs out.
+/// For a process that holds a pod's containers: they get the default CPU priority, and the OOM killer picks them first.
 pub fn hold_pod() {
     give_up(getpid());
     set_score(getpid(), SCORE_OF_HOLDERS);
 }
 
-/// Of `/proc/<pid>/stat`: in a namespace of processes whoever leads the session may be nobody, which `getsid(2)` says as 0, and `rustix` takes for
-/// impossible.
+/// The session ID in `/proc/<pid>/stat`. In a PID namespace the leader may be invisible; `getsid(2)` then returns 0,
+/// which `rustix` assumes to be impossible.
 fn session(stat: &str) -> Option<i32> {
-    // Behind the name, which may have anything in it: state, parent, group, session.
+    // The command name may contain any character. It is followed by state, parent, group and session.
     stat.rsplit(')').next()?.split_whitespace().nth(3)?.parse().ok()
 }
 
-/// The kernel keeps it for each thread. New ones have it from who starts them.
+/// The nice value is per thread. A new thread inherits it from its creator.
 fn set_nice(process: Pid, nice: i32) {
     let threads = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero()));
     let threads = threads.into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -96,7 +98,7 @@ mod tests {
         (child, pid)
     }
 
-    /// Whether this user may have both: in a container even root may not.
+    /// Whether this user may change each of the two settings. In a container, even root may not.
     fn may() -> (bool, bool) {
         let (mut child, pid) = sleeper();
         let may = (setpriority_process(Some(pid), -1).is_ok(), fs::write(score_file(pid), "-1").is_ok());

@@ -1,13 +1,13 @@
-//! Seconds as people write them, as durations that can be added to any time.
+//! Converts user-supplied seconds to a duration that can safely be added to any time.
 //!
-//! Kubernetes' fields take every number of 64 bits, and `Instant + Duration` panics where the sum has no place. So each duration that
-//! comes from outside passes here before anything is added to it.
+//! Kubernetes fields accept any 64-bit number, and `Instant + Duration` panics on overflow. Every duration from outside
+//! must pass through here first.
 use std::time::Duration;
 
-/// As good as for ever, in seconds: a hundred years.
+/// A hundred years, which is effectively forever.
 const SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
 
-/// So many seconds; none for a negative number, [a hundred years](SECONDS_MAX) for a longer time.
+/// Converts seconds to a duration. A negative number becomes zero, and the maximum is a hundred years.
 pub fn seconds(given: impl TryInto<u64>) -> Duration {
     Duration::from_secs(given.try_into().unwrap_or(0).min(SECONDS_MAX))
 }

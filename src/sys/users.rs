@@ -1,5 +1,5 @@
-//! The user ids that this process can tell apart: all of its machine, or those of its user namespace (user_namespaces(7)). And what is said to a user
-//! who may not do something because it is another one's.
+//! The user IDs available to this process (see user_namespaces(7)), and the error message for a path that belongs to
+//! another user.
 
 use std::fs;
 use std::io::{Error, ErrorKind};
@@ -8,12 +8,12 @@ use std::path::Path;
 
 use rustix::process::geteuid;
 
-/// What to do about anything that is another user's.
+/// Advice for an operation on something that belongs to another user.
 pub const AS_ITS_USER: &str = "do it as that user, or as root";
-/// All user ids of a machine.
+/// The number of user IDs outside any user namespace.
 const IDS_OF_A_MACHINE: u64 = u32::MAX as u64;
 
-/// How many users there are for this process: all of its machine, or those that its user namespace has.
+/// The number of user IDs that are mapped in this process's user namespace.
 pub fn ids() -> u64 {
     let count = |map: &str| -> u64 {
         let text = fs::read_to_string(map).unwrap_or_default();
@@ -22,12 +22,12 @@ pub fn ids() -> u64 {
     count("/proc/self/uid_map").min(count("/proc/self/gid_map"))
 }
 
-/// Whether this process is in a user namespace: root there is an ordinary user of the machine.
+/// Whether this process is in a user namespace, whose root is an ordinary user on the host.
 pub fn is_rootless() -> bool {
     ids() < IDS_OF_A_MACHINE
 }
 
-/// Says that a path is another user's, if that is why this one may not `verb` it.
+/// Returns an explanation if the attempt to `verb` a path failed because it belongs to another user.
 pub fn of_another_user(verb: &str, path: &Path, error: &Error) -> Option<String> {
     let me = geteuid();
     if me.is_root() && !is_rootless() {
@@ -40,7 +40,7 @@ fn refused(me: u32, verb: &str, path: &Path, error: &Error) -> Option<String> {
     if error.kind() != ErrorKind::PermissionDenied {
         return None;
     }
-    // What is not there yet, or may not be looked at, lies in a directory that counts instead.
+    // If the path does not exist or is inaccessible, use its nearest accessible ancestor.
     let (found, owner) = path.ancestors().find_map(|path| Some((path, fs::metadata(path).ok()?.uid())))?;
     let it = if found == path { "it".to_owned() } else { path.display().to_string() };
     let found = found.display();

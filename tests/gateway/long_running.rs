@@ -132,7 +132,7 @@ async fn a_certificate_that_ends_is_refused_from_the_next_request_on() {
     clock.0.store(366 * 86_400, Ordering::SeqCst);
     let refused = client.get("/version").await;
     let said = refused.json()["message"].as_str().unwrap_or_default().to_owned();
-    assert!(refused.code == 401 && said.starts_with("your certificate ended on "), "{}", refused.text);
+    assert!(refused.code == 401 && said.starts_with("your certificate expired on "), "{}", refused.text);
     // Use the first gateway, whose clock is not offset.
     assert_eq!(server.client().await.post(&maps, &json!({"metadata": {"name": "m"}})).await.code, 201);
     assert_eq!(watch.next().await.unwrap()["object"]["metadata"]["name"], "m");

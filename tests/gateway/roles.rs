@@ -142,12 +142,16 @@ async fn who_has_a_namespace_sees_nothing_of_what_had_its_name_before() {
     let secrets = |at: u64| format!("/phalanx/v1/at/{at}/api/v1/namespaces/shop/secrets");
     until(&mut eve, &[], &secrets(made), 200).await;
     let refused = eve.get(&secrets(made - 1)).await;
-    assert!(refused.code == 403 && message(&refused).contains("its namespace was made later"), "{}", refused.text);
+    assert!(refused.code == 403 && message(&refused).contains("its namespace was created later"), "{}", refused.text);
     assert_eq!(admin.get(&secrets(made - 1)).await.code, 200);
 
     let mut node = server.connect(Some(&server.member("n2")), "http/1.1").await.unwrap();
     let refused = node.get(&format!("/phalanx/v1/at/{made}/api/v1/services")).await;
-    assert!(refused.code == 403 && message(&refused).ends_with("and not what was"), "{}", refused.text);
+    assert!(
+        refused.code == 403 && message(&refused).ends_with("cannot read the history of objects"),
+        "{}",
+        refused.text
+    );
     server.end().await;
 }
 

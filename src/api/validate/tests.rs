@@ -231,7 +231,7 @@ fn landlock_annotations_are_for_containers_and_stay() {
     let missing = problems(confined("typo", "write=/tmp"));
     assert_eq!(missing, [format!("{}: Invalid value: \"typo\": container not found", field("typo"))]);
     let bad = problems(confined(&name, "write=tmp"));
-    assert!(bad.len() == 1 && bad[0].contains("invalid Landlock rules: \"tmp\" is no absolute path"), "{bad:?}");
+    assert!(bad.len() == 1 && bad[0].contains("invalid Landlock rules: \"tmp\" is not an absolute path"), "{bad:?}");
     let change = |key: &str, value: Value| {
         let key = format!("landlock.phalanx.dev/{key}");
         problems_of_change(confined(&name, "write=/tmp"), |pod| pod["metadata"]["annotations"][key] = value)

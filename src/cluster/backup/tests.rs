@@ -57,7 +57,7 @@ async fn a_lost_cluster_begins_anew_from_a_backup_and_its_agents_follow() {
     };
     for (passphrase, name, why) in [
         (None, None, "specify --passphrase-file"),
-        (Some("Secret"), None, "the passphrase is not the one"),
+        (Some("Secret"), None, "the passphrase is wrong"),
         (Some("secret"), Some("w1"), "w1 was not a server of this cluster; its servers were n1"),
     ] {
         let error = restore(passphrase, name).await.expect_err("refused");

@@ -1,4 +1,4 @@
-//! What an APIService says of others' API, which kinds that has by its own discovery, and what is said of its availability. Pure.
+//! Parses an APIService and the discovery document of its server, and computes its `Available` condition. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,26 +11,26 @@ use crate::request::{NAMESPACE_SUBRESOURCES, Query, ResourceRequest, verb};
 use phalanx_api::{Kind, Object, Status, Subresource, meta};
 
 const AVAILABLE: &str = "Available";
-/// Parts of a path that say what is asked for: `namespaces`, its name, the resource, its name, the subresource.
+/// The path segments that authorization reads: `namespaces`, namespace, resource, name and subresource.
 const PARTS_JUDGED: usize = 5;
 
-/// A version of a group that others serve, behind a Service.
+/// A group version that an extension server serves behind a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
-    /// Of the APIService.
+    /// The name of the APIService.
     pub name: String,
     pub group: String,
     pub version: String,
     pub namespace: String,
     pub service: String,
     pub port: u16,
-    /// In base64; empty if it names none.
+    /// Base64; empty if unset.
     pub ca_bundle: String,
     pub takes_any_certificate: bool,
 }
 
 impl Remote {
-    /// `None` for what the cluster's own servers serve.
+    /// `None` for a local APIService, which the cluster serves itself.
     pub fn of(api_service: &Object) -> Option<Remote> {
         let spec = &api_service["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -49,27 +49,28 @@ impl Remote {
         })
     }
 
-    /// Where it lists its resources.
+    /// The path of its discovery document.
     pub fn path(&self) -> String {
         format!("/apis/{}/{}", self.group, self.version)
     }
 
-    /// As whom it must show itself.
+    /// The name for which its certificate must be valid.
     pub fn host(&self) -> String {
         format!("{}.{}.svc", self.service, self.namespace)
     }
 
-    /// What of a path is below the version; `None` for a path of somebody else.
+    /// The part of `path` below the version; `None` if the path belongs to another API.
     pub fn below<'a>(&self, path: &'a str) -> Option<&'a str> {
         let rest = path.strip_prefix(self.path().as_str())?;
         if rest.is_empty() { Some(rest) } else { rest.strip_prefix('/') }
     }
 
-    /// What a request asks for, by its path alone, as Kubernetes reads it: which resources there are is not known here. `rest`: of the path, below
-    /// the version. `like`: any kind.
+    /// Derives the request attributes from the path alone, as Kubernetes does, because the set of resources is not
+    /// known here. `rest` is the path below the version. `like` is any kind, used as a template.
     ///
     /// # Errors
-    /// 404 for a path that could be read in two ways, since rights are judged here and it is served there; 405 for a method that is none.
+    /// 404 for an ambiguous path, which might be authorized as one thing and served as another; 405 for an unknown
+    /// method.
     pub fn wanted(&self, method: &Method, rest: &str, query: &Query, like: &Kind) -> Result<ResourceRequest, Status> {
         let parts: Vec<String> = rest.trim_end_matches('/').split('/').map(percent::decode).collect();
         let misleads = |(at, part): (usize, &String)| {
@@ -81,7 +82,7 @@ impl Remote {
         }
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
         let (namespace, named) = match parts.as_slice() {
-            // Older forms of other requests, which no client sends any more.
+            // Legacy URL forms that clients no longer send.
             ["watch" | "proxy", ..] => return Err(Status::unknown_resource()),
             ["namespaces", namespace, below @ ..]
                 if !below.is_empty() && !NAMESPACE_SUBRESOURCES.contains(&below[0]) =>
@@ -102,8 +103,8 @@ impl Remote {
         })
     }
 
-    /// The kinds of an `APIResourceList`. `like`: any kind; of its fields nothing is served. A resource that is named by its subresources alone, as
-    /// those of `custom.metrics.k8s.io` are, has no verbs.
+    /// The kinds in an `APIResourceList`. `like` is any kind, used as a template; its schema is not served. A resource
+    /// that is listed only through subresources, as in `custom.metrics.k8s.io`, has no verbs.
     pub fn kinds(&self, list: &Value, like: &Kind) -> Vec<Arc<Kind>> {
         let words = |value: &Value| -> Vec<String> {
             value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
@@ -143,12 +144,13 @@ impl Remote {
     }
 }
 
-/// Why a connection failed, without which pod that was: any of them is asked, and a status that names another one each time would be written for ever.
+/// Strips the pod from a connection error. Pods are picked at random, so the status would otherwise change with every
+/// probe.
 pub fn cause(why: &str) -> &str {
     why.rsplit(": ").next().unwrap_or(why)
 }
 
-/// Why others' API cannot be used: Kubernetes' reason, and its words.
+/// Why an aggregated API is unavailable, with the reason and message of Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unavailable {
     pub reason: &'static str,
@@ -156,7 +158,7 @@ pub struct Unavailable {
 }
 
 impl Unavailable {
-    /// Its Service leads nowhere.
+    /// The Service is missing or has no endpoints.
     pub fn of_service(remote: &Remote, why: &Status) -> Unavailable {
         let (service, namespace) = (&remote.service, &remote.namespace);
         if why.http_code() == 404 {
@@ -166,14 +168,14 @@ impl Unavailable {
         Unavailable { reason: "MissingEndpoints", message: why.message.clone() }
     }
 
-    /// It does not say what it has.
+    /// The discovery request failed.
     pub fn of_discovery(remote: &Remote, why: &str) -> Unavailable {
         let message = format!("failing or missing response from https://{}{}: {why}", remote.host(), remote.path());
         Unavailable { reason: "FailedDiscoveryCheck", message }
     }
 }
 
-/// The APIService with what was found; `None` when it says so already.
+/// The APIService with an updated `Available` condition; `None` if it is unchanged.
 pub fn judged(api_service: &Object, found: Result<(), &Unavailable>, now: jiff::Timestamp) -> Option<Object> {
     let (status, reason, message) = match found {
         Ok(()) => ("True", "Passed", "all checks passed"),

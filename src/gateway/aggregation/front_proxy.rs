@@ -1,12 +1,12 @@
-//! As whom this cluster's servers show themselves to others' API servers, and how those know it: Kubernetes' front proxy.
+//! The front proxy certificate, with which this cluster's servers authenticate to extension API servers.
 //!
 //! ```text
-//! `/phalanx/front-proxy` in the store                       key and certificate of `front-proxy-client`, and the authority that gave them
-//! ConfigMap kube-system/extension-apiserver-authentication  the same authority, whom it may name, and by which headers
+//! `/phalanx/front-proxy` in the store                       key and certificate of `front-proxy-client`, and their CA
+//! ConfigMap kube-system/extension-apiserver-authentication  that CA, the allowed client names, and the user headers
 //! ```
-//! Who has that key is believed to be whoever he says, so it lies beside the objects, out of reach of the API: many may read a namespace's Secrets.
-//! The authority is its own, and its key is thrown away: a certificate of the cluster lets nobody speak for others. All servers share the identity;
-//! the first one makes it, when the cluster has published its own authority.
+//! The key can impersonate any user, so it is stored outside the API rather than in a Secret, which many may be able to
+//! read. It has its own CA, whose key is discarded, so no ordinary cluster certificate can act as a front proxy. All
+//! servers share the certificate. The first one creates it after the cluster has published its own CA.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -17,22 +17,22 @@ use phalanx_security::renewal::{Life, now_s, system_clock};
 use phalanx_security::{Authority, ClientIdentity, certificate_life, certificates};
 use phalanx_store::{Consistency, Revision, StoreError, Txn};
 
-/// Where the identity lies.
+/// The store key of the certificate.
 pub const KEY: &str = "/phalanx/front-proxy";
 const NAMESPACE: &str = "kube-system";
 const USER: &str = "front-proxy-client";
 const AUTHENTICATION: &str = "extension-apiserver-authentication";
-/// Where the cluster's own authority is published.
+/// The ConfigMap with the cluster's CA.
 const ROOT: &str = "kube-root-ca.crt";
-/// Part of a certificate's life after which another is made: half of the usual dice.
+/// Renew in the middle of the usual jitter range.
 const DICE: f64 = 0.5;
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
-/// Makes the identity, and says whom to believe, before there is anybody to ask: others' API servers read it when they start, which may be long
-/// before an APIService names them. False as long as the cluster has not published its own authority, which they are to know, too.
+/// Creates the certificate and publishes the ConfigMap before any APIService exists, because extension servers read it
+/// when they start. Returns false until the cluster has published its own CA, which the ConfigMap also contains.
 ///
 /// # Errors
-/// As [`identity`].
+/// See [`identity`].
 pub async fn announce(registry: &Registry) -> Result<bool, Status> {
     let root = registry.get_local(kind(registry, "configmaps")?, Some(NAMESPACE), ROOT).await;
     if found(root)?.is_none() {
@@ -41,12 +41,12 @@ pub async fn announce(registry: &Registry) -> Result<bool, Status> {
     identity(registry).await.map(|_| true)
 }
 
-/// The identity as it is stored.
+/// The stored form of the certificate.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     chain_pem: String,
     key_pem: String,
-    /// Who gave it, and who gave the one before, which servers may still use.
+    /// The current CA and the previous one, whose certificate some servers may still use.
     authorities_pem: String,
 }
 
@@ -55,7 +55,8 @@ impl Stored {
         ClientIdentity { chain_pem: self.chain_pem.clone(), key_pem: self.key_pem.clone() }
     }
 
-    /// Whether there is no need for another one yet. `root` is the cluster's own: its identity has an authority that may be as far ahead as itself.
+    /// Whether no renewal is needed yet. `root` is the cluster's root, which is used to detect a clock that was ahead,
+    /// because the front proxy's own CA may be just as far ahead.
     fn is_good(&self, root: Option<Life>, now_s: i64) -> bool {
         let identity = self.identity();
         let is_ahead = |life: Life| root.is_some_and(|root| life.is_ahead(root, now_s));
@@ -63,7 +64,7 @@ impl Stored {
     }
 }
 
-/// The identity, made or renewed if need be.
+/// Returns the front proxy certificate, creating or renewing it if necessary.
 ///
 /// # Errors
 /// When the store cannot be read or written.
@@ -79,13 +80,13 @@ pub async fn identity(registry: &Registry) -> Result<ClientIdentity, Status> {
     Ok(stored.identity())
 }
 
-/// The cluster's own authority as it is published, PEM; empty as long as it is not.
+/// The cluster's published CA bundle, PEM; empty until it is published.
 async fn roots(registry: &Registry) -> Result<String, Status> {
     let map = found(registry.get(kind(registry, "configmaps")?, Some(NAMESPACE), ROOT).await)?;
     Ok(map.and_then(|map| map["data"]["ca.crt"].as_str().map(str::to_owned)).unwrap_or_default())
 }
 
-/// That of the oldest root.
+/// The validity period of the oldest root.
 fn first_life(roots_pem: &str) -> Option<Life> {
     let roots = certificates(roots_pem).unwrap_or_default();
     roots.iter().filter_map(|root| certificate_life(root).ok()).min_by_key(|life| life.begins_s)
@@ -107,12 +108,12 @@ fn found(object: Result<Object, Status>) -> Result<Option<Object>, Status> {
     }
 }
 
-/// Makes another identity, and its authority beside the one before. `revision`: that of what is stored now.
+/// Creates a new certificate and CA, and keeps the previous CA. `revision` is that of the stored value.
 async fn make(registry: &Registry, revision: Option<Revision>, old: Option<Stored>) -> Result<Stored, Status> {
     let authority = Authority::create("front-proxy").map_err(Status::internal)?;
     let ClientIdentity { chain_pem, key_pem } = authority.issue_client(USER, &[]).map_err(Status::internal)?;
     let before = old.map(|stored| stored.authorities_pem).unwrap_or_default();
-    // The newest one is first; of those before it, one is enough.
+    // The newest CA comes first, and one previous CA is enough.
     let end = before.find(CERTIFICATE_END).map_or(0, |at| at + CERTIFICATE_END.len());
     let authorities_pem = format!("{}{}", authority.cert_pem(), &before[..end]);
     let stored = Stored { chain_pem, key_pem, authorities_pem };
@@ -130,7 +131,7 @@ async fn make(registry: &Registry, revision: Option<Revision>, old: Option<Store
     theirs.ok_or_else(|| Status::internal(format!("{KEY} is damaged")))
 }
 
-/// Tells others' API servers whom they may believe.
+/// Publishes the ConfigMap that extension servers read.
 async fn publish(registry: &Registry, authorities: &str, roots: &str) -> Result<(), Status> {
     let maps = kind(registry, "configmaps")?;
     let known = found(registry.get(maps, Some(NAMESPACE), AUTHENTICATION).await)?;
@@ -159,7 +160,7 @@ async fn publish(registry: &Registry, authorities: &str, roots: &str) -> Result<
         }
     };
     match written {
-        // Another server writes the same.
+        // A conflict means that another server is writing the same content.
         Err(status) if status.http_code() != 409 => Err(status),
         _ => Ok(()),
     }
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_of_a_clock_that_was_ahead_is_made_anew_once_that_is_right() {
+    fn an_identity_from_a_clock_that_was_ahead_is_replaced_once_it_is_corrected() {
         let authority = |clock_s: u64| {
             let clock: Clock = Arc::new(Stopped(clock_s));
             (Authority::create_by_clock("t", clock.clone()).expect("an authority"), now_s(&clock))
@@ -197,7 +198,7 @@ mod tests {
         let (cluster, right_s) = authority(NOW_S);
         let root = first_life(cluster.cert_pem());
         assert_eq!(root, Some(cluster.life()));
-        // By a time zone, and by more than the identity's own authority begins before it.
+        // Ahead by a time zone, and by more than the front proxy's CA is backdated.
         for ahead_s in [14 * 3_600, 400 * DAY_S] {
             let (own, ahead_s) = authority(NOW_S + ahead_s);
             let ClientIdentity { chain_pem, key_pem } = own.issue_client(USER, &[]).expect("a client");

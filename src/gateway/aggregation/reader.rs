@@ -1,7 +1,7 @@
-//! Reads metrics from API servers of others, for the cluster's own autoscalers.
+//! Reads metrics from extension API servers for the cluster's autoscalers.
 //!
-//! As whom Kubernetes' controller asks: an account for which the adapters' own charts bring rights. Everything is bounded by [`DEADLINE`], so that an
-//! adapter that hangs keeps no autoscaler from its other metrics.
+//! Requests use the service account of the Kubernetes autoscaler, to which the adapters' charts grant permissions. Each
+//! is bounded by [`DEADLINE`], so that a hanging adapter does not keep an autoscaler from its other metrics.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,14 +23,14 @@ use super::{DISCOVERY_DEADLINE, DOCUMENT_BYTES_MAX, connector, front_proxy, get}
 use crate::user::User;
 use crate::{Identity, NodeAccess, request};
 
-/// How long one answer may take in all.
+/// Timeout for one query.
 const DEADLINE: Duration = Duration::from_secs(4);
-/// For how long this server's identity is taken as it was read.
+/// How long the front proxy certificate is cached.
 const IDENTITY_AGE: Duration = Duration::from_secs(60);
 const NAMESPACE: &str = "kube-system";
 const ACCOUNT: &str = "horizontal-pod-autoscaler";
 
-/// See the module.
+/// Reads custom and external metrics from extension API servers.
 pub struct MetricsReader {
     registry: Registry,
     access: Arc<dyn NodeAccess>,
@@ -42,12 +42,12 @@ impl MetricsReader {
         MetricsReader { registry, access, identity: Mutex::default() }
     }
 
-    /// How autoscalers ask through it. Connections live on `runtime`, and not on the thread of an actor.
+    /// The handle that autoscalers use. Connections run on `runtime` rather than on an actor's thread.
     pub fn adapters(self: &Arc<Self>, runtime: &Handle) -> Adapters {
         let (reader, runtime) = (Arc::clone(self), runtime.clone());
         Arc::new(move |question: Question| -> BoxFuture<'static, Answer> {
             let reader = Arc::clone(&reader);
-            // Ends with who asks.
+            // The task is aborted if the caller gives up.
             let asked = AbortOnDropHandle::new(runtime.spawn(async move { reader.read(&question).await }));
             Box::pin(async move { asked.await.unwrap_or_else(|error| Err(error.to_string())) })
         })
@@ -55,7 +55,7 @@ impl MetricsReader {
 
     async fn read(&self, question: &Question) -> Answer {
         let answer = tokio::time::timeout(DEADLINE, self.ask(question)).await;
-        answer.unwrap_or_else(|_| Err("it does not answer in time".to_owned()))
+        answer.unwrap_or_else(|_| Err("the request timed out".to_owned()))
     }
 
     async fn ask(&self, question: &Question) -> Answer {
@@ -70,10 +70,10 @@ impl MetricsReader {
         let answer = answer.map_err(|why| why.message)?;
         let code = answer.status();
         let body = request::body_within(answer.into_body(), DOCUMENT_BYTES_MAX, DISCOVERY_DEADLINE).await;
-        told(code, &body.map_err(|status| status.message)?)
+        parse_response(code, &body.map_err(|status| status.message)?)
     }
 
-    /// Who serves the first of the versions that anybody serves.
+    /// The server for the first of the query's API versions that has an APIService.
     async fn remote(&self, question: &Question) -> Result<Option<Remote>, Status> {
         let kinds = self.registry.kinds();
         let services = kinds.by_kind("apiregistration.k8s.io", "v1", "APIService");
@@ -100,15 +100,15 @@ impl MetricsReader {
         {
             return Ok(identity.clone());
         }
-        // No webhook may stand between this server and those that it asks.
+        // Bypass admission webhooks, which must not be able to block autoscaling.
         let identity = front_proxy::identity(&self.registry.unasked()).await?;
         *known = Some((Instant::now(), identity.clone()));
         Ok(identity)
     }
 }
 
-/// What an answer says, or why it is none: in the words of the server where it has some.
-fn told(code: StatusCode, body: &[u8]) -> Answer {
+/// Parses a response. An error uses the server's message, if there is one.
+fn parse_response(code: StatusCode, body: &[u8]) -> Answer {
     let said = serde_json::from_slice::<Value>(body);
     if code == StatusCode::OK {
         return said.map(Some).map_err(|error| in_one_line(&error));
@@ -125,10 +125,10 @@ mod tests {
 
     #[test]
     fn a_refusal_is_told_in_the_words_of_who_refuses() {
-        assert_eq!(told(StatusCode::OK, b"{\"items\": []}"), Ok(Some(json!({"items": []}))));
-        let refused = told(StatusCode::NOT_FOUND, b"{\"kind\": \"Status\", \"message\": \"no such metric\"}");
+        assert_eq!(parse_response(StatusCode::OK, b"{\"items\": []}"), Ok(Some(json!({"items": []}))));
+        let refused = parse_response(StatusCode::NOT_FOUND, b"{\"kind\": \"Status\", \"message\": \"no such metric\"}");
         assert_eq!(refused, Err("no such metric".to_owned()));
-        assert_eq!(told(StatusCode::BAD_GATEWAY, b"<html>"), Err("bad status: 502".to_owned()));
-        assert!(told(StatusCode::OK, b"<html>").is_err());
+        assert_eq!(parse_response(StatusCode::BAD_GATEWAY, b"<html>"), Err("bad status: 502".to_owned()));
+        assert!(parse_response(StatusCode::OK, b"<html>").is_err());
     }
 }

@@ -1,6 +1,6 @@
-//! A file of lines that is kept small: `audit.log`, and beside it those before it, by the time at which they ended.
+//! The rotating file `audit.log`. Older files are named after the time of their rotation.
 //!
-//! One thread writes. Whoever has a line gives it to a queue with a bound and never waits: what does not fit is left out, and counted.
+//! One thread writes, fed by a bounded queue. Callers never wait: a line that does not fit is dropped and counted.
 
 use std::fs::{File, OpenOptions, read_dir, remove_file, rename};
 use std::io::{self, Write};
@@ -12,19 +12,19 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use tokio_util::sync::CancellationToken;
 
-/// Lines that wait to be written, and how many bytes they may have together.
+/// Limits of the queue, in lines and in bytes.
 const LINES_WAITING: usize = 10_000;
 const BYTES_WAITING: usize = 64 << 20;
-/// A file of this size is put aside.
+/// The file is rotated at this size.
 const FILE_BYTES_MAX: u64 = 100 << 20;
-/// So many of those are kept.
+/// The number of rotated files to keep.
 const FILES_KEPT: usize = 10;
 const CURRENT: &str = "audit.log";
 const DROPPED: &str = "phalanx_audit_events_dropped_total";
 
-/// The way to the file. The thread ends when it is dropped, after the last line.
+/// A handle to the log. After it is dropped, the thread writes the remaining lines and exits.
 pub struct Log {
-    /// Lines that are left out. Bound to who opens it.
+    /// Counts dropped lines, in the recorder that was current when the log was opened.
     dropped: ::metrics::Counter,
     lines: SyncSender<Vec<u8>>,
     waiting_bytes: Arc<AtomicUsize>,
@@ -40,7 +40,7 @@ impl Log {
         let (lines, waiting) = sync_channel(LINES_WAITING);
         let waiting_bytes = Arc::new(AtomicUsize::new(0));
         let bytes = Arc::clone(&waiting_bytes);
-        ::metrics::describe_counter!(DROPPED, "Requests that the audit log lacks");
+        ::metrics::describe_counter!(DROPPED, "Audit events that were dropped");
         let dropped = ::metrics::counter!(DROPPED);
         let missing = dropped.clone();
         let ended = CancellationToken::new();
@@ -71,14 +71,14 @@ fn write(mut file: Rotated, lines: &Receiver<Vec<u8>>, waiting_bytes: &AtomicUsi
         if let Err(error) = &written {
             dropped.increment(1);
             if !failing {
-                tracing::warn!(file = %file.path().display(), %error, "requests are not recorded");
+                tracing::warn!(file = %file.path().display(), %error, "cannot write the audit log");
             }
         }
         failing = written.is_err();
     }
 }
 
-/// The file that is written now.
+/// The current file.
 struct Rotated {
     dir: PathBuf,
     file: File,
@@ -107,10 +107,10 @@ impl Rotated {
     }
 
     fn put_aside(&mut self) -> io::Result<()> {
-        // Sorts by time, and two of one moment do not meet.
+        // These names sort by time, and nanoseconds keep them unique.
         let ended = jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.9f").to_string();
         match rename(self.path(), self.dir.join(format!("audit-{ended}.log"))) {
-            // Somebody has taken it away, or the last try came as far as this: a new one is begun.
+            // The file was deleted, or an earlier attempt already renamed it. Start a new one.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -129,7 +129,7 @@ impl Rotated {
     }
 }
 
-/// Readable by its owner alone: it may hold what users wrote.
+/// Only the owner can read the file, because it may contain users' data.
 fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(0o600).open(path)
 }
@@ -150,14 +150,14 @@ mod tests {
         names.sort();
         assert_eq!((names.len(), names.last().map(String::as_str)), (FILES_KEPT + 1, Some(CURRENT)));
         assert_eq!(std::fs::read_to_string(dir.path().join(&names[0])).unwrap(), "line 02\n");
-        // A new start goes on where the last one ended.
+        // After a restart, the same file is appended to.
         let mut file = Rotated::open(dir.path(), 100).unwrap();
         file.write(b"more\n").unwrap();
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "line 12\nmore\n");
     }
 
     #[test]
-    fn a_file_that_was_taken_away_is_begun_anew_when_it_would_be_full() {
+    fn a_deleted_file_is_recreated_at_the_next_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = Rotated::open(dir.path(), 10).unwrap();
         file.write(b"before\n").unwrap();

@@ -1,4 +1,5 @@
-//! Which requests are recorded, and how much of them: a file of `audit.k8s.io/v1`, kind Policy. The first rule that matches decides. Pure.
+//! The audit policy (`audit.k8s.io/v1`, kind Policy): which requests are recorded, and at which level. The first
+//! matching rule applies. Pure.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -6,16 +7,16 @@ use serde_json::Value;
 use crate::user::User;
 use phalanx_api::rbac::Ask;
 
-/// How much is written of a request.
+/// How much of a request is recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub enum Level {
     #[default]
     None,
-    /// Who, what and when.
+    /// The user, the request attributes and the time.
     Metadata,
-    /// The object that came, too.
+    /// Also the request body.
     Request,
-    /// And the answer.
+    /// Also the response body.
     RequestResponse,
 }
 
@@ -30,14 +31,14 @@ impl Level {
     }
 }
 
-/// When something is written.
+/// The point in a request at which an event is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Stage {
     RequestReceived,
-    /// Of an answer that goes on for a while.
+    /// Only for long-running requests.
     ResponseStarted,
     ResponseComplete,
-    /// Known to the format; nothing here ends so.
+    /// Accepted in a policy, but never produced.
     Panic,
 }
 
@@ -57,7 +58,7 @@ impl Stage {
 struct File {
     api_version: String,
     kind: String,
-    /// Means nothing here.
+    /// Ignored.
     #[serde(default, rename = "metadata")]
     _metadata: Value,
     #[serde(default)]
@@ -67,7 +68,7 @@ struct File {
     rules: Vec<Rule>,
 }
 
-/// Each list that is empty matches everything.
+/// An empty list matches everything.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 struct Rule {
@@ -91,7 +92,7 @@ struct Resources {
     resource_names: Vec<String>,
 }
 
-/// What a policy says of one request.
+/// The policy's decision for one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     pub level: Level,
@@ -99,20 +100,20 @@ pub struct Verdict {
     pub omit_managed_fields: bool,
 }
 
-/// A policy that can be used.
+/// A validated policy.
 #[derive(Clone, Debug)]
 pub struct Policy(File);
 
 impl Policy {
     /// # Errors
-    /// What is wrong with the text, for people.
+    /// A message that describes the problem.
     pub fn parse(text: &str) -> Result<Policy, String> {
         let file: File = phalanx_yaml::read(text)?;
         if (file.api_version.as_str(), file.kind.as_str()) != ("audit.k8s.io/v1", "Policy") {
             return Err("it must begin with `apiVersion: audit.k8s.io/v1` and `kind: Policy`".to_owned());
         }
         if file.rules.is_empty() {
-            return Err("it has no rules, so that nothing would be recorded".to_owned());
+            return Err("it has no rules, so nothing would be recorded".to_owned());
         }
         for (at, rule) in file.rules.iter().enumerate() {
             if rule.level.is_none() {
@@ -120,7 +121,7 @@ impl Policy {
             }
             let is_for_resources = !rule.resources.is_empty() || !rule.namespaces.is_empty();
             if is_for_resources && !rule.non_resource_urls.is_empty() {
-                return Err(format!("rules[{at}] cannot be for resources and for nonResourceURLs"));
+                return Err(format!("rules[{at}] cannot have both resources and nonResourceURLs"));
             }
         }
         Ok(Policy(file))

@@ -1,11 +1,12 @@
-//! The way from a server to webhooks: HTTPS to a URL, or to a service of the cluster.
+//! The webhook client: HTTPS to a URL or to a Service of the cluster.
 //!
 //! ```text
 //!   Client ── url ───────▶ its host ─────────────────────────────────────────┐
 //!          ── service ───▶ endpoints ──▶ its pods, over their nodes ─────────┴─ TLS (trust) ── POST, once
 //! ```
-//! Bounded: so many of each webhook at once ([`CALLS_MAX`]), so much of an answer ([`ANSWER_BYTES_MAX`]), and each within the time that its
-//! configuration gives it, in which it also waits for its turn. Redirects are not followed. What fails is told in the words of Kubernetes' client.
+//! Concurrent calls per webhook ([`CALLS_MAX`]) and the response size ([`ANSWER_BYTES_MAX`]) are limited. Each call,
+//! including its wait for a slot, must finish within the webhook's timeout. Redirects are not followed. Errors use the
+//! messages of the Kubernetes client.
 
 pub(super) mod trust;
 
@@ -28,23 +29,23 @@ use super::{NodeAccess, Streams, endpoints};
 use phalanx_api::webhook::{Client, Target};
 use phalanx_objects::{Caller, Registry};
 
-/// Questions to one webhook at once; more wait, each within its own time. A slow one keeps nobody waiting for another.
+/// Concurrent calls to one webhook. Further calls wait, within their timeout. A slow webhook does not delay others.
 const CALLS_MAX: usize = 128;
-/// Longest answer: the patch of a whole object, in base64.
+/// Size limit for a response, which may hold a patch of a whole object in base64.
 const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The port of URLs that name none.
+/// The default port of a URL.
 const HTTPS_PORT: u16 = 443;
-/// What an answer says that came too late.
+/// The error message for a timeout.
 const TOO_LATE: &str = "context deadline exceeded";
-/// How much of a refusal is told, in characters.
+/// How many characters of an error response are reported.
 const REFUSAL_CHARS_MAX: usize = 512;
 
-/// See the module.
+/// The client for admission and conversion webhooks.
 pub struct Callout {
-    /// Where services and their endpoints are.
+    /// Used to look up Services and their endpoints.
     registry: Registry,
     access: Arc<dyn NodeAccess>,
-    /// Of each webhook that is asked now, by its URL.
+    /// The slots of each webhook with calls in flight, by URL.
     turns: Mutex<HashMap<String, Arc<Semaphore>>>,
 }
 
@@ -55,7 +56,7 @@ impl Callout {
 
     fn turns(&self, url: &str) -> Arc<Semaphore> {
         let mut turns = self.turns.lock();
-        // Whom nobody asks or waits for is as if new.
+        // Drop the entries of idle webhooks.
         turns.retain(|_, of| Arc::strong_count(of) > 1);
         Arc::clone(turns.entry(url.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(CALLS_MAX))))
     }
@@ -76,7 +77,7 @@ impl Callout {
         let stream = TokioIo::new(stream);
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(stream).await.map_err(|error| in_one_line(&error))?;
-        // It ends with this call, whatever becomes of that.
+        // The connection is closed when this call ends, for any reason.
         let _driving = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
         let request = request(&uri, within, review)?;
         read(sender.send_request(request).await.map_err(|error| in_one_line(&error))?).await
@@ -101,7 +102,7 @@ impl Caller for Callout {
     }
 }
 
-/// The one request of a connection. The webhook is told how long it has.
+/// Builds the connection's only request, which passes the timeout to the webhook.
 fn request(uri: &Uri, within: Duration, review: Bytes) -> Result<Request<Full<Bytes>>, String> {
     let path = format!("{}?timeout={}s", uri.path(), within.as_secs());
     let host = uri.authority().map_or("", |authority| authority.as_str());
@@ -122,7 +123,7 @@ where
     let code = response.status();
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
     let body = body.map_err(|error| match root_cause(&*error).is::<LengthLimitError>() {
-        true => format!("the answer is longer than {ANSWER_BYTES_MAX} bytes"),
+        true => format!("the response is larger than {ANSWER_BYTES_MAX} bytes"),
         false => in_one_line(&*error),
     })?;
     let body = body.to_bytes();

@@ -17,7 +17,7 @@ use crate::{ByteStream, Destination, LogRequest, Streams, Way};
 
 const WAIT: Duration = Duration::from_secs(20);
 
-/// Any node: each port of each pod leads to one address of this machine.
+/// Connects every port of every pod to one local address.
 struct Nodes(SocketAddr);
 
 #[async_trait]
@@ -46,7 +46,7 @@ impl NodeAccess for Nodes {
     }
 }
 
-/// Says what it was sent, never answers, or says too much, by its path.
+/// Depending on the path, echoes the request, never responds, or sends too much.
 async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, hyper::Error> {
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
@@ -63,7 +63,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, hyp
     Ok(answer)
 }
 
-/// A webhook on a port of its own, and the authority of its certificate, which is for `guard.ops.svc` and this machine.
+/// Starts a webhook and returns its CA. Its certificate is valid for `guard.ops.svc` and for loopback.
 async fn webhook() -> (SocketAddr, Vec<u8>, AbortOnDropHandle<()>) {
     let (authority, request) = (Authority::create("test").unwrap(), NodeRequest::generate().unwrap());
     let (names, addresses) = (["guard.ops.svc".to_owned()], ["127.0.0.1".parse().unwrap()]);
@@ -79,7 +79,7 @@ async fn webhook() -> (SocketAddr, Vec<u8>, AbortOnDropHandle<()>) {
         while let Ok((tcp, _)) = listener.accept().await {
             let acceptor = acceptor.clone();
             tokio::spawn(async move {
-                // Who does not trust it breaks off.
+                // A client that does not trust the certificate aborts the handshake.
                 let Ok(tls) = acceptor.accept(tcp).await else { return };
                 let connection = hyper::server::conn::http1::Builder::new();
                 drop(connection.serve_connection(TokioIo::new(tls), service_fn(answer)).await);
@@ -133,7 +133,7 @@ async fn urls_are_asked_within_their_time_and_as_far_as_they_are_trusted() {
     assert_eq!(world.call(world.url("/ask"), &own, WAIT).await, Ok("/ask?timeout=20s {}".to_owned()));
     let short = Duration::from_millis(300);
     assert_eq!(world.call(world.url("/never"), &own, short).await, Err("context deadline exceeded".to_owned()));
-    let long = format!("the answer is longer than {ANSWER_BYTES_MAX} bytes");
+    let long = format!("the response is larger than {ANSWER_BYTES_MAX} bytes");
     assert_eq!(world.call(world.url("/long"), &own, WAIT).await, Err(long));
     let broken = "an error on the server (\"out of order\") has prevented the request from succeeding";
     assert_eq!(world.call(world.url("/broken"), &own, WAIT).await, Err(broken.to_owned()));

@@ -1,6 +1,7 @@
-//! Whose certificate a webhook may show: one that comes from its `caBundle`, or, without one, from an authority that the machine trusts.
+//! Verifies a webhook's certificate against its `caBundle`, or against the system's CAs if it has none.
 //!
-//! As in Go a certificate that is itself in the bundle will do, whatever it says of its uses: many webhooks sign their own.
+//! As in Go, a certificate that is itself in the bundle is accepted regardless of its key usage, because many webhooks
+//! are self-signed.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,13 +15,13 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
-/// What goes wrong before any connection.
+/// The error for a bundle without a certificate.
 const NO_AUTHORITY: &str = "unable to load root certificates: unable to parse bytes as PEM block";
 
-/// A connector that trusts these authorities, in PEM.
+/// A connector that trusts these CAs (PEM).
 ///
 /// # Errors
-/// When there is none among them.
+/// The bundle contains no certificate.
 pub fn connector(authorities: &[u8]) -> Result<TlsConnector, String> {
     let own: Vec<CertificateDer<'static>> = match authorities.is_empty() {
         true => of_machine().to_vec(),
@@ -42,13 +43,13 @@ pub fn connector(authorities: &[u8]) -> Result<TlsConnector, String> {
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// What the machine trusts, read once.
+/// The system's CAs, loaded once.
 fn of_machine() -> &'static [CertificateDer<'static>] {
     static CERTIFICATES: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     CERTIFICATES.get_or_init(|| rustls_native_certs::load_native_certs().certs)
 }
 
-/// What a failed handshake means, in Go's words, which people know.
+/// Describes a failed handshake with the familiar messages of Go.
 pub fn in_words(error: &std::io::Error, name: &str) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     let Some(Error::InvalidCertificate(why)) = inner else { return error.to_string() };

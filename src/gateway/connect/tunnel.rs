@@ -1,11 +1,12 @@
-//! SPDY connections, plain or tunnelled in a WebSocket: what `kubectl port-forward` speaks, and older clients for everything.
+//! SPDY connections, plain or tunneled in a WebSocket. `kubectl port-forward` uses them, and older clients use them for
+//! everything.
 //!
 //! ```text
 //! port-forward   for each connection a stream `error` and a stream `data`, with the same `requestid`
 //! exec, attach   streams `error`, `stdin`, `stdout`, `stderr`, `resize`, as far as the URL asks for them
 //! ```
-//! SPDY's flow control is heeded by no client, so a stream whose reader stalls holds up its own connection, as it does with
-//! Kubernetes; what goes to the nodes and back are streams of their own.
+//! No client honors SPDY flow control, so a stream with a stalled reader blocks its whole connection, as in Kubernetes.
+//! Traffic to and from the nodes uses separate streams.
 use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
@@ -23,23 +24,23 @@ use phalanx_api::Status;
 use phalanx_runtime::attach::{self, Channel};
 use phalanx_runtime::spdy::{CANCEL, Decoder, Encoder, Frame, Headers, REFUSED_STREAM};
 
-/// Open streams of one connection; more are refused.
+/// Maximum open streams per connection.
 const STREAMS_MAX: usize = 2_000;
-/// Pieces of a stream that wait for their reader; then the connection is read no further.
+/// Chunks buffered per stream. When the buffer is full, the connection is not read.
 const PIECES_WAITING: usize = 32;
-/// Frames that wait for the client; then their senders wait.
+/// Frames buffered for the client. When the buffer is full, senders wait.
 const FRAMES_WAITING: usize = 32;
 const READ_BYTES: usize = 32 * 1024;
-/// The number of our pings, which clients send back; theirs are odd.
+/// The ID of our pings, which clients echo. Client pings have odd IDs.
 const OUR_PING: u32 = 2;
-/// How long the streams of a command may take to arrive.
+/// Timeout for the client to open all streams of a command.
 const STREAMS_DEADLINE: Duration = Duration::from_secs(30);
 
 /// A stream that the client opened.
 struct SpdyStream {
     id: u32,
     headers: Headers,
-    /// The client's bytes; `None` is their end, and an end without one means that the stream was given up.
+    /// The client's bytes. `None` is a clean end; if the channel closes without it, the stream was reset.
     input: mpsc::Receiver<Option<Bytes>>,
     output: mpsc::Sender<Frame>,
 }
@@ -54,13 +55,13 @@ impl SpdyStream {
         self.output.send(frame).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Ends our direction.
+    /// Closes the sending direction.
     async fn finish(&self) {
         let _ = self.output.send(Frame::Data { stream: self.id, fin: true, bytes: Bytes::new() }).await;
     }
 }
 
-/// Speaks SPDY with a client until it goes; gives its streams to `accept`.
+/// Runs the SPDY session until the client disconnects, and passes new streams to `accept`.
 async fn speak(
     mut from: impl Stream<Item = io::Result<Bytes>> + Unpin,
     mut to: impl Sink<Bytes> + Unpin,
@@ -91,7 +92,7 @@ async fn speak(
                 let reply = match decoder.next_frame() {
                     Ok(Some(frame)) => take(frame, &mut streams, &accept, &output).await,
                     Ok(None) => break,
-                    Err(error) => return tracing::debug!(%error, "a client does not speak SPDY"),
+                    Err(error) => return tracing::debug!(%error, "the client sent invalid SPDY"),
                 };
                 if let Some(reply) = reply
                     && output.send(reply).await.is_err()
@@ -107,7 +108,7 @@ async fn speak(
     }
 }
 
-/// Handles a frame. Returns what is to be answered.
+/// Handles a frame and returns the reply, if any.
 async fn take(
     frame: Frame,
     streams: &mut HashMap<u32, mpsc::Sender<Option<Bytes>>>,
@@ -122,14 +123,14 @@ async fn take(
             if streams.len() >= STREAMS_MAX {
                 return Some(Frame::Reset { stream: id, status: REFUSED_STREAM });
             }
-            // Before anybody can write to it.
+            // The reply must precede any data on the stream.
             let _ = output.send(Frame::SynReply { stream: id, fin: false, headers: Headers::new() }).await;
             if fin {
                 let _ = to.send(None).await;
             } else {
                 streams.insert(id, to);
             }
-            // Nobody wants it any more: its reader is gone, and what it sends is thrown away.
+            // If the receiver is gone, the stream's data is discarded.
             let _ = accept.send(stream).await;
             None
         }
@@ -167,7 +168,7 @@ pub async fn forward_ports(
 ) {
     let (accept, mut accepted) = mpsc::channel::<SpdyStream>(1);
     let serve = async {
-        // End with the connection, and so do the ways to the pod.
+        // These tasks and their connections to the pod end with this connection.
         let mut tasks = JoinSet::new();
         let mut errors: HashMap<String, SpdyStream> = HashMap::new();
         while let Some(stream) = accepted.recv().await {
@@ -222,14 +223,14 @@ async fn forward(opened: Result<Streams, Status>, data: SpdyStream, error: Optio
                 break;
             }
         }
-        // The client waits for it.
+        // The client waits for the error stream to close.
         if let Some(error) = &error {
             error.finish().await;
         }
     };
     let up = async {
         while let Some(piece) = pieces.recv().await {
-            // A pod that takes no more may still talk.
+            // A pod that has stopped reading may still send.
             let _ = match piece {
                 Some(bytes) => input.write_all(&bytes).await,
                 None => {
@@ -241,7 +242,7 @@ async fn forward(opened: Result<Streams, Status>, data: SpdyStream, error: Optio
     };
     tokio::select! {
         () = down => {}
-        // Given up by the client.
+        // The client reset the stream.
         () = up => {}
     }
 }
@@ -299,11 +300,11 @@ pub async fn remote_command(
         () = &mut speaking => return,
         () = serve => {}
     }
-    // The client closes when it has everything.
+    // The client closes the connection after reading everything.
     let _ = tokio::time::timeout(GOOD_BYE, speaking).await;
 }
 
-/// What a client sends on a stream; nothing where it has not opened it.
+/// The data that a client sends on a stream; empty if it did not open the stream.
 fn pieces(stream: Option<SpdyStream>) -> impl Stream<Item = Option<Bytes>> {
     futures::stream::unfold(stream, |stream| async {
         let mut stream = stream?;
@@ -312,7 +313,7 @@ fn pieces(stream: Option<SpdyStream>) -> impl Stream<Item = Option<Bytes>> {
     })
 }
 
-/// Sizes come as JSON documents, one after the other; only the last of those that came together counts.
+/// Terminal sizes arrive as consecutive JSON documents. Only the last one in a chunk is used.
 fn last_size(json: &[u8]) -> Option<attach::Frame> {
     json.split(|byte| *byte == b'\n').filter_map(resize).next_back()
 }

@@ -1,4 +1,5 @@
-//! The WebSocket protocols of `kubectl exec`, `attach` and of clients in other languages: messages that begin with a channel's number.
+//! The WebSocket protocols of `kubectl exec`, `attach` and other clients, in which each message starts with a channel
+//! number.
 use std::future::ready;
 use std::io;
 
@@ -17,10 +18,10 @@ use phalanx_api::Status;
 use phalanx_runtime::TerminalSize;
 use phalanx_runtime::attach::{Channel, FRAME_BYTES_MAX, Frame};
 
-/// Messages that wait for a client or for a port of a pod; then their sender waits.
+/// Messages buffered for a client or a pod's port. When the buffer is full, the sender waits.
 const MESSAGES_WAITING: usize = 16;
 
-/// A WebSocket as the bytes that are tunnelled in it.
+/// Adapts a WebSocket to the byte stream that it tunnels.
 pub fn bytes(
     socket: WebSocket,
 ) -> (impl Sink<Bytes, Error = axum::Error> + Unpin + Send, impl Stream<Item = io::Result<Bytes>> + Unpin + Send) {
@@ -36,12 +37,12 @@ pub fn bytes(
     (to.with(|bytes: Bytes| ready(Ok(Message::Binary(bytes)))), from)
 }
 
-/// How a protocol of remote commands writes its messages; the protocols are those of kubelet's `remotecommand`.
+/// The message format of one of the kubelet's `remotecommand` protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dialect {
-    /// As text, for browsers that know no binary messages: the channel's digit, and the bytes in base64.
+    /// Text messages for browsers without binary support: the channel's digit, then the bytes in base64.
     is_text: bool,
-    /// Since its version 4 a protocol says how a command ended. Before, it told a failure alone, in words.
+    /// From version 4, the protocol reports the exit status. Earlier versions report only a failure, as text.
     tells_end: bool,
 }
 
@@ -56,7 +57,8 @@ impl Dialect {
             _ => frame.payload,
         };
         if payload.is_empty() {
-            // The node's pulse, or an end of which nothing is to be said: tells us, too, whether anybody is there.
+            // The node's heartbeat, or an exit that this protocol does not report. The ping also detects a disconnected
+            // client.
             return Message::Ping(Bytes::new());
         }
         let channel = frame.channel as u8;
@@ -66,9 +68,9 @@ impl Dialect {
         }
     }
 
-    /// A client's message as other protocols write it. What cannot be read means nothing.
+    /// Converts a client message to the binary format. An invalid message is ignored.
     fn read(self, message: Message) -> Bytes {
-        let bytes = said(message);
+        let bytes = payload(message);
         let Some((channel, payload)) = bytes.split_first().filter(|_| self.is_text) else { return bytes };
         match STANDARD.decode(payload) {
             Ok(payload) if channel.is_ascii_digit() => [&[channel - b'0'], &payload[..]].concat().into(),
@@ -77,8 +79,9 @@ impl Dialect {
     }
 }
 
-/// What a message says. As with Kubernetes, the protocol decides how it is read, not the type of the message: the Python client sends text as text.
-fn said(message: Message) -> Bytes {
+/// A message's payload. As in Kubernetes, the protocol decides the encoding, not the message type: the Python client
+/// sends plain text in text messages.
+fn payload(message: Message) -> Bytes {
     match message {
         Message::Binary(bytes) => bytes,
         Message::Text(text) => text.into(),
@@ -86,14 +89,14 @@ fn said(message: Message) -> Bytes {
     }
 }
 
-/// Why a command failed; nothing where it did not.
+/// The failure message of a command; empty if it succeeded.
 fn failure(status: &[u8]) -> Bytes {
     let status: serde_json::Value = serde_json::from_slice(status).unwrap_or_default();
     let failed = status["status"] != "Success";
     status["message"].as_str().filter(|_| failed).unwrap_or_default().to_owned().into()
 }
 
-/// Serves all protocols of remote commands. Only `v5.channel.k8s.io` can end stdin alone.
+/// Serves all remote command protocols. Only `v5.channel.k8s.io` can close stdin separately.
 pub async fn remote_command(connection: Connection, socket: WebSocket, wanted: Wanted, dialect: Dialect) {
     let (mut to, from) = socket.split();
     let mut from = from
@@ -106,7 +109,7 @@ pub async fn remote_command(connection: Connection, socket: WebSocket, wanted: W
     }
 }
 
-/// Closes in order, and waits for the client to do so: what it has sent and nobody has read would cut it off.
+/// Closes the WebSocket and waits for the client to do the same. Unread input would otherwise reset the connection.
 pub async fn good_bye<T>(mut to: impl Sink<Message> + Unpin, mut from: impl Stream<Item = T> + Unpin) {
     let closing = async {
         let normal = CloseFrame { code: close_code::NORMAL, reason: "".into() };
@@ -116,7 +119,7 @@ pub async fn good_bye<T>(mut to: impl Sink<Message> + Unpin, mut from: impl Stre
     let _ = tokio::time::timeout(GOOD_BYE, closing).await;
 }
 
-/// What a client's message is for the container.
+/// Converts a client message to frames for the container.
 fn frames(mut bytes: Bytes) -> Vec<Frame> {
     if bytes.is_empty() {
         return Vec::new();
@@ -136,7 +139,7 @@ fn frames(mut bytes: Bytes) -> Vec<Frame> {
     }
 }
 
-/// `{"Width":80,"Height":25}`, in large letters or in small ones, as the JavaScript client has them.
+/// Parses `{"Width":80,"Height":25}`, also with the lowercase keys that the JavaScript client sends.
 pub fn resize(json: &[u8]) -> Option<Frame> {
     let size: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(json).ok()?;
     let side = |name: &str| {
@@ -147,8 +150,8 @@ pub fn resize(json: &[u8]) -> Option<Frame> {
     Some(Frame::new(Channel::Resize, serde_json::to_vec(&size).ok()?))
 }
 
-/// Serves the older protocol for ports: port number i of the URL has channel 2i for its bytes and 2i + 1 for an error, and the
-/// first message of each names the port. Neither side can end one direction alone.
+/// Serves the legacy port-forward protocol. Port i of the URL uses channel 2i for data and 2i + 1 for errors, and the
+/// first message on each names the port. Neither side can half-close.
 pub async fn forward_ports(connection: Connection, socket: WebSocket, ports: Vec<u16>) {
     let (mut to, mut from) = socket.split();
     let (replies, mut waiting) = mpsc::channel::<Vec<u8>>(MESSAGES_WAITING);
@@ -177,10 +180,10 @@ pub async fn forward_ports(connection: Connection, socket: WebSocket, ports: Vec
     drop(replies);
     let up = async {
         while let Some(Ok(message)) = from.next().await {
-            let mut bytes = said(message);
+            let mut bytes = payload(message);
             let Some(channel) = bytes.first().copied() else { continue };
             if let Some(input) = inputs.get(usize::from(channel / 2)).filter(|_| channel % 2 == 0) {
-                // A port whose connection has ended takes no more.
+                // Data for a closed port is discarded.
                 let _ = input.send(bytes.split_off(1)).await;
             }
         }
@@ -219,7 +222,7 @@ async fn port_bytes(
 ) -> Result<(), Status> {
     let up = async {
         while let Some(piece) = bytes.recv().await {
-            // A pod that takes no more may still talk.
+            // A pod that has stopped reading may still send.
             let _ = input.write_all(&piece).await;
         }
         std::future::pending::<()>().await;

@@ -1,4 +1,4 @@
-//! FlowSchemas: of which priority a request is, and to whose flow it belongs. Pure.
+//! Matches FlowSchemas to find a request's priority level and flow. Pure.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -21,7 +21,7 @@ struct Spec {
 #[serde(default)]
 struct Named {
     name: String,
-    /// Of ServiceAccounts alone.
+    /// Only for service accounts.
     namespace: String,
 }
 
@@ -39,7 +39,7 @@ struct Rule {
     non_resource_rules: Vec<Paths>,
 }
 
-/// One of them is set.
+/// Exactly one field is set.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Subject {
@@ -73,7 +73,7 @@ pub struct Schema {
     spec: Spec,
 }
 
-/// All of them, in the order in which they are asked.
+/// All FlowSchemas, in matching order.
 #[derive(Clone, Debug, Default)]
 pub struct Schemas(Vec<Schema>);
 
@@ -99,7 +99,7 @@ impl Schemas {
             (Some("ByNamespace"), Ask::Resource { namespace, .. }) => namespace,
             _ => "",
         };
-        // Of one process alone: it need not be the same on two servers.
+        // The hash is local to this process, so servers need not agree on it.
         let mut flow = DefaultHasher::new();
         (&schema.name, whose).hash(&mut flow);
         Some((schema.spec.priority_level_configuration.name.as_str(), flow.finish()))

@@ -1,8 +1,8 @@
-//! How many requests of each priority level are answered at once, and which waits for which. Pure.
+//! Limits the concurrent requests of each priority level, and queues the rest. Pure.
 //!
-//! A level has a part of all seats by its shares, and uses idle ones of others as far as those lend them. Whoever waits stands in the shortest of a few
-//! queues that are dealt to each flow (shuffle sharding), and the queues take turns. No flow has more seats of a level than are still free in it: one
-//! that floods a level, or holds its seats for long, leaves room for all others.
+//! Each level gets seats in proportion to its shares, and borrows the idle seats that others lend. A waiting request
+//! joins the shortest of a few queues assigned to its flow (shuffle sharding), and queues are served round-robin. No
+//! flow holds more seats of a level than remain free in it, so a flooding or slow flow leaves capacity for the others.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use phalanx_api::{Object, meta};
 
-/// Somebody who waits.
+/// A waiting request.
 pub trait Ticket {
-    /// Whether they have given up.
+    /// Whether the request has given up.
     fn is_gone(&self) -> bool;
 }
 
@@ -29,9 +29,9 @@ struct Spec {
     exempt: bool,
     shares: usize,
     lendable_percent: usize,
-    /// None: as much as others lend.
+    /// `None` means no limit on borrowing.
     borrowing_percent: Option<usize>,
-    /// None: who finds no seat is refused.
+    /// `None` means that a request without a seat is rejected.
     queuing: Option<Queuing>,
 }
 
@@ -63,16 +63,16 @@ struct Level<T> {
     running: usize,
     /// Seats of each flow that has any.
     flows: HashMap<u64, usize>,
-    /// Those that are not empty, by number.
+    /// The non-empty queues, by number.
     queues: BTreeMap<u64, VecDeque<(u64, T)>>,
-    /// Whose turn it was.
+    /// The queue that was served last.
     last: u64,
 }
 
-/// What becomes of a request that looks for a seat.
+/// The result of trying to take a seat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// It needs none.
+    /// The request needs no seat.
     Exempt,
     Seat,
     Full,
@@ -89,7 +89,7 @@ impl<T: Ticket> Seats<T> {
         Seats { total, levels: BTreeMap::new() }
     }
 
-    /// Goes by these PriorityLevelConfigurations from now on. Who sits stays.
+    /// Applies these PriorityLevelConfigurations. Running requests keep their seats.
     pub fn arrange(&mut self, objects: &[Object]) {
         let specs: BTreeMap<String, Spec> =
             objects.iter().map(|object| (meta::name(object).to_owned(), Spec::of(object))).collect();
@@ -111,7 +111,7 @@ impl<T: Ticket> Seats<T> {
         self.levels.contains_key(level)
     }
 
-    /// Seats that a level could still fill, others' among them.
+    /// The seats that a level could still fill, including borrowed ones.
     fn free(&self, level: &Level<T>) -> usize {
         let mut lent = 0;
         let mut borrowed = 0;
@@ -150,7 +150,7 @@ impl<T: Ticket> Seats<T> {
         }
     }
 
-    /// Waits for a seat. False: there is no room to wait in, either.
+    /// Queues a request. Returns false if the queue is full.
     pub fn wait(&mut self, name: &str, flow: u64, ticket: T) -> bool {
         let Some(level) = self.levels.get_mut(name) else { return false };
         let Some(queuing) = level.spec.queuing else { return false };
@@ -173,7 +173,7 @@ impl<T: Ticket> Seats<T> {
         }
     }
 
-    /// Gives a seat back. Returns who sits down now: level, flow and ticket.
+    /// Releases a seat. Returns the level, flow and ticket of each request that gets a seat as a result.
     pub fn leave(&mut self, name: &str, flow: u64) -> Vec<(String, u64, T)> {
         if let Some(level) = self.levels.get_mut(name) {
             level.running = level.running.saturating_sub(1);
@@ -196,7 +196,7 @@ impl<T: Ticket> Seats<T> {
         seated
     }
 
-    /// The next one of a level who may sit down.
+    /// The next waiting request of a level that may take a seat.
     fn next(&mut self, name: &str) -> Option<(u64, T)> {
         let level = self.levels.get_mut(name)?;
         for waiting in level.queues.values_mut() {
@@ -221,14 +221,14 @@ impl<T: Ticket> Seats<T> {
     }
 }
 
-/// The queues of a flow: so many different ones of all, dealt by its hash.
+/// The distinct queues of a flow, selected by its hash.
 fn hand(flow: u64, queuing: Queuing) -> Vec<u64> {
     let (mut rest, mut dealt) = (flow, Vec::new());
     for card in 0..queuing.hand.min(queuing.queues) {
         let left = queuing.queues - card;
         let mut queue = rest % left;
         rest /= left;
-        // The number among those that are left, as a number among all.
+        // Convert an index among the remaining queues to an index among all queues.
         let place = dealt.iter().position(|other| {
             let is_before = *other <= queue;
             queue += u64::from(is_before);
@@ -286,7 +286,7 @@ mod tests {
         let taken = (0..100).filter(|_| seats.take("a", 1) == Found::Seat).count();
         assert_eq!(taken, 8);
         assert_eq!(seats.take("a", 2), Found::Seat);
-        // It waits, as far as its own queues go.
+        // It can wait only until its own queues are full.
         let waiting = (0..100).filter(|of| seats.wait("a", 1, (*of, false))).count();
         assert_eq!(waiting, 60);
         assert!(seats.leave("a", 2).is_empty());
@@ -300,10 +300,10 @@ mod tests {
         let queuing = json!({"queues": 1, "handSize": 1, "queueLengthLimit": 2});
         let levels = [level("a", 1, 50, Value::Null), level("b", 1, 0, queuing)];
         let mut seats = seats(8, &levels);
-        // Four of its own, and two of the others'.
+        // Four own seats and two borrowed ones.
         let taken = (0..10).filter(|flow| seats.take("b", *flow) == Found::Seat).count();
         assert_eq!(taken, 6);
-        // Its own seats are there for who lends.
+        // The lending level still gets its own seats.
         assert_eq!((0..10).filter(|flow| seats.take("a", *flow) == Found::Seat).count(), 4);
         assert!(!seats.wait("a", 1, (0, false)));
         assert!(seats.wait("b", 10, (1, true)) && seats.wait("b", 11, (2, false)) && seats.wait("b", 12, (3, false)));

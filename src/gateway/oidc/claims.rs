@@ -1,4 +1,4 @@
-//! Who a token says that its bearer is, by what the configuration makes of its claims. Pure. Its signature has been looked at before.
+//! Validates a token's claims and maps them to a user. Pure. The caller has already verified the signature.
 
 use jiff::Timestamp;
 use phalanx_cel::{BUDGET_OF_CONDITIONS, Budget, Input, Program};
@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use super::config::{Issuer, Mapping, Rule};
 use crate::user::User;
 
-/// How far ahead an issuer's clock may be, in seconds; Kubernetes' own figure.
+/// How far ahead an issuer's clock may be, in seconds. The same as in Kubernetes.
 const AHEAD_S: f64 = 300.0;
 
-/// The claims of one token, and what is left for expressions about them.
+/// The claims of one token, and the remaining cost budget for expressions.
 struct Claims<'a> {
     all: &'a Value,
     budget: Budget,
@@ -26,7 +26,7 @@ impl Claims<'_> {
         self.run(program, "claims", self.all)
     }
 
-    /// The value that is meant, and what is to stand before it.
+    /// The mapped value and its prefix.
     fn mapped<'m>(&mut self, mapping: &'m Mapping) -> Result<(Value, &'m str), String> {
         match mapping {
             Mapping::Claim { claim, prefix } => Ok((self.all[claim.as_str()].clone(), prefix.as_str())),
@@ -37,7 +37,7 @@ impl Claims<'_> {
 
 impl Issuer {
     /// # Errors
-    /// Why the token does not count.
+    /// Why the token is rejected.
     pub fn user(&self, all: &Value, now: Timestamp) -> Result<User, String> {
         self.is_for_us(all, now.as_second() as f64)?;
         let mut claims = Claims { all, budget: Budget::new(BUDGET_OF_CONDITIONS) };
@@ -62,15 +62,15 @@ impl Issuer {
         let mut user = User { name: format!("{prefix}{name}"), ..User::default() };
         if let Some(groups) = &self.groups {
             let (groups, prefix) = claims.mapped(groups)?;
-            let groups = texts(&groups).ok_or("its groups are neither a text nor several")?;
+            let groups = texts(&groups).ok_or("its groups are neither a string nor a list of strings")?;
             user.groups = groups.into_iter().map(|group| format!("{prefix}{group}")).collect();
         }
         if let Some(uid) = &self.uid {
             let (uid, _) = claims.mapped(uid)?;
-            user.uid = uid.as_str().ok_or("its uid is no text")?.to_owned();
+            user.uid = uid.as_str().ok_or("its uid is not a string")?.to_owned();
         }
         for (key, expression) in &self.extra {
-            let values = texts(&claims.give(expression)?).ok_or_else(|| format!("its {key} is no text"))?;
+            let values = texts(&claims.give(expression)?).ok_or_else(|| format!("its {key} is not a string"))?;
             if !values.is_empty() {
                 user.extra.insert(key.clone(), values);
             }
@@ -84,14 +84,14 @@ impl Issuer {
         Ok(user)
     }
 
-    /// Whether it counts at this time, in seconds since the epoch, and here.
+    /// Checks the audience, and the validity period at `now_s` seconds since the epoch.
     fn is_for_us(&self, claims: &Value, now_s: f64) -> Result<(), String> {
-        let ends = claims["exp"].as_f64().ok_or("it does not say when it ends")?;
+        let ends = claims["exp"].as_f64().ok_or("it has no exp claim")?;
         if ends <= now_s {
-            return Err(format!("it ended {:.0} s ago", now_s - ends));
+            return Err(format!("it expired {:.0} s ago", now_s - ends));
         }
         if claims["nbf"].as_f64().is_some_and(|begins| begins > now_s + AHEAD_S) {
-            return Err("it does not count yet".to_owned());
+            return Err("it is not valid yet".to_owned());
         }
         let audiences = texts(&claims["aud"]).unwrap_or_default();
         match audiences.iter().any(|audience| self.audiences.contains(audience)) {
@@ -101,7 +101,7 @@ impl Issuer {
     }
 }
 
-/// One text or several; none for an empty one, and for what is not there.
+/// Reads a string or a list of strings. An empty string or a missing value gives an empty list.
 fn texts(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::Null => Some(Vec::new()),

@@ -1,6 +1,8 @@
-//! The file that says whose tokens count: `apiserver.config.k8s.io`, kind AuthenticationConfiguration, as kube-apiserver reads it. Pure.
+//! Parses kube-apiserver's AuthenticationConfiguration (`apiserver.config.k8s.io`), which lists the trusted issuers.
+//! Pure.
 //!
-//! What it cannot mean is refused when the server starts, with the place in the file. Refused is also what would let in who is a stranger today.
+//! An invalid setting is rejected at startup, with its path in the file. So is a setting that would admit anonymous
+//! users.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,7 @@ use serde::Deserialize;
 
 const VERSIONS: [&str; 3] =
     ["apiserver.config.k8s.io/v1", "apiserver.config.k8s.io/v1beta1", "apiserver.config.k8s.io/v1alpha1"];
-/// Where an issuer has its discovery document.
+/// The default path of an issuer's discovery document.
 const WELL_KNOWN: &str = "/.well-known/openid-configuration";
 
 #[derive(Deserialize)]
@@ -94,13 +96,13 @@ struct Extra {
     value_expression: String,
 }
 
-/// Whose tokens count, and what they say of a user.
+/// A trusted issuer, and the mapping from its claims to a user.
 #[derive(Debug)]
 pub struct Issuer {
     pub url: String,
-    /// Where its discovery document is.
+    /// The URL of its discovery document.
     pub discovery: String,
-    /// PEM; empty: those that the machine trusts.
+    /// The CA bundle, PEM. If empty, the system's CAs are used.
     pub authorities: String,
     pub audiences: Vec<String>,
     pub rules: Vec<Rule>,
@@ -108,28 +110,28 @@ pub struct Issuer {
     pub groups: Option<Mapping>,
     pub uid: Option<Mapping>,
     pub extra: BTreeMap<String, Program>,
-    /// What must hold for a user, and what is said if it does not.
+    /// Validation rules for the user, each with its failure message.
     pub user_rules: Vec<(Program, String)>,
 }
 
-/// What must hold for a token's claims.
+/// A validation rule for a token's claims.
 #[derive(Debug)]
 pub enum Rule {
     Has { claim: String, value: String },
     Holds { expression: Box<Program>, message: String },
 }
 
-/// Where a part of a user comes from.
+/// The source of one user attribute.
 #[derive(Debug)]
 pub enum Mapping {
     Claim { claim: String, prefix: String },
     Expression(Box<Program>),
 }
 
-/// The issuers of a file.
+/// Parses the file's text.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// A message that describes the problem.
 pub fn parse(text: &str) -> Result<Vec<Issuer>, String> {
     let file: File = phalanx_yaml::read(text)?;
     if !VERSIONS.contains(&file.api_version.as_str()) || file.kind != "AuthenticationConfiguration" {
@@ -139,14 +141,14 @@ pub fn parse(text: &str) -> Result<Vec<Issuer>, String> {
         ));
     }
     if file.anonymous.enabled {
-        return Err("anonymous.enabled cannot be true: who has not shown who they are has no rights here".to_owned());
+        return Err("anonymous.enabled cannot be true: anonymous requests are not supported".to_owned());
     }
     let mut known = BTreeSet::new();
     let mut issuers = Vec::new();
     for (at, jwt) in file.jwt.into_iter().enumerate() {
         let issuer = issuer(jwt).map_err(|why| format!("jwt[{at}].{why}"))?;
         if !known.insert(issuer.url.clone()) {
-            return Err(format!("jwt[{at}].issuer.url is in it twice: {}", issuer.url));
+            return Err(format!("jwt[{at}].issuer.url is a duplicate: {}", issuer.url));
         }
         issuers.push(issuer);
     }
@@ -160,7 +162,7 @@ fn issuer(jwt: Jwt) -> Result<Issuer, String> {
         return Err(format!("issuer.url must be an https URL without user, query and fragment, not {url:?}"));
     }
     if url == ISSUER {
-        return Err("issuer.url is that of this cluster's own tokens".to_owned());
+        return Err("issuer.url is the issuer of this cluster's own tokens".to_owned());
     }
     if !discovery_url.is_empty() && !discovery_url.starts_with("https://") {
         return Err("issuer.discoveryURL must be an https URL".to_owned());
@@ -169,7 +171,7 @@ fn issuer(jwt: Jwt) -> Result<Issuer, String> {
         return Err("issuer.certificateAuthority must be a certificate in PEM".to_owned());
     }
     if audiences.is_empty() || audiences.iter().any(String::is_empty) {
-        return Err("issuer.audiences must name for whom the tokens are".to_owned());
+        return Err("issuer.audiences must contain at least one audience".to_owned());
     }
     match audience_match_policy.as_str() {
         "MatchAny" => {}
@@ -184,10 +186,10 @@ fn issuer(jwt: Jwt) -> Result<Issuer, String> {
         let domain = key.split_once('/').map_or("", |(domain, _)| domain);
         let reserved = ["kubernetes.io", "k8s.io"].iter().any(|own| domain.ends_with(own));
         if domain.is_empty() || reserved || key.chars().any(char::is_uppercase) {
-            return Err(format!("{place}: the key must be a path of a domain of your own, in small letters"));
+            return Err(format!("{place}: the key must be a lowercase path prefixed with your own domain"));
         }
         if expressions.insert(key, compile(&place, &value_expression, &claims(), &texts())?).is_some() {
-            return Err(format!("{place} is in it twice"));
+            return Err(format!("{place} is a duplicate"));
         }
     }
     let rule = |(at, rule): (usize, ClaimRule)| {
@@ -197,14 +199,14 @@ fn issuer(jwt: Jwt) -> Result<Issuer, String> {
             (false, true) => Ok(Rule::Has { claim, value }),
             (true, false) => {
                 let program = compile(&place, &expression, &claims(), &[Type::Bool])?;
-                Ok(Rule::Holds { message: told(message, &expression), expression: Box::new(program) })
+                Ok(Rule::Holds { message: failure_message(message, &expression), expression: Box::new(program) })
             }
             _ => Err(format!("{place} needs either a claim or an expression")),
         }
     };
     let user_rule = |(at, rule): (usize, UserRule)| {
         let program = compile(&format!("userValidationRules[{at}]"), &rule.expression, &user(), &[Type::Bool])?;
-        Ok::<_, String>((program, told(rule.message, &rule.expression)))
+        Ok::<_, String>((program, failure_message(rule.message, &rule.expression)))
     };
     Ok(Issuer {
         discovery: if discovery_url.is_empty() {
@@ -224,8 +226,8 @@ fn issuer(jwt: Jwt) -> Result<Issuer, String> {
     })
 }
 
-/// What is said when a rule does not hold.
-fn told(message: String, expression: &str) -> String {
+/// The failure message of a rule.
+fn failure_message(message: String, expression: &str) -> String {
     if message.is_empty() { format!("{expression} does not hold") } else { message }
 }
 
@@ -237,12 +239,13 @@ fn mapping(name: &str, mapped: Mapped, gives: &[Type], prefixed: bool) -> Result
         (true, false) if prefix.is_none() => {
             compile(&place, &expression, &claims(), gives).map(|program| Some(Mapping::Expression(Box::new(program))))
         }
-        // As in Kubernetes it has to be said that there is none: names of an issuer are else easily taken for those of the cluster.
+        // As in Kubernetes, an empty prefix must be explicit, because the issuer's names could otherwise collide with
+        // the cluster's.
         (false, true) if prefixed == prefix.is_some() => {
             Ok(Some(Mapping::Claim { claim, prefix: prefix.unwrap_or_default() }))
         }
         (false, true) if prefixed => Err(format!("{place} needs a prefix, which may be \"\"")),
-        _ => Err(format!("{place} needs either a claim or an expression, and a prefix only beside a claim")),
+        _ => Err(format!("{place} needs either a claim or an expression, and a prefix only with a claim")),
     }
 }
 
@@ -261,7 +264,7 @@ fn user() -> Declared {
     Declared::default().with("user", Type::object("kubernetes.UserInfo", fields))
 }
 
-/// One text, or several.
+/// A string or a list of strings.
 fn texts() -> [Type; 2] {
     [Type::String, Type::list(Type::String)]
 }
@@ -270,11 +273,7 @@ fn compile(place: &str, text: &str, declared: &Declared, gives: &[Type]) -> Resu
     let program = Program::compile(text, declared)
         .map_err(|error| format!("{place}: {}", error.to_string().lines().next().unwrap_or_default()))?;
     let of = program.returns();
-    // What claims hold is found out with each token.
+    // The type of a claim is known only when a token is evaluated.
     let is_open = matches!(of, Type::Dyn) || *of == Type::list(Type::Dyn) && gives.len() > 1;
-    if is_open || gives.contains(of) {
-        Ok(program)
-    } else {
-        Err(format!("{place} gives something else than it should"))
-    }
+    if is_open || gives.contains(of) { Ok(program) } else { Err(format!("{place} evaluates to the wrong type")) }
 }

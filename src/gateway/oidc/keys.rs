@@ -1,7 +1,8 @@
-//! The keys of one issuer, as it publishes them: over HTTPS, by its discovery document (OpenID Connect Discovery 1.0).
+//! Fetches and caches an issuer's keys over HTTPS, through its discovery document (OpenID Connect Discovery 1.0).
 //!
-//! One request at a time asks, within [`DEADLINE`], and all that wait take its answer. An issuer that has just been asked is not asked again before
-//! [`PACE`] is over, whatever tokens come. Keys that are there go on counting while it does not answer. Redirects are not followed.
+//! One fetch runs at a time, bounded by [`DEADLINE`], and all waiting requests share its result. Fetches are at least
+//! [`PACE`] apart, whatever tokens arrive. Cached keys stay valid while the issuer is unreachable. Redirects are not
+//! followed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,19 +22,19 @@ use tokio_util::task::AbortOnDropHandle;
 use super::token::{Judged, KeySet, Token};
 use crate::callout::trust;
 
-/// How long the issuer has for both documents.
+/// Timeout for fetching both documents.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Between two questions, of which the second comes because of a token.
+/// Minimum interval between fetches.
 pub const PACE: Duration = Duration::from_secs(10);
-/// After this time the keys are asked for again, so that one which was withdrawn does not count for ever.
+/// The refresh interval, so that a withdrawn key does not stay valid forever.
 const KEPT: Duration = Duration::from_secs(3_600);
-/// Requests that wait for keys; others are told to come back.
+/// Requests that may wait for keys. Further ones get 429.
 const WAITING_MAX: usize = 64;
-/// Longest document.
+/// Size limit for a document.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 const HTTPS_PORT: u16 = 443;
 
-/// The last question to the issuer.
+/// The last fetch.
 struct Tried {
     at: Instant,
     failed: Option<String>,
@@ -42,7 +43,7 @@ struct Tried {
 pub struct Keys {
     issuer: String,
     discovery: String,
-    /// PEM; empty: those that the machine trusts.
+    /// The CA bundle, PEM. If empty, the system's CAs are used.
     authorities: String,
     known: RwLock<KeySet>,
     tried: tokio::sync::Mutex<Option<Tried>>,
@@ -67,12 +68,12 @@ impl Keys {
         self.known.read().judge(token)
     }
 
-    /// A place among those who wait for keys.
+    /// A permit to wait for keys.
     pub fn place(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.waiting).try_acquire_owned().ok()
     }
 
-    /// Keeps them for as long as it is polled.
+    /// Refreshes the keys periodically, for as long as it is polled.
     pub async fn follow(self: &Arc<Self>) {
         loop {
             let pause = if self.renewed(None).await.is_ok() { KEPT } else { self.pace };
@@ -80,13 +81,14 @@ impl Keys {
         }
     }
 
-    /// Has the keys asked for, unless that is done by others meanwhile or was done a moment ago. `place`: of who waits, if it is a request.
+    /// Fetches the keys, unless another fetch is running or has just finished. `place` is the permit of a waiting
+    /// request.
     ///
     /// # Errors
-    /// Why there are no new ones.
+    /// Why the fetch failed.
     pub async fn renewed(self: &Arc<Self>, place: Option<OwnedSemaphorePermit>) -> Result<(), String> {
         let (keys, wanted) = (Arc::clone(self), Instant::now());
-        // A task of its own: who breaks off must neither spoil the answer for others nor have the issuer asked without a pause.
+        // A separate task, so that a canceled request neither aborts the fetch for others nor bypasses the rate limit.
         let asking = tokio::spawn(async move {
             let _place = place;
             keys.ask(wanted).await
@@ -102,7 +104,7 @@ impl Keys {
             return last.failed.clone().map_or(Ok(()), Err);
         }
         let fetched = tokio::time::timeout(DEADLINE, self.fetch()).await;
-        let fetched = fetched.unwrap_or_else(|_| Err(format!("it did not answer within {} s", DEADLINE.as_secs())));
+        let fetched = fetched.unwrap_or_else(|_| Err(format!("no response within {} s", DEADLINE.as_secs())));
         let failed = match fetched {
             Ok(keys) => {
                 *self.known.write() = keys;
@@ -110,9 +112,9 @@ impl Keys {
             }
             Err(why) => {
                 let why = format!("the keys of the issuer cannot be fetched: {why}");
-                // Once for each reason, for as long as it lasts.
+                // Log only when the reason changes.
                 if tried.as_ref().is_none_or(|last| last.failed.as_ref() != Some(&why)) {
-                    tracing::warn!(issuer = self.issuer, why, "tokens of an issuer may be refused");
+                    tracing::warn!(issuer = self.issuer, why, "tokens of an issuer may be rejected");
                 }
                 Some(why)
             }
@@ -126,14 +128,14 @@ impl Keys {
         let about = document(&self.discovery, &self.authorities).await?;
         let named = about["issuer"].as_str().unwrap_or_default();
         if named != self.issuer {
-            return Err(format!("{} is about the issuer {named:?}", self.discovery));
+            return Err(format!("{} names another issuer, {named:?}", self.discovery));
         }
         let keys = about["jwks_uri"].as_str().ok_or_else(|| format!("{} has no jwks_uri", self.discovery))?;
         KeySet::of(&document(keys, &self.authorities).await?).map_err(|why| format!("{keys}: {why}"))
     }
 }
 
-/// A JSON document.
+/// Fetches a JSON document.
 async fn document(url: &str, authorities: &str) -> Result<Value, String> {
     let answer = get(url, authorities).await.map_err(|why| format!("{url}: {why}"))?;
     serde_json::from_slice(&answer).map_err(|error| format!("{url}: {error}"))
@@ -142,7 +144,7 @@ async fn document(url: &str, authorities: &str) -> Result<Value, String> {
 async fn get(url: &str, authorities: &str) -> Result<Bytes, String> {
     let uri = url.parse::<Uri>().map_err(|error| error.to_string())?;
     let (Some("https"), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
-        return Err("it is no https URL".to_owned());
+        return Err("it is not an https URL".to_owned());
     };
     let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
     let name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
@@ -153,7 +155,7 @@ async fn get(url: &str, authorities: &str) -> Result<Bytes, String> {
     let stream = TokioIo::new(stream);
     let connected = hyper::client::conn::http1::handshake::<_, Empty<Bytes>>(stream).await;
     let (mut sender, connection) = connected.map_err(|error| in_one_line(&error))?;
-    // It ends with this request, whatever becomes of that.
+    // The connection is closed when this request ends, for any reason.
     let _driving = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request::get(path)
@@ -164,7 +166,7 @@ async fn get(url: &str, authorities: &str) -> Result<Bytes, String> {
         .map_err(|error| error.to_string())?;
     let response = sender.send_request(request).await.map_err(|error| in_one_line(&error))?;
     if !response.status().is_success() {
-        return Err(format!("it answers {}", response.status()));
+        return Err(format!("the server returned {}", response.status()));
     }
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
     body.map(|body| body.to_bytes()).map_err(|error| in_one_line(&*error))

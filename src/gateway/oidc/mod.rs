@@ -1,12 +1,14 @@
-//! Tokens that others have given (OpenID Connect): who bears one, by a file of `apiserver.config.k8s.io`, kind AuthenticationConfiguration.
+//! Authenticates OpenID Connect tokens, as configured by an AuthenticationConfiguration file
+//! (`apiserver.config.k8s.io`).
 //!
 //! ```text
-//! config  the file: whose tokens count, for whom, and which claim is what of a user ── claims (pure) ──▶ User
-//! token   a JSON Web Token, and the keys that it is held against (pure)
-//! keys    the issuer's keys, by its discovery document: kept, and asked for again now and then and when a token names another
+//! config  the file: trusted issuers, audiences and claim mappings ── claims (pure) ──▶ User
+//! token   parses a JSON Web Token and verifies its signature (pure)
+//! keys    caches an issuer's keys; refreshes them periodically, and when a token names an unknown key
 //! ```
-//! A token is refused with 401, and the log says why, at most once in a second. An issuer that does not answer costs a request a moment at most, and
-//! only one that needs a key which is not there. Must never ask anybody but the issuers of the file. Called by `bearer`.
+//! A rejected token gets 401, and the reason is logged at most once a second. An unreachable issuer delays only
+//! requests that need an unknown key, and only briefly. Must never contact anyone but the configured issuers. Called by
+//! `bearer`.
 
 mod claims;
 mod config;
@@ -34,29 +36,29 @@ use super::user::User;
 use phalanx_api::Status;
 use phalanx_security::service_account::ISSUER;
 
-/// How often the log says why a token is refused: strangers must not fill it.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+/// Minimum interval between warnings about rejected tokens, so that unauthenticated clients cannot flood the log.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why tokens of others cannot be believed.
+/// Why the authentication configuration cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthenticationError {
-    #[error("{file} is no configuration of authentication: {why}")]
+    #[error("{file} is not a valid authentication configuration: {why}")]
     Configuration { file: String, why: String },
     #[error("cannot read {file}")]
     Read { file: String, source: io::Error },
 }
 
-/// The issuers whose tokens count.
+/// The trusted OIDC issuers.
 pub struct Issuers {
     issuers: Vec<(Issuer, Arc<Keys>)>,
-    told: Mutex<Option<Instant>>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 impl Issuers {
-    /// Those of a file; `None` without that file, or when it names none.
+    /// Loads the configuration file. Returns `None` if it does not exist or lists no issuer.
     ///
     /// # Errors
-    /// When the file is there and cannot be used: nobody should believe that it counts.
+    /// The file exists but is unreadable or invalid. The server must not run as if it applied.
     pub fn open(path: &Path) -> Result<Option<Issuers>, AuthenticationError> {
         let file = path.display().to_string();
         let text = match phalanx_yaml::file(path) {
@@ -73,12 +75,12 @@ impl Issuers {
             let keys = Keys::new(&issuer.url, &issuer.discovery, &issuer.authorities, pace);
             (issuer, Arc::new(keys))
         };
-        Issuers { issuers: issuers.into_iter().map(with_keys).collect(), told: Mutex::default() }
+        Issuers { issuers: issuers.into_iter().map(with_keys).collect(), last_warning: Mutex::default() }
     }
 
-    /// Keeps the issuers' keys for as long as the gateway runs, so that requests seldom wait for them.
+    /// Refreshes the issuers' keys for as long as the gateway runs, so that requests seldom wait for them.
     pub async fn follow(&self, stopping: CancellationToken) {
-        // Each for itself: who does not answer is asked often, and the others must not be.
+        // One loop per issuer, so that retries for an unreachable one do not hit the others.
         let all = join_all(self.issuers.iter().map(|(_, keys)| keys.follow()));
         tokio::select! {
             () = stopping.cancelled() => {}
@@ -86,10 +88,10 @@ impl Issuers {
         }
     }
 
-    /// Who bears a token of one of them; `None` for a token that does not say to be theirs.
+    /// Authenticates a token. Returns `None` if it does not claim to be from one of these issuers.
     ///
     /// # Errors
-    /// 401 for one that does not count, 429 when too many wait for an issuer's keys.
+    /// 401 for an invalid token, 429 if too many requests are waiting for the issuer's keys.
     pub async fn user(&self, text: &str) -> Result<Option<User>, Status> {
         let Ok(token) = Token::read(text) else { return Ok(None) };
         let named = token.claims["iss"].as_str().unwrap_or_default();
@@ -101,30 +103,30 @@ impl Issuers {
         }
         match keys.judge(&token) {
             Judged::Good => {}
-            Judged::Bad => return Err(refused("its signature is not the issuer's")),
-            Judged::Unknown => return Err(refused("the issuer has no key by which it could be signed")),
+            Judged::Bad => return Err(refused("its signature is invalid, or its header has a critical extension")),
+            Judged::Unknown => return Err(refused("the issuer has no matching key")),
         }
         let user = issuer.user(&token.claims, Timestamp::now()).map_err(|why| refused(&why))?;
         Ok(Some(user.known()))
     }
 
-    /// Says whose a token is that nobody here believes.
-    pub fn tell_stranger(&self, text: &str) {
+    /// Logs the issuer of a token that no authenticator accepted.
+    pub fn log_unknown_issuer(&self, text: &str) {
         let Ok(token) = Token::read(text) else { return };
         let issuer = token.claims["iss"].as_str().unwrap_or_default();
-        // Why one of the cluster's own does not count is for the registry to say.
+        // The registry reports why one of the cluster's own tokens is invalid.
         if issuer != ISSUER && issuer.starts_with("https://") {
-            self.refuse(issuer, "its issuer is not in the configuration of authentication");
+            self.refuse(issuer, "its issuer is not in the authentication configuration");
         }
     }
 
     fn refuse(&self, issuer: &str, why: &str) -> Status {
-        let mut told = self.told.lock();
-        if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-            *told = Some(Instant::now());
-            tracing::warn!(issuer, why, "a token is not believed");
+        let mut last_warning = self.last_warning.lock();
+        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            tracing::warn!(issuer, why, "rejected a token");
         } else {
-            tracing::debug!(issuer, why, "a token is not believed");
+            tracing::debug!(issuer, why, "rejected a token");
         }
         Status::unauthorized()
     }

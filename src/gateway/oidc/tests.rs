@@ -1,4 +1,4 @@
-//! Tokens of an issuer that the test plays, on a port of its own.
+//! Tests against a mock issuer on loopback.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -74,7 +74,7 @@ impl Mock {
         Issuers::new(config::parse(&configuration(&self.url, self.authority.cert_pem())).unwrap(), pace)
     }
 
-    /// For `audience`, and to end in so many seconds.
+    /// A token for `audience` that expires in `seconds`.
     fn token(&self, audience: &str, seconds: i64) -> String {
         let serviceaccount = NamedUid { name: "a".to_owned(), uid: "u".to_owned() };
         let about = TokenSubject { namespace: "devs".to_owned(), node: None, pod: None, secret: None, serviceaccount };
@@ -122,22 +122,22 @@ async fn a_token_of_a_known_issuer_names_its_bearer_and_its_keys_are_asked_for_o
     }
     assert_eq!(code(&issuers, &mock.token("another", 60)).await, 401);
     assert_eq!(code(&issuers, &mock.token("phalanx", -1)).await, 401);
-    // Two documents. One who makes up keys does not have them asked for again.
+    // Only the first two documents are fetched. An unknown key does not bypass the rate limit.
     let old = mock.token("phalanx", 60);
     *mock.key.lock() = new_key();
     assert_eq!(code(&issuers, &mock.token("phalanx", 60)).await, 401);
     assert_eq!(mock.asked(), 2);
     assert!(issuers.user(&old).await.unwrap().is_some());
 
-    let patient = mock.issuers(Duration::ZERO);
-    assert!(patient.user(&mock.token("phalanx", 60)).await.unwrap().is_some());
-    assert_eq!(code(&patient, &old).await, 401, "its key was withdrawn");
+    let unthrottled = mock.issuers(Duration::ZERO);
+    assert!(unthrottled.user(&mock.token("phalanx", 60)).await.unwrap().is_some());
+    assert_eq!(code(&unthrottled, &old).await, 401, "its key was withdrawn");
     *mock.key.lock() = new_key();
-    assert!(patient.user(&mock.token("phalanx", 60)).await.unwrap().is_some(), "a new key is found");
-    // What is no token of theirs is for others to judge.
+    assert!(unthrottled.user(&mock.token("phalanx", 60)).await.unwrap().is_some(), "a new key is found");
+    // Other tokens are left to other authenticators.
     let other = Mock::start().await;
-    for stranger in [other.token("phalanx", 60).as_str(), "a.b.c", ""] {
-        assert_eq!(patient.user(stranger).await.unwrap(), None);
+    for foreign in [other.token("phalanx", 60).as_str(), "a.b.c", ""] {
+        assert_eq!(unthrottled.user(foreign).await.unwrap(), None);
     }
 }
 
@@ -148,7 +148,7 @@ async fn an_issuer_that_does_not_answer_or_is_not_trusted_gives_401() {
     let distrusted = config::parse(&configuration(&mock.url, other.cert_pem())).unwrap();
     assert_eq!(code(&Issuers::new(distrusted, keys::PACE), &mock.token("phalanx", 60)).await, 401);
 
-    // It hangs up on everybody.
+    // This issuer closes every connection.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
     let closing = async move { while listener.accept().await.is_ok() {} };
@@ -198,14 +198,35 @@ fn signatures_by_rsa_are_those_of_the_standard() {
         Judged::Unknown,
         "it may be a new key's"
     );
-    // A token does not choose how it is checked: {"alg":"none"}, and {"alg":"HS256","kid":"a"}.
+    // A token cannot choose its algorithm: {"alg":"none"}, and {"alg":"HS256","kid":"a"}.
     for header in ["eyJhbGciOiJub25lIn0", "eyJhbGciOiJIUzI1NiIsImtpZCI6ImEifQ"] {
         assert_eq!(judge(&format!("{header}.e30.")), Judged::Unknown);
     }
     assert!(KeySet::of(&json!({"keys": [{"kty": "oct", "k": "AA"}]})).is_err());
 }
 
-/// An issuer with these changes to what is needed at least.
+#[test]
+fn a_token_with_a_critical_extension_is_rejected() {
+    use base64::Engine;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as ES256, EcdsaKeyPair, KeyPair};
+
+    let random = ring::rand::SystemRandom::new();
+    let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ES256, &random).unwrap();
+    let key = EcdsaKeyPair::from_pkcs8(&ES256, pkcs8.as_ref(), &random).unwrap();
+    let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+    let (x, y) = key.public_key().as_ref()[1..].split_at(32);
+    let keys = KeySet::of(&json!({"keys": [{"kty": "EC", "crv": "P-256", "x": encode(x), "y": encode(y)}]})).unwrap();
+    let judge = |header: Value| {
+        let signed = format!("{}.e30", encode(header.to_string().as_bytes()));
+        let signature = encode(key.sign(&random, signed.as_bytes()).unwrap().as_ref());
+        keys.judge(&Token::read(&format!("{signed}.{signature}")).unwrap())
+    };
+    assert_eq!(judge(json!({"alg": "ES256", "other": 1})), Judged::Good);
+    assert_eq!(judge(json!({"alg": "ES256", "other": 1, "crit": ["other"]})), Judged::Bad);
+}
+
+/// Parses a minimal issuer configuration with these changes.
 fn with(changes: Value) -> Result<Vec<Issuer>, String> {
     let mut jwt = json!({
         "issuer": {"url": "https://a.example", "audiences": ["phalanx"]},
@@ -297,5 +318,8 @@ fn without_a_file_nobody_else_is_believed_and_a_broken_one_is_an_error() {
     assert!(Issuers::open(&file).unwrap().is_none());
     std::fs::write(&file, "apiVersion: v1\nkind: Config\n").unwrap();
     let error = Issuers::open(&file).err().unwrap().to_string();
-    assert!(error.contains("authentication.yaml is no configuration of authentication: it must begin with"), "{error}");
+    assert!(
+        error.contains("authentication.yaml is not a valid authentication configuration: it must begin with"),
+        "{error}"
+    );
 }

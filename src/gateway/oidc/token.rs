@@ -1,6 +1,10 @@
-//! JSON Web Tokens of others and the keys that they are signed by (RFC 7515, 7517 and 7518): RS256 and ES256. Pure.
+//! Verifies RS256 and ES256 JSON Web Tokens against an issuer's key set (RFC 7515, 7517 and 7518). Pure.
 //!
-//! What a token says of its algorithm must fit the key, so that nobody chooses how a token is checked. What it claims means nothing before that.
+//! The key determines the algorithm, and the token's header must match it. Claims are untrusted until the signature is
+//! verified.
+//!
+//! This calls ring directly. The `jsonwebtoken` crate verifies only through a process-wide crypto provider, which a
+//! library cannot select without overriding or breaking the choice of the program that embeds it.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,12 +18,14 @@ const COORDINATE_BYTES: usize = 32;
 #[derive(Deserialize)]
 struct Header {
     alg: String,
-    /// Which of the issuer's keys it is.
+    /// The ID of the signing key.
     #[serde(default)]
     kid: String,
+    /// Extensions that the recipient must understand. None is supported.
+    crit: Option<Value>,
 }
 
-/// A token as it came.
+/// A parsed but unverified token.
 pub struct Token<'a> {
     header: Header,
     signed: &'a str,
@@ -29,11 +35,11 @@ pub struct Token<'a> {
 
 impl<'a> Token<'a> {
     /// # Errors
-    /// Why it is no token.
+    /// The text is not a JWT.
     pub fn read(text: &'a str) -> Result<Token<'a>, &'static str> {
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "a part of it is not base64url");
         let (signed, signature) = text.rsplit_once('.').ok_or("it has no signature")?;
-        let (header, claims) = signed.split_once('.').ok_or("it has no three parts")?;
+        let (header, claims) = signed.split_once('.').ok_or("it does not have three parts")?;
         let header = serde_json::from_slice(&decode(header)?).map_err(|_| "its header cannot be read")?;
         let claims = serde_json::from_slice(&decode(claims)?).map_err(|_| "its claims cannot be read")?;
         Ok(Token { header, signed, signature: decode(signature)?, claims })
@@ -51,7 +57,7 @@ enum Key {
 }
 
 impl Key {
-    /// `None` for a key that signs nothing here.
+    /// Parses a JWK; `None` if it is not a supported signing key.
     fn of(key: &Value) -> Option<Key> {
         let text = |name: &str| key[name].as_str().unwrap_or_default();
         let number = |name: &str| URL_SAFE_NO_PAD.decode(text(name).trim_end_matches('=')).ok();
@@ -60,7 +66,7 @@ impl Key {
         }
         match (text("kty"), text("alg")) {
             ("RSA", "" | "RS256") => {
-                // Some issuers write zeros in front.
+                // Some issuers add leading zeros.
                 let plain = |bytes: Vec<u8>| bytes.into_iter().skip_while(|byte| *byte == 0).collect::<Vec<u8>>();
                 Some(Key::Rsa { modulus: plain(number("n")?), exponent: plain(number("e")?) })
             }
@@ -92,22 +98,22 @@ impl Key {
     }
 }
 
-/// What an issuer's keys say of a token.
+/// The result of verifying a token against a key set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Judged {
     Good,
     Bad,
-    /// They do not have the one that it names; another set may.
+    /// No key matches. A refreshed key set may have one.
     Unknown,
 }
 
-/// The keys that an issuer publishes, by their names.
+/// An issuer's published keys, with their IDs.
 #[derive(Default)]
 pub struct KeySet(Vec<(String, Key)>);
 
 impl KeySet {
     /// # Errors
-    /// When there is none in it.
+    /// The document contains no supported key.
     pub fn of(document: &Value) -> Result<KeySet, String> {
         let keys = document["keys"].as_array().into_iter().flatten();
         let named = |key: &Value| Some((key["kid"].as_str().unwrap_or_default().to_owned(), Key::of(key)?));
@@ -116,13 +122,16 @@ impl KeySet {
     }
 
     pub fn judge(&self, token: &Token<'_>) -> Judged {
-        let Header { alg, kid } = &token.header;
+        let Header { alg, kid, crit } = &token.header;
+        if crit.is_some() {
+            return Judged::Bad;
+        }
         let mut meant = self.0.iter().filter(|(name, key)| (kid.is_empty() || name == kid) && key.algorithm() == alg);
         let Some((_, first)) = meant.next() else { return Judged::Unknown };
         if first.has_signed(token) || meant.any(|(_, key)| key.has_signed(token)) {
             return Judged::Good;
         }
-        // One that names no key may be signed by one that is new.
+        // A token without a key ID may be signed by a new key.
         if kid.is_empty() { Judged::Unknown } else { Judged::Bad }
     }
 }

@@ -1,6 +1,7 @@
-//! The body of an answer that somebody else gives: it keeps its request's place until its end, and breaks off when its sender is nobody any more.
+//! The body of a proxied response. It holds the request's permit until it ends, and aborts when the sender's
+//! credentials are revoked.
 //!
-//! Must never say how long it is: what has a length is taken for an answer that is in this server's memory (`audit`, `compress`).
+//! Must never report its length, because `audit` and `compress` assume that a body of known length is in memory.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -15,13 +16,13 @@ use crate::flow::Place;
 
 struct Held<B> {
     body: B,
-    /// What ends it early, if anything may.
+    /// Aborts the body, if it can be revoked.
     end: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     stopping: CancellationToken,
     _place: Place,
 }
 
-/// `stopping`: the gateway's, which lets answers under way end.
+/// `stopping` is the gateway's token. Shutdown lets responses in progress finish.
 pub fn held(body: Incoming, place: Place, stopping: &CancellationToken) -> Body {
     let end = place.stays().map(|end| Box::pin(end.clone().cancelled_owned()));
     Body::new(Held { body, end, stopping: stopping.clone(), _place: place })
@@ -38,8 +39,8 @@ where
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
             if !self.stopping.is_cancelled() {
-                // An orderly end would pass for that of the whole answer.
-                return Poll::Ready(Some(Err(axum::Error::new("who has asked for this is not known any more"))));
+                // A clean end would look like a complete response.
+                return Poll::Ready(Some(Err(axum::Error::new("the credentials of this request were revoked"))));
             }
             self.end = None;
         }

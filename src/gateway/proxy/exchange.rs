@@ -1,4 +1,4 @@
-//! One request to who is behind a proxy, over a way that has been opened for it, and what becomes of both connections if they leave HTTP.
+//! Sends one request to a proxy backend over an open connection, and joins both connections after a protocol upgrade.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ use crate::flow::Place;
 /// How long a handshake may take.
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Sends a request in HTTP/1.1, and returns when the answer has begun.
+/// Sends a request over HTTP/1.1, and returns when the response headers arrive.
 ///
 /// # Errors
-/// What went wrong, for people.
+/// A message that describes the failure.
 pub async fn exchange(
     (from, to): Streams,
     tls: Option<(TlsConnector, ServerName<'static>)>,
@@ -34,7 +34,7 @@ pub async fn exchange(
     let way = tokio::io::join(from, to);
     let Some((connector, name)) = tls else { return send(way, request).await };
     let shaken = tokio::time::timeout(HANDSHAKE_DEADLINE, connector.connect(name, way)).await;
-    let way = shaken.map_err(|_| "the TLS handshake took too long".to_owned())?;
+    let way = shaken.map_err(|_| "the TLS handshake timed out".to_owned())?;
     send(way.map_err(|error| in_one_line(&error))?, request).await
 }
 
@@ -44,10 +44,10 @@ async fn send(
 ) -> Result<Response<Incoming>, String> {
     let (mut sender, connection) =
         http1::handshake::<_, Body>(TokioIo::new(way)).await.map_err(|error| in_one_line(&error))?;
-    // Ends with the answer, or when nobody reads that any more.
+    // This task ends when the response is complete or dropped.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(error = in_one_line(&error), "a connection behind a proxy ended badly");
+            tracing::debug!(error = in_one_line(&error), "a connection to a proxy backend failed");
         }
     });
     let mut answer = sender.send_request(request).await.map_err(|error| in_one_line(&error))?;
@@ -55,7 +55,7 @@ async fn send(
     Ok(answer)
 }
 
-/// Connects both sides, which leave HTTP with this answer.
+/// Joins the client and the backend after this response has upgraded both.
 pub fn switched(
     mut answer: Response<Incoming>,
     from_client: OnUpgrade,
@@ -68,7 +68,7 @@ pub fn switched(
         let carry = async {
             let Ok((client, behind)) = tokio::try_join!(from_client, behind) else { return };
             let (mut client, mut behind) = (TokioIo::new(client), TokioIo::new(behind));
-            // Whoever breaks off has told the other.
+            // After an error, both sides see their connection close.
             let _ = tokio::io::copy_bidirectional(&mut client, &mut behind).await;
         };
         tokio::select! {

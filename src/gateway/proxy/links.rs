@@ -1,28 +1,28 @@
-//! Links of a page that came through a proxy: those that begin at the root of the server lead through the proxy again.
+//! Rewrites the absolute links in a proxied HTML page so that they go through the proxy.
 //!
-//! Follows Kubernetes' `apimachinery/pkg/util/proxy/transport.go` in which attributes are links. The page is read byte by byte as it comes
-//! (WHATWG HTML, 13.2.5, as far as tags and their attributes need it), and every byte that is no such link stays as it is. Pure.
+//! The set of link attributes follows Kubernetes' `apimachinery/pkg/util/proxy/transport.go`. The page is tokenized as
+//! it streams (WHATWG HTML, 13.2.5, as far as needed for tags and attributes), and all other bytes are unchanged. Pure.
 
-/// The longest link that is held back, in bytes; what is longer, such as a picture within the page, is judged by its beginning.
+/// How many bytes of a link are buffered. A longer one, such as an inline image, is classified by its start.
 const LINK_BYTES_MAX: usize = 2048;
-/// No name of a tag or an attribute that matters is so long.
+/// All relevant tag and attribute names are shorter.
 const NAME_BYTES_MAX: usize = 16;
 
 const COMMENT_END: &[u8] = b"-->";
 
-/// Where a proxy stands, as links see it.
+/// The location of a proxy, for rewriting links.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The path of what is behind the proxy, such as `/api/v1/namespaces/default/pods/web/proxy`.
+    /// The proxy's path, such as `/api/v1/namespaces/default/pods/web/proxy`.
     pub path: String,
-    /// `host:port`, as the client asked for it; empty if it has not said.
+    /// The `host:port` that the client requested; empty if unknown.
     pub host: String,
-    /// `host:port` of who answers; empty if nobody knows.
+    /// The backend's `host:port`; empty if unknown.
     pub behind: String,
 }
 
 impl Place {
-    /// The link through the proxy; `None` for one that leads elsewhere, is relative, or leads through it already.
+    /// The rewritten link; `None` if it is relative, points elsewhere, or already goes through the proxy.
     pub fn rewritten(&self, link: &str) -> Option<String> {
         let (before, rest) = match link.split_once("//") {
             Some((scheme, rest)) if is_scheme(scheme) => {
@@ -53,7 +53,7 @@ impl Place {
     }
 }
 
-/// Whether this stands before the `//` of a link that names a host: nothing, or a scheme and its colon.
+/// Whether `text` can precede the `//` of a link with a host: it is empty, or a scheme and its colon.
 fn is_scheme(text: &str) -> bool {
     match text.strip_suffix(':') {
         Some(scheme) => {
@@ -63,7 +63,7 @@ fn is_scheme(text: &str) -> bool {
     }
 }
 
-/// Whether this attribute of this tag is a link. Both in small letters.
+/// Whether this attribute of this tag is a link. Both must be lowercase.
 fn is_link(tag: &str, attribute: &str) -> bool {
     matches!(
         (tag, attribute),
@@ -84,13 +84,13 @@ fn is_link(tag: &str, attribute: &str) -> bool {
     )
 }
 
-/// What the next byte belongs to.
+/// The tokenizer's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum At {
     Text,
-    /// Behind `<`.
+    /// After `<`.
     Open,
-    /// Behind `<!`, and so many dashes.
+    /// After `<!` and this many dashes.
     Declaration(u8),
     /// The name of a tag.
     Tag,
@@ -98,23 +98,23 @@ enum At {
     Between,
     /// The name of an attribute.
     Attribute,
-    /// Behind it, before its `=`.
+    /// After an attribute's name, before its `=`.
     Named,
-    /// Behind `=`.
+    /// After `=`.
     Value,
-    /// In a value, which ends with this quote, or with a blank if it has none.
+    /// In a value that ends with this quote, or with whitespace if it is unquoted.
     Within(Option<u8>),
-    /// In what has no tags: how it ends, in small letters, and how much of that has come.
+    /// In a comment or raw text: its lowercase terminator, and how many bytes of that have matched.
     Until(&'static [u8], usize),
 }
 
-/// A page on its way.
+/// A streaming link rewriter for one page.
 pub struct Links {
     place: Place,
     at: At,
     tag: String,
     attribute: String,
-    /// The beginning of a link that may have to change.
+    /// The buffered start of a link that may need rewriting.
     held: Option<Vec<u8>>,
 }
 
@@ -123,7 +123,7 @@ impl Links {
         Links { place, at: At::Text, tag: String::new(), attribute: String::new(), held: None }
     }
 
-    /// What of the page may go on, now that these bytes have come.
+    /// Consumes input and returns the output that is ready.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(bytes.len());
         for byte in bytes {
@@ -132,7 +132,7 @@ impl Links {
         out
     }
 
-    /// The rest, at the end of the page.
+    /// Returns the remaining output at the end of the page.
     pub fn finish(mut self) -> Vec<u8> {
         self.held.take().unwrap_or_default()
     }
@@ -197,7 +197,7 @@ impl Links {
         match byte {
             b'<' => At::Open,
             b'!' => At::Declaration(0),
-            // The end of an element has no name here, and so no links.
+            // An end tag gets no name here, so it has no links.
             b'/' => At::Between,
             _ if byte.is_ascii_alphabetic() => {
                 keep(&mut self.tag, byte);
@@ -240,9 +240,9 @@ fn until(end: &'static [u8], come: usize, byte: u8) -> At {
     match end.get(come) {
         Some(next) if *next == small && come + 1 < end.len() => At::Until(end, come + 1),
         Some(next) if *next == small && end == COMMENT_END => At::Text,
-        // In the tag that ends the element.
+        // Now inside the element's end tag.
         Some(next) if *next == small => At::Between,
-        // However many dashes there are, the last two count.
+        // Only the last two dashes matter.
         _ if end == COMMENT_END && come == 2 && byte == b'-' => At::Until(end, come),
         _ => At::Until(end, usize::from(end[0] == small)),
     }

@@ -1,24 +1,24 @@
-//! Whom a request for `pods/NAME/proxy`, `services/NAME/proxy` or `nodes/NAME/proxy` is for. Pure.
+//! Resolves the target of `pods/NAME/proxy`, `services/NAME/proxy` or `nodes/NAME/proxy`. Pure.
 //!
-//! NAME may say more: `web:8080`, `web:http`, `https:web:8443` (Kubernetes' `SplitSchemeNamePort`).
+//! NAME may include a scheme and a port: `web:8080`, `web:http`, `https:web:8443` (Kubernetes' `SplitSchemeNamePort`).
 
 use crate::endpoints::{number, ports};
 use phalanx_api::{Object, Status, meta};
 
-/// What a name says.
+/// A parsed target name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Name<'a> {
     pub tls: bool,
     pub name: &'a str,
-    /// A number or a name; empty for the one there is.
+    /// A number or a name; empty for the default port.
     pub port: &'a str,
 }
 
 impl<'a> Name<'a> {
-    /// `kind`: for the words of the error.
+    /// `kind` is used in the error message.
     ///
     /// # Errors
-    /// 400 for what has no name, more than three parts, or another scheme.
+    /// 400 if the name is empty, there are more than three parts, or the scheme is unsupported.
     pub fn parse(text: &'a str, kind: &str) -> Result<Name<'a>, Status> {
         let parts: Vec<&str> = text.split(':').collect();
         let (scheme, name, port) = match parts[..] {
@@ -34,10 +34,10 @@ impl<'a> Name<'a> {
     }
 }
 
-/// The port of a pod that a name means: a number, a name that its containers give, or else the first that they have.
+/// Resolves a pod's port: a number, a named container port, or by default the first container port.
 ///
 /// # Errors
-/// 400 when there is none.
+/// 400 if there is no such port.
 pub fn port_of_pod(pod: &Object, wanted: Name<'_>) -> Result<u16, Status> {
     let mut ports = ports(pod);
     let port = match wanted.port {
@@ -51,7 +51,7 @@ pub fn port_of_pod(pod: &Object, wanted: Name<'_>) -> Result<u16, Status> {
     port.ok_or_else(|| Status::bad_request(format!("pod {:?} has no port {:?}", wanted.name, wanted.port)))
 }
 
-/// The pod that has a port of a node: one on its network, or one whose port the node's leads to.
+/// The pod that uses a node's port, through the host network or a host port.
 pub fn on_node(pods: &[Object], port: u16) -> Option<(&Object, u16)> {
     let running = pods.iter().filter(|pod| pod["status"]["phase"] == "Running");
     let has = |pod: &Object| {
@@ -65,7 +65,7 @@ pub fn on_node(pods: &[Object], port: u16) -> Option<(&Object, u16)> {
     running.filter_map(|pod| Some((pod, has(pod)?))).min_by_key(|(pod, _)| meta::uid(pod).to_owned())
 }
 
-/// A path behind its first parts, and these.
+/// Splits a path after its first `parts` segments.
 pub fn split(path: &str, parts: usize) -> (&str, &str) {
     let mut at = 0;
     for _ in 0..parts {

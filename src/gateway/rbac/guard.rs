@@ -1,7 +1,8 @@
-//! Nobody gives rights that they do not have: by a role that they write, or by a binding to one.
+//! Prevents privilege escalation: a user cannot write or bind a role with permissions that they do not hold.
 //!
-//! As in Kubernetes: who has the verb `escalate` on a role may write what they like into it, and who has `bind` on one may bind it. A role that
-//! gathers others could come to hold anything, so it takes all rights. Must never ask the store: it is called while a write is computed.
+//! As in Kubernetes, the verb `escalate` allows writing anything into a role, and `bind` allows binding it. An
+//! aggregated role could come to hold anything, so it requires all permissions. Must never read the store, because it
+//! runs while a write is computed.
 
 use std::sync::Arc;
 
@@ -15,23 +16,23 @@ use phalanx_cel::{Decision, Question};
 use phalanx_objects::{Guard, Registry, TokenOrder, Write};
 use phalanx_sessions::restriction::NodeRestriction;
 
-/// The group of requests for certificates.
+/// The API group of CertificateSigningRequests.
 const SIGNING: &str = "certificates.k8s.io";
 
-/// Limits a registry to what a user may write, who may do what the request asks for.
+/// Restricts what an authorized user may write through a registry.
 pub struct RoleGuard {
     pub user: User,
     pub roles: Arc<RwLock<Index>>,
-    /// That of the request, which a new object need not name; empty for what is in none.
+    /// The request's namespace, which a new object may omit; empty for cluster-scoped objects.
     pub namespace: String,
-    /// A patch makes what is not there, which is another right than to change it.
+    /// Whether a patch may create a missing object, which is a separate permission.
     pub may_create: bool,
-    /// If the user is a node.
+    /// Set if the user is a node.
     pub node: Option<NodeRestriction>,
 }
 
 impl RoleGuard {
-    /// With the newest roles, for who writes to them.
+    /// Switches to a consistent read of the roles, for a request that writes roles or bindings.
     ///
     /// # Errors
     /// When the store cannot be read.
@@ -50,7 +51,7 @@ impl RoleGuard {
         self.roles.read().allows(&self.user, &ask).is_some()
     }
 
-    /// Who approves a request for a certificate, or answers it, must be allowed to for its signer, as in Kubernetes: by the signer's name, or by
+    /// As in Kubernetes, approving or signing a certificate request requires permission for its signer, by name or as
     /// `example.com/*`.
     fn signer(&self, subresource: &str, old: &Object, new: &Object) -> Result<(), String> {
         let verb = match subresource {
@@ -81,7 +82,7 @@ impl RoleGuard {
     }
 
     fn role(&self, resource: &str, old: Option<&Object>, new: &Object) -> Result<(), String> {
-        // A new object has no name that a right could be limited to.
+        // A new object has no name that a permission could be limited to.
         if self.may("escalate", resource, old.map_or("", meta::name)) {
             return Ok(());
         }
@@ -151,7 +152,7 @@ fn is_garbage_collection(old: &Object, new: &Object) -> bool {
         && metadata("annotations")
 }
 
-/// For who may do everything. Policies may still ask what others may.
+/// The guard for administrators. It restricts nothing, but lets admission policies check other users' permissions.
 pub struct Trusted(pub Arc<RwLock<Index>>);
 
 impl Guard for Trusted {
@@ -171,7 +172,7 @@ impl Guard for Trusted {
     }
 }
 
-/// The service account that a question is about, if it is about one.
+/// The service account that an authorization check is about, if any.
 fn account(question: &Question) -> Option<User> {
     let (namespace, name) = question.service_account.as_ref()?;
     Some(User::known(User {
@@ -215,7 +216,7 @@ mod tests {
         json!({"rules": [{"verbs": verbs, "apiGroups": [group], "resources": [resource]}]})
     }
 
-    /// Eve, who reads pods in `a` and has what `more` says there, writes in a namespace.
+    /// The guard for a write by Eve, who can read pods in `a` and also has the rules in `more` there.
     fn eve(namespace: &str, more: Value) -> RoleGuard {
         let mut index = Index::default();
         let subjects = json!([{"kind": "User", "name": "eve"}]);
@@ -251,7 +252,7 @@ mod tests {
     #[test]
     fn nobody_writes_a_role_with_rights_that_they_do_not_have() {
         let guard = eve("a", json!({}));
-        // As it was sent: the namespace is in the path.
+        // As a client sends it, with the namespace only in the path.
         let role = |rules: Value| object("Role", "", "r", rules);
         assert_eq!(write(&guard, None, &role(rules(&["get"], "pods"))), Ok(()));
         assert!(write(&eve("b", json!({})), None, &role(rules(&["get"], "pods"))).is_err(), "not there");
@@ -267,7 +268,7 @@ mod tests {
         let everywhere = eve("", json!({}));
         let refused = write(&everywhere, None, &gathering);
         assert_eq!(refused, Err("must have cluster-admin privileges to use the aggregationRule".to_owned()));
-        // A role that exists may not be given to others either, by a label that `view` and the like gather by.
+        // Nor may she grant an existing role to others by adding an aggregation label.
         for role in [object("ClusterRole", "", "c", rules(&["delete"], "pods")), gathering] {
             only_owners_and_finalizers_may_change(&everywhere, &role);
             let mut labelled = role.clone();

@@ -1,6 +1,6 @@
-//! Who is bound to which rules, so that a request costs a look into two small maps for each group of its user. Pure.
+//! An index from subjects to rules, so that a request costs two small lookups per group of its user. Pure.
 //!
-//! Roles and bindings come in any order: a binding to a role that is not there gives nothing, until the role is.
+//! Roles and bindings may arrive in any order. A binding grants nothing until its role exists.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use phalanx_api::{Object, meta};
 
 use crate::user::{ACCOUNT_USER, User};
 
-/// Namespace (empty: of a ClusterRole) and name.
+/// Namespace (empty for a ClusterRole) and name.
 type RoleKey = (String, String);
-/// By namespace; an empty one is all of them.
+/// Grants by namespace. The empty namespace means cluster-wide.
 type Places = HashMap<String, Vec<Grant>>;
 
-/// One binding, as a subject of it sees it.
+/// One binding, as stored for each of its subjects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Grant {
     binding: Arc<str>,
@@ -27,16 +27,16 @@ pub struct Index {
     roles: HashMap<RoleKey, Arc<[PolicyRule]>>,
     users: HashMap<String, Places>,
     groups: HashMap<String, Places>,
-    /// Whom each binding names, by its own namespace and name.
+    /// The subjects of each binding, by the binding's namespace and name.
     bindings: HashMap<RoleKey, Vec<Subject>>,
 }
 
-/// A grant that reaches a user.
+/// A grant that applies to a user.
 struct Held<'a> {
     grant: &'a Grant,
     /// The namespace of the binding.
     place: &'a str,
-    /// `User` or `Group`, and which.
+    /// The subject's kind (`User` or `Group`) and name.
     kind: &'static str,
     name: &'a str,
     rules: &'a [PolicyRule],
@@ -63,7 +63,7 @@ fn key(object: &Object) -> RoleKey {
 }
 
 impl Index {
-    /// A new state of any of the four kinds.
+    /// Adds or updates a role or a binding.
     pub fn applied(&mut self, object: &Object) {
         self.deleted(object);
         let key = key(object);
@@ -112,7 +112,7 @@ impl Index {
         }
     }
 
-    /// What the user is bound to everywhere, then in `namespace`.
+    /// The user's cluster-wide grants, followed by those in `namespace`.
     fn held<'a>(&'a self, user: &'a User, namespace: &'a str) -> impl Iterator<Item = Held<'a>> {
         let places = std::iter::once("").chain(Some(namespace).filter(|namespace| !namespace.is_empty()));
         places.flat_map(move |place| {
@@ -127,7 +127,7 @@ impl Index {
         })
     }
 
-    /// Why the user may do this, in Kubernetes' words; `None` if no role allows it.
+    /// The reason why the request is allowed, worded as in Kubernetes; `None` if no role allows it.
     pub fn allows(&self, user: &User, ask: &Ask<'_>) -> Option<String> {
         let namespace = match *ask {
             Ask::Resource { namespace, .. } => namespace,
@@ -184,7 +184,7 @@ mod tests {
         let (eve, dev) = (user("eve", &[]), user("bob", &["devs"]));
         let robot = user("system:serviceaccount:a:robot", &[]);
         let named = |kind: &str, name: &str| json!([{"kind": kind, "name": name}]);
-        // The binding comes first: the role gives it its meaning.
+        // The binding arrives before its role.
         let everywhere = binding("", "all", ("ClusterRole", "reader"), named("User", "eve"));
         index.applied(&everywhere);
         assert!(!may(&index, &eve, "get", "a"));
@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(index.rules(&dev, "a").len(), 1);
         assert_eq!(index.rules(&dev, "b"), []);
 
-        // What a new state does not say any more does not count any more.
+        // An update replaces the old rules.
         index.applied(&role("", "reader", "list"));
         assert!(!may(&index, &eve, "get", "a") && may(&index, &eve, "list", "a"));
         index.applied(&binding("", "all", ("ClusterRole", "reader"), named("User", "bob")));

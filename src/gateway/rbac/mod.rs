@@ -1,12 +1,12 @@
-//! What users may by roles (RBAC): all roles and bindings in memory on every server, followed from when somebody first writes, or a user asks who is
-//! neither an administrator nor a node.
+//! Role-based access control. Every server keeps all roles and bindings in memory, from the first write, or the first
+//! request by a user who is neither an administrator nor a node.
 //!
 //! ```text
 //! four informers ──▶ index (pure) ──▶ authorize   each request
-//!                                 └─▶ guard       what is written: nobody gives rights that they do not have
+//!                                 └─▶ guard       writes to roles: prevents privilege escalation
 //! ```
-//! Until the roles have been read once nobody has any rights by them: whoever asks waits, and is told to come back. What was written a moment
-//! ago may be missing, as in Kubernetes; a refusal to give rights goes by the newest state.
+//! Roles grant nothing until they have synced: a request waits, and then gets 503. As in Kubernetes, a very recent
+//! write may be missing, but a denied escalation is confirmed with a consistent read.
 
 mod guard;
 mod index;
@@ -26,7 +26,7 @@ use phalanx_objects::{ApiObject, Informer, InformerEvent, InformerOptions, ListO
 pub use guard::{RoleGuard, Trusted};
 pub use index::Index;
 
-/// How long who asks waits until the roles are known.
+/// How long a request waits for the roles to sync.
 const KNOWN_WITHIN: Duration = Duration::from_secs(10);
 /// All kinds of this group.
 const KINDS: [&str; 4] = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"];
@@ -42,7 +42,7 @@ pub struct Roles {
 
 impl Roles {
     /// # Errors
-    /// 503 as long as they have not been read.
+    /// 503 if the roles have not synced yet.
     pub async fn known(&self) -> Result<Arc<RwLock<Index>>, Status> {
         if let Some(index) = self.now() {
             return Ok(index);
@@ -103,7 +103,7 @@ async fn follow_kind<K: ApiObject>(registry: &Registry, index: &RwLock<Index>, s
     }
 }
 
-/// The roles as they are at this moment, by a majority's word.
+/// Reads the current roles with a linearizable read.
 ///
 /// # Errors
 /// When the store cannot be read.

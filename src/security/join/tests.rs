@@ -17,7 +17,7 @@ fn root_fingerprint(ca: &Authority) -> String {
     fingerprint(&id.chain().expect("chain")[1])
 }
 
-/// Serves one connection: answers `response` to whatever is asked. Returns the address and what was asked.
+/// Serves one connection and replies with `response`. Returns the address and a task that yields the request.
 async fn serve_once(ca: &Authority, response: String) -> (String, tokio::task::JoinHandle<String>) {
     let id = server_identity(ca);
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -82,7 +82,10 @@ async fn the_clusters_refusal_reaches_the_person_in_its_own_words() {
     let (address, server) = serve_once(&ca, http("401 Unauthorized", body)).await;
     let (token, _) = JoinToken::create(&address, &root_fingerprint(&ca), TokenRole::Agent, 0);
     let error = join(&token, &request(&token)).await.err().expect("refused");
-    assert_eq!(error.to_string(), format!("the cluster at {address} refuses: the join token expired 5 s ago"));
+    assert_eq!(
+        error.to_string(),
+        format!("the cluster at {address} rejected the request: the join token expired 5 s ago")
+    );
     assert!(server.await.expect("server").contains(&token.secret), "the pinned server was asked");
 }
 
@@ -98,7 +101,7 @@ async fn an_address_where_nobody_listens_is_named() {
     let line = |address: &str| format!("cannot reach the cluster at {address}: {refused}; is a server running there?");
     let (said, own) = (error.to_string(), line(&address));
     let advice = said.strip_prefix(&own).expect("the address, and what the system said");
-    assert!(advice.contains("on another, start it again there with --listen ADDR:PORT --api ADDR:PORT"), "{said}");
+    assert!(advice.contains("on another, restart it there with --listen ADDR:PORT --api ADDR:PORT"), "{said}");
     assert_eq!(said, in_one_line(&error), "nothing is said twice");
     let far = JoinError::Unreachable { address: "192.0.2.1:6443".into(), why: refused.to_string().into() };
     assert_eq!(far.to_string(), line("192.0.2.1:6443"));
@@ -123,9 +126,9 @@ fn a_clock_outside_the_certificates_life_is_told_by_how_much() {
     let allowed = Duration::from_secs(CLOCK_SKEW_MAX_S.unsigned_abs());
     assert!(at(now - allowed).is_ok(), "a clock that may join finds the certificate valid");
     let early = at(now - day).expect_err("too early");
-    assert!(early.contains("s before the certificate begins; set the clock and join again"), "{early}");
+    assert!(early.contains("s before the certificate becomes valid; set the clock and join again"), "{early}");
     let late = at(now + 400 * day).expect_err("too late");
-    assert!(late.contains("s after the certificate ended; set the clock"), "{late}");
+    assert!(late.contains("s after the certificate expired; set the clock"), "{late}");
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! The decisions, over decades, without a certificate.
+//! Simulates decades of renewal decisions without real certificates.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::authority::CA_DAYS;
 
-/// A certificate of the model: who signed it, and which roots its holder was told of.
+/// A simulated certificate: the root that signed it, and the roots that its holder received.
 #[derive(Clone, Debug)]
 struct Given {
     life: Life,
@@ -13,7 +13,7 @@ struct Given {
     told: Vec<i64>,
 }
 
-/// A cluster of the model. A root is known by when it was made.
+/// A simulated cluster. A root is identified by its creation time.
 struct World {
     roots: Vec<Stage>,
     holders: Vec<Given>,
@@ -33,7 +33,7 @@ impl World {
         Given { life: Life { begins_s: now_s, ends_s }, root: root.since_s, told }
     }
 
-    /// A day of a running cluster.
+    /// Simulates one day of a running cluster.
     fn tend(&mut self, now_s: i64) {
         match root_step(&self.roots, now_s) {
             Some(RootStep::Add) => self.roots.push(root(now_s)),
@@ -63,7 +63,7 @@ proptest! {
             world.tend(now_s);
             made += world.roots.len().saturating_sub(before);
             for (n, dice) in dice.iter().enumerate() {
-                // The first is always there; others are off for up to half a year now and then.
+                // The first node is always up. The others are sometimes down for up to half a year.
                 let off = away.iter().enumerate().any(|(at, (from, days))| {
                     n > 0 && n == 1 + at % 3 && (*from..from + days).contains(&day)
                 });

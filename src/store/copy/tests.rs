@@ -18,7 +18,7 @@ async fn server(dir: &Path, known: bool) -> ReplicatedStore {
 }
 
 #[tokio::test]
-async fn a_copy_is_begun_anew_with_all_of_it_and_with_revisions_that_nobody_has_seen() {
+async fn a_restored_copy_has_all_data_and_unused_revisions() {
     let place = tempfile::tempdir().unwrap();
     let (file, next) = (place.path().join("copy"), place.path().join("next"));
     let old = server(&place.path().join("old"), false).await;
@@ -95,7 +95,7 @@ fn a_copy_that_its_disk_has_no_room_for_leaves_nothing() {
     copy.put("a", value.clone());
     copy.put("b", value);
     for least in [copy.bytes(), copy.bytes() / 2] {
-        // Full from the beginning, and only once the first half is there.
+        // The disk is full from the start, or only after half of the file is written.
         let room = |rest: u64| if rest > least { Ok(()) } else { Err(io::Error::from(io::ErrorKind::StorageFull)) };
         assert_eq!(copy.write_within(&file, room).unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert!(!file.exists());

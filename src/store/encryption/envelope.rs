@@ -1,14 +1,14 @@
-//! What a key closes, and what it opens again: values of the store, and the keys that those are closed with.
+//! Envelope encryption of stored values and of their data keys.
 //!
 //! ```text
-//! value     PHXDATA1 │ generation of its key (4 bytes) │ closed
-//! closed    salt (16 bytes) │ encrypted by ChaCha20-Poly1305 (RFC 8439) │ tag (16)
+//! value       PHXDATA1 │ generation of its key (4 bytes) │ ciphertext
+//! ciphertext  salt (16 bytes) │ encrypted by ChaCha20-Poly1305 (RFC 8439) │ tag (16)
 //! ```
-//! Nothing is encrypted with a key itself: each closed text has a key of its own, which comes from that key and the salt by HKDF with SHA-256 (RFC
-//! 5869). So no nonce is used twice, however many values there are. What stands before a value, and the key that it is stored under, are part of
-//! its tag: nobody can put one in the place of another.
+//! Each ciphertext has its own key, derived from the given key and the salt with HKDF-SHA256 (RFC 5869), so no nonce is
+//! reused however many values there are. The header and the value's store key are authenticated, so one value cannot be
+//! substituted for another.
 //!
-//! Pure but for its random numbers, which are drawn before anything is proposed. Must never print a key.
+//! Pure except for its random numbers, which are drawn before a write is proposed. Must never print a key.
 
 use std::fmt;
 
@@ -22,12 +22,12 @@ const HEAD_BYTES: usize = MAGIC.len() + 4;
 const SALT_BYTES: usize = 16;
 /// Length of a [`SecretKey`] in bytes.
 pub const SECRET_KEY_BYTES: usize = 32;
-/// What the keys of closed texts are for, as HKDF wants to know.
+/// The context string for HKDF.
 const PURPOSE: &[u8] = b"phalanx store";
-/// Bytes of its hash by which people tell a key.
+/// The number of hash bytes in a key's ID.
 const ID_BYTES: usize = 6;
 
-/// A key that closes and opens.
+/// A symmetric encryption key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretKey([u8; SECRET_KEY_BYTES]);
 
@@ -43,12 +43,12 @@ impl SecretKey {
         SecretKey(bytes)
     }
 
-    /// A new one.
+    /// Generates a key.
     pub fn random() -> SecretKey {
         SecretKey(rand::random())
     }
 
-    /// Tells it from others, and tells nothing of it.
+    /// An ID that identifies the key without revealing it.
     pub fn id(&self) -> String {
         let hash = digest(&SHA256, &[PURPOSE, &self.0].concat());
         hash.as_ref().iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect()
@@ -60,7 +60,8 @@ impl SecretKey {
         Some(LessSafeKey::new(UnboundKey::from(key)))
     }
 
-    /// `None` for what is too long for the cipher, which nothing in a store is.
+    /// Encrypts `text` and authenticates `about`. `None` if the text exceeds the cipher's limit, which no stored value
+    /// does.
     fn close(&self, text: &[u8], about: &[u8]) -> Option<Vec<u8>> {
         let salt: [u8; SALT_BYTES] = rand::random();
         let mut closed = [&salt[..], text].concat();
@@ -70,7 +71,7 @@ impl SecretKey {
         Some(closed)
     }
 
-    /// `None` if it was closed by another key, about something else, or is damaged.
+    /// Decrypts. `None` if the key or `about` is wrong, or the data is damaged.
     fn open(&self, closed: &[u8], about: &[u8]) -> Option<Vec<u8>> {
         let (salt, text) = closed.split_at_checked(SALT_BYTES)?;
         let mut text = text.to_vec();
@@ -79,37 +80,38 @@ impl SecretKey {
         Some(text)
     }
 
-    /// Closes the key of a generation.
+    /// Encrypts the data key of a generation.
     pub fn wrap_key(&self, generation: u32, key: &SecretKey) -> Option<Vec<u8>> {
         self.close(&key.0, &generation.to_be_bytes())
     }
 
-    /// Opens what [`SecretKey::wrap`] has made.
+    /// Decrypts the output of [`SecretKey::wrap_key`].
     pub fn unwrap_key(&self, generation: u32, wrapped: &[u8]) -> Option<SecretKey> {
         let key = self.open(wrapped, &generation.to_be_bytes())?;
         key.try_into().ok().map(SecretKey)
     }
 
-    /// Closes a value that is stored under `key`; this is the key of `generation`.
+    /// Encrypts the value of the store key `key`. `self` is the data key of `generation`.
     pub fn seal(&self, generation: u32, key: &str, value: &[u8]) -> Option<Bytes> {
         let head = [&MAGIC[..], &generation.to_be_bytes()].concat();
         let closed = self.close(value, &[&head[..], key.as_bytes()].concat())?;
         Some([head, closed].concat().into())
     }
 
-    /// Opens what [`SecretKey::seal`] has made for the same key.
+    /// Decrypts the output of [`SecretKey::seal`] for the same store key.
     pub fn unseal(&self, key: &str, value: &[u8]) -> Option<Bytes> {
         let (head, closed) = value.split_at_checked(HEAD_BYTES)?;
         self.open(closed, &[head, key.as_bytes()].concat()).map(Bytes::from)
     }
 }
 
-/// No key is used for two texts.
+/// A constant nonce is safe, because each derived key encrypts only once.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
-/// The generation of the key that a value was sealed with; `None` for one in plain text. Objects are JSON, which never begins so.
+/// The key generation of an encrypted value; `None` for plaintext. Objects are JSON, which never starts with the
+/// header.
 pub fn generation(value: &[u8]) -> Option<u32> {
     let rest = value.strip_prefix(MAGIC)?;
     rest.first_chunk().map(|generation| u32::from_be_bytes(*generation))

@@ -1,15 +1,18 @@
-//! Encryption at rest: which values are encrypted, with which keys, and who can read them.
+//! Encryption at rest: which values are encrypted, with which keys, and which servers can read them.
 //!
 //! ```text
-//!   people's key, from a file, the environment or a command ── wraps ──▶ the key of a generation ── closes ──▶ values under some prefixes
-//!        on each server, in memory                                          in the store, wrapped                 in state, log, snapshots, backups
+//!   master key (file, environment or command) ── wraps ──▶ data key of a generation ── encrypts ──▶ values under some
+//!   prefixes
+//!        in each server's memory                              in the store, wrapped                  in state, log,
+//!        snapshots, backups
 //! ```
-//! The replicated state has the closed values. A server closes what is written through it before it is proposed, and opens what is read through it. So
-//! applying needs no key, all servers have the same bytes, and whatever is made of the state is closed, too. Values in plain text and of several
-//! generations lie side by side: each says which it is. `raft/rewrite` brings them to what the record wants.
+//! The replicated state holds ciphertext. A server encrypts a write before proposing it, and decrypts on read. Applying
+//! entries therefore needs no key, all servers hold the same bytes, and everything derived from the state is encrypted
+//! too. Plaintext values and values of several generations coexist, each marked with its generation. `raft/rewrite`
+//! converts them to what the record specifies.
 //!
-//! Must never let a value be written in plain text that the record wants closed, nor show a closed one as if it were the value. Used by `watch`, which
-//! has a server's keys, and by `copy`.
+//! Must never write plaintext where the record requires encryption, nor return ciphertext as if it were the value. Used
+//! by `watch`, which holds a server's keys, and by `copy`.
 
 pub mod envelope;
 
@@ -23,54 +26,55 @@ use serde::{Deserialize, Serialize};
 use super::{KeyValue, Op, OpResponse, StoreError, Txn, TxnResult};
 use envelope::SecretKey;
 
-/// Where the [`Record`] is.
+/// The store key of the [`Record`].
 pub const RECORD_KEY: &str = "/phalanx/encryption";
-/// Behind it the number of a server: the ids of the keys that it has, as a list in JSON, with a `?` those that it had and cannot have now, and with
-/// a `+` those of which it has in memory what they opened. A version that knows nothing of them writes none.
+/// Followed by a server ID. The value is a JSON list of the IDs of that server's master keys. `?` marks a key that it
+/// had but cannot load now, and `+` a lost key whose data keys it still has in memory. Versions without encryption
+/// write nothing here.
 pub const HOLDERS_PREFIX: &str = "/phalanx/encryption-keys/";
 
-/// What the servers agree on.
+/// The replicated encryption configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Record {
-    /// Values under keys that begin so are closed when they are written.
+    /// Values under these prefixes are encrypted when they are written.
     pub prefixes: Vec<String>,
-    /// The keys that values are closed with. The last one serves for new ones.
+    /// The data keys. New values use the last one.
     pub generations: BTreeMap<u32, Wrapped>,
 }
 
-/// The key of a generation.
+/// The wrapped data key of a generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Wrapped {
-    /// The id of the key that opens it.
+    /// The ID of the master key that unwraps it.
     pub by: String,
     pub key: Vec<u8>,
 }
 
-/// The record, as far as one server can open it.
+/// The record, with the data keys that one server can unwrap.
 #[derive(Debug, Default)]
 pub struct Keys {
     pub record: Record,
     open: BTreeMap<u32, SecretKey>,
 }
 
-/// What one server has of people's keys.
+/// One server's master keys.
 #[derive(Debug, Default)]
 pub struct Sealing(Mutex<Held>);
 
 #[derive(Debug, Default)]
 struct Held {
-    /// The first is to be used; others may still open something.
+    /// The first key wraps new data keys. The others only unwrap.
     own: Vec<SecretKey>,
-    /// What they open of the record, and as of which revision.
+    /// The unwrapped record, cached with its revision.
     known: Option<(u64, Arc<Keys>)>,
-    /// What was opened since the server's start. It stays of use when people have lost their key, until they have another.
+    /// All data keys unwrapped since startup. They stay usable if the master key is lost, until it is replaced.
     opened: BTreeMap<u32, SecretKey>,
 }
 
 impl Sealing {
-    /// From now on these are people's keys. What earlier ones have opened stays open until the server ends.
+    /// Replaces the master keys. Data keys that are already unwrapped stay available until the server stops.
     pub fn hold(&self, keys: Vec<SecretKey>) {
         let mut held = self.0.lock();
         (held.own, held.known) = (keys, None);
@@ -80,7 +84,7 @@ impl Sealing {
         self.0.lock().own.clone()
     }
 
-    /// `record` is what the store has now under [`RECORD_KEY`].
+    /// Unwraps `record`, the current value of [`RECORD_KEY`].
     pub fn keys(&self, record: Option<&KeyValue>) -> Arc<Keys> {
         let mut held = self.0.lock();
         let revision = record.map_or(0, |record| record.mod_revision);
@@ -100,7 +104,7 @@ impl Keys {
     pub fn new(record: Option<&Bytes>, own: &[SecretKey]) -> Keys {
         let record = record.map(|record| serde_json::from_slice::<Record>(record)).transpose();
         let record = record.unwrap_or_else(|error| {
-            tracing::error!(%error, "the record of what is encrypted is damaged: no Secret can be written");
+            tracing::error!(%error, "the encryption record is damaged: no Secret can be written");
             Some(Record { prefixes: vec!["/registry/secrets/".to_owned()], ..Record::default() })
         });
         let record = record.unwrap_or_default();
@@ -111,41 +115,41 @@ impl Keys {
         Keys { open: open.collect(), record }
     }
 
-    /// The key of a generation, if this server can open it.
+    /// The data key of a generation, if this server can unwrap it.
     pub fn of(&self, generation: u32) -> Option<&SecretKey> {
         self.open.get(&generation)
     }
 
-    /// The id of the key that this server would need for what is to be closed; `None` where it has it.
+    /// The ID of the master key that this server needs in order to encrypt; `None` if it has it.
     pub fn lacking(&self) -> Option<&str> {
         let (generation, newest) = self.record.generations.last_key_value().filter(|_| self.is_on())?;
         self.of(*generation).is_none().then_some(newest.by.as_str())
     }
 
-    /// Whether any values are to be closed.
+    /// Whether encryption is enabled for any prefix.
     pub fn is_on(&self) -> bool {
         !self.record.prefixes.is_empty()
     }
 
-    /// The generation that the value of `key` is to have; `None`: plain text.
+    /// The generation that the value of `key` should have; `None` for plaintext.
     pub fn wanted(&self, key: &str) -> Option<u32> {
         let is_covered = self.record.prefixes.iter().any(|prefix| key.starts_with(prefix));
-        // Without one it cannot be written at all.
+        // Without any generation, the write fails rather than storing plaintext.
         is_covered.then(|| self.record.generations.last_key_value().map_or(0, |(generation, _)| *generation))
     }
 
-    /// Closes a value with the newest key.
+    /// Encrypts a value with the newest data key.
     pub fn seal(&self, key: &str, value: &[u8]) -> Result<Bytes, StoreError> {
         let newest = self.record.generations.last_key_value();
         let sealed = newest.and_then(|(generation, _)| self.of(*generation)?.seal(*generation, key, value));
         sealed.ok_or_else(|| {
             let by = newest.map_or("of a lost record", |(_, wrapped)| wrapped.by.as_str());
-            let reason = format!("{key} is to be encrypted, and this server does not have the key {by}{ADVICE}");
+            let reason = format!("{key} must be encrypted, and this server does not have the key {by}{ADVICE}");
             StoreError::Encrypted { reason }
         })
     }
 
-    /// Closes what a transaction writes, as far as the record wants it.
+    /// Encrypts those values of a transaction that the record covers.
     pub fn seal_all(&self, txn: &mut Txn) -> Result<(), StoreError> {
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             if let Op::Put { key, value } = op
@@ -157,7 +161,7 @@ impl Keys {
         Ok(())
     }
 
-    /// Opens a value that is closed; any other stays as it is.
+    /// Decrypts a value if it is encrypted.
     pub fn open(&self, kv: &mut KeyValue) -> Result<(), StoreError> {
         let Some(generation) = envelope::generation(&kv.value) else { return Ok(()) };
         let Some(key) = self.of(generation) else {
@@ -165,15 +169,15 @@ impl Keys {
             let reason = format!("{} is encrypted, and this server does not have the key {by}{ADVICE}", kv.key);
             return Err(StoreError::Encrypted { reason });
         };
-        let damaged = || StoreError::Encrypted { reason: format!("what is stored under {} is damaged", kv.key) };
+        let damaged = || StoreError::Encrypted { reason: format!("the value of {} is damaged", kv.key) };
         kv.value = key.unseal(&kv.key, &kv.value).ok_or_else(damaged)?;
         Ok(())
     }
 }
 
-const ADVICE: &str = "; `phalanx encryption` says more";
+const ADVICE: &str = "; run `phalanx encryption` for details";
 
-/// The keys and values in an answer.
+/// The key-value pairs in a transaction's result.
 pub fn answered(result: &mut TxnResult) -> impl Iterator<Item = &mut KeyValue> {
     let kvs = result.responses.iter_mut().flat_map(|response| match response {
         OpResponse::Put { kv, prev } => [Some(kv), prev.as_mut()],

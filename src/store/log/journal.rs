@@ -1,18 +1,21 @@
-//! The journal: what was written last, in a file of its own that is written from front to back.
+//! A sequential write-ahead file for the most recent log writes.
 //!
-//! For each transaction redb writes several pages that lie apart, which takes a disk some times as long as one piece behind the last. So small groups
-//! go here, and into redb together: once the journal is full, or when something comes that is not only added.
+//! Each redb transaction writes several scattered pages, which is several times slower than a sequential write. Small
+//! groups therefore go here first. They are merged into redb when the journal is full, or when a write is more than an
+//! append.
 //!
 //! ```text
 //!   block of 4,096 bytes    mark │ 4,095 bytes of a record
-//!   record                  length │ generation, number, entries, vote, committed position │ checksum │ nothing, up to the end of its last block
+//!   record                  length │ generation, number, entries, vote, committed position │ checksum │ padding to the
+//!   end of its last block
 //! ```
-//! No block is written twice with records that count, so nothing that was acknowledged is in the way of a later write. redb says which generation it has
-//! last taken over, in the same transaction; the records of the next one count, from the front up to the first that is not whole. That one was never
-//! acknowledged, unless there are others of its generation behind it, or of a later one: then the disk has lost something, here or in redb. What users
-//! write never looks like a record, since each block begins with its mark.
+//! A block with a live record is never rewritten, so a later write cannot damage acknowledged data. redb stores the
+//! last merged generation in the same transaction as the merge. The records of the next generation are valid from the
+//! start of the file up to the first incomplete one. That record was never acknowledged, unless a record of the same or
+//! a later generation follows it, which means that the disk lost data here or in redb. User data cannot look like a
+//! record, because each block starts with a mark.
 //!
-//! Used by the writer alone. Must never hold what redb could not take over in one transaction.
+//! Used only by the writer. Must never hold more than redb can merge in one transaction.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -26,21 +29,21 @@ use super::writer::Job;
 use crate::disk;
 use crate::rows::{decode_summed, encode_sized};
 
-/// Beside the log.
+/// The file name, in the log's directory.
 pub const JOURNAL: &str = "log.journal";
 
 const BLOCK_BYTES: usize = 4_096;
-/// The marks of the first block of a record, and of its others. A file that was made longer has zeros.
+/// The marks of a record's first block and of its other blocks. Newly extended space contains zeros.
 const FIRST: u8 = 1;
 const NEXT: u8 = 2;
-/// When it is full: some hundred writes of whoever writes alone, and a few milliseconds for redb.
+/// The journal's capacity: a few hundred unbatched writes, which redb merges in a few milliseconds.
 const JOURNAL_BYTES_MAX: u64 = 1024 * 1024;
-/// What is larger goes to redb at once: there it is written anyway.
+/// A larger group goes directly to redb.
 const RECORD_BYTES_MAX: usize = 128 * 1024;
-/// The file grows by so much: each time its length has to be written, too.
+/// The file grows in steps of this size, because each extension also needs a metadata write.
 const GROWTH_BYTES: u64 = 128 * 1024;
 
-/// See the module. `B` are bytes, lent or owned.
+/// One group of writes. `B` is a borrowed or owned byte string.
 #[derive(Serialize, Deserialize)]
 struct Record<B> {
     generation: u64,
@@ -51,7 +54,7 @@ struct Record<B> {
     committed: Option<B>,
 }
 
-/// What is in the journal and not in redb, as redb is to have it.
+/// The data that is in the journal but not yet in redb, in redb's encoding.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Recent {
     pub entries: Vec<(u64, Vec<u8>)>,
@@ -59,29 +62,29 @@ pub struct Recent {
     pub committed: Option<Vec<u8>>,
 }
 
-/// See the module.
+/// The open journal file.
 pub struct Journal {
     file: File,
-    /// How long it is.
+    /// The file's length.
     file_bytes: u64,
     generation: u64,
-    /// Of the next record, and where that begins.
+    /// The number and the offset of the next record.
     number: u64,
     at: u64,
     pub recent: Recent,
 }
 
-/// Makes an empty one in a directory, unless one is there. Whoever flushes the directory makes it outlive a power cut.
+/// Creates an empty journal in `dir` unless one exists. The caller must sync the directory to make it durable.
 pub fn make(dir: &Path) -> io::Result<()> {
     let path = dir.join(JOURNAL);
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path).map(drop)
 }
 
 impl Journal {
-    /// Reads the one beside a log, if there is one. `taken`: the last generation that redb has taken over.
+    /// Reads the journal, if it exists. `taken` is the last generation that was merged into redb.
     ///
     /// # Errors
-    /// It cannot be read, or something is missing that was there.
+    /// The file cannot be read, or an acknowledged record is missing.
     pub fn open(path: &Path, taken: u64) -> io::Result<Option<Journal>> {
         disk::forget_cached(path);
         let file = match OpenOptions::new().read(true).write(true).open(path) {
@@ -113,24 +116,25 @@ impl Journal {
         }
         let next = (generation, self.number);
         if (reached..blocks.len()).any(|at| found(at).is_some_and(|(record, _)| place(&record) > next)) {
-            let why = "the journal goes on behind something that is lost";
+            let why = "the journal continues after a lost record";
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         self.at = (reached * BLOCK_BYTES) as u64;
         Ok(())
     }
 
-    /// Whether a group may go here.
+    /// Whether a group can be written to the journal.
     pub(super) fn takes(&self, group: &[Job]) -> bool {
         let is_added = group.iter().all(|job| matches!(job, Job::Append { .. } | Job::Vote(..)));
         let bytes: usize = group.iter().map(Job::bytes).sum();
         is_added && bytes <= RECORD_BYTES_MAX && self.at < JOURNAL_BYTES_MAX
     }
 
-    /// Has the disk take a group, and what goes along with it: the vote before the group's own ones, and the committed position.
+    /// Writes and syncs a group, along with the deferred vote (which precedes the group's own votes) and the committed
+    /// position.
     ///
     /// # Errors
-    /// What the disk says. The next write takes the place of this one.
+    /// The write fails. The next write then overwrites this one.
     pub(super) fn write(&mut self, group: &[Job], vote: Option<&[u8]>, committed: Option<Vec<u8>>) -> io::Result<()> {
         let (mut entries, mut bytes, mut vote) = (Vec::new(), 0, vote);
         for job in group {
@@ -166,7 +170,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Takes the entries of a group that was written: nobody else needs them as they are on the disk.
+    /// Takes ownership of a written group's encoded entries, which nothing else needs.
     pub(super) fn keep(&mut self, group: &mut [Job]) {
         for job in group {
             if let Job::Append { entries, .. } = job {
@@ -175,25 +179,25 @@ impl Journal {
         }
     }
 
-    /// Takes nothing more until redb has all of it.
+    /// Accepts no more writes until the next merge.
     pub fn pause(&mut self) {
         self.at = JOURNAL_BYTES_MAX;
     }
 
-    /// What redb writes down as it takes all of it over.
+    /// The generation that redb records when it merges the journal.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// redb has all of it: the next record begins at the front.
-    pub fn begin_anew(&mut self) {
+    /// Starts the next generation at the front of the file, after a merge.
+    pub fn start_next_generation(&mut self) {
         self.generation += 1;
         (self.number, self.at) = (0, 0);
         self.recent = Recent::default();
     }
 }
 
-/// A record as the file has it, up to the end of its last block.
+/// Splits a record into marked and padded blocks.
 fn in_blocks(row: &[u8]) -> Vec<u8> {
     let mut record = u32::try_from(row.len()).unwrap_or(u32::MAX).to_le_bytes().to_vec();
     record.extend_from_slice(row);
@@ -206,7 +210,7 @@ fn in_blocks(row: &[u8]) -> Vec<u8> {
     blocks
 }
 
-/// The record with which these blocks begin, if it is whole, and how many it has.
+/// The record at the start of `blocks`, if it is complete, and its number of blocks.
 fn record(blocks: &[&[u8]]) -> Option<(Record<ByteBuf>, usize)> {
     let (mark, begin) = blocks.first()?.split_first()?;
     let (length, _) = begin.split_first_chunk::<4>()?;
@@ -231,7 +235,7 @@ mod tests {
         Job::Vote(text.as_bytes().to_vec(), oneshot::channel().0)
     }
 
-    /// With records of one, two and one block.
+    /// A journal with records of one, two and one block.
     fn filled(dir: &Path) -> Journal {
         make(dir).unwrap();
         let mut journal = open(dir, 0).unwrap();
@@ -258,7 +262,7 @@ mod tests {
         again.recent = Recent::default();
 
         assert_eq!(open(dir.path(), 1).unwrap().recent, Recent::default(), "redb has it");
-        journal.begin_anew();
+        journal.start_next_generation();
         journal.write(&[vote("next")], Some(b"before it"), None).unwrap();
         assert_eq!(open(dir.path(), 1).unwrap().recent.vote.as_deref(), Some(&b"next"[..]));
         assert_eq!(open(dir.path(), 2).unwrap().recent, Recent::default());
@@ -278,7 +282,7 @@ mod tests {
             File::create(&path).unwrap().write_all(&torn).unwrap();
             assert_eq!(open(dir.path(), 0).ok().map(|journal| journal.number), found, "a bit of byte {at}");
         }
-        // The last write, as far as it came.
+        // The last write is torn at various lengths.
         for bytes in [0, 1, 100, BLOCK_BYTES, 2 * BLOCK_BYTES, 3 * BLOCK_BYTES, 3 * BLOCK_BYTES + 9] {
             std::fs::write(&path, &whole[..bytes]).unwrap();
             let number = open(dir.path(), 0).unwrap().number;
@@ -292,7 +296,7 @@ mod tests {
         make(dir.path()).unwrap();
         let mut journal = open(dir.path(), 0).unwrap();
         journal.write(&[vote("first")], None, None).unwrap();
-        journal.begin_anew();
+        journal.start_next_generation();
         journal.write(&[vote("second")], None, None).unwrap();
         assert_eq!(open(dir.path(), 1).unwrap().number, 1);
         assert!(open(dir.path(), 0).is_err());
@@ -307,10 +311,11 @@ mod tests {
             journal.write(&[Job::Vote(text, oneshot::channel().0)], None, None).unwrap();
             std::fs::read(dir.path().join(JOURNAL)).unwrap()
         };
-        // Where the next record has the end of its value and its checksum, this one has bytes that read as one more value, which ends with the record.
+        // Where the next record's value ends and its checksum lies, this one has bytes that decode as another value
+        // ending with the record.
         let end = [&[0xc4, 10][..], &[7; 10]].concat();
         let before = write(&mut journal, [vec![7; 5_000], end].concat());
-        journal.begin_anew();
+        journal.start_next_generation();
         let mut torn = write(&mut journal, vec![8; 5_000]);
         assert_eq!(open(dir.path(), 1).unwrap().number, 1);
         torn[BLOCK_BYTES..].copy_from_slice(&before[BLOCK_BYTES..]);
@@ -325,11 +330,11 @@ mod tests {
         let mut journal = open(dir.path(), 0).unwrap();
         let like = Record::<&Bytes> { generation: 1, number: 7, entries: Vec::new(), vote: None, committed: None };
         let like = in_blocks(&encode_sized(&like, 0).unwrap()).repeat(3);
-        // At any place in its block.
+        // Try various offsets within the block.
         for shift in (0..BLOCK_BYTES).step_by(61) {
             let text = [&vec![0; shift][..], &like].concat();
             journal.write(&[Job::Vote(text, oneshot::channel().0)], None, None).unwrap();
-            // Its beginning is lost, as in a write that was broken off.
+            // Its start is lost, as in a torn write.
             journal.file.write_all_at(&[0], 0).unwrap();
             assert_eq!(open(dir.path(), 0).unwrap().number, 0);
             (journal.number, journal.at) = (0, 0);

@@ -1,7 +1,7 @@
-//! The rows of the log in memory, for simulations: what a disk would still have after a crash. Most of thousands of simulated hours would be spent in
-//! redb otherwise, which is not what they are to find faults in.
+//! An in-memory log for simulations, which holds what a disk would after a crash. Simulations would otherwise spend
+//! most of their time in redb, which they are not meant to test.
 //!
-//! Pure. Must never have what was not written, nor forget what was.
+//! Pure. Must contain exactly what was written.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +11,7 @@ use super::writer::Job;
 use crate::rows::decode;
 use crate::types::Entry;
 
-/// See the module.
+/// The contents of the in-memory log.
 #[derive(Debug, Default)]
 pub struct Rows {
     log: BTreeMap<u64, Vec<u8>>,
@@ -21,7 +21,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Writes a group of jobs as one transaction, and what goes along with it.
+    /// Writes a group of jobs and the deferred values as one transaction.
     pub(super) fn write(&mut self, group: &[Job], committed: Option<Vec<u8>>, elected: Option<Vec<u8>>) {
         if committed.is_some() {
             self.committed = committed;
@@ -43,7 +43,7 @@ impl Rows {
         }
     }
 
-    /// Changes one bit, as a disk may; `which` says which. False when there is nothing yet.
+    /// Flips the bit selected by `which`, as a faulty disk might. Returns false if the log is empty.
     pub fn damage(&mut self, which: u64) -> bool {
         let mut rows: Vec<&mut Vec<u8>> = self.log.values_mut().chain(&mut self.vote).collect();
         let which = usize::try_from(which).unwrap_or(0);
@@ -65,7 +65,7 @@ impl Rows {
         self.log.range(start..end).take_while(fits).map(|(_, row)| decode(row)).collect()
     }
 
-    /// What a server that starts reads.
+    /// Loads the tail, as at startup.
     pub(super) fn load(&self) -> io::Result<Tail> {
         let purged = self.purged.as_deref().map(decode).transpose()?;
         let mut tail = Tail {

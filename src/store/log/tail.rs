@@ -1,6 +1,6 @@
-//! What Raft may read of the log at once: its newest entries, and where it begins and ends.
+//! The in-memory part of the log: its newest entries, and its start and end.
 //!
-//! Pure. Must never forget an entry that is not on disk.
+//! Pure. Must never drop an entry that is not on disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,23 +9,24 @@ use super::{TAIL_BYTES_MAX, entry_at};
 use crate::rows::decode;
 use crate::types::{CommittedLeaderId, Entry, LogId, Vote, log_index};
 
-/// A leader that has written as many does not ask a follower for what was before.
+/// A leader with this many entries of its own no longer probes a follower for earlier ones.
 const NEW_LEADER_ENTRIES: usize = 256;
-/// Of entries that everybody has, so many bytes and so many entries stay: who leads next may need them, and signs of life name one of the last.
+/// How many bytes and entries stay in memory after they are fully replicated. The next leader may need them, and
+/// heartbeats refer to one of the last.
 const SETTLED_BYTES_MIN: usize = 1024 * 1024;
 const SETTLED_ENTRIES_MIN: usize = 16;
 
-/// The memory of the log: what Raft may read at once.
+/// The part of the log that Raft can read without I/O.
 #[derive(Default)]
 pub(super) struct Tail {
     /// Entries up to `last`, without a gap, with their encoded size.
     pub entries: BTreeMap<u64, (Entry, usize)>,
     pub bytes: usize,
-    /// Bytes of those that were forgotten last, and how many these were.
+    /// The bytes and the number of the entries that were dropped last.
     pub forgotten: (u64, u64),
-    /// The last entry that is on disk. The first of all has the index 0.
+    /// The last entry that is on disk. Indexes start at 0.
     pub flushed: Option<u64>,
-    /// The last one that redb has, and not only the journal: entries behind it must stay in `entries`.
+    /// The last entry that is in redb rather than only in the journal. Later entries must stay in `entries`.
     pub taken: Option<u64>,
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
@@ -34,7 +35,7 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Takes an entry from the disk in front of all that are here. False when there are enough.
+    /// Prepends an entry that was read from disk. Returns false when the tail is full.
     pub fn take_older(&mut self, index: u64, encoded: &[u8]) -> io::Result<bool> {
         if self.bytes + encoded.len() > TAIL_BYTES_MAX && !self.entries.is_empty() {
             return Ok(false);
@@ -50,7 +51,7 @@ impl Tail {
         Ok(true)
     }
 
-    /// Takes an entry from the journal behind all that are here.
+    /// Appends an entry that was read from the journal.
     pub fn take_newer(&mut self, index: u64, encoded: &[u8]) -> io::Result<()> {
         let entry: Entry = decode(encoded)?;
         self.last = Some(entry.log_id);
@@ -60,17 +61,17 @@ impl Tail {
         Ok(())
     }
 
-    /// redb has all that is on disk.
+    /// Records that all flushed entries are in redb.
     pub fn note_taken(&mut self) {
         self.taken = self.flushed;
     }
 
-    /// What all entries of the log take on disk, about.
+    /// The approximate size of the log on disk.
     pub fn log_bytes(&self) -> u64 {
         self.bytes_behind(log_index(self.purged).unwrap_or(0))
     }
 
-    /// What the entries behind this one take, about: as much each as those in memory, and others as those that were forgotten last.
+    /// The approximate size of the entries after `index`, estimated from those in memory and those dropped last.
     pub fn bytes_behind(&self, index: u64) -> u64 {
         let count = log_index(self.last).unwrap_or(0).saturating_sub(index);
         let here = (self.bytes as u64, self.entries.len() as u64);
@@ -79,7 +80,7 @@ impl Tail {
         take(here, count.min(here.1)) + take(others, count.saturating_sub(here.1))
     }
 
-    /// What the entries up to this one take that are not purged, about.
+    /// The approximate size of the unpurged entries up to `index`.
     pub fn bytes_upto(&self, index: u64) -> u64 {
         self.log_bytes().saturating_sub(self.bytes_behind(index))
     }
@@ -94,24 +95,25 @@ impl Tail {
         self.entries.range(start..end).map_while(fits).collect()
     }
 
-    /// Whether this very entry is here: of older ones it may say no.
+    /// Whether exactly this entry is in memory.
     pub fn has(&self, id: LogId) -> bool {
         self.last == Some(id) || self.entries.get(&id.index).is_some_and(|(entry, _)| entry.log_id == id)
     }
 
-    /// The last entry before those with which the log ends, all of this leader. `None` when there is none of it, or so many that it is not new.
+    /// The last entry before this leader's entries at the end of the log. `None` if it has none, or so many that it is
+    /// not new.
     pub fn before(&self, leader: CommittedLeaderId) -> Option<LogId> {
         let is_own = |id: &LogId| *id.committed_leader_id() == leader;
         let mut newest = self.entries.values().rev().map(|(entry, _)| entry.log_id).take(NEW_LEADER_ENTRIES);
         if self.last.is_some_and(|last| is_own(&last)) { newest.find(|id| !is_own(id)) } else { None }
     }
 
-    /// Forgets the oldest entries that can be read again, until so many bytes are left.
+    /// Drops the oldest entries that can be reread, until `bytes` remain.
     pub fn shrink(&mut self, bytes: usize) {
         self.forget(u64::MAX, bytes, 0);
     }
 
-    /// Forgets entries up to this one, but for the newest: nobody is about to read them.
+    /// Drops the entries up to `upto`, which are unlikely to be read again, except for the newest.
     pub fn settle(&mut self, upto: u64) {
         self.forget(upto, SETTLED_BYTES_MIN, SETTLED_ENTRIES_MIN);
     }

@@ -13,7 +13,7 @@ use crate::snapshot::SnapshotDir;
 use crate::state::{Command, State};
 use crate::watch::Replica;
 
-/// With the log on the disk, or in memory as in simulations; with a journal before it, or without.
+/// Builds a log on disk or in memory, with or without a journal.
 struct Build(fn() -> StoreFaults, bool);
 
 fn in_memory() -> StoreFaults {
@@ -39,7 +39,8 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for Build {
     }
 }
 
-/// Runs a test of each at the same time. They mostly wait for the disk, and to open a log holds up the thread that does it: so each has its own.
+/// Runs the test for all variants concurrently. Each gets a thread, because they mostly wait for the disk and opening a
+/// log blocks.
 fn side_by_side<T: Send>(all: impl IntoIterator<Item = T>, test: impl AsyncFn(T) + Sync) {
     let test = &test;
     std::thread::scope(|scope| {
@@ -75,7 +76,7 @@ async fn everything_acknowledged_is_there_after_a_kill_at_any_step() {
     }
 }
 
-/// In redb alone, with a journal before it, and in memory.
+/// The variants: redb alone, redb with a journal, and in memory.
 fn disks() -> [(StoreFaults, bool); 3] {
     [(StoreFaults::default(), false), (StoreFaults::default(), true), (in_memory(), false)]
 }
@@ -110,7 +111,7 @@ async fn kill_at_any_step(disk: StoreFaults, has_journal: bool) {
     log.blocking_append([entry(8, 20)]).await.unwrap();
     log.save_committed(Some(id(8))).await.unwrap();
     log.purge(id(3)).await.unwrap();
-    // A purge is acknowledged by whatever is behind it.
+    // A later write confirms that the purge is done.
     log.save_vote(&Vote::new_committed(3, 2)).await.unwrap();
     log.kill().await;
 
@@ -185,9 +186,9 @@ async fn any_order(seed: u64) {
                 log = open();
             }
         }
-        // Whatever may leave memory is read from the disk.
+        // Force reads from the disk.
         log.shared.tail.lock().shrink(0);
-        // Behind what nobody waits for.
+        // This flushes the writes that are not awaited.
         log.save_vote(&Vote::new(term, 1)).await.unwrap();
         assert!(log.try_get_log_entries(..).await.unwrap() == entries, "step {term} of seed {seed}");
         let state = log.get_log_state().await.unwrap();
@@ -251,7 +252,7 @@ async fn small_writes_go_to_the_journal_and_into_redb_together_when_it_is_full()
     let mut log = LogStore::open(&path, StoreFaults::default()).unwrap();
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), all);
     log.rest();
-    // Written behind it, or with it.
+    // This is written after it, or in the same group.
     log.save_vote(&Vote::new(1, 1)).await.unwrap();
     assert_eq!(log.shared.tail.lock().taken, Some(count));
     assert!(log.close().await);
@@ -365,7 +366,7 @@ async fn nothing_is_lost_when_the_disk_has_kept_a_transaction_that_found_no_room
     let faults = StoreFaults::default();
     let mut log = LogStore::open(&path, faults.clone()).unwrap();
     log.blocking_append([entry(1, 10)]).await.unwrap();
-    // redb takes over the journal, and the writer does not know of it.
+    // redb merges the journal, but the writer does not learn of it.
     let before = Journal::open(&dir.path().join(JOURNAL), 0).unwrap();
     log.truncate_after(Some(id(1))).await.unwrap();
     *log.shared.journal.lock() = before;
@@ -389,7 +390,7 @@ async fn nothing_is_lost_when_the_disk_has_kept_a_transaction_that_found_no_room
 }
 
 #[tokio::test]
-async fn a_log_that_somebody_deletes_to_make_room_does_not_begin_anew() {
+async fn a_log_that_is_deleted_to_free_space_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log.redb");
     let faults = StoreFaults::default();
@@ -427,7 +428,7 @@ async fn the_file_shrinks_when_most_of_it_is_free_and_keeps_every_entry() {
     log.blocking_append((1..=count).map(|index| entry(index, 1024 * 1024))).await.unwrap();
     assert!(length() > COMPACT_FILE_BYTES_MIN);
     log.purge(id(count - 2)).await.unwrap();
-    // The next write waits until the file is smaller.
+    // The next write waits for the compaction.
     log.blocking_append([entry(count + 1, 10)]).await.unwrap();
     assert!(length() < COMPACT_FILE_BYTES_MIN / 2, "{} bytes", length());
     log.kill().await;
@@ -460,7 +461,7 @@ async fn a_long_purge_goes_in_steps_that_writes_go_along_with_and_each_leaves_a_
     log.close().await;
 }
 
-/// A file in memory that remembers all that was done to it.
+/// An in-memory file that records every operation.
 #[derive(Clone, Debug, Default)]
 struct Recorded {
     bytes: Arc<Mutex<Vec<u8>>>,
@@ -564,7 +565,7 @@ async fn a_log_in_memory_in_which_one_bit_is_wrong_is_not_taken() {
     for which in 0..500 {
         assert!(disk.damage_log(which));
         assert!(matches!(LogStore::open(&path, disk.clone()), Err(OpenError::Damaged(_))), "{which}");
-        // The same bit again.
+        // Flip the same bit back.
         assert!(disk.damage_log(which));
     }
     LogStore::open(&path, disk).unwrap().close().await;
@@ -585,7 +586,7 @@ async fn an_entry_that_is_missing_or_under_another_index_is_missed() {
     log.blocking_append((1..=20).map(|index| entry(index, 1024 * 1024))).await.unwrap();
     log.close().await;
 
-    // Older than what a start reads.
+    // This entry is older than those that are read at startup.
     change(&|log| drop(log.remove(3_u64).unwrap()));
     let mut log = open().unwrap();
     for start in [1, 3] {
@@ -594,7 +595,7 @@ async fn an_entry_that_is_missing_or_under_another_index_is_missed() {
     assert_eq!(log.try_get_log_entries(4..).await.unwrap().len(), 17);
     log.close().await;
 
-    // As one wrong bit has it.
+    // Simulate one flipped bit.
     change(&|log| {
         let row = log.remove(18_u64).unwrap().expect("it is there").value().to_vec();
         drop(log.insert(18_u64 ^ 64, row.as_slice()).unwrap());

@@ -1,5 +1,5 @@
-//! The thread that writes the log: what waits together is one record of the journal or one transaction of redb, a full disk is waited for, and the file
-//! is made smaller when most of it is free.
+//! The log's writer thread. It writes queued jobs as one journal record or one redb transaction, waits while the disk
+//! is full, and compacts the file when most of it is free.
 
 use std::io;
 use std::sync::Arc;
@@ -18,19 +18,19 @@ use crate::disk;
 use crate::rows::{decode, encode};
 use crate::types::{Entry, LogId, TypeConfig, log_index};
 
-/// Bytes of entries that one transaction takes at most; the rest waits for the next.
+/// Maximum bytes of entries per transaction.
 const GROUP_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Bytes of entries that one step of a long purge removes, about: as much as is written at most meanwhile, or the log would never get shorter.
+/// The approximate bytes that one step of a long purge removes. It must keep up with the writes in between.
 const PURGE_STEP_BYTES: usize = GROUP_BYTES_MAX;
-/// So much has to be free on a full disk before a write is tried again.
+/// The free space that is required before a failed write is retried.
 const ROOM_BYTES_MIN: u64 = 1024 * 1024;
-/// Between two tries to write, at most: each reads the whole file again, and some limits show only in the next failure.
+/// The maximum delay between retries. Each rereads the whole file, and some limits are visible only as another failure.
 const ROOM_TRY_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// A file that is smaller keeps its free room: the next entries need it.
+/// A smaller file is not compacted, because new entries will reuse its free space.
 pub(super) const COMPACT_FILE_BYTES_MIN: u64 = 32 * 1024 * 1024;
-/// One is made smaller when its entries take less than this part of it.
+/// The file is compacted when its entries take less than its size divided by this.
 const COMPACT_PART: u64 = 4;
-/// And when they take no more than this: they are moved, and writes wait as long.
+/// And only if they take no more than this, because writes wait while the entries are moved.
 const COMPACT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 pub(super) enum Job {
@@ -41,25 +41,25 @@ pub(super) enum Job {
     },
     Vote(Vec<u8>, Done),
     TruncateFrom(u64, Done),
-    /// Nobody waits for it.
+    /// Not acknowledged.
     Purge {
         upto: u64,
         position: Vec<u8>,
-        /// So much goes that writes would wait for it. There are entries behind it.
+        /// The purge is large enough to delay writes, and later entries remain.
         is_long: bool,
     },
-    /// Have as little in memory as may be. Nobody waits for it.
+    /// Minimize memory use. Not acknowledged.
     Rest,
-    /// Flush what is pending, do the last thing if that was written, and end.
+    /// Flush pending writes, run the callback if that succeeded, and stop.
     Close(Option<Last>, Done),
 }
 
 pub(super) type Done = oneshot::Sender<io::Result<()>>;
 pub(super) type Last = Box<dyn FnOnce() + Send>;
 
-/// What the writer thread does; in virtual time it is a task.
+/// The writer's main loop. In simulations it is a task rather than a thread.
 pub(super) async fn write_all(shared: Arc<Shared>, mut jobs: mpsc::Receiver<Job>) {
-    // A long purge that has begun.
+    // A long purge in progress.
     let mut purge: Option<Job> = None;
     loop {
         let mut group = Vec::new();
@@ -76,7 +76,7 @@ pub(super) async fn write_all(shared: Arc<Shared>, mut jobs: mpsc::Receiver<Job>
             bytes += job.bytes();
             group.push(job);
         }
-        // It goes on along with what has come meanwhile. A newer one does the rest of it, and so does the next after a start.
+        // It continues along with the next jobs. A newer purge, or the first one after a restart, completes it instead.
         let begun = purge.take();
         if !matches!(group.last(), Some(Job::Close(..) | Job::Purge { .. })) {
             group.extend(begun);
@@ -86,7 +86,7 @@ pub(super) async fn write_all(shared: Arc<Shared>, mut jobs: mpsc::Receiver<Job>
             Err(error) => (Err(error), false),
         };
         if is_left {
-            // Nothing comes behind it in its group.
+            // A purge is the last job in its group.
             purge = group.pop();
         }
         if result.is_ok() && group.iter().any(|job| matches!(job, Job::Rest)) {
@@ -102,7 +102,7 @@ pub(super) async fn write_all(shared: Arc<Shared>, mut jobs: mpsc::Receiver<Job>
             {
                 last();
             }
-            // The file's lock goes with it.
+            // This releases the file lock.
             shared.database.write().take();
             *ended = true;
         }
@@ -128,17 +128,17 @@ impl Job {
         match self {
             Job::Append { done, .. } => done.io_completed(result),
             Job::Vote(_, done) | Job::TruncateFrom(_, done) | Job::Close(_, done) => {
-                // Whoever asked is gone when the server is being stopped.
+                // The receiver is gone if the server is stopping.
                 let _ = done.send(result);
             }
-            // The next write fails as well, and says so.
+            // The next write fails too, and reports it.
             Job::Purge { .. } | Job::Rest => {}
         }
     }
 }
 
 impl Shared {
-    /// Writes a group, once there is room. Whether some of its purge is left.
+    /// Writes a group, waiting for disk space if necessary. Returns whether part of its purge remains.
     fn commit(&self, group: &mut [Job]) -> io::Result<bool> {
         if let Some(failure) = &*self.failed.lock() {
             return Err(io::Error::other(failure.reason.clone()));
@@ -160,7 +160,7 @@ impl Shared {
             let error = match written {
                 Ok(is_left) => {
                     if self.failed.lock().take_if(|failure| failure.disk_full).is_some() {
-                        tracing::info!("the disk has room again, and the store goes on");
+                        tracing::info!("the disk has space again; the store accepts writes");
                     }
                     return Ok(is_left);
                 }
@@ -181,7 +181,7 @@ impl Shared {
 
     pub(super) fn fail(&self, what: &str, error: &io::Error) {
         let disk_full = disk::is_full(error);
-        let advice = if disk_full { "free some space" } else { "look at the disk" };
+        let advice = if disk_full { "free some space" } else { "check the disk" };
         let reason = format!("{what} failed ({error}); {advice} and start this server again");
         tracing::error!(reason, "the store is read-only");
         let mut failed = self.failed.lock();
@@ -190,13 +190,13 @@ impl Shared {
         }
     }
 
-    /// After a write that found no room, until there may be some, but for `pause` at least, or the server is to end.
+    /// After a write to a full disk, waits at least `pause`, until there may be space or the server is stopping.
     fn wait_for_room(&self, error: &io::Error, pause: Duration) -> io::Result<()> {
         let dir = self.path.parent().unwrap_or(&self.path);
         self.failed.lock().get_or_insert_with(|| {
             let place = dir.display();
             let reason =
-                format!("writing the log failed ({error}); make room on the disk of {place}, and it goes on by itself");
+                format!("writing the log failed ({error}); free space on the disk of {place}, and writes will resume");
             tracing::error!(reason, "the store is read-only");
             Failure { disk_full: true, reason }
         });
@@ -212,17 +212,17 @@ impl Shared {
         }
     }
 
-    /// redb does nothing more after a failed write. Opened again it is as it was before that one, or as if that one had succeeded.
+    /// Reopens redb, which is unusable after a failed write. That write is then either fully applied or not at all.
     fn open_again(&self) -> io::Result<()> {
-        // Then it has taken over the journal, and what came to that now would not count.
+        // If it was applied, redb has merged the journal, and further records of this generation would be ignored.
         if let Some(journal) = &mut *self.journal.lock() {
             journal.pause();
         }
         let mut database = self.database.write();
         loop {
-            // Its lock goes with it.
+            // This releases the file lock.
             *database = None;
-            // Never a new one: who deletes the log to make room has lost what this server promised.
+            // Never create a new file. If the log was deleted to free space, this server has lost acknowledged data.
             match opener(&self.path).open(&self.path).map_err(broken) {
                 Ok(opened) => {
                     *database = Some(opened);
@@ -237,8 +237,8 @@ impl Shared {
         }
     }
 
-    /// The committed position, once the entry itself is on disk with this group: a majority may have it before this server has,
-    /// and a position behind the end of the log could not be started from.
+    /// The committed position, if its entry is on disk after this group. A quorum may have the entry before this server
+    /// does, and a server cannot start with a position beyond the end of its log.
     fn committed_by(&self, group: &[Job]) -> Option<LogId> {
         let reached = group.iter().filter_map(|job| match job {
             Job::Append { entries, .. } => entries.last().map(|(index, _)| *index),
@@ -253,8 +253,8 @@ impl Shared {
         self.committed.lock().take_if(|committed| Some(committed.index) <= reached)
     }
 
-    /// Gives the disk back what purged entries took, once that is most of the file. redb moves what is left to the front in transactions of
-    /// its own and cuts the rest off after that, so that the log is whole whenever the process dies. Writes wait as long.
+    /// Releases the space of purged entries once it is most of the file. redb moves the remaining data to the front in
+    /// its own transactions and then truncates, so the log survives a crash at any point. Writes wait in the meantime.
     fn compact(&self) {
         let file_bytes = || std::fs::metadata(&self.path).map_or(0, |file| file.len());
         let (before, live) = (file_bytes(), self.tail.lock().log_bytes());
@@ -266,16 +266,17 @@ impl Shared {
         let compacted = database.compact();
         drop(guard);
         match compacted {
-            Ok(_) => tracing::info!(before, after = file_bytes(), "the file of the log was made smaller"),
+            Ok(_) => tracing::info!(before, after = file_bytes(), "compacted the log file"),
             Err(error) => {
-                tracing::warn!(%error, "the file of the log cannot be made smaller");
-                // The file is as good as before. Should it not open, the next write says so.
+                tracing::warn!(%error, "cannot compact the log file");
+                // The file is still valid. If it cannot be reopened, the next write reports that.
                 let _ = self.open_again();
             }
         }
     }
 
-    /// One record, or one transaction with all records before it. Whether some of the group's purge is left.
+    /// Writes one journal record, or one transaction that also merges the journal. Returns whether part of the group's
+    /// purge remains.
     fn write_group(&self, group: &mut [Job]) -> io::Result<bool> {
         self.faults.check_write()?;
         self.faults.write_slowly();
@@ -298,7 +299,7 @@ impl Shared {
                     journal.keep(group);
                     return Ok(false);
                 }
-                // The file of redb may have room in it.
+                // The redb file may still have free space inside.
                 Err(error) if disk::is_full(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -325,7 +326,7 @@ impl Shared {
             if let Some(committed) = &committed {
                 meta.insert(COMMITTED, committed.as_slice()).map_err(broken)?;
             }
-            // Before a vote of this group, which is newer.
+            // Write it first, because a vote in this group is newer.
             if let Some(elected) = &elected {
                 meta.insert(VOTE, elected.as_slice()).map_err(broken)?;
             }
@@ -357,14 +358,14 @@ impl Shared {
         write.commit().map_err(broken)?;
         self.syncs.record(began.elapsed());
         if let Some(journal) = &mut *journal {
-            journal.begin_anew();
+            journal.start_next_generation();
         }
         self.note_written(group, elected);
         self.tail.lock().note_taken();
         Ok(is_left)
     }
 
-    /// From now on the entries of a group are known to be on disk, and so is who was `elected`.
+    /// Records that the group's entries and the `elected` vote are on disk.
     fn note_written(&self, group: &[Job], elected: Option<Vec<u8>>) {
         {
             let mut waiting = self.elected.lock();
@@ -382,15 +383,15 @@ impl Shared {
     }
 }
 
-/// The last entry that the next step of a purge removes, with its position as it is written down; `None` when all up to `upto` are few enough. The log
-/// is whole between two steps, as if no more had been asked for.
+/// The last entry that the next purge step removes, with its encoded position; `None` if one step covers everything up
+/// to `upto`. After each step the log is consistent, as after a smaller purge.
 fn first_step(log: &impl ReadableTable<u64, &'static [u8]>, upto: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
     let mut bytes = 0;
     for row in log.range(..upto).map_err(broken)? {
         let (index, encoded) = row.map_err(broken)?;
         bytes += encoded.value().len();
         if bytes >= PURGE_STEP_BYTES {
-            // One that is damaged goes with all others at once: nobody reads it any more.
+            // If the entry is damaged, purge everything at once. It will never be read again.
             let Ok(entry) = decode::<Entry>(encoded.value()) else { return Ok(None) };
             return Ok(Some((index.value(), encode(&entry.log_id)?)));
         }

@@ -1,11 +1,11 @@
-//! Writes that come at the same time go into one entry of the log.
+//! Batches concurrent writes into one log entry.
 //!
-//! An entry costs each server about the same whether it carries one transaction or a hundred: it is sent, written, applied and answered once, and
-//! whoever follows the log is woken once. So while [`UNDER_WAY_MAX`] of them are under way, what comes waits for one of these to end, and then
-//! goes together with all that has waited. Who writes alone waits for nobody.
+//! An entry costs about the same whether it carries one transaction or a hundred: it is sent, written, applied and
+//! acknowledged once, and wakes each watcher once. While [`UNDER_WAY_MAX`] entries are in flight, new writes therefore
+//! wait for one to finish and then go together. A lone writer never waits.
 //!
-//! Each transaction succeeds or fails for itself and has a revision of its own. None may suffer from another: it waits for no longer than
-//! [`WAIT_MAX`] for entries that do not end, and is not refused for the room that another one needs.
+//! Each transaction succeeds or fails independently and gets its own revision. It waits at most [`WAIT_MAX`] for
+//! stalled entries, and is never rejected because another transaction needs too much space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,23 +18,23 @@ use tokio::time::timeout;
 use super::{ENTRY_BYTES_MAX, ENTRY_TXNS_MAX, ReplicatedStore};
 use crate::{StoreError, Txn, TxnResult};
 
-/// Entries of one server that are under way before others wait. Each takes a few writes of disks, one after another, and each of these can take
-/// another entry with it.
+/// Entries of one server in flight before writes are batched. An entry needs a few sequential disk writes, each of
+/// which can carry another entry.
 const UNDER_WAY_MAX: usize = 4;
-/// Longer than an entry takes on a disk that is well, and much shorter than an election.
+/// Longer than an entry takes on a healthy disk, and much shorter than an election.
 const WAIT_MAX: Duration = Duration::from_millis(50);
 
 type Answer = Result<TxnResult, StoreError>;
 
-/// The writes of all handles that share it.
+/// The batches of all handles that share this value.
 #[derive(Default)]
 pub struct Groups(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// What waits. It fits into one entry: what does not has it go at once.
+    /// The waiting batch. It fits into one entry, and is sent as soon as a transaction does not fit.
     waiting: Group,
-    /// Groups that have gone so far; so it is the number of the one that waits.
+    /// The number of batches sent, which is also the number of the waiting one.
     gone: u64,
     under_way: usize,
 }
@@ -47,7 +47,7 @@ struct Group {
 }
 
 impl State {
-    /// Adds a transaction; answers with the number of its group if that waits, and with a group that goes now.
+    /// Adds a transaction. Returns the number of its batch if that waits, and any batch to send now.
     fn add(&mut self, txn: Txn, bytes: usize, asker: oneshot::Sender<Answer>) -> (Option<u64>, Option<Group>) {
         let count = self.waiting.txns.len();
         let is_full = count > 0 && (count == ENTRY_TXNS_MAX || self.waiting.bytes + bytes > ENTRY_BYTES_MAX);
@@ -67,12 +67,12 @@ impl State {
         std::mem::take(&mut self.waiting)
     }
 
-    /// The group of this number, if it waits still.
+    /// Takes the batch with this number, if it is still waiting.
     fn late(&mut self, number: u64) -> Option<Group> {
         if self.gone == number { Some(self.go()) } else { None }
     }
 
-    /// One that was under way has ended; answers with the next.
+    /// Records that a batch has finished, and returns the next one.
     fn ended(&mut self) -> Option<Group> {
         self.under_way -= 1;
         if self.under_way < UNDER_WAY_MAX && !self.waiting.txns.is_empty() { Some(self.go()) } else { None }
@@ -80,7 +80,7 @@ impl State {
 }
 
 impl ReplicatedStore {
-    /// Writes a transaction of so many bytes, together with others that come at the same time. The answer has values as they are stored.
+    /// Writes a transaction of `bytes` bytes, batched with concurrent ones. The result contains values as stored.
     pub(super) async fn write_with_others(&self, txn: Txn, bytes: usize) -> Answer {
         let (asker, mut answer) = oneshot::channel();
         let (waits, group) = self.groups.0.lock().add(txn, bytes, asker);
@@ -99,7 +99,8 @@ impl ReplicatedStore {
         answer.await.unwrap_or_else(|_| Err(self.inner.unknown()))
     }
 
-    /// Writes a group, and those that have waited for its end. On the store's own threads: whoever began may go away, and the others still wait.
+    /// Writes a batch, and then those that waited for it. Runs on the store's runtime, because the first caller may be
+    /// canceled while others wait.
     fn carry(&self, group: Group) {
         let store = self.clone();
         self.inner.runtime.spawn(async move {
@@ -116,7 +117,8 @@ impl ReplicatedStore {
         let answers: Vec<Answer> = match self.write(Arc::clone(&txns)).await {
             Ok(results) => results.into_iter().map(Ok).collect(),
             Err(StoreError::DiskFull { .. }) if txns.len() > 1 => {
-                // Nothing was written. A deletion goes on, whatever it came with.
+                // Nothing was written. Retry individually, so that a deletion succeeds regardless of the rest of its
+                // batch.
                 let mut alone = Vec::with_capacity(txns.len());
                 for txn in txns.iter() {
                     alone.push(self.write_alone(txn.clone()));
@@ -126,7 +128,7 @@ impl ReplicatedStore {
             Err(error) => vec![Err(error); txns.len()],
         };
         for (asker, answer) in group.askers.into_iter().zip(answers) {
-            // Who has left does not take back what was asked for.
+            // A caller that has gone away does not undo its write.
             let _ = asker.send(answer);
         }
     }

@@ -1,21 +1,23 @@
-//! When Raft's clock ticks on a server: only where it may be time to ask for votes.
+//! Runs Raft's timer only while an election may be due.
 //!
 //! ```text
-//!   follows a leader ─► stands still until the leader is silent for longer than it may be
-//!   leads others     ─► stands still; a sign of life is asked for from here, once for each pause between two
-//!   neither          ─► ticks: also where the leader gives the lead away, or this server has voted for another one
+//!   follower  ─► stopped until the leader times out
+//!   leader    ─► stopped; this module triggers one heartbeat per interval
+//!   neither   ─► running; also during a leadership transfer, and after voting for another server
 //! ```
-//! Ticking, Raft looks at its timers five times for each sign of life, and whoever follows its state is woken each time: most of what an idle server
-//! would do. Nothing else in it waits for a tick.
+//! A running timer ticks five times per heartbeat and wakes every observer of Raft's state, which would be most of an
+//! idle server's work. Nothing else in Raft depends on ticks.
 //!
-//! A leader whose signs of life arrive, and the answers do not, would keep the others from electing one who hears. So it keeps quiet for a while, sends
-//! again for as long, then both for twice as long, and so on. It goes on at once when a quorum answers what is no sign of life.
+//! A leader that can send but not receive would keep the others from electing a working leader. It therefore alternates
+//! between pausing and sending heartbeats, doubling both periods each time. It resumes at once when a quorum answers a
+//! probe that is not a heartbeat.
 //!
-//! A leader that has given the lead away does nothing more in Raft until it hears of a later term. Where its heir has died and the only other voter is a
-//! witness, nobody would ever begin one. So it begins one itself once the others have had their time, and then stands for election like them.
+//! After a leadership transfer, Raft is inactive on the old leader until it sees a later term. If the successor has
+//! died and the only other voter is a witness, no server would ever start one. The old leader therefore starts a new
+//! term itself after a delay, and then runs for election like any other server.
 //!
-//! Must never be the reason that nobody leads: the clock ticks again after [`ElectionTimings::max_ms`] of silence, or what `changes` makes of it, and Raft
-//! asks for votes after more than that. Started by [`super::ReplicatedStore::start`].
+//! Must never prevent an election: the timer restarts after the leader timeout ([`ElectionTimings::max_ms`], possibly
+//! extended by `changes`), and Raft's own timeout is longer. Started by [`super::ReplicatedStore::start`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,25 +34,26 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::Inner;
-use super::changes::PATIENCE_MAX;
+use super::changes::LEADER_TIMEOUT_MAX;
 use crate::network::{self, BEATS, Request};
 use crate::types::{Vote, votes_alone};
 use crate::{ElectionTimings, ServerId};
 
-/// So many servers ask for votes one after the other, where they have waited for longer than Raft's own times tell them apart.
+/// The number of slots over which servers stagger their elections, when an extended timeout has outlasted Raft's own
+/// randomized one.
 const TURNS: u64 = 4;
-/// Whoever is given the lead has so many times as long to take it as a leader may be silent, and so have the others where that one does not: on a busy
-/// machine an election takes its time.
+/// The time for a successor to take over, and then for the others if it does not, as a multiple of the leader timeout.
+/// Elections are slow on a busy machine.
 const HANDOVER_TIMES: u32 = 4;
-/// No server has this number.
+/// No server has this ID.
 const NOBODY: ServerId = 0;
 
-/// What a server has heard from whoever leads.
+/// What a server knows about its leader.
 #[derive(Debug, Default)]
 pub(super) struct Led {
-    /// Whose word Raft has followed last, and when that came.
+    /// The sender and arrival time of the last leader message that Raft accepted.
     last: Option<(ServerId, Instant)>,
-    /// Gives the lead away. Whatever it still sends, nobody waits for its silence any more.
+    /// A leader that is transferring leadership. Its further messages no longer delay an election.
     leaving: Option<Vote>,
 }
 
@@ -65,12 +68,13 @@ impl Led {
         *self = Led { last: None, leaving: Some(leader) };
     }
 
-    /// Whether who leads in this term said that it gives the lead away.
+    /// Whether the leader of this term has announced a transfer.
     fn gives_away(&self, term: u64) -> bool {
         self.leaving.is_some_and(|leader| leader.leader_id.term == term)
     }
 
-    /// For how long no election can be due from now on where Raft follows `leader`, if for any time. It may be silent for `max`.
+    /// How long no election can be due while Raft follows `leader`, whose timeout is `max`. `None` if one may be due
+    /// now.
     fn still(&self, leader: Option<ServerId>, now: Instant, max: Duration) -> Option<Duration> {
         let (_, came) = self.last.filter(|(last, _)| Some(*last) == leader)?;
         (came + max).checked_duration_since(now).filter(|still| !still.is_zero())
@@ -78,59 +82,62 @@ impl Led {
 }
 
 impl Inner {
-    /// Raft has followed a word of this leader that came at this moment.
+    /// Records that Raft accepted a message from this leader, which arrived at `came`.
     pub fn note_followed(&self, leader: Vote, came: Instant) {
         self.led.lock().hear(leader, came);
     }
 
-    /// This leader gives the lead away: should its heir not take it, others may ask for votes at once.
+    /// Records that this leader is transferring leadership. If its successor fails, others may start an election at
+    /// once.
     pub fn expect_election(&self, leader: Vote) {
         let mut led = self.led.lock();
         led.leave(leader);
         self.raft.runtime_config().tick(true);
     }
 
-    /// Begins another term where Raft leads in this one and has given the lead away. A vote for nobody keeps no server from being elected in that term.
-    /// Raft refuses it while a quorum still answers this leader: then it is to be asked again.
+    /// Starts the next term after a transfer in this one, by voting for a nonexistent server, which does not keep
+    /// anyone from being elected in that term. Raft rejects this while a quorum still acknowledges this leader, so the
+    /// caller retries.
     fn resign(&self, term: u64) {
         let [_, last] = self.log.ends();
-        // What comes of it shows in what Raft says of itself.
+        // The outcome appears in Raft's metrics.
         let _ = self.raft.vote(VoteRequest::new(Vote::new(term + 1, NOBODY), last)).now_or_never();
     }
 
-    /// Has the clock tick where the process of a silent leader has ended, and its machine says so within `patience`.
-    async fn forget_if_gone(self: Arc<Self>, leader: ServerId, patience: Duration) {
+    /// Starts the timer if the silent leader's machine reports within `time_limit` that its process has exited.
+    async fn forget_if_gone(self: Arc<Self>, leader: ServerId, time_limit: Duration) {
         let Some(peer) = self.peer(leader) else { return };
-        if timeout(patience, self.transport.is_gone(&peer)).await.unwrap_or(false) {
+        if timeout(time_limit, self.transport.is_gone(&peer)).await.unwrap_or(false) {
             let mut led = self.led.lock();
             led.last = led.last.filter(|(last, _)| *last != leader);
             self.raft.runtime_config().tick(true);
         }
     }
 
-    /// How long ago a leader was last followed here, if it ever was.
+    /// The time since the last accepted leader message, if there was one.
     pub(super) fn silence(&self) -> Option<Duration> {
         let last = self.led.lock().last;
         last.map(|(_, came)| came.elapsed())
     }
 }
 
-/// Whether a leader that a quorum answered so long ago sends no signs of life for now. The others ask for votes after `patience`, and up to twice the
-/// usual time.
-fn keeps_quiet(unanswered: Duration, patience: Duration, beat: Duration) -> bool {
-    let Some(mut over) = unanswered.checked_sub(patience) else { return false };
-    // After the last one that was still being sent.
-    let mut turn = 2 * patience + 2 * BEATS * beat;
-    // The others may be more patient than this server: it has seen fewer changes since it was started, or its disk is quicker.
-    while turn < 2 * PATIENCE_MAX && over >= 2 * turn {
+/// Whether a leader without a quorum response for `unanswered` should pause its heartbeats. The others start an
+/// election after `time_limit`, or up to twice the usual time.
+fn keeps_quiet(unanswered: Duration, time_limit: Duration, beat: Duration) -> bool {
+    let Some(mut over) = unanswered.checked_sub(time_limit) else { return false };
+    // Counted from the last heartbeat that was still being sent.
+    let mut turn = 2 * time_limit + 2 * BEATS * beat;
+    // The others may have longer timeouts, because this server has seen fewer changes since it started, or has a faster
+    // disk.
+    while turn < 2 * LEADER_TIMEOUT_MAX && over >= 2 * turn {
         over -= 2 * turn;
         turn *= 2;
     }
     (over.as_nanos() / turn.as_nanos()).is_multiple_of(2)
 }
 
-/// Whether so many servers answer this one within `patience` that they are a quorum with it.
-async fn is_answered(inner: Arc<Inner>, patience: Duration) -> bool {
+/// Whether enough servers respond within `time_limit` to form a quorum with this one.
+async fn is_answered(inner: Arc<Inner>, time_limit: Duration) -> bool {
     let quorums: Vec<BTreeSet<ServerId>> = {
         let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -141,8 +148,8 @@ async fn is_answered(inner: Arc<Inner>, patience: Duration) -> bool {
         let inner = inner.clone();
         async move {
             let peer = inner.peer(id)?;
-            // That it does not lead is an answer.
-            let answer = network::ask(&*inner.transport, &peer, &Request::ReadIndex, patience).await;
+            // A "not the leader" error also counts as a response.
+            let answer = network::ask(&*inner.transport, &peer, &Request::ReadIndex, time_limit).await;
             answer.is_ok().then_some(id)
         }
     });
@@ -150,28 +157,28 @@ async fn is_answered(inner: Arc<Inner>, patience: Duration) -> bool {
     quorums.iter().all(|voters| 2 * voters.intersection(&answered).count() > voters.len())
 }
 
-/// Stops and starts the clock until the server ends.
+/// Starts and stops the timer until the server stops.
 pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
     let (beat, max) = (Duration::from_millis(timings.heartbeat_ms.max(1)), Duration::from_millis(timings.max_ms));
-    // Servers that have lost patience together do not want to be elected together.
+    // Stagger servers that time out together, so that they do not all become candidates at once.
     let later = beat * u32::try_from(inner.me.id % TURNS).unwrap_or(0);
     let mut server = inner.raft.server_metrics();
-    // Both with the term.
+    // Both values include the term.
     let mut led_by: Option<(u64, ServerId)> = None;
     let mut leads_since: Option<(u64, Instant)> = None;
     let mut asked: Option<JoinHandle<()>> = None;
-    // While this server keeps quiet: whether a quorum answers again, and when it last did.
+    // While heartbeats are paused: the running probe for a quorum, and its last success.
     let (mut listening, mut heard): (Option<JoinHandle<bool>>, Option<Instant>) = (None, None);
-    // Since when this server has given away the lead that nobody has taken yet.
+    // When this server started a transfer that no server has completed yet.
     let mut given_away: Option<Instant> = None;
     loop {
         let (leader, leads_others) = {
             let server = server.borrow_watched();
-            // Then it asks nobody, and who joins must hear of it.
+            // A single voter has no quorum to wait for, and joining servers must receive its heartbeats.
             let alone = votes_alone(&server.membership_config, inner.me.id);
             (server.current_leader, server.state == ServerState::Leader && !alone)
         };
-        // All of one moment. What `server` says of the term is as old as the last vote on the disk.
+        // Read all values at one moment. The term in `server` is only as recent as the last persisted vote.
         let (term, leads, answered) = {
             let metrics = inner.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -192,15 +199,15 @@ pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
         if given_away.take_if(|since| now.saturating_duration_since(*since) >= HANDOVER_TIMES * max).is_some() {
             inner.resign(term);
         }
-        let patience = match inner.changes.lock().patience(max, now) {
+        let time_limit = match inner.changes.lock().leader_timeout(max, now) {
             usual if usual == max => max,
             longer => longer + later,
         };
         let (still, is_late) = {
-            // Held until the clock is set: `expect_election` may be about to start it.
+            // Hold the lock until the timer is set, because `expect_election` may be about to start it.
             let led = inner.led.lock();
             let usually = if leads_others { Some(beat) } else { led.still(leader, now, max) };
-            let still = usually.or_else(|| led.still(leader, now, patience));
+            let still = usually.or_else(|| led.still(leader, now, time_limit));
             inner.raft.runtime_config().tick(still.is_none());
             (still, usually.is_none() && still.is_some())
         };
@@ -208,7 +215,7 @@ pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
             && let Some(leader) = leader
             && asked.as_ref().is_none_or(JoinHandle::is_finished)
         {
-            // Only one that lives has more time than usual.
+            // Only a live leader gets an extended timeout.
             asked = Some(tokio::spawn(inner.clone().forget_if_gone(leader, max)));
         }
         if let Some(told) = listening.take_if(|listening| listening.is_finished())
@@ -221,18 +228,18 @@ pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
             leads_since = Some((term, since));
             let unanswered = answered.unwrap_or_else(|| now.saturating_duration_since(since));
             let unheard = heard.map_or(unanswered, |at| now.saturating_duration_since(at));
-            keeps_quiet(unanswered.min(unheard), patience, beat)
+            keeps_quiet(unanswered.min(unheard), time_limit, beat)
         };
         if quiet && listening.is_none() {
             listening = Some(tokio::spawn(is_answered(inner.clone(), beat * BEATS)));
         }
         inner.keeps_quiet.store(quiet, Ordering::Relaxed);
         if leads_others && !quiet {
-            // Whether a read may be answered is asked of all others by a sign of life. Nobody waits for the answer. Raft's own command for one
-            // writes a line to the log each time.
+            // A ReadIndex request sends a heartbeat to all servers; the result is not awaited. Raft's own heartbeat
+            // command would log a line each time.
             let _ = inner.raft.get_read_linearizer(ReadPolicy::ReadIndex).now_or_never();
         }
-        // Wakes at once when another one leads, or nobody. A closed channel is Raft's end.
+        // Wake at once when the leader changes. A closed channel means that Raft has stopped.
         let rest = still.map_or(beat, |still| if is_late { still.min(beat) } else { still });
         if let Ok(Err(_)) = timeout(rest, server.changed()).await {
             return;
@@ -293,10 +300,10 @@ mod tests {
     async fn a_leader_that_nobody_can_replace_leads_on_as_soon_as_it_is_answered_again() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
-        // What was begun comes to its end.
+        // Let pending work finish.
         sleep(Duration::from_secs(1)).await;
         stores[2].abort().await;
-        // As a witness does.
+        // Like a witness, it starts no elections.
         stores[1].inner.raft.runtime_config().elect(false);
         network.cut(1, [2]);
         sleep(Duration::from_secs(60)).await;
@@ -316,7 +323,7 @@ mod tests {
     async fn idle_servers_do_little_more_than_hear_of_each_other() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
-        // What was begun comes to its end.
+        // Let pending work finish.
         sleep(Duration::from_secs(1)).await;
         let beats = 1_000 / ElectionTimings::default().heartbeat_ms;
         for store in &stores {

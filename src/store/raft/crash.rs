@@ -1,8 +1,10 @@
-//! The end of a server's Raft by a fault in the program. Others lead then; this server takes no part until it is started anew.
+//! Detects a panic in a server's Raft. Another server then becomes the leader, and this one is inactive until it
+//! restarts.
 //!
-//! Raft's metrics name the error that has ended it, but no panic: they stay as they were, with a leader that may be this very server. All that shows
-//! is that they never change again. Whoever waits for them notes it here, or would wait for nothing, again and again. A panic in what applies the
-//! entries ends Raft with the next one, by an error as of a disk: `machine` notes that.
+//! Raft's metrics report a fatal error, but not a panic: they keep their last values, possibly with this server as the
+//! leader, and their channel closes. Any code that waits on them must record that here, or it would wait in vain
+//! repeatedly. A panic while applying entries stops Raft at the next entry with a storage error, which `machine`
+//! records.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +13,8 @@ use openraft::async_runtime::WatchReceiver;
 use super::{Inner, ReplicatedStore};
 
 impl ReplicatedStore {
-    /// Resolves when a fault in the program has ended this server: start it anew. One that was stopped, or whose disk failed, is not meant.
+    /// Resolves when a panic has stopped this server, which must then be restarted. Does not resolve after a shutdown
+    /// or a disk failure.
     pub async fn crashed(&self) {
         let panics = self.inner.log.panics();
         tokio::select! {
@@ -31,25 +34,25 @@ impl ReplicatedStore {
         }
     }
 
-    /// For tests: has Raft meet such a fault.
+    /// For tests: makes Raft panic.
     #[doc(hidden)]
     pub async fn crash(&self) {
-        // It fails where Raft has ended already.
+        // This fails if Raft has already stopped.
         let _ = self.inner.raft.external_request(|_| panic!("a test has Raft panic")).await;
     }
 }
 
 impl Inner {
-    /// Whoever waited for Raft's metrics found that they do not change any more.
+    /// Records that the channel of Raft's metrics has closed.
     pub fn note_end(&self) {
         self.ended.store(true, Ordering::SeqCst);
     }
 
-    /// Why Raft has ended, if it has.
+    /// Why Raft has stopped, if it has.
     pub fn end_of_raft(&self) -> Option<String> {
         let error = self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
         let is_fault = if error.is_some() { self.replica.is_abandoned() } else { self.ended.load(Ordering::SeqCst) };
-        let fault = is_fault.then(|| "a fault in its Raft, which its log names; start the server again".to_owned());
+        let fault = is_fault.then(|| "its Raft task panicked (see its log); restart the server".to_owned());
         fault.or(error)
     }
 }
@@ -83,7 +86,7 @@ mod tests {
         timeout(Duration::from_secs(1), broken.crashed()).await.expect("it is over");
         let status = broken.status();
         assert_eq!((status.role, status.leader, status.is_stuck), (Role::Stopped, None, true));
-        assert!(status.read_only.is_some_and(|why| why.contains("start the server again")));
+        assert!(status.read_only.is_some_and(|why| why.contains("restart the server")));
         assert!(!broken.is_heard() && !broken.leadership().borrow().in_office);
 
         whole.txn(Txn::put("b", "1")).await.unwrap();
@@ -95,7 +98,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_is_to_be_started_anew_also_after_a_panic_in_what_applies_the_entries() {
+    async fn a_panic_while_applying_entries_is_also_reported_as_a_crash() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         let leader = stores.iter().position(|store| store.is_heard()).unwrap();
@@ -106,7 +109,7 @@ mod tests {
         let written = broken.txn(Txn::put("a", "1")).await;
         assert!(matches!(written, Err(StoreError::Corrupt { .. } | StoreError::Unknown { .. })), "{written:?}");
         timeout(Duration::from_secs(1), broken.crashed()).await.expect("it is over");
-        assert!(broken.status().read_only.is_some_and(|why| why.contains("start the server again")));
+        assert!(broken.status().read_only.is_some_and(|why| why.contains("restart the server")));
 
         whole.txn(Txn::put("b", "1")).await.unwrap();
         for store in &stores {

@@ -1,12 +1,12 @@
-//! Who is fit to lead: a leader whose disk is short of room, hangs or is slow asks the others how fit they are, and has one lead that is fitter.
+//! Moves leadership to a fitter server when the leader's disk is nearly full, hanging or slow.
 //!
 //! ```text
-//!   short of room ─► how fit are you? ─┬─ fitter than this one ─► lead from now on
-//!         ▲                            └─ nobody is ─┐
-//!         └───────────── a moment later ─────────────┘
+//!   low on space ──► query the others ─┬─ one is fitter ─► transfer leadership
+//!         ▲                            └─ none is ───┐
+//!         └───────────── after a delay ──────────────┘
 //! ```
-//! So writes go on by themselves once any server has room, whoever leads by then. Must never send the lead round where no server is fitter than the
-//! others. Called by `upkeep`, and by `rewrite` for a leader without the key for what is encrypted.
+//! Writes therefore resume automatically once any server has space. Must never pass leadership in a circle among
+//! equally fit servers. Called by `upkeep`, and by `rewrite` for a leader without the encryption key.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,27 +23,28 @@ use crate::ServerId;
 use crate::disk::{self, Room};
 use crate::network::{self, Answer, Fitness, Request};
 
-/// A server gives the lead away once in this time, unless its log takes nothing: the lead must not change with each file that comes and goes.
+/// The minimum interval between transfers, unless the log accepts no writes. Leadership must not flap with every
+/// temporary file.
 const SHORTAGE_PAUSE: Duration = Duration::from_secs(60);
-/// How long the disk may take to say what room it has when another server asks. After that its last word counts.
-const DISK_PATIENCE: Duration = Duration::from_millis(100);
+/// Timeout for measuring free space when another server asks. After it, the last measurement is used.
+const DISK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Nobody is fitter than that. One of an earlier version does not say how fit it is, and is taken for such.
+/// The best fitness. It is assumed for earlier versions, which do not report theirs.
 const FITTEST: Fitness = Fitness { writes: true, has_key: true, room: Room::Enough, is_quick: true };
 
-/// What a server remembers of its searches for one that is fitter.
+/// The state of a server's searches for a fitter leader.
 #[derive(Default)]
 pub struct Search {
-    /// Says whether another server was asked to lead.
+    /// Yields whether a transfer was started.
     under_way: Option<JoinHandle<bool>>,
     ended: Option<Instant>,
-    /// When another server was last asked to lead, in this shortage or shortly before it.
+    /// When the last transfer was started, during or shortly before this shortage.
     given_away: Option<Instant>,
 }
 
 impl Search {
-    /// Begins to search where it is time for that. Called all the time.
-    pub async fn look(&mut self, inner: &Arc<Inner>) {
+    /// Starts a search if one is due. Called periodically.
+    pub async fn check(&mut self, inner: &Arc<Inner>) {
         if let Some(search) = self.under_way.take_if(|search| search.is_finished()) {
             self.ended = Some(Instant::now());
             if search.await.unwrap_or(false) {
@@ -63,19 +64,20 @@ impl Search {
             return;
         }
         let leads = inner.raft.metrics().borrow_watched().state == ServerState::Leader;
-        // Given to a dead one beside a witness, the lead would be nobody's until this one stands for election again.
+        // A transfer to a dead server, with a witness as the third voter, would leave no leader until this one runs
+        // again.
         let heir = if leads { inner.living_heir(&[]) } else { None };
         if heir.is_none_or(|heir| !is_short && !inner.has_more(heir)) {
             return;
         }
-        // Once in each shortage, unless nobody can be worse.
+        // Guess only once per shortage, unless no server can be worse.
         let (inner, guesses) = (inner.clone(), is_stuck || self.given_away.is_none());
-        // From now on, and not from when the task first runs: writes that there is no room for wait for the heir.
+        // Set this before the task first runs, so that writes that lack space wait for the successor.
         inner.seeks_heir.store(true, Ordering::SeqCst);
         self.under_way = Some(tokio::spawn(async move {
             let heir = inner.fitter(is_short, guesses).await;
             if let Some(heir) = heir {
-                // Should it fail, one is elected a little later: from now on the others hear nothing of this one.
+                // If this fails, an election follows shortly, because this server stops sending heartbeats.
                 let _ = timeout(HANDOVER_DEADLINE, inner.transfer(heir)).await;
             }
             inner.seeks_heir.store(false, Ordering::SeqCst);
@@ -85,18 +87,18 @@ impl Search {
 }
 
 impl Inner {
-    /// The fittest heir, if it is fitter than this leader, which is short of room, or else hangs or is slow. `guesses`: also one that may not be
-    /// fitter.
+    /// The fittest successor, if it is fitter than this leader, which is low on space (`is_short`) or else hanging or
+    /// slow. With `guesses`, also one that may not be fitter.
     async fn fitter(&self, is_short: bool, guesses: bool) -> Option<ServerId> {
         let (own, mut asked) = (self.fitness(), Vec::new());
         let mut best: Option<(Fitness, ServerId)> = None;
         while let Some(id) = self.living_heir(&asked) {
             asked.push(id);
-            // Servers may share the disk that hangs: then nobody can be elected, and all is well once it goes on.
+            // Servers may share the hanging disk. Then none can be elected, and all recover when it does.
             let may_lead = self.has_caught_up(id) && (is_short || self.has_more(id));
             let its = if may_lead { self.fitness_of(id, guesses).await } else { None };
             let Some(its) = its else { continue };
-            // Of two that are slow who has more is faster, if not by chance.
+            // Of two slow servers, the one with more of the log is probably faster.
             let is_fitter = its.writes && (its > own || (its == own && guesses && !is_short));
             if is_fitter && best.is_none_or(|(fittest, _)| its > fittest) {
                 best = Some((its, id));
@@ -108,7 +110,8 @@ impl Inner {
         best.map(|(_, id)| id)
     }
 
-    /// How fit another server is; `None` where it does not answer. With `guesses`, one that does not know the question is the fittest.
+    /// Another server's fitness; `None` if it does not respond. With `guesses`, a server that does not support the
+    /// query counts as the fittest.
     async fn fitness_of(&self, id: ServerId, guesses: bool) -> Option<Fitness> {
         let peer = self.peer(id)?;
         match network::ask(&*self.transport, &peer, &Request::Fitness, HANDOVER_DEADLINE).await {
@@ -118,7 +121,7 @@ impl Inner {
         }
     }
 
-    /// The next heir beside these whose log takes what comes.
+    /// The next successor, excluding `others`, whose log accepts writes.
     pub(super) async fn writing_heir(&self, mut others: Vec<ServerId>) -> Option<ServerId> {
         loop {
             let id = self.living_heir(&others)?;
@@ -129,7 +132,7 @@ impl Inner {
         }
     }
 
-    /// Whether a server has written down what this one's own disk has not taken yet.
+    /// Whether a server has persisted entries that this server's disk has not.
     fn has_more(&self, id: ServerId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -147,24 +150,25 @@ impl Inner {
         }
     }
 
-    /// How fit this server is, for another one. The disk is asked anew: servers that share it are all short of room at the same moment.
+    /// This server's fitness, for a peer. Free space is measured again, because servers that share a disk run out
+    /// together.
     pub async fn fitness_now(&self) -> Fitness {
-        self.look_at_disk(DISK_PATIENCE).await;
+        self.measure_free_space(DISK_TIMEOUT).await;
         self.fitness()
     }
 
-    /// Looks how much room there is. False where the disk does not say so within `patience`.
-    pub(super) async fn look_at_disk(&self, patience: Duration) -> bool {
+    /// Measures the free space. Returns false if that takes longer than `time_limit`.
+    pub(super) async fn measure_free_space(&self, time_limit: Duration) -> bool {
         let (dir, faults) = (self.dir.clone(), &self.snapshots.faults);
-        let look = async {
-            let mut looking = self.looking.lock().await;
-            // One that hangs may not even say this. Then whoever asks next waits for the same answer.
-            let free = looking.get_or_insert_with(|| faults.blocking(move || disk::free_bytes(&dir))).await;
-            *looking = None;
+        let query = async {
+            let mut space_query = self.space_query.lock().await;
+            // A hanging disk may block even this. The next caller then waits for the same query.
+            let free = space_query.get_or_insert_with(|| faults.blocking(move || disk::free_bytes(&dir))).await;
+            *space_query = None;
             free
         };
-        let Ok(free) = timeout(patience, look).await else { return false };
-        // What cannot be asked is taken for room: the write itself will tell.
+        let Ok(free) = timeout(time_limit, query).await else { return false };
+        // Assume that there is space if it cannot be measured. The write itself will fail otherwise.
         let free = free.ok().flatten();
         self.free_bytes.store(free.unwrap_or(u64::MAX), Ordering::Relaxed);
         let room = free.map_or(Room::Enough, Room::of);
@@ -191,7 +195,7 @@ mod tests {
         }
     }
 
-    /// Tries to write something new until there is room for it.
+    /// Retries a new write until there is space for it.
     async fn write(store: &ReplicatedStore, key: &str) {
         let begun = Instant::now();
         while let Err(why) = store.txn(Txn::create(key, "1")).await {
@@ -229,7 +233,7 @@ mod tests {
         disks[0].low_disk(true);
         eventually("another one leads", || stores[1..].iter().any(ReplicatedStore::is_heard)).await;
         sleep(SHORTAGE_PAUSE).await;
-        // As when the others are started again, one after the other.
+        // As in a rolling restart of the other servers.
         stores[1].transfer_leadership(1).await.unwrap();
         write(&stores[1], "new").await;
         for store in stores {

@@ -1,7 +1,7 @@
-//! One server gives the lead to another, so that nobody waits for an election. Where that one does not take it, any server may be elected, this one, too
-//! (`clock`).
+//! Leadership transfer, which avoids waiting for an election timeout. If the successor does not take over, any server
+//! may be elected, including this one (`clock`).
 //!
-//! Must never leave two who do what only the leader may: from the moment that it is given away, this one counts as no leader.
+//! Must never let two servers act as the leader: this one stops doing so when the transfer starts.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -18,27 +18,29 @@ use crate::network::{self, Refusal, Request};
 use crate::types::{LogId, TypeConfig, Vote};
 use crate::{ServerId, Store, StoreError, is_witness};
 
-/// Entries that a server may be behind to be given the leadership: a moment of replication.
+/// How many entries a successor may lag. They replicate in a moment.
 const TRANSFER_LAG_MAX: u64 = 1_000;
 
 impl ReplicatedStore {
-    /// Has `tell` be called whenever this server is about to give the lead away, before anybody else can have it. It must not block. Only the first
-    /// counts.
+    /// Registers `tell` to be called before each leadership transfer, before another server can take over. It must not
+    /// block. Only the first registration takes effect.
     pub fn before_handover(&self, tell: impl Fn() + Send + Sync + 'static) {
         let _ = self.inner.before_handover.set(Box::new(tell));
     }
 
-    /// Has another server lead, if this one does and there is another: a server that is about to stop goes on as a follower until then.
+    /// Transfers leadership, if this server is the leader and there is another server. A server that is about to stop
+    /// then continues as a follower.
     pub async fn hand_over(&self) {
         if self.leadership().borrow().is_self {
-            // The others elect one anyway, a little later.
+            // If this fails, the others hold an election a little later.
             let _ = tokio::time::timeout(HANDOVER_DEADLINE, self.inner.hand_on()).await;
         }
     }
 }
 
 impl Inner {
-    /// Has the first heir lead whose process has not ended: servers that end together are each other's heirs to the last.
+    /// Transfers to the first successor whose process is still running. Servers that stop together would otherwise pick
+    /// each other.
     async fn hand_on(&self) {
         let mut gone = Vec::new();
         while let Some((to, _)) = self.next_leader(&gone) {
@@ -50,7 +52,7 @@ impl Inner {
         }
     }
 
-    /// Resolves when another server's machine says that its process has ended.
+    /// Resolves when another server's machine reports that its process has exited.
     async fn ended(&self, id: ServerId) {
         let Some(peer) = self.peer(id) else { return std::future::pending().await };
         while !self.transport.is_gone(&peer).await {
@@ -60,13 +62,13 @@ impl Inner {
 
     pub(super) async fn transfer(&self, to: ServerId) -> Result<(), Refusal> {
         let invalid = |reason: String| Refusal::Final(StoreError::Invalid { reason });
-        // Before the metrics are borrowed: nobody may do that twice at a time.
+        // Do this first, because the metrics must not be borrowed twice.
         let name = self.peer(to).map_or_else(|| format!("server {to}"), |peer| peer.name);
         let term = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             if !metrics.membership_config.membership().voter_ids().any(|voter| voter == to) {
-                return Err(invalid(format!("{name} is no voter")));
+                return Err(invalid(format!("{name} is not a voter")));
             }
             let Some(behind) = behind(&metrics, to) else {
                 return Err(Refusal::NotLeader { leader: None });
@@ -81,10 +83,11 @@ impl Inner {
         if let Some(tell) = self.before_handover.get() {
             tell();
         }
-        // Where Raft has ended, another server leads soon, and can be asked.
+        // If Raft has stopped, the request can be retried on the next leader.
         self.raft.trigger().transfer_leader(to).await.map_err(|_| Refusal::Undecided)?;
         let mut metrics = self.raft.metrics();
-        // Also another one, or this one again, which does nothing that only the leader may before this is over.
+        // Accept any leader of a later term. If it is this server, it performs no leader duties until this function
+        // returns.
         let moved = metrics.wait_until(|now| now.current_term > term && now.current_leader.is_some());
         match tokio::time::timeout(self.lease * 10, moved).await {
             Ok(Ok(now)) if now.current_leader == Some(to) => Ok(()),
@@ -93,8 +96,8 @@ impl Inner {
         }
     }
 
-    /// A leader gives its lead away. If this server is its heir, the others are asked for their votes while its own is on its way to the disk, so that
-    /// nobody waits for one disk after the other. Raft asks again when its own is there, and counts those answers alone.
+    /// Handles a transfer request. If this server is the successor, it requests votes while its own vote is still being
+    /// persisted, so that the disk writes overlap. Raft requests them again afterward, and counts only those responses.
     pub fn inherit(self: &Arc<Self>, request: &TransferLeaderRequest<TypeConfig>) {
         if *request.to_node_id() != self.me.id {
             return;
@@ -113,38 +116,38 @@ impl Inner {
         let others = membership.membership().voter_ids().filter(|id| *id != self.me.id);
         let asked = others.filter_map(|id| self.peer(id)).map(|peer| {
             let request = &request;
-            // Whatever comes of it, Raft asks, too.
+            // The result is ignored, because Raft sends its own request.
             async move { drop(network::ask(&*self.transport, &peer, request, self.lease).await) }
         });
         join_all(asked).await;
     }
 
-    /// The voter that is furthest in the log, beside this one and witnesses, and among those that have answered lately if any has: a dead one may
-    /// have all of the log, too, and then nobody leads until the others notice. Of equals the next by number, so that each has its turn where one
-    /// after the other hands on.
+    /// The best successor: the voter with the most log, excluding this server and witnesses. Servers that responded
+    /// recently are preferred, because a dead one may also have the whole log, and would leave the cluster without a
+    /// leader until a timeout. Ties go to the next ID, so that consecutive transfers rotate through all servers.
     pub(super) fn heir(&self) -> Option<ServerId> {
         self.next_leader(&[]).map(|(id, _)| id)
     }
 
-    /// The same of all but `others`, and nobody if it has not answered lately.
+    /// Like [`heir`](Self::heir), but excludes `others` and requires a recent response.
     pub(super) fn living_heir(&self, others: &[ServerId]) -> Option<ServerId> {
         self.next_leader(others).filter(|(_, answers)| *answers).map(|(id, _)| id)
     }
 
-    /// Whether another server has so much of this leader's log that it can be given the lead.
+    /// Whether a server has enough of this leader's log to take over.
     pub(super) fn has_caught_up(&self, id: ServerId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         behind(&metrics, id).is_some_and(|behind| behind <= TRANSFER_LAG_MAX)
     }
 
-    /// Whether another server has answered this leader lately.
+    /// Whether a server has responded to this leader recently.
     pub(super) fn has_answered(&self, metrics: &RaftMetrics<TypeConfig>, id: ServerId) -> bool {
         let last = metrics.heartbeat.as_ref().and_then(|heartbeat| heartbeat.get(&id)).and_then(|last| last.as_ref());
         last.is_some_and(|at| at.elapsed() < self.lease)
     }
 
-    /// Of all but those that are `gone`, and whether it has answered lately.
+    /// The best successor that is not in `gone`, and whether it has responded recently.
     fn next_leader(&self, gone: &[ServerId]) -> Option<(ServerId, bool)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -160,7 +163,7 @@ impl Inner {
     }
 }
 
-/// How many entries another server lacks; `None` where this one does not lead.
+/// How many entries a server lacks; `None` if this server is not the leader.
 fn behind(metrics: &RaftMetrics<TypeConfig>, id: ServerId) -> Option<u64> {
     let matched = metrics.replication.as_ref()?.get(&id).copied().flatten().map_or(0, |last| last.index);
     Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matched))
@@ -181,7 +184,7 @@ mod tests {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         stores[0].txn(Txn::put("a", "1")).await.unwrap();
-        // All have it then.
+        // After this, all servers have the entry.
         sleep(Duration::from_millis(ElectionTimings::default().heartbeat_ms)).await;
         let write = Duration::from_millis(10);
         disk.slow_disk(write);

@@ -1,10 +1,11 @@
-//! What a server answers to its leader's sign of life: at once, whatever its disk is doing.
+//! Answers the leader's heartbeats immediately, regardless of disk latency.
 //!
-//! Raft itself answers when all that it has taken is on disk. So under writes, where that takes longer than a leader may be silent, a leader would
-//! hear from nobody: it would grant no leases, and exclusive pods would stop everywhere. That a server follows is true before its disk has caught up.
+//! Raft itself responds only when all accepted entries are on disk. If that takes longer than the leader timeout, the
+//! leader would lose its quorum and grant no leases, and exclusive pods would stop everywhere. A server is a follower
+//! even before its disk has caught up.
 //!
-//! Must never say of an entry that it is on disk when it is not: the leader would take it for acknowledged. An append without entries may also be a
-//! question for one.
+//! Must never confirm an entry that is not on disk, because the leader would count it as replicated. An append without
+//! entries may also be a probe for an entry.
 
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -14,18 +15,18 @@ use super::Inner;
 use crate::types::TypeConfig;
 
 impl Inner {
-    /// Takes an append without entries.
+    /// Handles an append without entries.
     pub async fn heard(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
         let (vote, last) = (request.vote, request.prev_log_id);
         let answer = self.raft.append_entries(request);
-        // Raft takes one message after the other, so this is about the time after the first.
+        // Raft processes messages in order, so this runs after the append.
         let follows = async {
             let (tell, told) = oneshot::channel();
             let ask = self.raft.external_request(move |state| {
-                // Nobody listens any more where the answer was quicker, as it is most of the time.
+                // The receiver is gone if Raft responded first, as it usually does.
                 let _ = tell.send(*state.vote_ref() == vote);
             });
             ask.await.ok()?;
@@ -36,7 +37,7 @@ impl Inner {
             biased;
             answer = &mut answer => return answer,
             follows = follows => {
-                // What this very leader has written nobody takes back while it is followed.
+                // An entry of this leader cannot be truncated while this server follows it.
                 let is_kept = |last| self.log.has_kept(last) && *last.committed_leader_id() == vote.leader_id;
                 if follows == Some(true) && last.is_some_and(is_kept) {
                     return Ok(AppendEntriesResponse::Success);

@@ -1,6 +1,6 @@
-//! Who belongs to the store: its first server, newcomers, who has a vote, who goes, and to whom the lead is given on request.
+//! Membership changes: bootstrapping, adding, demoting and removing servers, and requested leadership transfers.
 //!
-//! Any server may be asked; whoever leads does it. Each change may be asked for again: what was done already stays as it is.
+//! Any server accepts a request and forwards it to the leader. Every change is idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,11 +16,11 @@ use crate::retry::Tries;
 use crate::types::{Peer, log_index};
 use crate::{ServerId, StoreError};
 
-/// How long a change of members may take, catching up included.
+/// Timeout for a membership change, including the catch-up.
 const ADMIN_DEADLINE: Duration = Duration::from_secs(30);
 
 impl ReplicatedStore {
-    /// Make a new cluster of this one server. Harmless when it already belongs to one.
+    /// Creates a cluster with this single server. Does nothing if it already belongs to one.
     pub async fn bootstrap(&self) -> Result<(), StoreError> {
         let members = BTreeMap::from([(self.inner.me.id, self.inner.me.clone())]);
         match self.inner.raft.initialize(members).await {
@@ -29,24 +29,25 @@ impl ReplicatedStore {
         }
     }
 
-    /// Add a server that was started and not bootstrapped: first it catches up without a vote, then it votes. May be asked on any
-    /// server and repeated: a member whose address has changed gets the new one, and its vote if it has none.
+    /// Adds a server that was started but not bootstrapped. It first catches up as a learner, then becomes a voter. May
+    /// be called on any server, and repeated to update a member's address or restore its vote.
     pub async fn add_server(&self, id: ServerId, name: &str, addr: &str) -> Result<(), StoreError> {
         let peer = Peer { id, name: name.to_owned(), addr: addr.to_owned() };
         self.inner.admin(Admin::AddServer(peer)).await
     }
 
-    /// Let a server follow without a vote. [`ReplicatedStore::add_server`] gives it back.
+    /// Demotes a server to a learner. [`ReplicatedStore::add_server`] promotes it again.
     pub async fn take_vote(&self, id: ServerId) -> Result<(), StoreError> {
         self.inner.admin(Admin::TakeVote(id)).await
     }
 
-    /// Take a server out, whether it lives or not.
+    /// Removes a server, whether or not it is running.
     pub async fn remove_server(&self, id: ServerId) -> Result<(), StoreError> {
         self.inner.admin(Admin::RemoveServer(id)).await
     }
 
-    /// Let `to` lead. Refused when it is no voter or far behind: a transfer to a server that cannot take over costs an election.
+    /// Transfers leadership to `to`. Fails if it is not a voter or is far behind, because a failed transfer costs an
+    /// election.
     pub async fn transfer_leadership(&self, to: ServerId) -> Result<(), StoreError> {
         self.inner.admin(Admin::TransferLeadership(to)).await
     }
@@ -63,8 +64,8 @@ impl Inner {
         self.by_leader(deadline, tries, &request, || self.admin_here(admin.clone()), read).await
     }
 
-    /// Do a change of members as the leader, within [`ADMIN_DEADLINE`]: a newcomer that has gone away never catches up. All of it may be
-    /// repeated.
+    /// Performs a membership change as the leader. It is bounded by [`ADMIN_DEADLINE`], because a new server that has
+    /// died never catches up. Idempotent.
     pub async fn admin_here(&self, admin: Admin) -> Result<(), Refusal> {
         tokio::time::timeout(ADMIN_DEADLINE, self.change_servers(admin)).await.unwrap_or(Err(Refusal::Undecided))
     }
@@ -77,19 +78,19 @@ impl Inner {
                 match membership.membership().get_node(&id) {
                     None => self.raft.add_learner(id, peer, true).await.map(drop).map_err(refused)?,
                     Some(known) if known.name != peer.name => {
-                        let reason = format!("server {id} is {} already; an id is never given to another", known.name);
+                        let reason = format!("server {id} is already {}; an ID is never reused", known.name);
                         return Err(Refusal::Final(StoreError::Invalid { reason }));
                     }
                     Some(known) if *known == peer => {}
                     Some(_) => {
-                        // Before the change is asked for: whether it was made may never be known here.
+                        // Record the address first, because this server may never learn whether the change succeeded.
                         self.addresses.note(peer.clone());
                         let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
                         self.raft.change_membership(moved, true).await.map(drop).map_err(refused)?;
                     }
                 }
-                // An earlier try may have lost the lead between the two steps of the change: then the configuration is joint
-                // still, which needs a majority of the old servers, too, and this completes it.
+                // An earlier attempt may have lost leadership between the two steps of the change. The configuration is
+                // then still joint, which also needs a quorum of the old servers, and this completes it.
                 let joint = membership.membership().get_joint_config().len() > 1;
                 let votes = membership.membership().voter_ids().any(|voter| voter == id);
                 if !joint && !votes && self.needs_one_more() {
@@ -106,7 +107,7 @@ impl Inner {
                 let membership = self.raft.metrics().borrow_watched().membership_config.clone();
                 if membership.membership().voter_ids().any(|voter| voter == id) {
                     if id == self.me.id {
-                        // Who leads goes as a follower, so that somebody is there to complete the change.
+                        // Transfer leadership before being removed, so that a leader remains to complete the change.
                         let heir = self.heir().ok_or_else(|| {
                             Refusal::Final(StoreError::Invalid { reason: "it is the only server".to_owned() })
                         })?;
@@ -126,8 +127,8 @@ impl Inner {
         }
     }
 
-    /// Whether those that answer are no majority any more with one voter more. Until that one has the whole log nothing would be written, and
-    /// nothing at all if it went away as it joins.
+    /// Whether the responsive voters would not be a quorum after adding one more. Writes would then stall until the new
+    /// voter has the whole log, or forever if it died while joining.
     fn needs_one_more(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -136,14 +137,14 @@ impl Inner {
         2 * answering <= voters().count() + 1
     }
 
-    /// Waits until a server has written down all that is in this leader's log by now.
+    /// Waits until a server has persisted everything that is in this leader's log now.
     async fn wait_for_log_of(&self, id: ServerId) -> Result<(), Refusal> {
         let mut metrics = self.raft.metrics();
         let last = metrics.borrow_watched().last_log_index;
         let has_all = metrics.wait_until(move |now| {
             let is_member = now.membership_config.membership().get_node(&id).is_some();
             let replicated = now.replication.as_ref().map(|all| log_index(all.get(&id).copied().flatten()));
-            // If it was removed meanwhile, or another server leads, the change itself will say so.
+            // If it was removed or the leader changed in the meantime, the change itself reports that.
             !is_member || replicated.is_none_or(|index| index >= last)
         });
         has_all.await.map(drop).map_err(|_| Refusal::Undecided)

@@ -1,12 +1,14 @@
-//! What is encrypted in a running cluster: begins, changes and ends that, brings what is stored there, and tells how far it is.
+//! Enables, rotates and disables encryption in a running cluster, rewrites the stored values, and reports progress.
 //!
 //! ```text
-//!   hold      each server: here are my keys ──▶ its directory says that it may have encrypted values ──▶ `tell`: the others learn which keys it has
-//!   encrypt   do all servers begin with the key? ──▶ the record: which values, a new key for them ──▶ rewrite
-//!   rewrite   each value that is not as the record wants it is written again as it is: closed anew on its way
+//!   hold      each server loads its keys ──▶ marks its directory as possibly encrypted ──▶ `publish`: publishes its key
+//!   IDs
+//!   encrypt   is the key first on all servers? ──▶ update the record: prefixes, new data key ──▶ rewrite
+//!   rewrite   each value that does not match the record is written back unchanged, which encrypts it again
 //! ```
-//! Nothing stops meanwhile: a value is read whatever it is closed with, and a write that meets another is tried again at the next round. Must never begin
-//! before every server can read the result, nor throw away what it cannot open unless a person says so.
+//! There is no downtime: values of any generation stay readable, and a rewrite that conflicts is retried in the next
+//! round. Must never start before every server can read the result, nor delete undecryptable values unless an operator
+//! requests it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,39 +23,40 @@ use crate::encryption::{HOLDERS_PREFIX, Keys, RECORD_KEY, Record, Wrapped};
 use crate::packed::Packed;
 use crate::{Compare, Consistency, KeyValue, Member, Op, Store, StoreError, Txn, is_witness, start};
 
-/// Values that are written again at a time, so that others' writes get their turn.
+/// Values that are rewritten at a time, so that other writes get their turn.
 const REWRITE_TXNS: usize = 256;
-/// What is written meanwhile by a server that has not heard yet is found by another look; so many, and the rest waits for the next call.
-const LOOKS_MAX: usize = 5;
-/// Before the id of a key that a server had before it was started, and cannot have now. It may have it again.
+/// Maximum scans per call. A rescan finds values written by servers that had not seen the new record yet.
+const SCANS_MAX: usize = 5;
+/// Marks the ID of a key that a server had before it restarted and cannot load now. It may become available again.
 const MISSED: char = '?';
-/// Before the id of a key that a server has lost, while it has in memory what that opened. Until it ends it can put another key in its place.
+/// Marks the ID of a lost key whose data keys a server still has in memory. Until it stops, it can rewrap them with
+/// another key.
 const REMEMBERED: char = '+';
 
-/// What is encrypted, as one server sees it.
+/// The encryption status, as one server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Encryption {
-    /// Values under keys that begin so are to be encrypted.
+    /// Values under these prefixes are to be encrypted.
     pub prefixes: Vec<String>,
-    /// The id of the key that opens them in the end; `None`: nothing was ever encrypted.
+    /// The ID of the current master key; `None` if nothing was ever encrypted.
     pub key: Option<String>,
-    /// The ids of this server's keys. All is encrypted with the first, once it is the first one everywhere.
+    /// The IDs of this server's keys. The first is used for encryption once it is first on all servers.
     pub held: Vec<String>,
-    /// Servers that do not begin with the same, or with `key` where this one has none.
+    /// Servers whose first key differs from this server's, or from `key` if this server has none.
     pub without: Vec<String>,
-    /// Values that are encrypted.
+    /// The number of encrypted values.
     pub encrypted: usize,
-    /// Values that are still to be encrypted, with a newer key or at all, or to be in plain text again.
+    /// The number of values that still need to be encrypted, reencrypted or decrypted.
     pub behind: usize,
-    /// What this server cannot open, by the id of the key that does.
+    /// The store keys that this server cannot decrypt, by the ID of the required master key.
     pub closed: BTreeMap<String, Vec<Arc<str>>>,
 }
 
 impl ReplicatedStore {
-    /// From now on this server reads and writes with these keys.
+    /// Replaces this server's master keys.
     ///
     /// # Errors
-    /// Its directory cannot be written, or the server has ended. Its keys are then as before.
+    /// The directory cannot be written, or the server has stopped. The keys are then unchanged.
     pub async fn hold_keys(&self, keys: Vec<SecretKey>) -> io::Result<()> {
         let replica = &self.inner.replica;
         let is_encrypted = replica.state().get(RECORD_KEY).is_some();
@@ -67,10 +70,11 @@ impl ReplicatedStore {
         Ok(())
     }
 
-    /// The same for when not all keys can be had: these come behind those that this server has. So it loses none, and no other comes first.
+    /// Like [`hold_keys`](Self::hold_keys), for when some keys are unavailable. Appends to the current keys, so that
+    /// none is lost and the first stays first.
     ///
     /// # Errors
-    /// As there.
+    /// See [`hold_keys`](Self::hold_keys).
     pub async fn hold_more_keys(&self, keys: Vec<SecretKey>) -> io::Result<()> {
         let mut all = self.inner.replica.sealing.held();
         for key in keys {
@@ -81,23 +85,24 @@ impl ReplicatedStore {
         self.hold_keys(all).await
     }
 
-    /// Lets the others know which keys this server has, if they do not.
+    /// Publishes this server's key IDs, if they have changed.
     ///
     /// # Errors
-    /// Nobody leads.
+    /// There is no leader.
     pub async fn tell_keys(&self) -> Result<(), StoreError> {
-        self.tell(false).await
+        self.publish(false).await
     }
 
-    /// The same for when not all keys can be had. Others give this server no lead for those that are missing, and take none of them for lost.
+    /// Like [`tell_keys`](Self::tell_keys), for when some keys are unavailable. Other servers neither transfer
+    /// leadership here for the missing keys, nor consider them lost.
     ///
     /// # Errors
-    /// As there.
+    /// There is no leader.
     pub async fn tell_some_keys(&self) -> Result<(), StoreError> {
-        self.tell(true).await
+        self.publish(true).await
     }
 
-    async fn tell(&self, misses_some: bool) -> Result<(), StoreError> {
+    async fn publish(&self, misses_some: bool) -> Result<(), StoreError> {
         let mut ids: Vec<String> = self.inner.replica.sealing.held().iter().map(SecretKey::id).collect();
         let key = format!("{HOLDERS_PREFIX}{}", self.inner.me.id);
         let known = self.inner.replica.state().get(&key).map(|known| known.value().to_vec());
@@ -109,7 +114,7 @@ impl ReplicatedStore {
         }
         if misses_some {
             let before: Option<Vec<String>> = known.as_ref().and_then(|known| serde_json::from_slice(known).ok());
-            // What was in memory alone ended with that.
+            // Keys that were only in memory did not survive the restart.
             for id in before.unwrap_or_default().iter().filter(|id| !id.starts_with(REMEMBERED)) {
                 let id = id.trim_start_matches(MISSED);
                 if !can_open(&ids, id) {
@@ -117,18 +122,18 @@ impl ReplicatedStore {
                 }
             }
         }
-        let told = encoded(&ids);
-        // One that never had any need not say so.
-        let is_known = known.map_or(ids.is_empty(), |known| known == *told);
-        if is_known { Ok(()) } else { self.txn(Txn::put(key, told)).await.map(drop) }
+        let published = encoded(&ids);
+        // A server that never had a key need not publish anything.
+        let is_known = known.map_or(ids.is_empty(), |known| known == *published);
+        if is_known { Ok(()) } else { self.txn(Txn::put(key, published)).await.map(drop) }
     }
 
-    /// Has the values under these prefixes encrypted, and no others, with what this server's first key opens. Nothing to do if they are. Answers when
-    /// everything is written so.
+    /// Encrypts exactly the values under these prefixes, using this server's first key. Returns when all values are
+    /// rewritten. Idempotent.
     ///
     /// # Errors
-    /// This server has no key, another one does not begin with the same or can open what this one cannot, somebody else changes the same, or the store
-    /// does not do it.
+    /// This server has no key, another server has a different first key or can decrypt values that this one cannot,
+    /// there is a concurrent change, or a write fails.
     pub async fn encrypt(&self, prefixes: Vec<String>) -> Result<(), StoreError> {
         let first = self.inner.replica.sealing.held().into_iter().next();
         let is_done = |keys: &Keys| {
@@ -143,10 +148,12 @@ impl ReplicatedStore {
         let mut record = Record { prefixes, ..keys.record.clone() };
         let refused = |reason: String| Err(StoreError::Encrypted { reason });
         if let Some(id) = keys.lacking() {
-            let mut others = self.told().await?.into_iter().filter(|(server, _)| server.id != self.inner.me.id);
+            let mut others = self.published().await?.into_iter().filter(|(server, _)| server.id != self.inner.me.id);
             if let Some((other, _)) = others.find(|(_, ids)| can_open(ids, id)) {
                 let name = other.name;
-                return refused(format!("{name} can open what the key {id} has encrypted, and has to lead first"));
+                return refused(format!(
+                    "{name} can decrypt the values of the key {id}, and must become the leader first"
+                ));
             }
         }
         if !record.prefixes.is_empty() {
@@ -156,7 +163,7 @@ impl ReplicatedStore {
             let without = self.without(&first.id()).await?;
             if !without.is_empty() {
                 let (id, without) = (first.id(), without.join(", "));
-                return refused(format!("the key {id} waits until it is the first one on {without}, too"));
+                return refused(format!("the key {id} is not used until it is also the first key on {without}"));
             }
             let last = record.generations.last_key_value().map_or(0, |(generation, _)| *generation);
             let new = (last + 1, SecretKey::random());
@@ -173,29 +180,30 @@ impl ReplicatedStore {
         self.rewrite().await.map(drop)
     }
 
-    /// Lets another server lead that has the key, if this one leads without: who leads reads Secrets for all nodes.
+    /// If this leader lacks the key, transfers leadership to a server that has it, because the leader reads Secrets for
+    /// all nodes.
     ///
     /// # Errors
-    /// That one does not take over.
+    /// That server does not take over.
     pub async fn give_lead_to_key(&self) -> Result<(), StoreError> {
         let keys = self.inner.replica.keys();
         let Some(lacking) = keys.lacking() else { return Ok(()) };
-        let told = self.told().await?;
-        let without = told.iter().filter(|(_, ids)| !can_open(ids, lacking)).map(|(server, _)| server.id);
+        let published = self.published().await?;
+        let without = published.iter().filter(|(_, ids)| !can_open(ids, lacking)).map(|(server, _)| server.id);
         match self.inner.writing_heir(without.collect()).await {
             Some(heir) => self.transfer_leadership(heir).await,
             None => Ok(()),
         }
     }
 
-    /// The id of the key without which this server can neither read nor write what is encrypted now; `None` where it has it.
+    /// The ID of the key that this server needs for the currently encrypted values; `None` if it has it.
     pub fn lacking_key(&self) -> Option<String> {
         self.inner.replica.keys().lacking().map(str::to_owned)
     }
 
-    /// The other servers that have this key, as far as this one has heard.
+    /// The other servers that have this key, as far as this one knows.
     pub fn holders(&self, id: &str) -> Vec<String> {
-        let others = self.heard().into_iter().filter(|(server, _)| server.id != self.inner.me.id);
+        let others = self.published_locally().into_iter().filter(|(server, _)| server.id != self.inner.me.id);
         others.filter(|(_, ids)| ids.iter().any(|own| own == id)).map(|(server, _)| server.name).collect()
     }
 
@@ -209,51 +217,55 @@ impl ReplicatedStore {
         match self.txn(txn).await?.succeeded {
             true => Ok(()),
             false => {
-                let reason = "somebody else has just changed what is encrypted; look, and try again".to_owned();
+                let reason = "the encryption settings were changed concurrently; check them and try again".to_owned();
                 Err(StoreError::Encrypted { reason })
             }
         }
     }
 
-    /// The servers that have not said that they begin with this key.
+    /// The servers that have not published this key as their first.
     async fn without(&self, id: &str) -> Result<Vec<String>, StoreError> {
-        let told = self.told().await?.into_iter();
-        Ok(told.filter(|(_, ids)| ids.first().is_none_or(|first| first != id)).map(|(server, _)| server.name).collect())
+        let published = self.published().await?.into_iter();
+        Ok(published
+            .filter(|(_, ids)| ids.first().is_none_or(|first| first != id))
+            .map(|(server, _)| server.name)
+            .collect())
     }
 
-    /// The servers, each with the ids of the keys that it has, as far as it has said so.
-    async fn told(&self) -> Result<Vec<(Member, Vec<String>)>, StoreError> {
+    /// Each server with its published key IDs.
+    async fn published(&self) -> Result<Vec<(Member, Vec<String>)>, StoreError> {
         self.inner.linearize().await?;
-        Ok(self.heard())
+        Ok(self.published_locally())
     }
 
-    /// The same, as far as this server knows.
-    fn heard(&self) -> Vec<(Member, Vec<String>)> {
+    /// Like [`published`](Self::published), from this server's local state.
+    fn published_locally(&self) -> Vec<(Member, Vec<String>)> {
         let with_ids = |server: Member| {
             let key = format!("{HOLDERS_PREFIX}{}", server.id);
-            let told = self.inner.replica.state().get(&key).map(|told| told.value().to_vec());
-            let ids: Option<Vec<String>> = told.and_then(|told| serde_json::from_slice(&told).ok());
+            let published = self.inner.replica.state().get(&key).map(|published| published.value().to_vec());
+            let ids: Option<Vec<String>> = published.and_then(|published| serde_json::from_slice(&published).ok());
             (server, ids.unwrap_or_default())
         };
-        // Witnesses read nothing.
+        // Witnesses decrypt nothing.
         let servers = self.status().members.into_iter().filter(|server| !is_witness(server.id));
         servers.map(with_ids).collect()
     }
 
-    /// Writes each value again that is not as the record wants it, and says how many. What this server cannot open stays.
+    /// Rewrites each value that does not match the record, and returns how many. Skips values that this server cannot
+    /// decrypt.
     ///
     /// # Errors
-    /// The store does not do it. What was written is written.
+    /// A write fails. Earlier writes remain in effect.
     pub async fn rewrite(&self) -> Result<usize, StoreError> {
         let mut done = 0;
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..SCANS_MAX {
             let behind = self.behind();
             if behind.is_empty() {
                 break;
             }
             for part in behind.chunks(REWRITE_TXNS) {
                 let mut open = part.to_vec();
-                // One that is damaged does not keep the others.
+                // A damaged value must not block the others.
                 open.retain_mut(|kv| self.inner.replica.reveal([kv]).is_ok());
                 let txns = open.into_iter().map(|kv| Txn::replace(&*kv.key, kv.value, kv.mod_revision));
                 let results = self.txn_many(txns.collect()).await?;
@@ -261,13 +273,14 @@ impl ReplicatedStore {
             }
         }
         if done > 0 {
-            // The state keeps an answer until the next request, and these have what was there before: in plain text, when it was so.
+            // The state caches each response until the next request, and these contain previous values, possibly in
+            // plaintext.
             self.txn(Txn::default()).await?;
         }
         Ok(done)
     }
 
-    /// As they are stored.
+    /// The values that do not match the record, as stored.
     fn behind(&self) -> Vec<KeyValue> {
         let keys = self.inner.replica.keys();
         if keys.record.generations.is_empty() {
@@ -282,10 +295,10 @@ impl ReplicatedStore {
         state.all().filter(is_behind).map(KeyValue::from).collect()
     }
 
-    /// What is encrypted now.
+    /// The current encryption status.
     ///
     /// # Errors
-    /// Nobody leads.
+    /// There is no leader.
     pub async fn encryption(&self) -> Result<Encryption, StoreError> {
         self.inner.linearize().await?;
         let (keys, behind) = (self.inner.replica.keys(), self.behind().len());
@@ -308,15 +321,16 @@ impl ReplicatedStore {
         Ok(Encryption { prefixes: keys.record.prefixes.clone(), key, held, without, encrypted, behind, closed })
     }
 
-    /// Removes the values that this server cannot open, for when their key is lost for good. Says which keys of the store they had.
+    /// Deletes the values that this server cannot decrypt, for when their key is permanently lost. Returns their store
+    /// keys.
     ///
     /// # Errors
-    /// Another server has their key, or the store does not do it. What was removed is removed.
+    /// Another server has their key, or a write fails. Earlier deletions remain in effect.
     pub async fn forget_closed(&self) -> Result<Vec<Arc<str>>, StoreError> {
         let is_sealed = |kv: &&Packed| envelope::generation(kv.value()).is_some();
         let mut closed: Vec<KeyValue> =
             self.inner.replica.state().all().filter(is_sealed).map(KeyValue::from).collect();
-        // Looked at after them: so the record has the key of each, also if it changes now.
+        // Read the record after the values, so that it has the key of each even if it changes now.
         let keys = self.inner.replica.keys();
         let mut lost: BTreeSet<&str> = BTreeSet::new();
         closed.retain(|kv| {
@@ -324,16 +338,16 @@ impl ReplicatedStore {
             lost.extend(generation.and_then(|generation| keys.record.generations.get(&generation)).map(|key| &*key.by));
             generation.is_some()
         });
-        for (server, ids) in self.told().await? {
+        for (server, ids) in self.published().await? {
             if server.id != self.inner.me.id
                 && let Some(id) = ids.iter().find(|id| lost.contains(id.trim_start_matches([MISSED, REMEMBERED])))
             {
                 let name = server.name;
                 let reason = if let Some(id) = id.strip_prefix(MISSED) {
-                    format!("{name} had the key {id}, and may again: `phalanx encryption` there says more")
+                    format!("{name} had the key {id} and may get it back: run `phalanx encryption` there for details")
                 } else if let Some(id) = id.strip_prefix(REMEMBERED) {
                     format!(
-                        "{name} can open what the key {id} has encrypted until it ends: put another key first on all servers, and nothing is lost"
+                        "{name} can decrypt the values of the key {id} until it stops: put another key first on all servers, and nothing is lost"
                     )
                 } else {
                     format!("{name} has the key {id}: give it to this server, too, and nothing is lost")
@@ -351,8 +365,8 @@ impl ReplicatedStore {
         Ok(gone)
     }
 
-    /// A value as it would be stored if the record named its key: for a copy that is to tell nobody more than the store does. As it is where nothing is
-    /// encrypted.
+    /// Encrypts a value as if the record covered `key`, so that a copy reveals no more than the store. Returns it
+    /// unchanged if encryption is off.
     ///
     /// # Errors
     /// This server does not have the key.
@@ -362,13 +376,13 @@ impl ReplicatedStore {
     }
 }
 
-/// Whether a server that has told these ids can open what this key has encrypted.
+/// Whether a server that published `ids` can decrypt the values of the key `id`.
 fn can_open(ids: &[String], id: &str) -> bool {
     ids.iter().any(|own| own.strip_prefix(REMEMBERED).unwrap_or(own) == id)
 }
 
 fn encoded(value: &impl Serialize) -> Bytes {
-    // Lists and maps of texts and numbers always encode.
+    // Lists and maps of strings and numbers always encode.
     serde_json::to_vec(value).unwrap_or_default().into()
 }
 

@@ -1,17 +1,19 @@
-//! What the servers do when their leader is silent: one after the other asks for votes, the first as soon as it may.
+//! Starts elections in a fixed order when the leader is silent, the first as early as is safe.
 //!
 //! ```text
-//!   the leader is silent ─► does anybody listen where it was?
-//!                             ├─ no ─► until others count on it no more, and it is this server's turn ─► pre-vote, and again after a pause
-//!                             └─ yes, or nobody says ─► a moment longer, for it may only be late ─► the same
-//!                                                       (where it has more time than usual, `changes`: `clock` waits on)
+//!   the leader is silent ─► does anything listen at its address?
+//!                             ├─ no ─► wait for its lease to expire and for this server's turn ─► pre-vote, with
+//!                             retries
+//!                             └─ yes, or unknown ─► wait a little longer, since it may only be slow ─► the same
+//!                                                   (with a timeout extended by `changes`, `clock` keeps waiting)
 //! ```
-//! Nobody waits for a time that is left to chance. Raft's own is, and comes later, for where all of these fail. Whoever has voted does not stand any
-//! more. Of two that stand in the same term Raft prefers the one with the higher number: so that one is first, and loses nothing to another one that
-//! has not heard of it yet, because votes take long.
+//! No delay is random. Raft's own randomized timeout is later, and serves as the fallback. A server that has voted no
+//! longer runs. Of two candidates in one term Raft prefers the higher ID, so that server goes first, and cannot lose to
+//! a later candidate that has not heard of it because votes are slow.
 //!
-//! Must never shorten the silence: whoever has answered a leader votes for nobody until that is over, and leases rest on it. Raft itself sees to that
-//! here and at each voter, so who is merely cut off costs the others a request, and neither a leader nor a term. Called by `upkeep`.
+//! Must never shorten the leader timeout: a server that acknowledged a leader votes for no one until it expires, and
+//! leases depend on that. Raft enforces this here and on each voter, so a partitioned server costs the others one
+//! request, and neither a leader nor a term. Called by `upkeep`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,32 +27,32 @@ use tokio::time::{Instant, timeout};
 use super::Inner;
 use crate::{ElectionTimings, ServerId, is_witness};
 
-/// Raft counts from when it has taken the leader's last word, which is a little later than when that came.
+/// Raft counts from when it processed the leader's last message, which is slightly after its arrival.
 const TAKING: Duration = Duration::from_millis(5);
 
-/// When what is due, counted from the leader's last word.
+/// The schedule, counted from the leader's last message.
 #[derive(Clone, Copy, Debug)]
 struct Times {
-    look: Duration,
-    /// For whoever is first.
+    probe: Duration,
+    /// When the first server starts an election.
     stand: Duration,
-    /// So much later where the leader may only be late.
+    /// The extra delay if the leader may only be slow.
     late: Duration,
-    /// So much later for each of the others.
+    /// The extra delay for each further server.
     turn: Duration,
-    /// By then Raft's own time is over, too.
+    /// When Raft's own timeout has also expired.
     end: Duration,
-    /// Between two tries. A voter may have heard the leader so much later.
+    /// The delay between attempts. A voter may have heard from the leader this much later.
     pause: Duration,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Nothing is due for so long.
+    /// Nothing is due for this long.
     Rest(Duration),
-    /// Ask whether anybody listens where the leader was. Something else is due after so long, if it ever is.
-    Look(Option<Duration>),
-    /// Ask for votes.
+    /// Probe the leader's address. The next step, if any, is due after this long.
+    Probe(Option<Duration>),
+    /// Start an election.
     Stand,
 }
 
@@ -58,47 +60,48 @@ impl Times {
     fn new(timings: ElectionTimings) -> Times {
         let ms = Duration::from_millis;
         Times {
-            // One sign of life may be late.
-            look: ms(timings.heartbeat_ms + timings.heartbeat_ms / 2),
+            // Tolerate one late heartbeat.
+            probe: ms(timings.heartbeat_ms + timings.heartbeat_ms / 2),
             stand: ms(timings.max_ms) + TAKING,
             late: ms(timings.heartbeat_ms),
-            // By then whoever stood before has written down its own vote, and the others have heard of it.
+            // By then the previous candidate has persisted its vote, and its request has reached the others.
             turn: ms(timings.min_ms) / 2,
             end: ms(2 * timings.max_ms),
             pause: ms(timings.heartbeat_ms.max(1)),
         }
     }
 
-    /// `turn`: how many others ask first. `has_time`: the leader has more of it than usual, unless it is gone.
+    /// `turn` is the number of servers that go first. `has_time` means that the leader's timeout is extended, unless it
+    /// has exited.
     fn step(&self, silent: Duration, turn: u32, is_gone: bool, has_time: bool) -> Step {
-        if silent < self.look || silent >= self.end {
-            return Step::Rest(self.look);
+        if silent < self.probe || silent >= self.end {
+            return Step::Rest(self.probe);
         }
         let late = if is_gone { Duration::ZERO } else { self.late };
         let rest = (self.stand + self.turn * turn + late).saturating_sub(silent);
         match is_gone || !has_time {
             true if rest.is_zero() => Step::Stand,
             true if is_gone => Step::Rest(rest),
-            may_stand => Step::Look(may_stand.then_some(rest)),
+            may_stand => Step::Probe(may_stand.then_some(rest)),
         }
     }
 }
 
-/// How many of these voters ask for votes before `me` once `leader` is silent. Witnesses ask for nothing.
+/// How many of these voters start an election before `me` when `leader` is silent. Witnesses never do.
 fn turn(voters: impl Iterator<Item = ServerId>, leader: ServerId, me: ServerId) -> u32 {
     let first = voters.filter(|id| *id > me && *id != leader && !is_witness(*id)).count();
     u32::try_from(first).unwrap_or(u32::MAX)
 }
 
-/// What one server knows of its leader's silence.
+/// One server's state while its leader is silent.
 pub struct Succession {
     timings: ElectionTimings,
-    /// The last word of the leader whose silence this is about.
+    /// When the silent leader's last message arrived.
     since: Option<Instant>,
     is_gone: bool,
-    /// The last question to the machine where it was: whether it is gone.
+    /// The last probe of the leader's address, which yields whether it has exited.
     asked: Option<JoinHandle<bool>>,
-    /// The last time that votes were asked for. That changes what Raft says of itself, which calls for another look.
+    /// The last election attempt. It changes Raft's metrics, which triggers another check.
     stood: Option<(JoinHandle<()>, Instant)>,
 }
 
@@ -107,11 +110,11 @@ impl Succession {
         Succession { timings, since: None, is_gone: false, asked: None, stood: None }
     }
 
-    /// Does what is due, and says for how long nothing more is.
-    pub async fn look(&mut self, inner: &Arc<Inner>) -> Duration {
+    /// Performs the step that is due, and returns the time until the next one.
+    pub async fn check(&mut self, inner: &Arc<Inner>) -> Duration {
         let heard = *inner.last_word.lock();
         if heard != self.since {
-            // It lives, or another one does. What was asked before is of no interest.
+            // A leader is alive, so earlier probes are obsolete.
             *self = Succession { since: heard, ..Succession::new(self.timings) };
         }
         if let Some(asked) = self.asked.take_if(|asked| asked.is_finished()) {
@@ -119,22 +122,22 @@ impl Succession {
         }
         let silent = heard.map_or(Duration::ZERO, |at| at.elapsed());
         let times = Times::new(self.timings);
-        if silent < times.look {
-            return times.look - silent;
+        if silent < times.probe {
+            return times.probe - silent;
         }
         let (leader, turn) = {
             let metrics = inner.raft.metrics();
             let metrics = metrics.borrow_watched();
             let follows = metrics.state == ServerState::Follower;
-            let Some(leader) = metrics.current_leader.filter(|_| follows) else { return times.look };
+            let Some(leader) = metrics.current_leader.filter(|_| follows) else { return times.probe };
             (leader, turn(metrics.membership_config.membership().voter_ids(), leader, inner.me.id))
         };
         let usual = Duration::from_millis(self.timings.max_ms);
-        let has_time = !self.is_gone && inner.changes.lock().patience(usual, Instant::now()) > usual;
+        let has_time = !self.is_gone && inner.changes.lock().leader_timeout(usual, Instant::now()) > usual;
         match times.step(silent, turn, self.is_gone, has_time) {
             Step::Rest(rest) => rest,
-            Step::Look(rest) => {
-                // It may take its time, and says no only once.
+            Step::Probe(rest) => {
+                // The probe may be slow, and reports a live leader only once.
                 self.asked.get_or_insert_with(|| tokio::spawn(is_gone(inner.clone(), leader, times.end)));
                 rest.map_or(times.pause, |rest| rest.min(times.pause))
             }
@@ -152,22 +155,23 @@ impl Succession {
     }
 }
 
-async fn is_gone(inner: Arc<Inner>, leader: ServerId, patience: Duration) -> bool {
+async fn is_gone(inner: Arc<Inner>, leader: ServerId, time_limit: Duration) -> bool {
     let Some(peer) = inner.peer(leader) else { return false };
-    timeout(patience, inner.transport.is_gone(&peer)).await.unwrap_or(false)
+    timeout(time_limit, inner.transport.is_gone(&peer)).await.unwrap_or(false)
 }
 
-/// Asks for votes unless this server has given its own by now: Raft may be writing that down, and says so only afterwards.
+/// Starts an election unless this server has already voted. Raft may still be persisting that vote, and its metrics
+/// show it only afterward.
 async fn stand(inner: Arc<Inner>, leader: ServerId) {
     let (tell, told) = oneshot::channel();
     let ask = inner.raft.external_request(move |state| {
         let vote = state.vote_ref();
-        // Nobody listens any more when the server ends.
+        // The receiver is gone if the server is stopping.
         let _ = tell.send(vote.committed && vote.leader_id.node_id == leader);
     });
     if ask.await.is_ok() && matches!(told.await, Ok(true)) {
-        tracing::info!(leader, "the leader is silent; asking for votes");
-        // It fails only when Raft has ended, which `upkeep` sees.
+        tracing::info!(leader, "the leader is silent; starting an election");
+        // This fails only if Raft has stopped, which `upkeep` detects.
         let _ = inner.raft.trigger().elect(true).await;
     }
 }
@@ -195,9 +199,9 @@ mod tests {
         assert_eq!(times.step(first, 0, true, true), Step::Stand);
         assert_eq!(times.step(first, 1, true, false), Step::Rest(times.turn));
         assert_eq!(times.step(first + times.turn, 1, true, false), Step::Stand);
-        assert_eq!(times.step(first, 0, false, false), Step::Look(Some(times.late)), "it may only be late");
+        assert_eq!(times.step(first, 0, false, false), Step::Probe(Some(times.late)), "it may only be late");
         assert_eq!(times.step(first + times.late, 0, false, false), Step::Stand);
-        assert_eq!(times.step(first + times.late, 0, false, true), Step::Look(None), "it has more time than usual");
+        assert_eq!(times.step(first + times.late, 0, false, true), Step::Probe(None), "it has more time than usual");
         assert!(matches!(times.step(2 * silence, 0, true, false), Step::Rest(_)), "Raft has asked itself");
     }
 
@@ -208,7 +212,7 @@ mod tests {
         assert_eq!([turns(1, [3, 2]), turns(2, [3, 1]), turns(3, [2, 1])], [[0, 1]; 3]);
     }
 
-    /// Waits until a server leads that is not among `silent`.
+    /// Waits for a leader that is not in `silent`.
     async fn leader(stores: &[ReplicatedStore], silent: &[ServerId]) -> ServerId {
         let begun = Instant::now();
         loop {
@@ -230,9 +234,9 @@ mod tests {
             network.delay(ms(1));
             disk.slow_disk(ms(2));
             for round in 0..20 {
-                // By then all have everything again. Each time at another moment between two signs of life.
+                // Let all servers catch up, and vary the moment within the heartbeat interval.
                 sleep(ms(4_000 + 7 * round)).await;
-                // Else leaders would soon have more time.
+                // Otherwise the leader timeout would soon be extended.
                 stores.iter().for_each(|store| *store.inner.changes.lock() = Changes::default());
                 let last = leader(&stores, &[]).await;
                 let turns = (1..=count).rev().filter(|id| *id != last);

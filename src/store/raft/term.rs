@@ -1,7 +1,8 @@
-//! Writes that count for one term alone: what the leader's controllers, its scheduler and its lease table decide. Their successors may have decided
-//! otherwise by the time that such a write arrives.
+//! Writes that are valid in only one term: the decisions of the leader's controllers, scheduler and lease table. Their
+//! successors may have decided otherwise by the time such a write arrives.
 //!
-//! Raft itself compares the term as it takes the entry, so nothing comes between the comparison and the write. Must never forward one of them.
+//! Raft compares the term as it accepts the entry, so the check and the write are atomic. Must never forward such a
+//! write.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::state::Command;
 use crate::types::TypeConfig;
 
 impl ReplicatedStore {
-    /// This server as the leader of one term: what is written through it is [`StoreError::Unavailable`] as soon as that is over.
+    /// A handle whose writes fail with [`StoreError::Unavailable`] once this server is no longer the leader of `term`.
     #[must_use]
     pub fn in_term(&self, term: u64) -> ReplicatedStore {
         ReplicatedStore { inner: self.inner.clone(), term: Some(term), groups: Arc::default() }
@@ -26,7 +27,7 @@ impl ReplicatedStore {
 }
 
 impl Inner {
-    /// Propose as the leader of this term.
+    /// Proposes a command as the leader of this term.
     pub(super) async fn propose_in(
         &self,
         term: u64,
@@ -42,7 +43,7 @@ impl Inner {
         }
     }
 
-    /// Have Raft take a command if this server leads in this term.
+    /// Submits a command to Raft if this server is the leader of this term.
     pub(super) async fn write_in(
         &self,
         term: u64,

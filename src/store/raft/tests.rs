@@ -27,7 +27,7 @@ struct Servers {
 }
 
 impl Servers {
-    /// A cluster of the servers 1 to `count`, 1 leading.
+    /// A cluster of the servers 1 to `count`, with 1 as the leader.
     async fn start(count: u64) -> Servers {
         Servers::with_snapshots(count, 10_000).await
     }
@@ -71,7 +71,7 @@ impl Servers {
         self.stores.remove(&id).unwrap().abort().await;
     }
 
-    /// The one that leads and accepts writes, among those that run and are not `except`.
+    /// The leader that accepts writes, among the running servers other than `except`.
     async fn leader(&self, except: Option<ServerId>) -> ServerId {
         eventually(|| {
             let leads = |(id, store): (&ServerId, &ReplicatedStore)| {
@@ -138,7 +138,7 @@ async fn asking_for_the_status_never_stops_the_server() {
     const QUESTIONS: usize = 20_000;
     let servers = Servers::start(1).await;
     let asked = servers[1].clone();
-    // On a thread of its own: one that waits for ever must not keep the test from ending.
+    // Use a separate thread, so that a deadlock cannot keep the test from ending.
     let (done, answered) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         (0..QUESTIONS).for_each(|_| drop(asked.status()));
@@ -178,7 +178,7 @@ async fn one_server_keeps_all_acknowledged_writes_through_a_crash() {
     servers.end().await;
 }
 
-/// On one thread, Raft's own task runs only while somebody waits for it.
+/// On a single thread, Raft's task runs only while the test awaits something.
 #[tokio::test]
 async fn a_server_that_starts_again_knows_at_once_that_it_votes() {
     let mut servers = Servers::start(1).await;
@@ -208,7 +208,7 @@ async fn a_watch_has_no_gap_and_no_duplicate_under_concurrent_writes() {
         .collect();
     for late in [false, true] {
         if late {
-            // From a revision that is long past, all of it is still there.
+            // A watch from a long-past revision still gets every event.
             while servers[1].revision() < first + 800 {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
@@ -279,7 +279,7 @@ async fn check_acknowledged(servers: &Servers, acknowledged: Vec<String>) {
     }
 }
 
-/// All servers hold the same.
+/// Waits until all servers have the same state.
 async fn converged(servers: &Servers) {
     let stores: Vec<_> = servers.stores.values().collect();
     stores[0].txn(Txn::put("converged", "v")).await.unwrap();
@@ -291,7 +291,7 @@ async fn converged(servers: &Servers) {
     assert!(images.windows(2).all(|pair| pair[0].kvs == pair[1].kvs && pair[0].revision == pair[1].revision));
 }
 
-/// Raft writes its metrics while the status reads them: neither may wait for the other for ever.
+/// Raft writes its metrics while the status reads them, and they must not deadlock.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_status_can_be_asked_at_any_time() {
     let servers = Servers::start(1).await;
@@ -420,7 +420,7 @@ async fn leadership_moves_on_request_and_servers_are_removed() {
     let servers = Servers::start(3).await;
     let leader = servers.leader(None).await;
     let to = leader % 3 + 1;
-    // Asked of any server.
+    // Any server accepts the request.
     let mut moved = servers[to].leadership();
     servers[to % 3 + 1].transfer_leadership(to).await.unwrap();
     tokio::time::timeout(SOON, moved.wait_for(|now| now.is_self)).await.expect("in time").expect("it runs");
@@ -431,7 +431,7 @@ async fn leadership_moves_on_request_and_servers_are_removed() {
     assert!(servers[to].status().members.iter().all(|member| member.id != leader && member.voter));
     servers[to].txn(Txn::put("a", "2")).await.unwrap();
 
-    // Who leads hands over before it goes; the last one stays.
+    // The leader transfers leadership before it is removed. The last server cannot be removed.
     let last = 6 - leader - to;
     servers[last].remove_server(to).await.unwrap();
     let members = servers[last].status().members;
@@ -455,7 +455,7 @@ async fn what_was_decided_in_one_term_is_not_written_in_another() {
         eventually(|| servers[to].leadership().borrow().is_self.then_some(())).await;
         let late = decided.txn(Txn::put("a", "late")).await;
         assert!(matches!(late, Err(StoreError::Unavailable { .. })), "{late:?}");
-        // What belongs to no term finds whoever leads.
+        // A write that is not tied to a term is forwarded to the leader.
         servers[leader].txn(Txn::put("b", "2")).await.unwrap();
     }
     assert_eq!(keys(&servers[next], "a").await[0].value, "in time");
@@ -516,7 +516,7 @@ async fn a_snapshot_that_broke_off_goes_on_where_it_did() {
     send(first.len(), Box::new(std::io::Cursor::new(rest.to_vec()))).await.unwrap();
     assert!(servers[2].get("k/0", Consistency::Local).await.unwrap().0.is_some());
 
-    // Whoever asks while one is taken in waits until that is over.
+    // A query during an installation waits for it to finish.
     let taking = servers[2].inner.snapshots.taking.lock().await;
     let asked = network::encode(&Request::SnapshotKept(sent.meta.clone())).unwrap();
     let mut told = network::RaftService::call(&service, asked);
@@ -561,7 +561,7 @@ async fn a_directory_of_another_cluster_server_or_version_is_refused_in_one_line
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_has_voted_never_begins_anew_with_nothing() {
+async fn a_server_that_has_voted_never_restarts_with_an_empty_log() {
     let mut servers = Servers::start(1).await;
     servers[1].txn(Txn::put("a", "1")).await.unwrap();
     servers.abort(1).await;
@@ -601,7 +601,7 @@ async fn a_server_that_has_voted_never_begins_anew_with_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_in_which_an_old_entry_is_damaged_is_called_so() {
     let mut servers = Servers::start(1).await;
-    // More than is read before Raft asks for it.
+    // More than is preloaded at startup.
     for n in 0..10 {
         servers[1].txn(Txn::put(format!("k/{n}"), vec![7; 2 * 1024 * 1024])).await.unwrap();
     }
@@ -632,15 +632,15 @@ async fn a_damaged_newest_snapshot_is_survived_and_no_snapshot_at_all_is_said() 
     }
     let inner = servers[1].inner.clone();
     eventually(|| (log_index(inner.log.purged()) > Some(100)).then_some(())).await;
-    // However little room there is, the log reaches back to the one before.
+    // Even with little space, the log reaches back to the previous snapshot.
     servers.faults[&1].low_disk(true);
     eventually(|| servers[1].status().read_only).await;
-    // On disk behind whatever was purged for that.
+    // Once this write is on disk, so is any earlier purge.
     servers[1].txn(Txn::delete("none")).await.unwrap();
     servers.abort(1).await;
     let damage = |path: &Path| std::fs::write(path, "torn").unwrap();
     damage(&inner.snapshots.current().unwrap().path);
-    // One that is begun now could be there after all others are damaged.
+    // A snapshot that starts now could finish after all others were damaged.
     servers.faults[&1].no_snapshots(true);
     servers.restart(1).await;
     servers[1].wait_for_leader(SOON).await.unwrap();

@@ -1,6 +1,7 @@
-//! What a server looks after by itself for as long as it runs: who leads, how much room its disk has, whether the log wants a snapshot.
+//! A server's maintenance loop: publishes leadership, monitors free space, and triggers snapshots.
 //!
-//! Must never wait for anything longer than a moment: who leads is told from here. Started by [`super::ReplicatedStore::start`].
+//! Must never block for long, because leadership changes are published from here. Started by
+//! [`super::ReplicatedStore::start`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,19 +17,19 @@ use super::succession::Succession;
 use super::{Inner, witness};
 use crate::disk::Room;
 use crate::interval::{self, LOG_BYTES_MIN};
-use crate::reclaim::Thrift;
+use crate::reclaim::Reclaimer;
 use crate::types::log_index;
 use crate::{ElectionTimings, Leadership};
 
-/// How often the disk is looked at, and by a leader that is short of room whether another server has some.
+/// How often free space is measured, and how often a leader that is low on space queries the others.
 pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// So many snapshots before the newest the log reaches back, should that one be damaged.
+/// How many snapshots before the newest the log reaches back, in case the newest is damaged.
 const SNAPSHOTS_BACK: usize = 1;
-/// And so many at most while another server takes it from here. One that is slower than the log grows would else fill this disk.
+/// The maximum while a follower is catching up. One that is slower than the log grows would otherwise fill this disk.
 pub const SNAPSHOTS_BACK_MAX: usize = 4;
 
-/// In so many steps.
+/// The number of slots over which servers stagger their first election.
 const ELECTION_STEPS: u64 = 4;
 
 /// Follows Raft until the server stops.
@@ -38,12 +39,12 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
     let mut disk_checked: Option<Instant> = None;
     let mut search = Search::default();
     let mut snapshot_at_bytes = 0;
-    // The last entry of each of the newest snapshots, the newest first, and of what was purged from here.
+    // The last entry of each recent snapshot, newest first, and of the last purge.
     let (mut made, mut purged) = (VecDeque::from_iter(log_index(metrics.borrow_watched().snapshot)), None);
-    let mut thrift = Thrift::default();
-    // Servers that start together do not want to be elected together.
+    let mut reclaimer = Reclaimer::default();
+    // Stagger servers that start together, so that they do not all become candidates at once.
     let elected_from = inner.silent_until + tick * u32::try_from(inner.me.id % ELECTION_STEPS).unwrap_or(0);
-    // A witness leads only when it is called, see there.
+    // A witness starts elections only on demand (see `witness`).
     let mut stands = inner.is_witness();
     let mut succession = Succession::new(timings);
     loop {
@@ -51,7 +52,7 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
             inner.raft.runtime_config().elect(true);
             stands = true;
         }
-        // Before who leads is looked at, and told for the last time.
+        // Check this first, so that leadership is published one last time.
         let is_over = inner.end_of_raft().is_some() || inner.stopped.load(Ordering::SeqCst);
         let now = inner.leadership_now();
         leadership.send_if_modified(|last| {
@@ -60,22 +61,22 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
             changed
         });
         if is_over {
-            // Nothing will be applied any more: whoever watches here must go elsewhere.
+            // Nothing more will be applied, so watchers must move to another server.
             inner.replica.close();
             return;
         }
-        // One that is short of room is looked at all the time: writes wait for it.
+        // Check continuously while space is low, because writes are waiting.
         let is_short = inner.snapshots.faults.disk_low() || *inner.room.lock() != Room::Enough;
         let is_due = is_short || disk_checked.is_none_or(|at| at.elapsed() >= DISK_CHECK_INTERVAL);
-        if is_due && inner.look_at_disk(tick).await {
+        if is_due && inner.measure_free_space(tick).await {
             disk_checked = Some(Instant::now());
         }
         match inner.is_witness() {
-            true => witness::look(&inner).await,
-            false => search.look(&inner).await,
+            true => witness::check(&inner).await,
+            false => search.check(&inner).await,
         }
         inner.log.settle(settled(&inner));
-        let freed = thrift.look(&inner.replica, Instant::now().into_std());
+        let freed = reclaimer.check(&inner.replica, Instant::now().into_std());
         if freed {
             inner.log.rest();
             tokio::task::spawn_blocking(phalanx_sys::give_back);
@@ -86,39 +87,40 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
             made.push_front(newest);
             made.truncate(SNAPSHOTS_BACK_MAX + 1);
             if inner.is_witness() {
-                // Also where Raft has asked for it, by the number of entries. The log goes up to the one before: with two close together next to
-                // nothing would be left, and a server that was off for a moment could not lead.
+                // This includes a snapshot that Raft requested by entry count. The log is purged up to the previous
+                // snapshot, so two in quick succession would leave almost no log, and a server that was briefly down
+                // could not become the leader.
                 snapshot_at_bytes = grown;
             }
         }
         let since = grown - snapshot_at_bytes;
         let is_due = match inner.is_witness() {
             true => since >= witness::SNAPSHOT_LOG_BYTES,
-            // The state is asked only then: whoever holds it would hold up this loop.
+            // Read the state only if necessary, because its lock could block this loop.
             false => (freed || since >= LOG_BYTES_MIN) && is_snapshot_due(&inner, since, freed),
         };
         if inner.snapshots.was_damaged() || is_due {
             snapshot_at_bytes = grown;
             inner.snapshots.need();
-            // It fails only when Raft has ended, which the next round sees.
+            // This fails only if Raft has stopped, which the next iteration detects.
             let _ = inner.raft.trigger().snapshot().await;
             if inner.is_witness() {
                 inner.log.rest();
             }
         }
         let back = if sends_snapshot(&inner) { SNAPSHOTS_BACK_MAX } else { SNAPSHOTS_BACK };
-        // On a disk that is short of room, too.
+        // This also applies when space is low.
         if let Some(upto) = made.get(back).copied().filter(|upto| Some(*upto) > purged) {
             purged = Some(upto);
             // As above.
             let _ = inner.raft.trigger().purge_log(upto).await;
         }
-        // Raft waits with that for whoever takes these entries.
+        // Raft delays the purge for followers that are still reading these entries.
         if let Some(upto) = made.get(SNAPSHOTS_BACK_MAX) {
             inner.log.withhold(*upto);
         }
-        let rest = if stands && !inner.is_witness() { succession.look(&inner).await } else { tick };
-        // Who hears a leader is woken by its next word, and looks for it once that is late.
+        let rest = if stands && !inner.is_witness() { succession.check(&inner).await } else { tick };
+        // A follower is woken by the leader's next message, and checks when that is overdue.
         let is_led = inner.silence().is_some_and(|silence| silence < 3 * tick);
         if let Ok(Err(_)) = tokio::time::timeout(if is_led { rest } else { rest.min(tick) }, metrics.changed()).await {
             inner.note_end();
@@ -126,7 +128,7 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
     }
 }
 
-/// The last entry that is applied here and that all others have, where this server leads.
+/// The last entry that is applied here and, if this server is the leader, replicated to all others.
 fn settled(inner: &Inner) -> u64 {
     let metrics = inner.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -134,26 +136,27 @@ fn settled(inner: &Inner) -> u64 {
     others.chain([metrics.last_applied]).map(log_index).min().flatten().unwrap_or(0)
 }
 
-/// Whether another server is being sent a snapshot from here. It goes on with the log behind that: were it purged by then, it would need the next
-/// snapshot, and so on.
+/// Whether this server is sending a snapshot. The receiver continues with the log after it, and would need yet another
+/// snapshot if that were purged.
 fn sends_snapshot(inner: &Inner) -> bool {
     inner.snapshots.is_sent(|to, last| {
         let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        // It is not there if that server has gone, or this one does not lead any more.
+        // There is no entry if that server was removed, or this one is no longer the leader.
         let matched = metrics.replication.as_ref().and_then(|all| all.get(&to));
         matched.is_none_or(|matched| log_index(*matched) >= Some(last))
     })
 }
 
-/// Whether the log has grown by enough for a snapshot, however few the entries. After much was deleted, too: the log still holds it. A large state is
-/// not written for that alone.
+/// Whether the log has grown enough for a snapshot, however few entries it has. Large deletions also count, because the
+/// log still holds their data, but do not by themselves cause a large state to be written.
 fn is_snapshot_due(inner: &Inner, grown: u64, freed: bool) -> bool {
     let enough = interval::log_bytes(inner.replica.state().bytes(), inner.free_bytes.load(Ordering::Relaxed));
     grown >= enough || (freed && enough == LOG_BYTES_MIN)
 }
 
-/// While it lives this server does nothing that only the leader may do: its heir may lead before this one hears of it.
+/// While this guard lives, the server performs no leader duties, because its successor may take over before it finds
+/// out.
 pub struct HandingOver<'a>(&'a AtomicBool);
 
 impl HandingOver<'_> {

@@ -1,14 +1,16 @@
-//! A witness: a server that votes, keeps the end of the log and no state. With it two machines that keep everything bear the loss of either.
+//! A witness: a server that votes and keeps the end of the log, but no state. With it, two full servers survive the
+//! loss of either.
 //!
 //! ```text
 //!   n1 wrote up to 5, acknowledged by the witness, and died. n2 has up to 4:
-//!   n2 ── may I lead? ──▶ witness: no, you lack something ──▶ it leads itself ── 5 ──▶ n2 ◀── lead now ── witness
+//!   n2 ── vote request ──▶ witness: rejects, n2 lacks 5 ──▶ becomes the leader ── 5 ──▶ n2 ◀── transfer ── witness
 //! ```
-//! To Raft it is a voter like others: what it has said to be on its disk is there, and it votes for nobody who knows less. So nothing that was
-//! acknowledged is lost by its vote. It begins no election by itself. It leads when it has to refuse a server that lacks what is still in its log,
-//! until that one has it. Where its log does not reach back so far, nobody leads until a server is back that has everything.
+//! To Raft it is an ordinary voter: it persists what it acknowledges, and never votes for a candidate with a shorter
+//! log, so no acknowledged write is lost. It starts no election on its own. It becomes the leader only after rejecting
+//! a candidate that lacks entries still in its log, and only until that server has them. If its log does not reach back
+//! far enough, there is no leader until a server with everything returns.
 //!
-//! Must never do for others what a leader does, nor let anybody take its emptiness for the state (`network`, `snapshot`).
+//! Must never serve requests as the leader, nor let its empty state replace a real one (`network`, `snapshot`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,53 +26,53 @@ use super::{HANDOVER_DEADLINE, Inner, ReplicatedStore};
 use crate::types::{LogId, TypeConfig};
 use crate::{Leadership, ServerId, StartError, Store, StoreConfig, StoreError, StoreStatus, is_witness};
 
-/// It forgets the log up to the snapshot before, whenever so much has been added since the last one, or as many entries as other servers have between
-/// two: at most twice as much is on its disk.
+/// A witness purges its log up to the previous snapshot after this many bytes, or after the usual number of entries.
+/// Its disk holds at most twice as much.
 pub const SNAPSHOT_LOG_BYTES: u64 = 8 * 1024 * 1024;
-/// How long it tries to lead after it was called: longer than any lease of a leader that is gone.
+/// How long it keeps trying to become the leader: longer than the lease of any dead leader.
 const CALL_LIFE: Duration = Duration::from_secs(1);
-/// Between two tries: each wakes whoever follows Raft, and so the next look.
+/// The delay between attempts. Each attempt wakes Raft's observers, which triggers the next check.
 const TRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// See the module. Others let it in with [`ReplicatedStore::add_server`].
+/// A server that votes but stores no state. A member adds it with [`ReplicatedStore::add_server`].
 pub struct Witness(ReplicatedStore);
 
-/// Somebody wants to lead and lacks what is in this log.
+/// Records that a candidate lacks entries that are in this log.
 #[derive(Clone, Copy, Debug)]
 pub struct Call {
     at: Instant,
-    /// The term in which that was. Once there is another, an election has begun.
+    /// The term at that time. A later term means that an election has started.
     term: u64,
     /// When this witness last asked for votes.
     tried: Option<Instant>,
 }
 
 impl Witness {
-    /// Opens the directory and starts. `config` has the number of a witness, see [`is_witness`].
+    /// Opens the directory and starts the witness. `config` must have a witness ID (see [`is_witness`]).
     ///
     /// # Errors
-    /// As [`ReplicatedStore::start`].
+    /// See [`ReplicatedStore::start`].
     pub async fn start(config: StoreConfig) -> Result<Witness, StartError> {
-        debug_assert!(is_witness(config.server_id), "whole servers have other numbers");
+        debug_assert!(is_witness(config.server_id), "a witness needs a witness ID");
         ReplicatedStore::start(config).await.map(Witness)
     }
 
-    /// How far it is, and who else there is. It has no keys.
+    /// Its log position and the membership. It stores no keys.
     pub fn status(&self) -> StoreStatus {
         self.0.status()
     }
 
-    /// Follows who leads.
+    /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership()
     }
 
-    /// As [`ReplicatedStore::takes_nothing`].
+    /// See [`ReplicatedStore::takes_nothing`].
     pub async fn takes_nothing(&self) -> StoreError {
         self.0.takes_nothing().await
     }
 
-    /// As [`ReplicatedStore::crashed`].
+    /// See [`ReplicatedStore::crashed`].
     pub async fn crashed(&self) {
         self.0.crashed().await;
     }
@@ -81,12 +83,12 @@ impl Witness {
         self.0.crash().await;
     }
 
-    /// Ends in order.
+    /// Shuts down cleanly.
     pub async fn shutdown(&self) {
         self.0.shutdown().await;
     }
 
-    /// Ends as if the process had died.
+    /// Stops as if the process had crashed.
     pub async fn abort(&self) {
         self.0.abort().await;
     }
@@ -104,10 +106,10 @@ impl Inner {
         metrics.membership_config.membership().nodes().any(|(id, peer)| is_witness(*id) && peer.name == name)
     }
 
-    /// Notes that a server that `has` so much of the log was refused for what it lacks, if that is still here.
+    /// Records that a candidate whose log ends at `has` was rejected, if this witness still has the missing entries.
     pub fn heed(&self, has: Option<LogId>, answer: &VoteResponse<TypeConfig>) {
         let lacks_some = !answer.vote_granted && has < answer.last_log_id;
-        // Log ids grow with the term first: who has one that is not below what was removed here has everything up to there, too.
+        // Log IDs compare by term first, so a candidate that is not below the purged ID has everything up to it.
         if self.is_witness() && lacks_some && has >= self.log.purged() {
             let term = self.raft.metrics().borrow_watched().current_term;
             let mut called = self.called.lock();
@@ -116,7 +118,8 @@ impl Inner {
         }
     }
 
-    /// Whether a server has all of this leader's log: its first entry of this term is the last there is, since a witness writes nothing.
+    /// Whether a server has this leader's whole log, which ends with its first entry of this term because a witness
+    /// writes nothing.
     fn has_all(&self, id: ServerId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -125,8 +128,8 @@ impl Inner {
     }
 }
 
-/// Looks whether it is called, or has led for long enough. Called all the time.
-pub async fn look(inner: &Arc<Inner>) {
+/// Starts an election or transfers leadership, if either is due. Called periodically.
+pub async fn check(inner: &Arc<Inner>) {
     let (leads, term) = {
         let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -141,12 +144,13 @@ pub async fn look(inner: &Arc<Inner>) {
     };
     let tries = inner.called.lock().as_mut().filter(is_due).map(|call| call.tried = Some(Instant::now())).is_some();
     if tries {
-        // Without effect while the lease of the last leader runs. It fails only when Raft has ended, which the next round sees.
+        // This has no effect during the last leader's lease. It fails only if Raft has stopped, which the next check
+        // detects.
         let _ = inner.raft.trigger().elect(true).await;
     }
 }
 
-/// Lets a whole server lead as soon as one has everything.
+/// Transfers leadership to a full server as soon as one has everything.
 fn hand_on(inner: &Arc<Inner>) {
     if inner.handing_over.load(Ordering::SeqCst) {
         return;
@@ -155,7 +159,7 @@ fn hand_on(inner: &Arc<Inner>) {
     let inner = inner.clone();
     inner.handing_over.store(true, Ordering::SeqCst);
     tokio::spawn(async move {
-        // Should it fail, this witness soon leads no more (`clock`), and is called again where it is needed.
+        // If this fails, the witness soon steps down (`clock`), and runs again if it is needed.
         let _ = tokio::time::timeout(HANDOVER_DEADLINE, inner.transfer(heir)).await;
         inner.handing_over.store(false, Ordering::SeqCst);
     });

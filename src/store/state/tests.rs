@@ -129,7 +129,7 @@ fn a_request_that_comes_again_is_answered_and_not_applied() {
     assert_eq!(copy.apply(&again), first);
     assert_eq!(copy.revision(), 1);
 
-    // Once the client has its answer it is forgotten, and a late copy of the request is refused, not applied.
+    // Once the client has its response it is discarded, and a late duplicate is rejected rather than applied.
     state.apply(&Command::Txns { request: request(2, 2), txns: [Txn::put("b", "1")].into() });
     assert_eq!(state.apply(&again), Response::Expired);
     let given_up = Command::Txns { request: request(3, 5), txns: [Txn::put("c", "1")].into() };
@@ -209,7 +209,7 @@ async fn a_watcher_slower_than_the_history_ends_with_lagged() {
     }
     assert_eq!(slow.next().await, Some(Err(WatchError::Lagged { wanted: 1, oldest: 10 })));
     assert_eq!(slow.next().await, None);
-    // A watcher of quiet keys has missed nothing, and knows how far it is.
+    // A watcher of unchanged keys has missed nothing, and its progress advances.
     assert_eq!(other.progress(), 20);
     replica.apply(&command(vec![Txn::put("nodes/a", "1")]));
     let batch = other.next().await.unwrap().unwrap();
@@ -251,7 +251,7 @@ fn put(key: &str, value: &str) -> Op {
     Op::Put { key: key.to_owned(), value: Bytes::from(value.to_owned()) }
 }
 
-// ---- Against a model: the whole map at every revision, never forgotten ----
+// ---- Against a model that keeps the whole map at every revision ----
 
 #[derive(Clone, Debug, Default)]
 struct Model {
@@ -350,7 +350,7 @@ proptest! {
         prop_assert_eq!(state.bytes(), bytes as u64);
         drop(state);
 
-        // A copy made from a snapshot goes on alike.
+        // A state restored from a snapshot behaves identically.
         let image = replica.state().image();
         let mut copy = State::from_image(image, HistoryLimits::default());
         let next = command(txns.clone());

@@ -1,4 +1,5 @@
-//! In virtual time: whole control planes under faults, for which `tools/sim` says what is done to them and what must hold, and what it found.
+//! Simulates whole control planes under faults in virtual time. `tools/sim` defines the faults and the invariants. Also
+//! has regression tests for what it found.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,10 +12,10 @@ use crate::{
     Consistency, ElectionTimings, MemoryNetwork, ReplicatedStore, ServerId, Store, StoreConfig, StoreFaults, Txn,
 };
 
-/// With faults, for each seed. `tools/sim` says how to have longer runs.
+/// The duration of faults for each seed. `tools/sim` describes longer runs.
 const FAULTS: Duration = Duration::from_secs(2);
 const SOON: Duration = Duration::from_secs(60);
-/// For so long a leader counts on those who answered it.
+/// The leader's lease after an acknowledgment.
 const SILENCE_MS: u64 = 60;
 
 #[test]
@@ -37,7 +38,7 @@ fn promises_hold_through_a_storm_and_the_calm_after_it() {
 async fn server(network: &MemoryNetwork, dir: &Path, id: ServerId, known: bool) -> ReplicatedStore {
     let (dir, faults) = (dir.join(id.to_string()), StoreFaults::default());
     faults.virtual_time();
-    // The second asks for votes as soon as it hears nothing. Nobody counts on it.
+    // The second server starts elections almost at once. No lease depends on it.
     let max_ms = if id == 2 { 20 } else { SILENCE_MS };
     let mut config = StoreConfig::new("test", id, format!("s{id}"), "memory", dir, network.transport(id));
     config.timings = ElectionTimings { heartbeat_ms: 9, min_ms: max_ms - 1, max_ms };
@@ -77,18 +78,18 @@ async fn a_server_that_starts_again_elects_nobody_while_its_leader_counts_on_it(
     }
 }
 
-/// Three servers with the usual timings, of which the first leads. They share a disk.
+/// Three servers with default timings on a shared disk. The first is the leader.
 pub async fn three(network: &MemoryNetwork, dir: &Path, disk: &StoreFaults) -> Vec<ReplicatedStore> {
     several(3, network, dir, disk).await
 }
 
-/// As many.
+/// Like [`three`], with `count` servers.
 pub async fn several(count: ServerId, network: &MemoryNetwork, dir: &Path, disk: &StoreFaults) -> Vec<ReplicatedStore> {
     let disks: Vec<StoreFaults> = (0..count).map(|_| disk.clone()).collect();
     on_disks(&disks, network, dir).await
 }
 
-/// One on each of these disks.
+/// One server on each of these disks.
 pub async fn on_disks(disks: &[StoreFaults], network: &MemoryNetwork, dir: &Path) -> Vec<ReplicatedStore> {
     let mut stores: Vec<ReplicatedStore> = Vec::new();
     for (id, disk) in (1..).zip(disks) {
@@ -118,9 +119,9 @@ async fn servers_that_are_just_enough_go_on_when_another_goes_away_as_it_joins()
         for store in others {
             store.abort().await;
         }
-        // Until their last answers are old.
+        // Wait until their last responses are old.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // The second time it is known.
+        // The second time, the outcome is already known.
         for n in 0..2 {
             assert!(enough[0].add_server(4, "s4", "memory").await.is_err(), "nobody runs there");
             enough[0].txn(Txn::put("a", n.to_string())).await.unwrap();
@@ -145,7 +146,7 @@ async fn a_leader_that_has_ended_is_replaced_as_soon_as_nobody_counts_on_it_any_
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let usual = ElectionTimings::default();
-    // By itself Raft waits for as long as that, and up to another election.
+    // Raft alone would wait this long, plus up to another election timeout.
     let waited = ended.elapsed();
     assert!(waited < Duration::from_millis(usual.max_ms + usual.min_ms), "{waited:?}");
     for store in &stores[1..] {
@@ -220,7 +221,7 @@ async fn a_leader_is_elected_and_stays_though_every_answer_is_late() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
     stores[0].txn(Txn::put("a", "before")).await.unwrap();
-    // There and back is longer than the pause between two signs of life. With the disks of both, a vote is longer than the shortest election.
+    // The round trip exceeds the heartbeat interval, and with both disks a vote exceeds the minimum election timeout.
     let usual = ElectionTimings::default();
     let (way, write) = (Duration::from_millis(25), Duration::from_millis(20));
     assert!(2 * way > Duration::from_millis(usual.heartbeat_ms));

@@ -47,7 +47,7 @@ async fn start(id: ServerId, dir: &Path, transport: &Transport) -> ReplicatedSto
     let raft = QuicTransport::new(transport.clone(), |node| node.starts_with('s'));
     let addr = transport.local_addr().to_string();
     let mut config = StoreConfig::new(CLUSTER, id, format!("s{id}"), addr, dir.join(id.to_string()), raft);
-    // No leader dies here: a machine under load shall not elect others meanwhile, nor give a write up.
+    // No leader dies in this test, so use timeouts that a loaded machine cannot exceed.
     config.timings = ElectionTimings { heartbeat_ms: 100, min_ms: 2_000, max_ms: 4_000 };
     config.request_deadline = SOON;
     config.snapshot_entries = 50;
@@ -73,7 +73,7 @@ async fn three_servers_replicate_and_one_catches_up_by_snapshot_over_quic() {
             stores[0].add_server(id, &format!("s{id}"), &addr).await.unwrap();
         }
     }
-    // As large as a transaction may be, over a follower, there and back.
+    // Write the largest possible transaction through a follower, and read it back.
     let large = vec![7; crate::TXN_BYTES_MAX - 1_000];
     for _ in 0..2 {
         let done = stores[1].txn(Txn::put("large", large.clone())).await.unwrap();
@@ -86,7 +86,7 @@ async fn three_servers_replicate_and_one_catches_up_by_snapshot_over_quic() {
     for n in 0..300 {
         stores[1].txn(Txn::put(format!("k/{n}"), "v")).await.unwrap();
     }
-    // It comes back at another port, and the others are told.
+    // It returns on another port, and the others learn its new address.
     transports.push(authority.start("s3", 2, any));
     stores[1].add_server(3, "s3", &transports[2].local_addr().to_string()).await.unwrap();
     assert!(matches!(stores[1].add_server(3, "else", "memory").await, Err(StoreError::Invalid { .. })));
@@ -100,15 +100,15 @@ async fn three_servers_replicate_and_one_catches_up_by_snapshot_over_quic() {
     let found = stores[2].range(RangeRequest::prefix("k/"), Consistency::Linearizable).await.unwrap();
     assert_eq!(found.count, 300);
 
-    // A node with a certificate of the cluster that is no server gets no answer.
+    // A node with a cluster certificate that is not a server is rejected.
     let agent = authority.start("agent", 1, any);
     agent.set_peer("s1", transports[0].local_addr());
     let refused = agent.ask("s1", PATH, &StoreRequest(Bytes::from_static(&[0])), SOON).await;
-    assert!(matches!(&refused, Err(AskError::Remote(reason)) if reason.contains("no server")), "{refused:?}");
+    assert!(matches!(&refused, Err(AskError::Remote(reason)) if reason.contains("not a server")), "{refused:?}");
     let refused = transports[1].ask("s1", PATH, &StoreRequest(Bytes::from_static(&[0xff])), SOON).await;
     assert!(matches!(&refused, Err(AskError::Remote(reason)) if reason.contains("decode")), "{refused:?}");
 
-    // One that votes only is not answered what servers are.
+    // A witness may not send requests that are reserved for servers.
     let id = WITNESS_IDS + 4;
     let votes = authority.start(&format!("s{id}"), 1, any);
     stores.push(start(id, dir.path(), &votes).await);

@@ -111,7 +111,7 @@ async fn another_authority_takes_over_at_once_and_no_connection_is_lost() {
     assert_eq!(world.ask(&dir, "GET", path, Value::Null).await.expect("answered").0, 200);
     assert!(world.ask_by(&copy, "GET", path, Value::Null).await.is_err(), "its holder trusts the old authority");
     let refused = world.start("w2", TokenRole::Agent, Some(&before)).await.err().expect("refused").to_string();
-    assert!(refused.contains("has another root certificate since"), "{refused}");
+    assert!(refused.contains("its root certificate has changed"), "{refused}");
     let next = token(&n1, TokenRole::Agent, 1).await;
     let refused = world.start("gone", TokenRole::Agent, Some(&next)).await.err().expect("left out").to_string();
     assert!(refused.contains("was replaced while this node was down") && refused.contains("remove gone`"), "{refused}");

@@ -374,7 +374,7 @@ async fn a_node_gets_a_certificate_for_itself_alone_and_none_once_it_is_removed(
     assert_eq!(given.node(), Some("w1"));
     assert!(!given.is_for([127, 0, 0, 1].into()), "clients look for servers by address");
     let error = ask(&server).await.expect_err("another's").to_string();
-    assert!(error.contains("the certificate is that of system:node:n1, not of node w1"), "{error}");
+    assert!(error.contains("the certificate belongs to system:node:n1, not to node w1"), "{error}");
     let transport = &worker.shared().transport;
     let tree = transport.ask("n1", MEMBERSHIP_PATH, &TreeRequest, SIGN_DEADLINE).await;
     let summary = transport.ask("n1", MEMBERSHIP_PATH, &SummaryRequest, SIGN_DEADLINE).await;
@@ -425,7 +425,7 @@ async fn a_copy_of_a_kubeconfig_that_has_ended_is_told_what_to_do_and_the_one_in
     }
     let (status, answer) = world.ask_by(&copy, "GET", path, Value::Null).await.expect("answered");
     assert_eq!(status, 401, "{answer}");
-    let says = "your certificate ended on 2031-01-01; copy the kubeconfig from the cluster's directory";
+    let says = "your certificate expired on 2031-01-01; copy the kubeconfig again from the cluster's directory";
     assert!(answer["message"].as_str().is_some_and(|message| message.starts_with(says)), "{answer}");
     assert_eq!(world.ask(&dir, "GET", path, Value::Null).await.expect("answered").0, 200);
     let mode = |name: &str| std::fs::metadata(dir.join(name)).expect(name).permissions().mode();

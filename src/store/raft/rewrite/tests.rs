@@ -121,12 +121,12 @@ async fn nothing_is_encrypted_before_every_server_can_read_it_and_all_can_be_und
     give(&leader, &[&key]).await;
     let begin = || leader.encrypt(vec![SECRETS.to_owned()]);
     let refusal = begin().await.unwrap_err().to_string();
-    assert!(refusal.ends_with("the first one on s2, too"), "{refusal}");
+    assert!(refusal.ends_with("also the first key on s2"), "{refusal}");
     assert_eq!(leader.encryption().await.unwrap().without, ["s2"]);
     give(&other, &[&key]).await;
     begin().await.unwrap();
 
-    // Which it does not know before it has heard of it.
+    // A linearizable read ensures that it has seen the record.
     assert_eq!(other.encryption().await.unwrap().prefixes, [SECRETS]);
     other.txn(Txn::put("/registry/secrets/a/one", "hush")).await.unwrap();
     for store in [&leader, &other] {
@@ -223,7 +223,7 @@ async fn who_has_room_and_the_key_leads(without_room: fn(&StoreFaults, bool)) {
     let third_leads = async {
         third.leadership().wait_for(|now| now.is_self).await.unwrap();
     };
-    // That a disk is full shows with the next write, whatever becomes of it.
+    // A full disk is detected by the next write, whatever its outcome.
     let (_, leads) = tokio::join!(first.txn(Txn::put("a", "1")), tokio::time::timeout(SOON, third_leads));
     leads.expect("it has both");
     without_room(&first.inner.snapshots.faults, false);
@@ -277,9 +277,9 @@ async fn what_a_lost_key_opened_is_kept_by_whoever_has_it_in_memory() {
     second.leadership().wait_for(|now| now.is_self).await.unwrap();
 
     let refusal = second.forget_closed().await.unwrap_err().to_string();
-    assert!(refusal.starts_with("s1 can open what the key ") && refusal.contains(&lost.id()), "{refusal}");
+    assert!(refusal.starts_with("s1 can decrypt the values of the key ") && refusal.contains(&lost.id()), "{refusal}");
     let refusal = second.encrypt(vec![SECRETS.to_owned()]).await.unwrap_err().to_string();
-    assert!(refusal.ends_with("has to lead first"), "{refusal}");
+    assert!(refusal.ends_with("must become the leader first"), "{refusal}");
     let first_answers = async {
         while second.inner.living_heir(&[]) != Some(1) {
             tokio::time::sleep(Duration::from_millis(2)).await;

@@ -1,14 +1,14 @@
-//! Servers that are behind the leader: what it keeps for them, for how long, and how they get the rest.
+//! Lagging followers: what the leader retains for them, for how long, and how they catch up.
 
 use bytes::Bytes;
 use futures::future::join_all;
 
 use super::*;
 
-/// What comes here waits for as long as a test holds it up.
+/// Holds back requests for as long as a test wants.
 struct Gate {
     came: AtomicU64,
-    /// So many have gone on, or may.
+    /// The number of requests that may pass.
     goes: watch::Sender<u64>,
 }
 
@@ -21,7 +21,7 @@ impl Gate {
         self.came.load(Ordering::SeqCst)
     }
 
-    /// All that has come goes on, and what comes from now on waits.
+    /// Releases all waiting requests, and holds back later ones.
     fn hold(&self) {
         self.goes.send_replace(self.came());
     }
@@ -33,19 +33,19 @@ impl Gate {
     async fn pass(&self) {
         let number = self.came.fetch_add(1, Ordering::SeqCst) + 1;
         let mut goes = self.goes.subscribe();
-        // The gate is there for as long as the way.
+        // The gate lives as long as the transport.
         let _ = goes.wait_for(|goes| *goes >= number).await;
     }
 }
 
-/// The way from a leader to the others.
+/// The leader's transport to the other servers.
 struct Way {
     network: Arc<dyn RaftTransport>,
     entries: Gate,
     snapshots: Gate,
     /// How many bytes were left out of each snapshot.
     left_out: Mutex<Vec<u64>>,
-    /// The next answer to a snapshot does not come back.
+    /// Drops the next response to a snapshot.
     loses_answer: AtomicBool,
 }
 
@@ -92,7 +92,7 @@ impl RaftTransport for Way {
     }
 }
 
-/// Server 1, which has the only vote, and its way to the others.
+/// Server 1 as the only voter, and its transport.
 async fn leader() -> (Servers, Arc<Way>) {
     let mut servers = Servers::with_snapshots(1, 50).await;
     servers.stores.remove(&1).unwrap().shutdown().await;
@@ -103,11 +103,11 @@ async fn leader() -> (Servers, Arc<Way>) {
     (servers, way)
 }
 
-/// Writes until so many more snapshots are made.
+/// Writes until `count` more snapshots have been taken.
 async fn make_snapshots(store: &ReplicatedStore, count: usize) {
     for _ in 0..count {
         let before = store.status().snapshot_index;
-        // Each is an entry by itself, and the disk takes them together.
+        // Each is a separate entry, and they are synced together.
         let written = join_all((0..60).map(|_| store.compact(0))).await;
         assert!(written.iter().all(Result::is_ok), "{written:?}");
         eventually(|| (store.status().snapshot_index > before).then_some(())).await;
@@ -129,7 +129,7 @@ async fn a_server_that_takes_the_log_more_slowly_than_it_grows_does_not_keep_it_
             break;
         }
         make_snapshots(&servers[1], upkeep::SNAPSHOTS_BACK_MAX + 2).await;
-        // It gets what was sent before these, and never all.
+        // It receives the earlier entries, but never catches up.
         way.entries.hold();
     }
     assert!(is_purged(), "the log grows for as long as it is behind");
@@ -210,8 +210,8 @@ async fn a_server_without_room_for_a_snapshot_says_so_and_is_sent_it_once_it_has
     let asked = first.clone();
     let joins = tokio::spawn(async move { asked.add_server(2, "s2", "memory").await });
     let why = eventually(|| second.status().read_only).await;
-    assert!(why.contains("make room there") && second.status().is_stuck, "{why}");
-    // It is asked again meanwhile.
+    assert!(why.contains("free space there") && second.status().is_stuck, "{why}");
+    // The leader retries during this time.
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert_eq!(way.snapshots.came(), 0);
     disk.no_snapshots(false);

@@ -1,10 +1,10 @@
-//! Servers whose disks are slow, hang, or have no room.
+//! Servers whose disks are slow, hanging or full.
 
 use bytes::Bytes;
 
 use super::*;
 
-/// The way to servers of an earlier version.
+/// A transport that makes peers behave like an earlier version.
 struct Earlier(Arc<dyn RaftTransport>);
 
 #[async_trait]
@@ -18,7 +18,7 @@ impl RaftTransport for Earlier {
     }
 
     async fn call(&self, peer: &Peer, request: Bytes, deadline: Duration) -> Result<Bytes, TransportError> {
-        // They cannot read that.
+        // They cannot decode this request.
         let is_new = matches!(network::decode(&request), Ok(Request::Fitness));
         self.0.call(peer, if is_new { Bytes::new() } else { request }, deadline).await
     }
@@ -65,7 +65,7 @@ async fn another_leads(mark: fn(&LogStore)) {
     let servers = Servers::start(3).await;
     let hung = servers.leader(None).await;
     servers.faults[&hung].slow_disk(Duration::from_millis(600));
-    // One after the other: a busy machine may look only when the first is over.
+    // Keep writing, because a busy machine may check only after the first write has finished.
     let (end, ended) = watch::channel(false);
     let writes = tokio::spawn(write_loop(vec![servers[hung].clone()], "hung", ended));
     eventually(|| {
@@ -84,7 +84,7 @@ async fn another_leads(mark: fn(&LogStore)) {
 async fn a_server_without_room_lets_another_lead_and_comes_back_by_itself() {
     let servers = Servers::start(3).await;
     let full = servers.leader(None).await;
-    // Nearly full: nobody notices as long as another server has room.
+    // A nearly full disk goes unnoticed as long as another server has space.
     servers.faults[&full].low_disk(true);
     let next = servers.leader(Some(full)).await;
     servers[next].txn(Txn::put("a", "1")).await.unwrap();
@@ -107,7 +107,7 @@ async fn a_server_without_room_lets_another_lead_and_comes_back_by_itself() {
     let why = refused.unwrap_err().to_string();
     assert!(why.starts_with(&format!("the store of s{next} is read-only: writing the log failed (")), "{why}");
     let status = servers[next].status();
-    assert!(status.is_stuck && status.read_only.unwrap().contains("make room on the disk"));
+    assert!(status.is_stuck && status.read_only.unwrap().contains("free space on the disk"));
     end.send_replace(true);
     let acknowledged = writes.await.unwrap();
 
@@ -142,7 +142,7 @@ async fn who_leads_no_more_refuses_nothing_for_want_of_room() {
     let inner = &servers[follower].inner;
     let ticket = inner.requests.begin().await;
     let command = Command::Txns { request: ticket.id, txns: vec![Txn::create("new", "1")].into() };
-    // By a server that has yet to hear who leads.
+    // As forwarded by a server that does not know the new leader yet.
     let asked = inner.propose_here(command, None).await.map(drop);
     assert!(matches!(asked, Err(Refusal::NotLeader { .. })), "{asked:?}");
     drop(ticket);
@@ -157,7 +157,7 @@ async fn where_no_server_has_room_nothing_new_comes_and_reads_and_deletions_go_o
         servers.faults.values().for_each(|faults| faults.low_disk(true));
         let refused = async {
             for n in 0.. {
-                // Until each has tried whether another one has room.
+                // Retry until each server has searched for one with space.
                 if let Err(StoreError::DiskFull { .. }) = servers[1].txn(Txn::create(format!("new/{n}"), "1")).await {
                     return;
                 }
@@ -192,7 +192,7 @@ async fn who_begins_on_a_full_disk_hears_so_and_waits_for_no_leader() {
         why = store.takes_nothing() => why,
     };
     assert!(matches!(why, StoreError::DiskFull { server: 1, .. }), "{why}");
-    assert!(why.to_string().contains(&format!("make room on the disk of {}", place.path().display())), "{why}");
+    assert!(why.to_string().contains(&format!("free space on the disk of {}", place.path().display())), "{why}");
     store.abort().await;
 }
 
@@ -228,7 +228,7 @@ async fn no_failure_of_a_snapshot_ends_a_server() {
     write(150).await;
     eventually(|| (servers[1].status().snapshot_index > 150).then_some(())).await;
 
-    // One that a peer sends, and that breaks on its way.
+    // A snapshot from a peer that is interrupted in transit.
     let service = Service { inner: Arc::downgrade(&servers[1].inner) };
     let meta = SnapshotMeta { last_log_id: None, last_membership: Default::default() };
     let header = network::encode(&network::SnapshotHeader { vote: Vote::new_committed(99, 2), meta, from: 0 }).unwrap();
@@ -253,7 +253,7 @@ async fn a_snapshot_that_the_disk_does_not_keep_ends_no_server_and_may_come_agai
         let header = network::encode(&network::SnapshotHeader { vote, meta, from: 0 }).unwrap();
         network::RaftService::snapshot(&service, header, Box::new(std::io::Cursor::new(bytes.clone()))).await
     };
-    // There was room when it was asked for.
+    // There was space when the leader asked.
     servers.faults[&2].no_snapshots(true);
     assert!(send().await.unwrap_err().contains("No space left on device"));
     servers.faults[&2].no_snapshots(false);
@@ -272,7 +272,7 @@ async fn others_wait_for_the_next_leader_where_a_broken_disk_has_ended_the_raft_
     servers[broken].txn(Txn::put("a", "1")).await.unwrap();
     let inner = &servers[broken].inner;
     inner.log.fail("a test", &std::io::Error::other("the disk is broken"));
-    // With the next write Raft ends.
+    // The next write stops Raft.
     let _ = inner.raft.client_write(Command::Compact { upto: 0 }).await;
     eventually(|| inner.raft.metrics().borrow_watched().running_state.is_err().then_some(())).await;
 

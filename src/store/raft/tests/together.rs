@@ -1,4 +1,4 @@
-//! Writes that come at the same time, on whole servers.
+//! Batching of concurrent writes, on complete servers.
 
 use futures::future::join_all;
 

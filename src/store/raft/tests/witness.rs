@@ -1,4 +1,4 @@
-//! Two servers and a witness: either server may die, and what was acknowledged is there.
+//! Two servers and a witness: either server may die without losing an acknowledged write.
 
 use bytes::Bytes;
 use openraft::raft::VoteRequest;
@@ -105,7 +105,7 @@ async fn a_witness_is_answered_when_it_votes_and_not_when_it_acts_as_a_server() 
     servers.end().await;
 }
 
-/// The way of a server to the others. Notes whether a witness was sent what clients write.
+/// A server's transport, which records whether client data was sent to a witness in plaintext.
 struct Way {
     network: Arc<dyn RaftTransport>,
     has_told: AtomicBool,
@@ -149,7 +149,7 @@ async fn a_witness_that_leads_is_not_told_what_clients_write() {
     servers[dies].txn(Txn::put("a", "1")).await.unwrap();
     servers.abort(dies).await;
 
-    // It cannot open what the witness has for it, and does not lead before that.
+    // It cannot decrypt the witness's entries, and does not become the leader until it can.
     let way = Arc::new(Way { network: servers.network.transport(stays), has_told: AtomicBool::new(false) });
     let config = servers.config(stays);
     let config = StoreConfig { transport: way.clone(), request_deadline: Duration::from_millis(200), ..config };
@@ -204,25 +204,25 @@ async fn a_witness_and_an_outdated_server_take_back_nothing() {
         servers[knows].txn(Txn::put(format!("k/{n}"), "v")).await.unwrap();
     }
     eventually(|| (servers[WITNESS].inner.log.purged() > has).then_some(())).await;
-    // On its disk, too: that is so once something behind it is there.
+    // A later write ensures that it is also on disk.
     servers[knows].txn(Txn::put("last", "v")).await.unwrap();
     let last = servers[knows].status().last_log_index;
     eventually(|| (servers[WITNESS].inner.log.flushed() >= last).then_some(())).await;
-    // What the witness has promised outlives its end.
+    // The witness's acknowledgments survive its restart.
     servers.abort(knows).await;
     servers.abort(WITNESS).await;
     servers.restart(WITNESS).await;
     servers.restart(outdated).await;
 
-    // Whatever it is told about the last leader.
+    // This holds whatever the candidate claims about the last leader.
     let asks = VoteRequest { vote: Vote::new(99, outdated), last_log_id: has, leadership_transfer: true };
     assert!(!servers[WITNESS].inner.raft.vote(asks).await.unwrap().vote_granted);
     let lacks_some = |id: ServerId| servers[id].status().log_ends < servers[WITNESS].status().log_begins;
     assert!(lacks_some(outdated), "people can be told why nobody leads");
 
-    // Even if it led, nobody would take its emptiness for the state.
+    // Even as the leader, its empty state would never replace the real one.
     let leads = async {
-        // Each election has more time than the one before, which it would end.
+        // Give each election more time, because starting the next one cancels it.
         for round in 1.. {
             servers[WITNESS].inner.raft.trigger().elect(false).await.unwrap();
             for _ in 0..round * 20 {
