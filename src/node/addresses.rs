@@ -1,8 +1,9 @@
-//! Which addresses each pod of this node has.
+//! Assigns IP addresses to the pods of this node.
 //!
-//! Pods of the process runtime share the machine's network, so each gets an address of its own in 127/8 (Linux binds
-//! all of it): two pods may use the same port. Nodes on one machine have disjoint ranges. Isolated pods get theirs from the node's part of the
-//! cluster's range, unless plugins choose them. [`Addresses`] is pure; [`PodAddresses`] also keeps with the assignments what a later agent must know.
+//! Pods of the process runtime share the host's network, so each gets its own address in 127/8 (Linux binds the whole
+//! range), which lets two pods use the same port. Nodes on one machine have disjoint ranges. Isolated pods get an
+//! address from the node's part of the cluster range, unless CNI plugins choose it. [`Addresses`] is pure;
+//! [`PodAddresses`] also persists addresses in the assignments, for the next agent.
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -25,14 +26,14 @@ pub struct PodNetwork {
 }
 
 impl PodNetwork {
-    /// The range of the node with this index on its machine: 254 addresses each, from 127.1.0.0/24 on. 127.0.x.y stays
-    /// the machine's own.
+    /// Returns the range of the node with this index on its machine: 254 addresses each, starting at 127.1.0.0/24.
+    /// 127.0.x.y is left to the host.
     pub fn loopback(node_index: u16) -> Self {
         let index = u32::from(node_index) % 0xfe00;
         Self { base: Ipv4Addr::from(0x7f01_0000 + (index << 8)), prefix: 24 }
     }
 
-    /// How many pods it has addresses for.
+    /// The number of pod addresses in the range.
     pub fn size(self) -> u32 {
         (1 << (32 - u32::from(self.prefix.clamp(8, 30)))) - 2
     }
@@ -52,7 +53,7 @@ impl PodNetwork {
 
 /// The addresses of all pods of a node.
 pub(crate) struct PodAddresses {
-    /// The node's own, as the cluster shows it: by the machine's loopback address other pods would reach themselves.
+    /// The node's published address. It is not the loopback address, at which isolated pods would reach themselves.
     host: IpAddr,
     assignments: Arc<Assignments>,
     /// For pods that share the machine's network.
@@ -60,12 +61,12 @@ pub(crate) struct PodAddresses {
     /// For pods with a network of their own, from the node's part of the cluster's range.
     isolated: Mutex<Option<Addresses>>,
     cluster: Option<ClusterNetwork>,
-    /// Plugins make the interfaces of isolated pods, and choose their addresses.
+    /// Whether CNI plugins create the interfaces of isolated pods and choose their addresses.
     has_plugins: bool,
 }
 
 impl PodAddresses {
-    /// Pods that are assigned already keep theirs.
+    /// Pods that are already assigned keep their addresses.
     pub(crate) fn new(config: &AgentConfig, assignments: Arc<Assignments>) -> Self {
         let mut shared = Addresses::new(config.pod_network);
         let network = config.isolated.as_ref().map(|of| &of.network);
@@ -89,7 +90,7 @@ impl PodAddresses {
         }
     }
 
-    /// The address of a pod; `None` on the host's network, and when the range is used up.
+    /// Assigns an address to a pod. Returns `None` for a host-network pod, or if the range is exhausted.
     pub(crate) fn assign(&self, pod: &Pod, isolates: bool) -> Option<IpAddr> {
         let (uid, spec) = (pod.metadata.uid.as_deref()?, pod.spec.as_ref()?);
         if spec.host_network == Some(true) {
@@ -101,12 +102,12 @@ impl PodAddresses {
         }
     }
 
-    /// Whether pods have this address that share the machine's network.
+    /// Whether `ip` is an address for pods that share the host's network.
     pub(crate) fn is_shared(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || self.shared.lock().network.contains(ip)
     }
 
-    /// A pod's own addresses, the first one first: none on the host's network, two where the cluster has both families.
+    /// A pod's own addresses, primary first: none for a host-network pod, two in a dual-stack cluster.
     pub(crate) fn own(&self, known: &Assignment) -> Vec<IpAddr> {
         if self.has_plugins && known.ip.is_some_and(|ip| !ip.is_loopback()) {
             return known.plugin_ips.clone();
@@ -128,12 +129,12 @@ impl PodAddresses {
         })
     }
 
-    /// Whether a pod has ended, and plugins may have given its addresses to another.
+    /// Whether a pod has ended, so that CNI plugins may have reassigned its addresses.
     pub(crate) fn are_given_back(&self, uid: &str) -> bool {
         self.assignments.layout().is_over(uid)
     }
 
-    /// The addresses by which a pod is reached: the host's for pods of its network.
+    /// The addresses at which a pod is reached. For a host-network pod, those of the host.
     pub(crate) fn of(&self, uid: &str) -> Vec<IpAddr> {
         match self.assignments.find(uid) {
             Some(known) if known.ip.is_some() => self.own(&known),
@@ -141,14 +142,15 @@ impl PodAddresses {
         }
     }
 
-    /// Plugins gave a pod these addresses.
+    /// Records the addresses that CNI plugins gave to a pod.
     pub(crate) fn keep_from_plugins(&self, uid: &str, ips: Vec<IpAddr>) {
         if let Some(known) = self.assignments.find(uid).filter(|known| known.plugin_ips != ips) {
             self.assignments.put(Assignment { plugin_ips: ips, ..known });
         }
     }
 
-    /// Another address for a pod whose own somebody else on this machine has. That one is given to nobody until the agent starts anew.
+    /// Replaces a pod's address that is in use elsewhere on this machine. The old one is not assigned again until the
+    /// agent restarts.
     pub(crate) fn replace(&self, uid: &str) {
         let replaced = self.isolated.lock().as_mut().and_then(|addresses| addresses.replace(uid));
         if let (Some(known), Some(_)) = (self.assignments.find(uid), replaced) {
@@ -165,13 +167,14 @@ impl PodAddresses {
 }
 
 impl Agent {
-    /// Takes what probes have found about the paths to other nodes: for the node's condition, and for the endpoints that its services avoid.
+    /// Records the results of the pod path probes to other nodes. They set a node condition and decide which endpoints
+    /// Services avoid.
     pub fn set_pod_paths(&self, report: &Report) {
         self.node.pod_paths.send_replace(report.condition.clone());
         self.services.paths.send_replace(report.clone());
     }
 
-    /// What its pods with a network of their own are to have there, whether it is there or not.
+    /// The desired network state of every pod that has its own network namespace.
     pub fn networked_pods(&self) -> Vec<Adopted> {
         let networked = |known: Assignment| match known.ip {
             Some(IpAddr::V4(address)) if !address.is_loopback() => {
@@ -190,7 +193,7 @@ pub struct Addresses {
     network: PodNetwork,
     by_uid: HashMap<String, IpAddr>,
     used: HashSet<IpAddr>,
-    /// Where the search for a free one goes on: an address rests before it is used again.
+    /// Where the search for a free address continues, so that a released address is not reused at once.
     next: u32,
 }
 
@@ -199,7 +202,7 @@ impl Addresses {
         Self { network, by_uid: HashMap::new(), used: HashSet::new(), next: 0 }
     }
 
-    /// The address of a pod; `None` when the range is used up.
+    /// Assigns an address to a pod. Returns `None` if the range is exhausted.
     pub fn assign(&mut self, uid: &str) -> Option<IpAddr> {
         if let Some(known) = self.by_uid.get(uid) {
             return Some(*known);
@@ -213,13 +216,13 @@ impl Addresses {
         Some(address)
     }
 
-    /// The pod had this address before the agent was restarted.
+    /// Records the address that a pod had before the agent restarted.
     pub fn keep(&mut self, uid: &str, address: IpAddr) {
         self.used.insert(address);
         self.by_uid.insert(uid.to_owned(), address);
     }
 
-    /// Another address for a pod. Its old one is never given again; `None`, and nothing has changed, when there is no other.
+    /// Gives a pod another address and retires the old one. Returns `None`, and changes nothing, if no address is free.
     pub fn replace(&mut self, uid: &str) -> Option<IpAddr> {
         let old = self.by_uid.remove(uid)?;
         let new = self.assign(uid);

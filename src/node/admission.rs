@@ -1,7 +1,8 @@
-//! Whether a pod that is bound to this node can run here. Two schedulers may have counted on the same room, and whoever creates a pod
-//! with `spec.nodeName` has asked nobody.
+//! Decides whether a pod that is bound to this node can run here. Two schedulers may have counted on the same capacity,
+//! and a pod created with `spec.nodeName` bypasses the scheduler.
 //!
-//! Pure; rules, order and words are the kubelet's (`lifecycle/predicate`). Must never judge a pod that runs already. Called by `sync`.
+//! Pure. The rules, their order and the messages are the kubelet's (`lifecycle/predicate`). Must never be applied to a
+//! pod that is already running. Called by `sync`.
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
@@ -14,15 +15,15 @@ use super::isolation::{forbidden_sysctl, requires_apparmor};
 use super::status::{kube_time, qos_class};
 use phalanx_pods::requests::{Constraints, MEMORY_PRESSURE, Requests, milli, whole};
 
-/// What the node is.
+/// The properties of the node that admission checks.
 pub struct Place<'a> {
     pub name: &'a str,
     pub labels: &'a BTreeMap<String, String>,
     pub allocatable: &'a BTreeMap<String, Quantity>,
-    /// The resources that device plugins give out.
+    /// The resources that device plugins provide.
     pub devices: &'a BTreeSet<String>,
     pub pressures: &'a BTreeSet<Pressure>,
-    /// Why no profile of AppArmor can be enforced for the pod, if that is so.
+    /// The reason why AppArmor profiles cannot be enforced for the pod, if any.
     pub no_apparmor: Option<&'a str>,
 }
 
@@ -31,7 +32,7 @@ pub struct Place<'a> {
 pub struct Refusal {
     pub reason: String,
     pub message: String,
-    /// Labels that the node may have got meanwhile would change it.
+    /// Whether the decision depends on the node's labels, which may be out of date.
     pub by_labels: bool,
 }
 
@@ -40,7 +41,7 @@ impl Refusal {
         Self { reason: reason.into(), message, by_labels: false }
     }
 
-    /// The machine is about to end.
+    /// The rejection while the machine is shutting down.
     pub fn shutting_down() -> Self {
         Self::new("NodeShutdown", "Pod was rejected as the node is shutting down.".to_owned())
     }
@@ -60,7 +61,7 @@ impl Refusal {
         Self::new(predicate, format!("Predicate {predicate} failed: {why}"))
     }
 
-    /// The status of a pod that was refused; what others have said in `before` stays.
+    /// The status of a rejected pod. Status fields that other components have set are kept.
     pub fn status(&self, pod: &Pod, now: Timestamp) -> PodStatus {
         PodStatus {
             phase: Some("Failed".to_owned()),
@@ -74,10 +75,10 @@ impl Refusal {
     }
 }
 
-/// Looks whether a pod fits beside `others`, which are here and have not ended.
+/// Checks whether a pod fits next to `others`, the pods on this node that have not ended.
 ///
 /// # Errors
-/// The first reason against it.
+/// The first reason to reject the pod.
 pub fn admit(pod: &Pod, others: &[&Pod], here: &Place<'_>) -> Result<(), Refusal> {
     let spec = pod.spec.clone().unwrap_or_default();
     let (requests, constraints) = (Requests::of(&spec), Constraints::of(&spec));
@@ -107,7 +108,7 @@ pub fn admit(pod: &Pod, others: &[&Pod], here: &Place<'_>) -> Result<(), Refusal
     };
     fits("cpu", requests.cpu_milli, beside.iter().map(|of| of.cpu_milli).sum(), capacity("cpu", milli))?;
     fits("memory", requests.memory_bytes, beside.iter().map(|of| of.memory_bytes).sum(), capacity("memory", whole))?;
-    // What the node does not know is somebody else's to count.
+    // Extended resources that the node does not have are accounted for elsewhere.
     for (name, asked) in requests.extended.iter().filter(|(name, _)| here.allocatable.contains_key(&**name)) {
         let of = |requests: &Requests| requests.extended.iter().find(|(of, _)| of == name).map_or(0, |(_, used)| *used);
         let (used, capacity) = (beside.iter().map(of).sum(), capacity(name, whole));
@@ -182,7 +183,7 @@ mod tests {
         let free = asking(json!({}));
         assert_eq!(reason(&free, &[&free, &free], &[]), "admitted");
         assert_eq!(reason(&free, &[&free, &free, &free], &[]), "OutOfpods");
-        // A full node takes who asks for nothing.
+        // A full node admits a pod without requests.
         assert_eq!(reason(&free, &[&asking(json!({"cpu": "9"}))], &[]), "admitted");
     }
 
@@ -209,7 +210,7 @@ mod tests {
         assert_eq!(message, "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports");
     }
 
-    /// Asked for again by its owner, it may find another machine.
+    /// The pod's controller recreates it, possibly on another node.
     #[test]
     fn what_this_machine_cannot_be_is_refused_before_it_begins() {
         let with = |fields: Value| {

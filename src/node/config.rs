@@ -1,4 +1,4 @@
-//! The settings of an agent, with Kubernetes' defaults. They do not change while it lives.
+//! The agent's settings, with Kubernetes' defaults. They do not change while the agent runs.
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use phalanx_runtime::oci::Privileges;
 
 /// kubelet's default `maxPods`.
 pub const PODS_MAX: u32 = 110;
-/// Where a kubelet looks for seccomp profiles, and so whoever brings them to machines puts them.
+/// The kubelet's seccomp profile directory, where existing tools install profiles.
 const SECCOMP: &str = "/var/lib/kubelet/seccomp";
 
 /// Settings of an agent.
@@ -29,49 +29,49 @@ const SECCOMP: &str = "/var/lib/kubelet/seccomp";
 pub struct AgentConfig {
     /// The node's name.
     pub node: String,
-    /// Everything of this agent on disk; nobody else's.
+    /// The agent's state directory. Nothing else may use it.
     pub dir: PathBuf,
-    /// Where others reach the machine.
+    /// The address at which other machines reach this one.
     pub host_ip: IpAddr,
-    /// Where its own pods reach it, if `host_ip` is a loopback address, by which they would reach themselves.
+    /// The address at which the node's own pods reach it, if `host_ip` is a loopback address.
     pub inner_ip: Option<IpAddr>,
-    /// Labels beside the well-known ones.
+    /// Labels in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
-    /// `spec.taints` are the control plane's; these go with the registration.
+    /// The taints that the node registers with. After that, the control plane owns `spec.taints`.
     pub taints: Vec<Taint>,
     pub pods_max: u32,
-    /// Where pods get their addresses; disjoint for nodes that share a machine, see [`PodNetwork::loopback`].
+    /// The range of pod addresses. Nodes that share a machine need disjoint ranges; see [`PodNetwork::loopback`].
     pub pod_network: PodNetwork,
     pub crash_loop: CrashLoopTimes,
-    /// Resources to announce instead of what the machine has (`cpu`, `memory`, ...), as quantities.
+    /// Resource quantities (`cpu`, `memory`, ...) to report instead of the machine's actual capacity.
     pub capacity: BTreeMap<String, String>,
-    /// Who makes services true here; `None`: the userspace proxy, which needs no privileges.
+    /// The implementation of Services. `None` selects the userspace proxy, which needs no privileges.
     pub service_table: Option<Arc<dyn ServiceTable>>,
-    /// Who makes NetworkPolicies true here; `None`: nobody, as where pods have no network of their own.
+    /// Enforces NetworkPolicies. `None` disables enforcement, for example when pods share the host's network.
     pub policies: Option<PolicyFilter>,
-    /// Where the node's resolver answers; port 0: on any, see [`Services::dns`](super::Services::dns).
+    /// The address of the node's DNS server. Port 0 picks a free port; see [`Services::dns`](super::Services::dns).
     pub dns: SocketAddr,
-    /// Where clients of Ingresses come in, at [`AgentConfig::host_ip`].
+    /// The ports on which Ingress traffic is accepted, at [`AgentConfig::host_ip`].
     pub ingress: IngressPorts,
-    /// Where the member answers as a kubelet does, if it does.
+    /// The port of the kubelet API, if the node serves it.
     pub kubelet_port: Option<u16>,
-    /// The cluster's domain, and where its pods ask for names.
+    /// The cluster domain and the DNS server that pods use.
     pub cluster_dns: ClusterDns,
-    /// For the runtimes that isolate; `None`: this node has none.
+    /// What the isolating runtimes need. `None` if this node has no such runtime.
     pub isolated: Option<Arc<Isolated>>,
-    /// What its user cannot give to isolated pods; told as conditions of the node.
+    /// What the agent's user cannot provide to isolated pods. Reported as node conditions.
     pub privileges: Privileges,
     /// How the agent itself connects to pods.
     pub pod_reach: PodReach,
-    /// When the machine counts as short of something, and pods have to go.
+    /// The thresholds for node-pressure eviction.
     pub eviction: eviction::Settings,
-    /// Why pods here have no network and limits of their own; told as a condition of the node.
+    /// The reason why pods on this node get no network and limits of their own. Reported as a node condition.
     pub not_isolated: Option<String>,
-    /// Where the manifests of static pods are; `None`: this node has none.
+    /// The directory of static pod manifests, if any.
     pub manifests: Option<PathBuf>,
-    /// Below it are the seccomp profiles that pods name (`localhostProfile`).
+    /// The directory of the seccomp profiles that pods name in `localhostProfile`.
     pub seccomp: PathBuf,
-    /// Where the agent counts.
+    /// The registry of the agent's metrics.
     pub figures: Metrics,
 }
 
@@ -114,7 +114,7 @@ impl AgentConfig {
         self.inner_ip.unwrap_or(self.host_ip)
     }
 
-    /// Who makes the interfaces of isolated pods, if that is not the agent.
+    /// The CNI plugins, if they create the interfaces of isolated pods instead of the agent.
     pub(crate) fn plugins(&self) -> Option<&PluginNetworks> {
         self.isolated.as_ref()?.plugins.as_ref()
     }

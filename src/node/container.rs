@@ -1,15 +1,15 @@
-//! The Container actor: one incarnation is one run of a container, and the run's end is the actor's exit.
+//! The Container actor. Each incarnation handles one run of a container, and exits when the run ends.
 //!
 //! ```text
-//! begin ─> runtime.start ─> postStart ─> running ──exit──> Exit::Normal (0) or Exit::Error: the supervisor's business
+//! begin ─> runtime.start ─> postStart ─> running ──exit──> Exit::Normal (0) or Exit::Error: the supervisor decides
 //!   │            │                        │  ▲
-//!   │     cannot be made: wait, again     │  probes: startup, then readiness and liveness
+//!   │     cannot be created: retry        │  probes: startup, then readiness and liveness
 //!   └ adopt: a run that outlived its actor or its agent
 //! ```
-//! What must outlive an incarnation is in the [`Slot`], which the Pod actor reads; how far the container is decides its [`Run`], and the actor
-//! carries out what follows. An incarnation that ends in any other way than its container's end (a panic, the agent's shutdown) leaves the
-//! container running; the next one adopts it. When the pod is to stop, the container is stopped and the actor stays, so that nobody starts it
-//! again.
+//! State that must outlive an incarnation is in the [`Slot`], which the Pod actor reads. The [`Run`] state machine
+//! tracks the container, and the actor carries out its decisions. If an incarnation ends for any reason other than the
+//! container's exit (a panic, agent shutdown), the container keeps running and the next incarnation adopts it. When the
+//! pod must stop, the actor stops the container but stays alive, so that the supervisor does not restart it.
 mod probes;
 mod restarts;
 mod run;
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use self::probes::Probes;
 pub(crate) use self::restarts::{Follows, Restarts};
-use self::run::{Ending, Next, told_for};
+use self::run::{Ending, Next, shown_for};
 pub(crate) use self::run::{Part, Run};
 pub(crate) use self::slot::{Slot, image_of};
 pub(crate) use self::stop::{AFTER_SIGNAL_MIN, Replace, Time};
@@ -41,30 +41,31 @@ use phalanx_pods::failover::Fencing;
 use phalanx_runtime::{Container, ExitStatus, Runtime, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE};
 use phalanx_sys::errors::in_one_line;
 
-/// The pauses before a container that cannot be made as it is written is tried again: what it lacks (a ConfigMap, for one) may come.
-/// The same where one cannot be found again.
+/// The retry backoff for a container whose configuration is incomplete (a missing ConfigMap, for example), or that
+/// cannot be adopted.
 const CONFIG_RETRY: Backoff = Backoff::doubling(Duration::from_millis(500), Duration::from_secs(10));
-/// The pauses between tries to pull an image (kubelet's `imageBackOff`).
+/// The retry backoff for image pulls (the kubelet's `imageBackOff`).
 const PULL_RETRY: Backoff = Backoff::doubling(Duration::from_secs(10), Duration::from_secs(300));
-/// How often it is looked for meanwhile.
-const IMAGE_LOOK: Duration = Duration::from_secs(5);
-/// Kubernetes' reason of the end of a container whose program could not run.
+/// How often to check during that backoff whether the image has appeared locally.
+const IMAGE_POLL: Duration = Duration::from_secs(5);
+/// Kubernetes' termination reason for a container whose program could not be executed.
 const START_ERROR: &str = "StartError";
-/// The longest that a hook may take, beside the grace period.
+/// The timeout of a hook. The grace period may end it earlier.
 const HOOK_MAX: Duration = Duration::from_secs(3600);
 
-/// What became of a run that nobody looked after.
+/// The state of a run that no actor was watching.
 enum Found {
     Running(Arc<dyn Container>),
     Ended(Timestamp, ExitStatus),
-    /// It ran, and nobody knows more.
+    /// The container ran, but its outcome is unknown.
     Lost,
     /// Nothing was started.
     Never,
 }
 
-/// Finds out what became of the run whose state is in `dir`; `ran`: it is known to have started. Whoever takes a container for lost that runs starts
-/// it twice, so a runtime that cannot say is asked again, until `gives_up`.
+/// Determines the state of the run stored in `dir`. `ran` is set if the run is known to have started.
+///
+/// Treating a running container as lost would start it twice, so runtime errors are retried until `gives_up`.
 async fn find(runtime: &dyn Runtime, dir: &Path, ran: bool, gives_up: impl Fn() -> bool) -> Found {
     let mut tries = 0;
     loop {
@@ -91,22 +92,24 @@ async fn find(runtime: &dyn Runtime, dir: &Path, ran: bool, gives_up: impl Fn() 
     }
 }
 
-/// Whether a file about a container is not as it was written: its machine has lost power, and nothing runs that ran then.
+/// Whether a container's state file is corrupt. That means the machine lost power, so the container is no longer
+/// running.
 fn is_damaged(error: &RuntimeError) -> bool {
     let RuntimeError::Io { source, .. } = error else { return false };
     source.get_ref().is_some_and(|why| why.is::<serde_json::Error>())
 }
 
-/// Runs a container once. See the module.
+/// Runs a container once.
 pub struct ContainerActor {
     slot: Arc<Slot>,
     pod: Ref<PodActor>,
     born: Instant,
-    /// From its postStart hook on, until it is told to end.
+    /// Set from the postStart hook until the container is asked to stop.
     probes: Option<Probes>,
-    /// While its run has yet to become ready: that step of the pod's trace, if somebody records it.
+    /// The pod's trace step that lasts until the run is ready, if the pod is traced.
     awaited: Option<Step>,
-    /// How often it could not be made since it last ran, and whether for want of an image.
+    /// Whether the last failure to create the container was an image pull, and the number of failures since it last
+    /// ran.
     waited: Option<(bool, u32)>,
 }
 
@@ -115,7 +118,7 @@ impl ContainerActor {
         Self { slot, pod, born: Instant::now(), probes: None, awaited: None, waited: None }
     }
 
-    /// Tells the container's [`Run`] what happened, and has the pod look.
+    /// Applies a change to the container's [`Run`] and wakes the Pod actor.
     fn update<T>(&self, change: impl FnOnce(&mut Run<Arc<dyn Container>>) -> T) -> T {
         let follows = change(&mut self.slot.run.lock());
         // A full mailbox holds a Wake already.
@@ -123,7 +126,7 @@ impl ContainerActor {
         follows
     }
 
-    /// Whether nothing of it is to be started now.
+    /// Whether the container must not be started now.
     fn must_stop(&self) -> bool {
         self.slot.must_stop()
     }
@@ -141,12 +144,13 @@ impl ContainerActor {
                 let step = Step::of_uuid(slot.uid(), "start container", slot.name());
                 let outcome = async {
                     let spec = slot.container_spec(attempt, manifest).await?;
-                    // Its environment may have taken long to come.
+                    // Fetching the environment may have taken a long time.
                     let stopped = || Err(RuntimeError::Config("the pod is being stopped".to_owned()));
                     if slot.must_stop() {
                         return stopped();
                     }
-                    // Who must not run a moment longer is not waited for: its sandbox goes, with whatever is just starting in it.
+                    // If the pod must stop at once, do not wait for the start: removing the sandbox also kills whatever
+                    // is starting in it.
                     let mut stop = slot.stop.clone();
                     let asked = Instant::now();
                     tokio::select! {
@@ -200,15 +204,15 @@ impl ContainerActor {
                 self.slot.agent.counts.failed(self.slot.part);
                 self.ended(None, ExitStatus::exited(START_ERROR_EXIT_CODE).because(START_ERROR, why), ctx);
             }
-            // Nothing is wrong with it.
+            // A start that was canceled is not a failure.
             Err(_) if self.must_stop() => self.update(Run::stays_idle),
             Err(error) => self.waits(Waits::of(&error), ctx),
         }
     }
 
-    /// The container cannot be made now: tries again later.
+    /// Schedules a retry for a container that cannot be created now.
     fn waits(&mut self, waits: Waits, ctx: &mut Ctx<Self>) {
-        // Who has waited long for a ConfigMap has not asked a registry yet.
+        // Pulls have their own count: a long wait for a ConfigMap must not delay the first pull.
         let tries = match self.waited {
             Some((is_pull, tries)) if is_pull == waits.is_pull => tries,
             _ => 0,
@@ -217,7 +221,7 @@ impl ContainerActor {
         let pause = waits.pause(tries);
         let Waits { reason, message, is_pull } = waits;
         let image = self.slot.run.lock().view().image.clone().unwrap_or_default();
-        // The Pod actor tells of a new sandbox.
+        // The Pod actor reports a new sandbox.
         let is_renewed = self.slot.base.as_ref().is_some_and(|base| base.is_renewed());
         if let Some(why) = failure(reason, &message).filter(|_| !is_renewed) {
             self.slot.event(EventType::Warning, "Failed", format!("Error: {why}"));
@@ -227,24 +231,24 @@ impl ContainerActor {
             ctx.pipe(tokio::time::sleep(pause), |actor, (), ctx| actor.begin(ctx));
             return;
         }
-        let told_for = told_for(pause);
-        ctx.pipe(tokio::time::sleep(told_for), move |actor, (), ctx| {
+        let shown_for = shown_for(pause);
+        ctx.pipe(tokio::time::sleep(shown_for), move |actor, (), ctx| {
             if !actor.must_stop() {
                 let backs_off = format!("Back-off pulling image {image:?}");
                 actor.slot.event(EventType::Normal, "BackOff", backs_off.clone());
                 actor.slot.event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
                 actor.update(|run| run.waits("ImagePullBackOff", format!("{backs_off}: {reason}: {message}")));
             }
-            ctx.pipe(back_off(actor.slot.clone(), pause.saturating_sub(told_for)), |actor, (), ctx| actor.begin(ctx));
+            ctx.pipe(back_off(actor.slot.clone(), pause.saturating_sub(shown_for)), |actor, (), ctx| actor.begin(ctx));
         });
     }
 
-    /// Finds out what became of a run; `ran`: it is known to have started.
+    /// Determines the state of an existing run. `ran` is set if it is known to have started.
     fn adopt(&mut self, attempt: u32, ran: bool, ctx: &mut Ctx<Self>) {
         let slot = self.slot.clone();
         ctx.pipe(
             async move {
-                // What is left in a sandbox ends with it, found or not.
+                // Removing the sandbox kills the container even if it was never found.
                 let is_late = || slot.stop.borrow().is_some_and(|until| until <= Instant::now());
                 let gives_up = || slot.base.is_some() && is_late();
                 find(&*slot.runtime, &slot.dir(attempt), ran, gives_up).await
@@ -263,7 +267,7 @@ impl ContainerActor {
     }
 
     fn runs(&mut self, container: Arc<dyn Container>, adopted: bool, ctx: &mut Ctx<Self>) {
-        self.slot.agent.doors.opened(self.slot.uid(), self.slot.name(), &container);
+        self.slot.agent.running_containers.opened(self.slot.uid(), self.slot.name(), &container);
         let image = self.slot.base.as_ref().and_then(|base| base.image_id(self.slot.name()));
         self.update(|run| run.started(container.clone(), self.slot.container_id(run.attempt()), image));
         let waited = container.clone();
@@ -285,7 +289,7 @@ impl ContainerActor {
         ctx.pipe(run, move |actor, result, ctx| match result {
             Ok(()) => actor.up(container, ctx),
             Err(error) => {
-                // As with preStop hooks: events are read by more people than statuses.
+                // As with preStop hooks, omit the output: more people can read events than statuses.
                 actor.slot.event(EventType::Warning, "FailedPostStartHook", "PostStartHook failed".to_owned());
                 let (name, pod) = (actor.slot.name(), actor.slot.of_pod());
                 let why = format!("{hook} for Container {name:?} in Pod {pod:?} failed - error: {error}");
@@ -299,7 +303,7 @@ impl ContainerActor {
     fn ended(&mut self, started_at: Option<Timestamp>, exit: ExitStatus, ctx: &mut Ctx<Self>) {
         self.probes = None;
         if let Some(step) = self.awaited.take() {
-            step.fail(&"it ended before");
+            step.fail(&"the container exited first");
         }
         let slot = &self.slot;
         let exit = slot.explain(exit);
@@ -308,7 +312,7 @@ impl ContainerActor {
             if exit.reason.as_deref() == Some(START_ERROR) {
                 run.fails_to_start("RunContainerError", exit.message.clone().unwrap_or_default());
             }
-            let told = run.told_end();
+            let told = run.reported_end();
             let exit = match &told {
                 Some(how) => ExitStatus { code: how.exit_code, signal: how.signal, ..exit },
                 None => run.counted(exit),
@@ -326,7 +330,7 @@ impl ContainerActor {
             let message = format!("Back-off restarting failed container {name} in pod {pod}");
             slot.event(EventType::Warning, "BackOff", message);
         }
-        if let Some(after) = after.told_for {
+        if let Some(after) = after.shown_for {
             let container = name.to_owned();
             let _ = self.pod.tell(BacksOff { container, attempt: attempt + 1, after });
         }
@@ -336,7 +340,7 @@ impl ContainerActor {
     }
 }
 
-/// All containers of the pod are to begin anew: this one ends, without its hook and its grace.
+/// Kills the container without its hook or grace period, because all containers of the pod are restarting.
 pub(crate) struct GiveWay;
 impl Message for GiveWay {
     type Reply = ();
@@ -368,12 +372,12 @@ impl Actor for ContainerActor {
     }
 }
 
-/// Why a container waits that could not be made, and when that is tried again.
+/// The reason why a container could not be created, and its retry policy.
 #[derive(Debug, PartialEq, Eq)]
 struct Waits {
     reason: &'static str,
     message: String,
-    /// A registry was asked in vain. Between the tries it backs off.
+    /// Whether a registry request failed. Such retries use the pull backoff.
     is_pull: bool,
 }
 
@@ -385,44 +389,45 @@ impl Waits {
             RuntimeError::Config(why) => ("CreateContainerConfigError", why.clone()),
             other => ("CreateContainerError", in_one_line(other)),
         };
-        // Whether an image is signed is asked of its registry, too, which counts that as a pull.
+        // A signature check also contacts the registry, which counts it as a pull.
         Self { reason, message, is_pull: ["ErrImagePull", "SignatureValidationFailed"].contains(&reason) }
     }
 
-    /// Until the next try, after so many before this one.
+    /// The delay before the next attempt, after `tries` earlier ones.
     fn pause(&self, tries: u32) -> Duration {
         if self.is_pull { PULL_RETRY } else { CONFIG_RETRY }.delay(tries, 0.0)
     }
 }
 
-/// Until a registry may be asked again, or the image has come by itself: a kubelet looks for it at each turn.
+/// Waits until the pull backoff ends or the image appears locally, which the kubelet also checks on each sync.
 async fn back_off(slot: Arc<Slot>, pause: Duration) {
     let until = Instant::now() + pause;
     let is_here = async || match &slot.base {
         Some(base) => base.has_image(&slot.manifest(), &*slot.runtime).await,
         None => false,
     };
-    // Then something else is missing: the image of a volume.
+    // If the image is already here, the missing one is a volume's image.
     let was_here = is_here().await;
     while Instant::now() < until {
-        tokio::time::sleep_until(until.min(Instant::now() + IMAGE_LOOK)).await;
+        tokio::time::sleep_until(until.min(Instant::now() + IMAGE_POLL)).await;
         if !was_here && is_here().await {
             return;
         }
     }
 }
 
-/// What the event `Failed` says of a container that waits; `None`: its pod has no sandbox, volume or device yet, and has an event of its own for that.
+/// The message of the `Failed` event for a waiting container. Returns `None` if the pod lacks a sandbox, volume or
+/// device, which have their own events.
 fn failure<'a>(reason: &'a str, message: &'a str) -> Option<&'a str> {
     match reason {
         CREATING => None,
-        // What is wrong with an image was told by who looked for it.
+        // The image code has already reported the details.
         reason if is_image_reason(reason) => Some(reason),
         _ => Some(message),
     }
 }
 
-/// Whether a container waits so for its image, or for that of a volume.
+/// Whether `reason` means that the container waits for its image or for a volume's image.
 fn is_image_reason(reason: &str) -> bool {
     ["ErrImagePull", "ErrImageNeverPull", "InvalidImageName", "SignatureValidationFailed"].contains(&reason)
 }
@@ -440,7 +445,7 @@ mod tests {
         let (runtime, spec) = (ProcessRuntime::with_binary("/bin/phalanx".into()), place.path().join("spec.json"));
         let found = async |gives_up: bool| find(&runtime, place.path(), false, || gives_up).await;
         assert!(matches!(found(false).await, Found::Never));
-        // As a power cut leaves it.
+        // A power failure leaves the file empty.
         std::fs::write(&spec, "").unwrap();
         assert!(matches!(found(false).await, Found::Lost));
         std::fs::remove_file(&spec).unwrap();

@@ -1,18 +1,19 @@
-//! How long a container that ended must wait for its restart: CrashLoopBackOff, in the supervisor's words.
+//! CrashLoopBackOff: the delay before a container is restarted.
 //!
-//! The supervisor of the containers applies it ([`backoff`]); [`CrashLoop`] is the same rule for the pod's status, which
-//! must say what the supervisor does. Kubernetes: at once, then 10 s doubling to 300 s; 10 minutes of running reset it.
+//! The containers' supervisor applies the delay ([`backoff`]). [`CrashLoop`] computes the same delay for the pod's
+//! status. As in Kubernetes, the first restart is immediate, then the delay doubles from 10 s to 300 s, and 10 minutes
+//! of running reset it.
 use std::time::Duration;
 
 use phalanx_actors::Backoff;
 
-/// The delays of restarts. Kubernetes' own by default.
+/// The restart delays. The defaults are those of Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashLoopTimes {
     /// Delay of the second restart; the first comes at once.
     pub step: Duration,
     pub max: Duration,
-    /// A container that ran this long starts over.
+    /// Running for this long resets the delay.
     pub reset_after: Duration,
 }
 
@@ -41,7 +42,7 @@ pub struct CrashLoop {
 }
 
 impl CrashLoop {
-    /// The container ended after it had been up for `ran`. Returns the delay of its restart.
+    /// Records an exit after `ran` of running, and returns the restart delay.
     pub fn ended(&mut self, times: CrashLoopTimes, ran: Duration) -> Duration {
         if ran >= times.reset_after {
             self.restarts = 0;
@@ -52,7 +53,7 @@ impl CrashLoop {
     }
 }
 
-/// A duration as Go prints it (`10s`, `2m40s`), for messages that people and programs know.
+/// Formats a duration as Go does (`10s`, `2m40s`), so that messages match the kubelet's.
 pub fn go_duration(duration: Duration) -> String {
     let secs = duration.as_secs();
     let rest = match duration.subsec_millis() {

@@ -1,23 +1,23 @@
-//! What the agent keeps on disk, and where: assignments, last statuses, container state, logs, working directories.
+//! The agent's files: assignments, last statuses, container state, logs and working directories.
 //!
 //! ```text
-//! <dir>/agent.lock                                       locked while an agent lives; without a tmpfs fenced containers end with it
+//! <dir>/agent.lock                                       locked while an agent runs; without a tmpfs, fenced containers end with it
 //!       services.json                                    services and endpoints last seen, for a start without a control plane
-//!       services-synced.json                             the same a little older, for a start after a power cut, which may leave the first one empty
+//!       services-synced.json                             an older, fsynced copy, for when a power failure leaves the first one empty
 //!       service-addresses.json                           the addresses at which the userspace proxy has announced services
 //!       pods/<uid>.json                                  the assignment: what this node must run, also without a control plane
 //!       pods/<uid>.status.json                           the status last computed
 //!       containers/<uid>/<container>.sources.json        ConfigMaps last seen, for restarts without a control plane; Secrets: see `volumes`
-//!       containers/<uid>/<container>/<attempt>/          state of a run, the runtime's
-//!       containers/<uid>/.sandbox/                       state of what the pod's containers share, the runtime's
+//!       containers/<uid>/<container>/<attempt>/          state of a run, owned by the runtime
+//!       containers/<uid>/.sandbox/                       state of the pod's sandbox, owned by the runtime
 //!       logs/<namespace>_<pod>_<uid>/<container>/<attempt>.log
 //!       work/<uid>/<container>/                          working directory of a container that names none
 //!       volumes/<uid>/                                   see `volumes`
 //!       storage/<uid>/<volume>                           a volume that a driver has mounted, see `volumes::csi`
-//!       device-plugins.json                              which containers have which devices of plugins, and what came with them
-//!       provisioned                                      is there once directories were made for claims here
+//!       device-plugins.json                              device plugin allocations
+//!       provisioned                                      exists once a local volume was provisioned here
 //! ```
-//! The layout of the logs is Kubernetes' under `/var/log/pods`. Everything of a pod goes when the pod has gone.
+//! The log layout matches Kubernetes' `/var/log/pods`. All files of a pod are removed with the pod.
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -41,14 +41,14 @@ use phalanx_sys::files::{self, Survives};
 
 /// The runtime of plain processes.
 const PLAIN: &str = "process";
-/// How often something is written again that the disk had no room for.
+/// The interval for retrying writes that failed, for example because the disk was full.
 pub const UNWRITTEN_RETRY: Duration = Duration::from_secs(5);
 
 /// The paths under the agent's directory.
 #[derive(Clone, Debug)]
 pub struct Layout {
     root: PathBuf,
-    /// Statuses that the disk had no room for, by the pod's uid. The same for all clones.
+    /// Statuses that could not be written, by pod UID. Shared by all clones.
     unwritten: Arc<Mutex<BTreeMap<String, PodStatus>>>,
 }
 
@@ -65,7 +65,7 @@ impl Layout {
         self.root.join("pods")
     }
 
-    /// The agent holds a shared lock on it for as long as it lives.
+    /// The file on which the agent holds a shared lock while it runs.
     pub fn lock(&self) -> PathBuf {
         self.root.join("agent.lock")
     }
@@ -95,7 +95,7 @@ impl Layout {
         self.containers().join(uid)
     }
 
-    /// State of the pod's sandbox. No container has a name with a dot.
+    /// The state of the pod's sandbox. Container names cannot contain a dot, so this never collides.
     pub fn sandbox(&self, uid: &str) -> PathBuf {
         self.pod_containers(uid).join(".sandbox")
     }
@@ -125,7 +125,7 @@ impl Layout {
         self.root.join("volumes")
     }
 
-    /// The attempts of a container of which state is left, ascending.
+    /// The run numbers of a container that have state on disk, ascending.
     pub fn attempts(&self, uid: &str, container: &str) -> Vec<u32> {
         let mut found: Vec<u32> = std::fs::read_dir(self.pod_containers(uid).join(container))
             .into_iter()
@@ -150,24 +150,24 @@ impl Layout {
         unwritten.or_else(|| typed(&std::fs::read(self.status(uid)).ok()?).ok())
     }
 
-    /// Whether the disk has not taken the last status of the pod: who wrote it is to try again.
+    /// Whether writing the pod's last status failed, so that the caller must retry.
     pub fn is_unwritten(&self, uid: &str) -> bool {
         self.unwritten.lock().contains_key(uid)
     }
 
-    /// Whether the pod has ended, by its last status.
+    /// Whether the pod has ended, according to its last status.
     pub fn is_over(&self, uid: &str) -> bool {
         let phase = self.read_status(uid).and_then(|status| status.phase);
         phase.as_deref().is_some_and(phalanx_pods::has_ended)
     }
 
-    /// Whether a container of the pod runs, by its last status.
+    /// Whether a container of the pod is running, according to its last status.
     pub fn is_running(&self, uid: &str) -> bool {
         self.read_status(uid).is_some_and(|status| has_running(&status))
     }
 
-    /// Kept for the agent's next start. This agent goes by it also where the disk has no room: a pod that has filled it and ended would else count as
-    /// running, and all that it left there would stay.
+    /// Saves the status for the agent's next start. If the write fails, the status is kept in memory. Otherwise a pod
+    /// that filled the disk and ended would count as running, and its files would never be removed.
     pub fn write_status(&self, uid: &str, status: &PodStatus) {
         let path = self.status(uid);
         let bytes = typed_text(status).map_err(io::Error::from);
@@ -177,7 +177,7 @@ impl Layout {
             Ok(()) => drop(unwritten.remove(uid)),
             Err(error) => {
                 if unwritten.insert(uid.to_owned(), status.clone()).is_none() {
-                    tracing::warn!(path = %path.display(), %error, "cannot keep the status of a pod on disk yet");
+                    tracing::warn!(path = %path.display(), %error, "cannot save the status of a pod; will retry");
                 }
             }
         }
@@ -192,14 +192,15 @@ impl Layout {
         }
     }
 
-    /// Removes the state of a pod's containers, so that all of them begin again. Its logs and working directories stay.
+    /// Removes the state of a pod's containers, so that all of them start from scratch. Logs and working directories
+    /// are kept.
     pub fn remove_containers(&self, uid: &str) {
         if let Err(error) = remove_tree(&self.pod_containers(uid)) {
             tracing::warn!(uid, %error, "cannot remove the state of a pod's containers");
         }
     }
 
-    /// The uids of pods whose status is kept.
+    /// The UIDs of the pods that have a saved status.
     pub fn statuses(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.pods()).into_iter().flatten().flatten();
         let written = entries.filter_map(|of| Some(of.file_name().to_str()?.strip_suffix(".status.json")?.to_owned()));
@@ -213,13 +214,14 @@ impl Layout {
     }
 }
 
-/// The pod must stop here.
+/// An order to stop the pod on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopOrder {
     pub grace_seconds: u64,
-    /// It is none of ours any more: nobody waits for our report.
+    /// The pod is no longer assigned to this node, so no status report is expected.
     pub removed: bool,
-    /// It was stopped for want of a lease, and begins anew if it is still ours when the lease is back.
+    /// The pod was stopped because the node lost its lease. It restarts if it is still assigned here when the lease is
+    /// back.
     #[serde(default)]
     pub fenced: bool,
 }
@@ -228,18 +230,18 @@ pub struct StopOrder {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Assignment {
     pub pod: Arc<Pod>,
-    /// The address that it was given; `None` for pods of the host's network.
+    /// The pod's address. `None` for a host-network pod.
     pub ip: Option<IpAddr>,
-    /// The addresses that it has instead, where plugins make its network.
+    /// The addresses from CNI plugins, which replace `ip`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub plugin_ips: Vec<IpAddr>,
     #[serde(with = "phalanx_runtime::rfc3339")]
     pub accepted_at: Timestamp,
     pub stop: Option<StopOrder>,
-    /// Since it was asked to hold other resources than at its start.
+    /// Set once an in-place resize was requested.
     #[serde(default)]
     pub resize: Option<Resize>,
-    /// The file that describes it, for a static pod: no control plane decides about it.
+    /// The manifest file of a static pod, which the control plane does not manage.
     #[serde(default)]
     pub manifest: Option<String>,
 }
@@ -257,7 +259,7 @@ impl Assignment {
         self.pod.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// Whether it was stopped for want of a lease, and may begin anew.
+    /// Whether the pod was stopped because the node lost its lease, and may restart.
     pub fn is_fenced(&self) -> bool {
         self.stop.is_some_and(|stop| stop.fenced)
     }
@@ -268,8 +270,8 @@ impl Assignment {
     }
 }
 
-/// Whether a status must hold after a power loss: that of a pod that has ended, which would run a second time. Of others no container is left to
-/// describe, and they change often.
+/// Whether a status must survive a power failure. That of an ended pod must, or the pod would run a second time. Other
+/// statuses change often, and describe containers that a power failure ends anyway.
 fn outlives_power(status: &PodStatus) -> bool {
     status.phase.as_deref().is_some_and(phalanx_pods::has_ended)
 }
@@ -279,12 +281,12 @@ fn has_running(status: &PodStatus) -> bool {
     containers.filter_map(|of| of.state.as_ref()).any(|state| state.running.is_some())
 }
 
-/// A pod's containers, and those that initialize it.
+/// A pod's containers and init containers.
 pub fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()))
 }
 
-/// Whether a name from outside can be a part of a path.
+/// Whether an untrusted name is safe as a path component.
 pub fn is_name_safe(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= 253
@@ -292,7 +294,7 @@ pub fn is_name_safe(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'))
 }
 
-/// Whether the names that are parts of paths can be.
+/// Whether all of a pod's names that appear in paths are safe there.
 pub fn is_path_safe(pod: &Pod) -> bool {
     let safe = |name: Option<&str>| name.is_some_and(is_name_safe);
     let meta = &pod.metadata;
@@ -306,19 +308,19 @@ pub fn is_path_safe(pod: &Pod) -> bool {
 pub struct Assignments {
     layout: Layout,
     by_uid: Mutex<BTreeMap<String, Assignment>>,
-    /// The uids of those that the disk had no room for.
+    /// The UIDs of the assignments that could not be written.
     unwritten: Mutex<BTreeSet<String>>,
-    /// Whether one of them is of an exclusive pod.
+    /// Whether any assigned pod is exclusive.
     exclusive: watch::Sender<bool>,
-    /// The uids of pods that ran as plain processes when the agent began.
+    /// The UIDs of the pods that were running as plain processes when the agent started.
     plain: Mutex<BTreeSet<String>>,
 }
 
 impl Assignments {
-    /// Reads what an earlier agent left. A file that cannot be read is reported and left alone.
+    /// Loads the assignments of an earlier agent. An unreadable file is logged and left in place.
     pub fn load(layout: Layout) -> io::Result<Self> {
         std::fs::create_dir_all(layout.pods())?;
-        // What it was writing when it was killed. It may name secrets of pods, and nobody would ever remove it.
+        // Remove temporary files of a killed agent. They may contain secrets, and nothing else removes them.
         files::remove_unfinished(layout.root());
         files::remove_unfinished(&layout.pods());
         let mut by_uid = BTreeMap::new();
@@ -333,7 +335,7 @@ impl Assignments {
                 Ok(assignment) if is_path_safe(&assignment.pod) => {
                     by_uid.insert(assignment.uid().to_owned(), assignment);
                 }
-                Ok(_) => tracing::warn!(path = %path.display(), "an assignment on disk has impossible names"),
+                Ok(_) => tracing::warn!(path = %path.display(), "an assignment on disk has invalid names"),
                 Err(error) => tracing::warn!(path = %path.display(), %error, "an assignment on disk cannot be read"),
             }
         }
@@ -349,8 +351,8 @@ impl Assignments {
         Ok(Self { layout, by_uid, unwritten: Mutex::default(), exclusive, plain })
     }
 
-    /// What runs a pod here. Where such pods are isolated by now, one that has run on as a plain process stays what it is: nothing is ended because a
-    /// node can do more than before.
+    /// The runtime of a pod. A pod that was already running as a plain process stays one even if the node can now
+    /// isolate it, so that a new capability never restarts pods.
     pub fn runtime_of(&self, runtimes: &Runtimes, pod: &Pod) -> Option<Arc<dyn Runtime>> {
         let wanted = runtimes.select(handler(pod))?;
         let is_plain = || pod.metadata.uid.as_ref().is_some_and(|uid| self.plain.lock().contains(uid));
@@ -358,7 +360,7 @@ impl Assignments {
         Some(former.unwrap_or(wanted))
     }
 
-    /// Where they are, and all else of their pods.
+    /// The paths of the assignments and of their pods' other files.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
@@ -371,7 +373,7 @@ impl Assignments {
         self.by_uid.lock().get(uid).cloned()
     }
 
-    /// Whether pods that are fenced by the node's lease run here, or are to.
+    /// Whether any pod that is fenced by the node's lease is assigned here.
     pub fn exclusive(&self) -> watch::Receiver<bool> {
         self.exclusive.subscribe()
     }
@@ -383,7 +385,8 @@ impl Assignments {
         self.exclusive.send_if_modified(|known| std::mem::replace(known, is_any) != is_any);
     }
 
-    /// Whether nothing of a pod runs here, so that what it had can be taken back. One that has failed may still be ending.
+    /// Whether no container of the pod is running, so that its resources can be released. A failed pod may still be
+    /// stopping.
     pub fn is_over(&self, uid: &str) -> bool {
         if !self.by_uid.lock().contains_key(uid) {
             return true;
@@ -392,13 +395,13 @@ impl Assignments {
         status.phase.as_deref().is_some_and(phalanx_pods::has_ended) && !has_running(&status)
     }
 
-    /// Changes an assignment in memory alone, for those who look it up at once. [`Assignments::put`] must follow, unless what is on disk leads to
-    /// the same.
+    /// Changes an assignment in memory only, so that lookups see it at once. [`Assignments::put`] must follow, unless
+    /// the state on disk leads to the same result.
     pub fn stage(&self, assignment: Assignment) {
         self.change(|by_uid| drop(by_uid.insert(assignment.uid().to_owned(), assignment)));
     }
 
-    /// Keeps an assignment, synced to disk: it must hold after a power loss.
+    /// Saves an assignment with fsync, because it must survive a power failure.
     pub fn put(&self, assignment: Assignment) {
         self.write(&assignment);
         self.change(|by_uid| drop(by_uid.insert(assignment.uid().to_owned(), assignment)));
@@ -411,16 +414,17 @@ impl Assignments {
         match written {
             Ok(()) => drop(unwritten.remove(uid)),
             Err(error) => {
-                // The pod runs all the same.
+                // The pod runs regardless.
                 if unwritten.insert(uid.to_owned()) {
-                    tracing::warn!(path = %path.display(), %error, "cannot keep an assignment on disk yet");
+                    tracing::warn!(path = %path.display(), %error, "cannot save an assignment; will retry");
                 }
             }
         }
     }
 
-    /// Writes those again that the disk had no room for. A later agent would miss them while no control plane tells it of them, and would end nothing
-    /// of those that are deleted meanwhile. Called by the actor that also removes them: none is written after that.
+    /// Retries the assignments that could not be written. Without them, a later agent would not know these pods until
+    /// it reaches the control plane, and would never stop those that were deleted meanwhile. Called by the actor that
+    /// also removes assignments, so none is written after its removal.
     pub fn write_again(&self) {
         let unwritten = self.unwritten.lock().clone();
         unwritten.iter().filter_map(|uid| self.find(uid)).for_each(|known| self.write(&known));

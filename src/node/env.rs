@@ -1,7 +1,7 @@
-//! The environment of a container: values, ConfigMaps, Secrets, downward fields and resources, and `$(NAME)` in all of it.
+//! Builds a container's environment from values, ConfigMaps, Secrets and the downward API, and expands `$(NAME)`.
 //!
-//! Pure: what has to be fetched is named by [`references`], brought by the caller, and used by [`resolve`]. The rules and
-//! the words of the errors are the kubelet's.
+//! Pure: [`references`] lists the objects to fetch, the caller fetches them, and [`resolve`] uses them. The rules and
+//! error messages are the kubelet's.
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use phalanx_runtime::env_text;
 /// By kind and name, in the pod's namespace.
 pub type Sources = HashMap<(SourceKind, String), Source>;
 
-/// What a container's environment cannot be made of.
+/// Why a container's environment cannot be built.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EnvError {
     #[error("configmap \"{0}\" not found")]
@@ -29,18 +29,20 @@ pub enum EnvError {
     Resource(String),
     #[error("invalid quantity {0:?}")]
     Quantity(String),
-    #[error("the value of the variable {0:?} has a NUL byte, which no environment can hold: mount it as a file")]
+    #[error(
+        "the value of the variable {0:?} contains a NUL byte, which is not allowed in the environment; mount it as a file instead"
+    )]
     Nul(String),
 }
 
-/// What the node knows of the pod, beside the pod itself.
+/// The inputs that come from the node rather than from the pod object.
 #[derive(Clone, Debug)]
 pub struct NodeFacts {
     pub node_name: String,
     pub host_ip: String,
     /// The first is `status.podIP`.
     pub pod_ips: Vec<IpAddr>,
-    /// What a container without a limit may use: cpu in cores and memory in bytes, as quantities.
+    /// The limits of a container that sets none: CPU in cores and memory in bytes, as quantities.
     pub allocatable: BTreeMap<String, Quantity>,
 }
 
@@ -60,8 +62,8 @@ pub fn references(container: &Container) -> Vec<(SourceKind, String)> {
     found
 }
 
-/// The environment, in the order of the pod's spec; a later value replaces an earlier one of the same name in its place. Values are any bytes, as
-/// [`env_text`] writes them.
+/// Returns the environment in the order of the pod spec. A later value replaces an earlier one of the same name in
+/// place. Values can be arbitrary bytes, encoded by [`env_text`].
 pub fn resolve(
     pod: &Pod,
     container: &Container,
@@ -71,7 +73,7 @@ pub fn resolve(
     resolve_with(Vec::new(), pod, container, facts, sources)
 }
 
-/// As [`resolve`], with variables that come before all others: those by which services are found.
+/// Like [`resolve`], with the Service link variables placed before all others.
 pub fn resolve_with(
     links: Vec<(String, String)>,
     pod: &Pod,
@@ -112,7 +114,7 @@ pub fn resolve_with(
     }
 }
 
-/// `command` or `args` with `$(NAME)` expanded. They are text, whatever a variable holds.
+/// Expands `$(NAME)` in `command` or `args`. The result is always text, even if a variable holds binary data.
 pub fn expand_all(words: Option<&Vec<String>>, env: &[(String, String)]) -> Vec<String> {
     let find = |name: &str| env.iter().find(|(key, _)| key == name).map(|(_, value)| env_text::lossy(value));
     words.into_iter().flatten().map(|word| expand(word, find)).collect()
@@ -168,7 +170,7 @@ pub(super) fn expand(text: &str, find: impl Fn(&str) -> Option<String>) -> Strin
     out
 }
 
-/// The data of an object; `None` where it is optional and missing.
+/// Returns an object's data, or `None` if it is optional and missing.
 pub(super) fn object<'a>(
     sources: &'a Sources,
     kind: SourceKind,
@@ -183,7 +185,7 @@ pub(super) fn object<'a>(
     }
 }
 
-/// `None`: an optional reference to what is not there; the variable is left out.
+/// Returns `None` for an optional reference to something missing. The variable is then omitted.
 fn from_source(
     pod: &Pod,
     container: &Container,
@@ -246,9 +248,9 @@ pub(super) fn field_value(pod: &Pod, facts: &NodeFacts, path: &str) -> Result<St
     })
 }
 
-/// As Go quotes text (`%q`), which programs that read these files take apart again.
+/// Quotes text like Go's `%q`, which programs that parse downward API files expect.
 fn quoted(text: &str) -> String {
-    // Behind a letter, marks that belong to it are text as well.
+    // Prefix a letter, because `escape_debug` escapes a combining mark only at the start.
     let is_printable = |c: char| format!("x{c}").escape_debug().count() == 2;
     let mut out = String::from("\"");
     for c in text.chars() {
@@ -275,7 +277,7 @@ fn quoted(text: &str) -> String {
     out
 }
 
-/// `container`: whose it is where the field names none, with what it may hold now.
+/// `container` is used if the field names none. It has the currently allocated resources.
 pub(super) fn resource_value(
     pod: &Pod,
     container: &Container,
@@ -438,7 +440,7 @@ mod tests {
         assert_eq!(expand_all(Some(&word), &[("X".to_owned(), env_text::text(b"\x80"))]), ["\u{fffd}"]);
     }
 
-    /// A pod that was resized, and one that was added to it to look into it.
+    /// Covers a resized pod and an ephemeral container.
     #[test]
     fn resources_are_those_that_the_container_holds_now() {
         let pod = pod(json!({"name": "c", "resources": {"limits": {"cpu": "1"}}}));

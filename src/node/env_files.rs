@@ -1,8 +1,8 @@
-//! Variables whose values are in files (`fileKeyRef`), which an earlier container of the pod has written to an `emptyDir`.
+//! Environment variables from files (`fileKeyRef`) that an earlier container of the pod wrote to an `emptyDir`.
 //!
-//! A file is a part of what a shell reads: `NAME='value'`, and nothing else is a value (KEP-3721). Its values become those of the container's own
-//! list, so that `env` needs to know nothing of files. Must never follow a link out of the volume, nor wait for whoever writes a pipe.
-//! Called by `container::spec`, before the environment is made.
+//! The file format is a subset of shell syntax that allows only `NAME='value'` (KEP-3721). The values are inserted into
+//! the container's own `env` list, so the `env` module does not deal with files. Must never follow a symlink out of the
+//! volume or block on a FIFO. Called by `container::spec` before the environment is built.
 use std::io::Read;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
@@ -12,13 +12,13 @@ use k8s_openapi::api::core::v1::{Container, FileKeySelector};
 use super::pod_setup::Base;
 use phalanx_runtime::{Mount, Runtime, RuntimeError};
 
-/// Longer files are refused: an environment has no room for more.
+/// Larger files are rejected: they would not fit in an environment.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The value of `name` in a file's text; `None` where it is not set.
+/// Returns the value of `name` in a file's text, or `None` if it is not set.
 ///
 /// # Errors
-/// What is wrong with the first line that is none, up to the one that sets it.
+/// The first invalid line, up to and including the one that sets `name`.
 fn find(text: &str, name: &str) -> Result<Option<String>, String> {
     let blank = [' ', '\t'];
     let mut lines = text.lines().zip(1..);
@@ -28,9 +28,9 @@ fn find(text: &str, name: &str) -> Result<Option<String>, String> {
             continue;
         }
         let wrong = |why: &str| Err(format!("line {number}: {why}"));
-        let Some((key, value)) = line.split_once('=') else { return wrong("there is no '=' in it") };
+        let Some((key, value)) = line.split_once('=') else { return wrong("it has no '='") };
         if key.is_empty() || key.ends_with(blank) {
-            return wrong("a name must stand right before its '='");
+            return wrong("a name must come directly before the '='");
         }
         let is_over = |rest: &str| {
             let after = rest.trim_start_matches(blank);
@@ -38,7 +38,7 @@ fn find(text: &str, name: &str) -> Result<Option<String>, String> {
         };
         let mut found = String::new();
         if value.is_empty() || !value.starts_with(blank) || !is_over(value) {
-            let Some(mut rest) = value.strip_prefix('\'') else { return wrong("a value must stand in single quotes") };
+            let Some(mut rest) = value.strip_prefix('\'') else { return wrong("the value must be in single quotes") };
             let after = loop {
                 if let Some((end, after)) = rest.split_once('\'') {
                     found += end;
@@ -50,7 +50,7 @@ fn find(text: &str, name: &str) -> Result<Option<String>, String> {
                 rest = next;
             };
             if !is_over(after) {
-                return wrong("something stands behind the closing quote");
+                return wrong("unexpected text after the closing quote");
             }
         }
         if key == name {
@@ -60,7 +60,7 @@ fn find(text: &str, name: &str) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// The container with the values of its files in the place of what names them. Those that are optional and missing are left out.
+/// Returns the container with each `fileKeyRef` replaced by its value. Optional variables that are missing are omitted.
 pub(crate) async fn fill(
     mut container: Container,
     base: Option<&Base>,
@@ -76,16 +76,16 @@ pub(crate) async fn fill(
         };
         let refused = |why: String| {
             RuntimeError::Config(format!(
-                "the variable {:?} cannot be had from {}/{}: {why}",
+                "cannot read the variable {:?} from {}/{}: {why}",
                 var.name, file.volume_name, file.path
             ))
         };
         let value = match base {
             Some(base) => value(file, base, runtime).await?.map_err(refused)?,
-            None => return Err(refused(format!("the runtime {:?} has no volumes", runtime.name()))),
+            None => return Err(refused(format!("the runtime {:?} does not support volumes", runtime.name()))),
         };
         if let Some(value) = value {
-            // Nothing in it is another variable.
+            // Escape `$`, so that the value is not expanded.
             (var.value, var.value_from) = (Some(value.replace('$', "$$")), None);
             known.push(var);
         }
@@ -114,7 +114,7 @@ async fn value(
     Ok(read.await.unwrap_or_else(|error| Err(error.to_string())))
 }
 
-/// The text of a file in a volume; `None` where there is none.
+/// Reads a file in a volume. Returns `None` if it does not exist.
 fn read(volume: &Path, path: PathBuf) -> Result<Option<String>, String> {
     let mount = Mount { source: volume.to_owned(), sub_path: Some(path), ..Mount::default() };
     let found = match mount.find_source() {
@@ -125,7 +125,7 @@ fn read(volume: &Path, path: PathBuf) -> Result<Option<String>, String> {
     let told = |error: std::io::Error| error.to_string();
     let about = found.metadata().map_err(told)?;
     if !about.is_file() || about.len() > BYTES_MAX {
-        return Err(format!("it is no file of at most {BYTES_MAX} bytes"));
+        return Err(format!("it is not a regular file of at most {BYTES_MAX} bytes"));
     }
     let mut text = String::new();
     let file = std::fs::File::open(format!("/proc/self/fd/{}", found.as_raw_fd())).map_err(told)?;
@@ -155,15 +155,15 @@ mod tests {
     #[test]
     fn what_a_shell_would_read_otherwise_is_refused() {
         for (text, why) in [
-            ("A=1", "line 1: a value must stand in single quotes"),
-            ("A=", "line 1: a value must stand in single quotes"),
-            ("A=\"1\"", "line 1: a value must stand in single quotes"),
-            ("A= '1'", "line 1: a value must stand in single quotes"),
-            ("B='1'\nA ='1'", "line 2: a name must stand right before its '='"),
-            ("='1'", "line 1: a name must stand right before its '='"),
-            ("export", "line 1: there is no '=' in it"),
-            ("A='1'#x", "line 1: something stands behind the closing quote"),
-            ("A='1''2'", "line 1: something stands behind the closing quote"),
+            ("A=1", "line 1: the value must be in single quotes"),
+            ("A=", "line 1: the value must be in single quotes"),
+            ("A=\"1\"", "line 1: the value must be in single quotes"),
+            ("A= '1'", "line 1: the value must be in single quotes"),
+            ("B='1'\nA ='1'", "line 2: a name must come directly before the '='"),
+            ("='1'", "line 1: a name must come directly before the '='"),
+            ("export", "line 1: it has no '='"),
+            ("A='1'#x", "line 1: unexpected text after the closing quote"),
+            ("A='1''2'", "line 1: unexpected text after the closing quote"),
             ("B='1\n\nA=2", "line 1: its quote is never closed"),
         ] {
             assert_eq!(find(text, "A"), Err(why.to_owned()), "{text}");

@@ -1,9 +1,9 @@
-//! The end of all pods of a node that is stopped with what it runs: each has its own grace, and all end side by side, but drivers of volumes after
-//! those who have some mounted.
+//! Stops all pods when the node is stopped together with its workloads. Pods stop in parallel, each with its own grace
+//! period, except that CSI drivers stop after the pods that use their volumes.
 //!
-//! They stay assigned, and run again when the node is back; nobody replaces them meanwhile. Those that never run twice have failed, and say why. Must
-//! never be taken back: an agent that halts has no other future. Set by `cluster` through [`Agent::halt`](super::Agent::halt), followed by the Pod
-//! actors.
+//! The pods stay assigned, are not replaced, and run again when the node is back. Pods that never restart fail with a
+//! reason. A halt cannot be canceled. `cluster` orders it with [`Agent::halt`](super::Agent::halt), and the Pod actors
+//! carry it out.
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use tokio::time::{sleep, timeout};
 
 use super::disk::Assignments;
 use super::pod::{PodActor, WhichUid};
-use super::shutdown::LOOK;
+use super::shutdown::POLL_INTERVAL;
 
-/// How long it may take until all ends are on disk; a node whose disk is full stops all the same.
-const KEPT_WITHIN: Duration = Duration::from_secs(3);
+/// How long to wait for the final statuses to be saved. A node with a full disk stops anyway.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whether all pods are to end.
+/// Whether all pods must stop.
 #[derive(Debug, Default)]
 pub(crate) struct Halt(AtomicU8);
 
@@ -26,7 +26,7 @@ const IN_TIME: u8 = 1;
 const AT_ONCE: u8 = 2;
 
 impl Halt {
-    /// From now on every pod is to end, also one that comes later. Without grace stays without grace.
+    /// Orders all current and future pods to stop. A later order cannot undo `at_once`.
     pub(crate) fn order(&self, at_once: bool) {
         self.0.fetch_max(if at_once { AT_ONCE } else { IN_TIME }, Ordering::SeqCst);
     }
@@ -40,30 +40,31 @@ impl Halt {
     }
 }
 
-/// A pod that has not ended yet, though its node stops.
+/// A pod that is still running while its node stops.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ending {
     pub namespace: String,
     pub name: String,
-    /// What it has for its end, in seconds.
+    /// The pod's grace period.
     pub grace_seconds: u64,
 }
 
-/// Waits until it is on disk how the pods have ended, for the next agent, which would else take them for failed by themselves. Not for long.
+/// Waits briefly until the pods' final statuses are on disk. Without them, the next agent would assume that the pods
+/// failed by themselves.
 pub(super) async fn kept(system: &System, assignments: &Assignments) {
     let layout = assignments.layout();
     let kept = async {
         for known in assignments.all() {
             while layout.is_running(known.uid()) || layout.is_unwritten(known.uid()) {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
-            // The status is on disk first, then on the board: the actor answers after both.
+            // The actor saves the status and puts it on the board before it replies.
             let _ = system.named::<PodActor>(&format!("agent/pods/{}", known.key())).ask(WhichUid).await;
         }
     };
-    if timeout(KEPT_WITHIN, kept).await.is_err() {
-        tracing::warn!("it is not on disk yet how all pods have ended");
+    if timeout(SAVE_TIMEOUT, kept).await.is_err() {
+        tracing::warn!("the final statuses of some pods are not saved yet");
     }
 }
 
@@ -85,7 +86,7 @@ mod tests {
         let pod = json!({"metadata": {"name": "web", "namespace": "default", "uid": "u1"}, "spec": {"containers": []}});
         let assignment = json!({"pod": pod, "ip": null, "accepted_at": "2026-01-01T00:00:00Z", "stop": null});
         assignments.put(serde_json::from_value(assignment).unwrap());
-        // No file can take its place.
+        // Make the write fail.
         let status = layout.pods().join("u1.status.json");
         std::fs::create_dir_all(status.join("full")).unwrap();
         let ended = serde_json::from_value(json!({"phase": "Succeeded"})).unwrap();
@@ -93,12 +94,12 @@ mod tests {
         let waits = async {
             let system = System::builder("n1").local().build().unwrap();
             let mut kept = pin!(kept(&system, &assignments));
-            assert!(timeout(2 * LOOK, &mut kept).await.is_err(), "the next agent would not know");
+            assert!(timeout(2 * POLL_INTERVAL, &mut kept).await.is_err(), "the next agent would not know");
             std::fs::remove_dir_all(&status).unwrap();
             layout.write_status("u1", &ended);
             let written = Instant::now();
             kept.await;
-            assert!(written.elapsed() < KEPT_WITHIN / 2);
+            assert!(written.elapsed() < SAVE_TIMEOUT / 2);
             system.shutdown().await;
         };
         tokio::task::LocalSet::new().run_until(waits).await;

@@ -1,12 +1,12 @@
-//! What is removed from the agent's disk, and when: a pod's content with the pod, dead containers when room is short, and what
-//! nobody knows any more when an agent starts.
+//! Garbage collection of the agent's disk: a pod's files go with the pod, dead containers under disk pressure, and
+//! orphaned files when the agent starts.
 //!
 //! ```text
-//! a container starts anew   all but its last run go (one dead run is kept: kubelet's `maximum-dead-containers-per-container`)
-//! a pod is evicted          all but its status goes
-//! a pod is deleted          everything goes
+//! a container restarts      older runs are removed (one dead run is kept: kubelet's `maximum-dead-containers-per-container`)
+//! a pod is evicted          all but its status is removed
+//! a pod is deleted          everything is removed
 //! ```
-//! Must never touch what a living container uses. Called by `pod` and `eviction`.
+//! Must never touch the files of a running container. Called by `pod` and `eviction`.
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,21 +15,21 @@ use super::disk::{Assignment, Assignments, Layout, containers};
 use super::volumes::Volumes;
 use phalanx_runtime::Runtimes;
 
-/// Removes what a pod has on disk, but not its assignment and its status. Nothing of it runs any more. Blocks.
+/// Removes the files of a stopped pod, except its assignment and status. Blocks.
 pub(crate) fn remove_content(of: &Assignment, layout: &Layout, volumes: &Volumes) {
     volumes.remove(of.uid());
     layout.remove_pod(of.namespace(), of.name(), of.uid());
 }
 
-/// Removes what ended containers have written beside their logs: of pods that are over everything, of others all but the last
-/// run, by which their state is known. By that images may become free, too. Blocks.
+/// Removes the files of terminated containers, except logs. For a pod that has not ended, each container's last run is
+/// kept, because it records the container's state. This can also make images unused. Blocks.
 pub(crate) fn remove_dead_containers(assignments: &Assignments) {
     let layout = assignments.layout();
     for known in assignments.all() {
         let uid = known.uid();
         let status = layout.read_status(uid).unwrap_or_default();
         let over = status.phase.as_deref().is_some_and(phalanx_pods::has_ended);
-        // One that is ending may still have containers that run.
+        // A pod that is stopping may still have running containers.
         let lists = [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
         let ended = lists
             .into_iter()
@@ -46,32 +46,32 @@ pub(crate) fn remove_dead_containers(assignments: &Assignments) {
     }
 }
 
-/// Removes what is left of pods that are none of this agent's any more: another agent died while it removed them.
+/// Removes the files of pods that are no longer assigned. An agent that crashed during cleanup leaves these.
 pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runtimes) {
     let layout = assignments.layout();
     let mut found: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     for place in [layout.containers(), layout.logs(), layout.work()] {
         for entry in std::fs::read_dir(place).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            // Logs are named after the pod, too; no uid has such a character.
+            // Log directories are named `<namespace>_<pod>_<uid>`, and a UID contains no underscore.
             let uid = name.rsplit('_').next().unwrap_or_default().to_owned();
             found.entry(uid).or_default().push(entry.path());
         }
     }
     for (uid, paths) in found {
-        // A damaged assignment is left alone, and so is what it stands for.
+        // Keep a corrupt assignment and its pod's files.
         if assignments.find(&uid).is_some() || layout.assignment(&uid).exists() {
             continue;
         }
         if is_inhabited(&uid, layout, runtimes).await {
-            tracing::warn!(uid, "containers run here of a pod that nobody knows; they are left alone");
+            tracing::warn!(uid, "found running containers of an unknown pod; leaving them alone");
             continue;
         }
         let _ = tokio::task::spawn_blocking(move || paths.iter().for_each(|path| remove(path))).await;
     }
 }
 
-/// Whether the sandbox or a container of a pod runs, left by an earlier agent.
+/// Whether an earlier agent left a pod's sandbox or one of its containers running.
 pub(crate) async fn is_inhabited(uid: &str, layout: &Layout, runtimes: &Runtimes) -> bool {
     let containers = std::fs::read_dir(layout.pod_containers(uid)).into_iter().flatten().flatten();
     let names: Vec<String> = containers.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
@@ -96,7 +96,7 @@ pub(crate) async fn is_inhabited(uid: &str, layout: &Layout, runtimes: &Runtimes
 
 fn remove(path: &Path) {
     if let Err(error) = super::volumes::remove_tree(path) {
-        tracing::warn!(dir = %path.display(), %error, "cannot remove what is left of a container");
+        tracing::warn!(dir = %path.display(), %error, "cannot remove the files of a container");
     }
 }
 

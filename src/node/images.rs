@@ -1,6 +1,6 @@
-//! The images that this node has: which there are, for its status, and which go because nobody needs them.
+//! Lists the node's images for its status, and removes unused ones.
 //!
-//! Must never remove one that a container runs from; `phalanx_image` sees to that. Called by `rounds` and by `eviction`.
+//! `phalanx_image` ensures that an image in use is never removed. Called by `periodic` and `eviction`.
 use std::cmp::Reverse;
 use std::path::Path;
 
@@ -15,11 +15,11 @@ use phalanx_sys::errors::in_one_line;
 /// kubelet's `nodeStatusMaxImages`.
 const IMAGES_MAX: usize = 50;
 
-/// The images of a node: its own, and those that runtimes keep.
+/// The images in the node's own store and in the stores of runtimes.
 pub(crate) struct Images {
     own: Option<ImageService>,
     runtimes: Runtimes,
-    /// The largest, as they were listed last.
+    /// The largest images of the last listing.
     largest: Mutex<Vec<ContainerImage>>,
     changed: Notify,
 }
@@ -29,7 +29,7 @@ impl Images {
         Self { own, runtimes, largest: Mutex::default(), changed: Notify::new() }
     }
 
-    /// Where the node's own are on disk.
+    /// The directory of the node's own image store.
     pub(crate) fn dir(&self) -> Option<&Path> {
         self.own.as_ref().map(ImageService::dir)
     }
@@ -39,12 +39,12 @@ impl Images {
         self.largest.lock().clone()
     }
 
-    /// Returns when the largest have changed since it was asked last.
+    /// Resolves when the largest images have changed since the last call.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Looks which there are. Blocks.
+    /// Refreshes the list. Blocks.
     pub(crate) fn list(&self) {
         let Some(own) = &self.own else { return };
         let mut images = match own.store().list() {
@@ -66,17 +66,18 @@ impl Images {
         }
     }
 
-    /// Removes images that nobody needs, those of runtimes too that keep their own: where the disk is too full, or, with `all`, each of them.
+    /// Removes unused images, including those in the stores of runtimes: all of them with `all`, otherwise only while
+    /// the disk is too full.
     pub(crate) async fn collect(&self, all: bool) {
         let told = |collected: Result<Collected, ImageError>| match collected {
             Ok(collected) if !all && collected.missing_bytes > 0 => {
                 tracing::warn!(bytes = collected.missing_bytes, "the disk is too full, and every image is in use");
             }
             Ok(collected) if collected.freed_bytes > 0 => {
-                tracing::info!(bytes = collected.freed_bytes, "removed images that nobody needs");
+                tracing::info!(bytes = collected.freed_bytes, "removed unused images");
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(error = %in_one_line(&error), "images that nobody needs cannot be removed"),
+            Err(error) => tracing::warn!(error = %in_one_line(&error), "cannot remove unused images"),
         };
         if let Some(own) = &self.own {
             told(if all { own.collect_unused().await } else { own.collect().await });

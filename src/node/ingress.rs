@@ -1,10 +1,11 @@
-//! The node's part in Ingress: its ports are open while there are Ingresses, and their certificates are here and fresh.
+//! The node's side of Ingress: keeps its ports open while Ingresses exist, and keeps their certificates up to date.
 //!
-//! The proxy itself (`network::ingress`) outlives the actor, as open connections must. A control plane that is silent changes nothing.
+//! The proxy (`network::ingress`) outlives the actor, so that open connections survive a restart. An unreachable
+//! control plane changes nothing.
 //!
-//! Of the nodes that share a machine one has the ports, and the others try every 100 ms. With `SO_REUSEPORT` there would be no such gap, but clients
-//! of two clusters of one user would be mixed. A condition of the node says whether it has the ports, and why not; the addresses in an Ingress
-//! follow from it.
+//! If several nodes share a machine, one binds the ports and the others retry every 100 ms. `SO_REUSEPORT` would avoid
+//! that gap, but would mix the clients of two clusters of the same user. A node condition reports whether the node has
+//! the ports, and determines the addresses in an Ingress's status.
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
@@ -22,17 +23,17 @@ use super::{ControlPlane, ControlPlaneError};
 use phalanx_network::ingress::routes::SecretRef;
 use phalanx_network::ingress::{IngressPorts, IngressProxy, Needs, Scheme, certified};
 
-/// The pause before a port is tried again that somebody else has, in milliseconds: so long may nobody answer on a machine of several nodes
-/// when one of them dies.
+/// The retry interval for a port that is in use. This bounds the outage when the node that holds the port dies and
+/// another shares its machine.
 const TAKEN_MS: u64 = 100;
-/// The pause where the system refuses for another reason, in milliseconds.
+/// The retry interval after any other bind error.
 const REFUSED_MS: u64 = 5_000;
-/// The time between looks whether certificates have changed, in milliseconds.
-const LOOK_MS: u64 = 10_000;
-/// The same while one is missing, in milliseconds: most are made right after their Ingress.
-const MISSING_LOOK_MS: u64 = 1_000;
+/// The interval between checks for changed certificates.
+const POLL_MS: u64 = 10_000;
+/// The interval while a certificate is missing. Most are created right after their Ingress.
+const MISSING_POLL_MS: u64 = 1_000;
 
-/// What became of the node's ports, for its condition.
+/// The state of the node's Ingress ports, for its condition.
 #[derive(Default)]
 pub(super) struct Openings {
     state: Mutex<Option<Result<String, String>>>,
@@ -40,7 +41,7 @@ pub(super) struct Openings {
 }
 
 impl Openings {
-    /// Where clients come in, or why they do not; `None`: no Ingress asks for it.
+    /// The listening addresses, or the reason why the node is not listening. `None` if there is no Ingress.
     pub fn state(&self) -> Option<Result<String, String>> {
         self.state.lock().clone()
     }
@@ -55,9 +56,9 @@ impl Openings {
             return;
         }
         match &state {
-            Some(Ok(at)) => tracing::info!(at, "clients of Ingresses are served"),
-            Some(Err(why)) => tracing::warn!(why, "clients of Ingresses are not served by this node; trying again"),
-            None => tracing::info!("there is no Ingress to serve any more"),
+            Some(Ok(at)) => tracing::info!(at, "serving Ingress traffic"),
+            Some(Err(why)) => tracing::warn!(why, "cannot serve Ingress traffic on this node; retrying"),
+            None => tracing::info!("no Ingress is left to serve"),
         }
         self.changed.notify_one();
     }
@@ -86,7 +87,7 @@ impl Actor for IngressActor {
     }
 }
 
-/// Has the ports open while somebody needs them.
+/// Keeps the ports open while an Ingress needs them.
 async fn listen(proxy: &IngressProxy, openings: &Openings, ip: IpAddr, ports: [(Scheme, u16); 2]) {
     let mut needs = proxy.needs();
     loop {
@@ -100,7 +101,7 @@ async fn listen(proxy: &IngressProxy, openings: &Openings, ip: IpAddr, ports: [(
                     Err(error) => {
                         pause = Some(if error.kind() == io::ErrorKind::AddrInUse { TAKEN_MS } else { REFUSED_MS });
                         refused = Some(format!("port {port} of {ip}: {}", explain(&error)));
-                        // Whoever has the first gets the others: two nodes of one machine would else have one each.
+                        // Stop at the first failure, or two nodes on one machine could end up with one port each.
                         break;
                     }
                 }
@@ -126,37 +127,37 @@ async fn listen(proxy: &IngressProxy, openings: &Openings, ip: IpAddr, ports: [(
 
 fn explain(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::AddrInUse => "another program has it, or another node of this machine".to_owned(),
+        io::ErrorKind::AddrInUse => "in use by another program or by another node on this machine".to_owned(),
         io::ErrorKind::PermissionDenied => {
-            "this user may not have it; run as root, or choose others with --ingress-ports".to_owned()
+            "permission denied; run as root, or choose other ports with --ingress-ports".to_owned()
         }
         _ => error.to_string(),
     }
 }
 
-/// Keeps the proxy's certificates as the Secrets are.
+/// Keeps the proxy's certificates in sync with their Secrets.
 async fn certificates(proxy: &IngressProxy, control: &dyn ControlPlane) {
     let mut needs = proxy.needs();
-    // Those that the proxy has, by the version of their Secrets.
+    // The Secret version of each certificate that the proxy has.
     let mut known = BTreeMap::new();
     loop {
         let wanted = needs.borrow_and_update().clone();
         let complete = match fetch(control, proxy, &wanted, &mut known).await {
             Ok(complete) => complete,
             Err(error) => {
-                tracing::debug!(%error, "cannot ask for certificates of Ingresses");
+                tracing::debug!(%error, "cannot fetch Ingress certificates");
                 false
             }
         };
-        let pause = Duration::from_millis(if complete { LOOK_MS } else { MISSING_LOOK_MS });
+        let pause = Duration::from_millis(if complete { POLL_MS } else { MISSING_POLL_MS });
         let _ = timeout(pause, needs.changed()).await;
     }
 }
 
-/// What a Secret was when it was last looked at; `None`: it was not there.
+/// The version of each Secret at the last check. `None` if it did not exist.
 type Known = BTreeMap<SecretRef, Option<String>>;
 
-/// Whether there is a Secret for each name.
+/// Updates the certificates, and returns whether all Secrets exist.
 async fn fetch(
     control: &dyn ControlPlane,
     proxy: &IngressProxy,
@@ -186,13 +187,15 @@ async fn fetch(
         });
         match key {
             Some(Ok(key)) => proxy.set_certificate(secret.clone(), Some(key)),
-            // The one before may still be good.
-            Some(Err(error)) => tracing::warn!(namespace, name, %error, "a Secret is no certificate for an Ingress"),
+            // Keep the previous certificate, which may still be valid.
+            Some(Err(error)) => {
+                tracing::warn!(namespace, name, %error, "the Secret of an Ingress does not contain a valid certificate")
+            }
             None => {
                 tracing::warn!(
                     namespace,
                     name,
-                    "an Ingress names a Secret of type kubernetes.io/tls that is not there"
+                    "an Ingress names a Secret of type kubernetes.io/tls that does not exist"
                 );
                 proxy.set_certificate(secret.clone(), None);
             }

@@ -1,8 +1,8 @@
-//! From a pod's manifest to what the kernel is told: command, user, privileges, the sandbox.
+//! Translates a pod's manifest into runtime settings: command, user, privileges and sandbox.
 //!
-//! Pure; the rules are the kubelet's (`kuberuntime`). What cannot be had is refused here, with a reason, and never
-//! dropped, but for what has no meaning on this machine: labels of an SELinux that it does not have, and options of Windows. Called by `base`
-//! and by containers that are about to start.
+//! Pure; the rules are the kubelet's (`kuberuntime`). A setting that cannot be honored is rejected with a reason. Only
+//! settings that have no meaning on this machine are ignored: SELinux labels without SELinux, and Windows options.
+//! Called by `pod_setup` and before each container start.
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
@@ -18,17 +18,17 @@ use phalanx_runtime::{
     AppArmor, IdRange, Isolation, Mount, Privileges, RuntimeError, SandboxSpec, Seccomp, User, env_text, signal,
 };
 
-/// The type of a profile that is none.
+/// The profile type that disables confinement.
 const UNCONFINED: &str = "Unconfined";
 /// kubelet's `defaultTerminationMessagePath`.
 const TERMINATION_LOG: &str = "/dev/termination-log";
-/// Ids of one pod with a user namespace of its own (kubelet: 65,536 each).
+/// The number of IDs for a pod with its own user namespace, as in the kubelet.
 const USER_IDS: u32 = 65_536;
-/// The kernel takes no longer name for a host.
+/// The kernel's limit for a hostname.
 const HOSTNAME_BYTES_MAX: usize = 64;
-/// The kernel takes no more groups for ping.
+/// The kernel's limit for `ping_group_range`.
 const PING_GROUPS_MAX: u64 = 1 << 31;
-/// What the kernel shows there is no place for an image's volume.
+/// Kernel file systems, where an image's `VOLUME` is ignored.
 const SYSTEM_DIRS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// Kubernetes' safe sysctls (Pod Security Standards); all are confined to the pod's own namespaces.
 const SAFE_SYSCTLS: [&str; 12] = [
@@ -46,40 +46,40 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// What the node adds to the manifest.
+/// The node's inputs in addition to the manifest.
 pub(crate) struct Place<'a> {
     /// The node's part of the cgroup tree, relative to the root of each hierarchy.
     pub cgroup: &'a Path,
     pub sandbox: PathBuf,
     pub memory_capacity_bytes: i64,
-    /// Tells pods with a user namespace apart: no two of a node have the same.
+    /// Selects the ID range of a pod with a user namespace. Unique on the node.
     pub slot: u32,
-    /// How many groups there are for containers.
+    /// The number of group IDs available to containers.
     pub ids: u64,
-    /// Below it are the seccomp profiles of the kind `Localhost`.
+    /// The directory of `Localhost` seccomp profiles.
     pub seccomp: &'a Path,
     pub machine: Machine,
-    /// The cluster's.
+    /// The cluster domain.
     pub domain: &'a str,
 }
 
-/// What confines programs on this machine, beside what this node sets itself.
+/// The Linux security modules of this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Machine {
-    /// SELinux enforces its rules.
+    /// Whether SELinux is enforcing.
     pub selinux: bool,
     pub apparmor: bool,
-    /// This node may use that.
+    /// Whether the node runs as root, which AppArmor requires.
     pub root: bool,
 }
 
-/// Whether SELinux refuses anything, by the kernel's file that says so. In its permissive mode it only notes what it would refuse.
+/// Reads SELinux's `enforce` file. In permissive mode, SELinux only logs what it would deny.
 fn enforces(file: &Path) -> bool {
     file.exists() && !std::fs::read(file).is_ok_and(|mode| mode.starts_with(b"0"))
 }
 
 impl Machine {
-    pub(crate) fn look() -> Self {
+    pub(crate) fn detect() -> Self {
         let says_yes = |file: &str| std::fs::read(file).is_ok_and(|text| text.starts_with(b"Y"));
         Self {
             selinux: enforces(Path::new("/sys/fs/selinux/enforce")),
@@ -89,18 +89,19 @@ impl Machine {
         }
     }
 
-    /// Why no profile of AppArmor can be enforced here, if that is so. `isolates`: whether the pod's runtime confines anything.
+    /// Returns why AppArmor profiles cannot be enforced, or `None` if they can. `isolates` is whether the pod's runtime
+    /// isolates it.
     pub(crate) fn no_apparmor(self, isolates: bool) -> Option<&'static str> {
         match (self.apparmor, self.root, isolates) {
             (false, ..) => Some("AppArmor is not enabled on the host"),
             (true, false, _) => Some("this node does not run as root"),
-            (true, true, false) => Some("the pod's runtime confines nothing"),
+            (true, true, false) => Some("the pod's runtime does not isolate containers"),
             (true, true, true) => None,
         }
     }
 }
 
-/// The profile of AppArmor that a container asks for, or its pod for all of them.
+/// The AppArmor profile of a container, or else of its pod.
 fn apparmor_profile<'a>(
     shared: Option<&'a PodSecurityContext>,
     own: Option<&'a SecurityContext>,
@@ -108,7 +109,7 @@ fn apparmor_profile<'a>(
     own.and_then(|of| of.app_armor_profile.as_ref()).or(shared.and_then(|of| of.app_armor_profile.as_ref()))
 }
 
-/// Whether a pod can run on machines with AppArmor alone (kubelet's `isRequired`).
+/// Whether a pod requires AppArmor (the kubelet's `isRequired`).
 pub(crate) fn requires_apparmor(pod: &Pod) -> bool {
     let shared = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let asks = |of: &Container| {
@@ -117,7 +118,7 @@ pub(crate) fn requires_apparmor(pod: &Pod) -> bool {
     containers(pod).any(asks)
 }
 
-/// A sysctl as Kubernetes and the kernel's own documents name it, where it is written as a path (`net/ipv4/tcp_syncookies`).
+/// Converts a sysctl that is written as a path (`net/ipv4/tcp_syncookies`) to the dotted form.
 fn sysctl_name(written: &str) -> String {
     match written.find(['.', '/']).is_some_and(|at| written[at..].starts_with('/')) {
         true => written
@@ -136,7 +137,7 @@ fn sysctl_name(written: &str) -> String {
     }
 }
 
-/// The first sysctl of a pod that it may not set, and why (kubelet's `pkg/kubelet/sysctl`).
+/// Returns an error message for the pod's first forbidden sysctl (the kubelet's `pkg/kubelet/sysctl`).
 pub(crate) fn forbidden_sysctl(spec: &PodSpec) -> Option<String> {
     let mut asked = spec.security_context.iter().flat_map(|of| of.sysctls.iter().flatten());
     let refused = |name: String| {
@@ -152,11 +153,11 @@ pub(crate) fn forbidden_sysctl(spec: &PodSpec) -> Option<String> {
     asked.find_map(|of| refused(sysctl_name(&of.name)))
 }
 
-/// The name that a pod's programs find for their host: the machine's on its network, else the pod's own, with its domain if it wants that (`domain`:
-/// the cluster's).
+/// The pod's hostname: the machine's for a host-network pod, otherwise its own, fully qualified on request. `domain` is
+/// the cluster domain.
 ///
 /// # Errors
-/// [`RuntimeError::Config`]: it is too long with its domain.
+/// [`RuntimeError::Config`] if the fully qualified name is too long.
 pub(crate) fn host_name(pod: &Pod, domain: &str) -> Result<String, RuntimeError> {
     let (spec, name) = (pod.spec.as_ref(), hostname(pod));
     if spec.and_then(|spec| spec.host_network) == Some(true) {
@@ -171,12 +172,12 @@ pub(crate) fn host_name(pod: &Pod, domain: &str) -> Result<String, RuntimeError>
     match whole.len() <= HOSTNAME_BYTES_MAX {
         true => Ok(whole),
         false => Err(RuntimeError::Config(format!(
-            "setHostnameAsFQDN: {whole} is longer than the {HOSTNAME_BYTES_MAX} characters that a host's name may have"
+            "setHostnameAsFQDN: {whole} is longer than the {HOSTNAME_BYTES_MAX} characters that a hostname may have"
         ))),
     }
 }
 
-/// What the image says, under what the container says.
+/// The image's start settings, overridden by the container's.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Start {
     pub command: Vec<String>,
@@ -216,13 +217,13 @@ pub(crate) fn start(
     Start { command, args, env: all, working_dir }
 }
 
-/// The image's `STOPSIGNAL`. One that nobody knows is none.
+/// The image's `STOPSIGNAL`. An unknown signal is ignored.
 pub(crate) fn stop_signal(image: &ImageConfiguration) -> Option<i32> {
     signal::number(image.config().as_ref()?.stop_signal().as_deref()?)
 }
 
-/// Where a container gets a directory of its own, since its image says so (`VOLUME`). What the pod mounts there, or above, serves instead: what
-/// a program writes below a volume of its pod is to stay there.
+/// The image's `VOLUME` paths that need a directory of their own. A path at or below one of the pod's mounts needs
+/// none, because data written there must end up in the pod's volume.
 fn image_volumes(image: &ImageConfiguration, mounts: &[Mount]) -> Vec<PathBuf> {
     let named = image.config().as_ref().and_then(|config| config.volumes().as_ref()).into_iter().flatten();
     let path = |named: &String| Path::new("/").join(named).components().collect::<PathBuf>();
@@ -232,11 +233,11 @@ fn image_volumes(image: &ImageConfiguration, mounts: &[Mount]) -> Vec<PathBuf> {
             && !SYSTEM_DIRS.iter().any(|system| path.starts_with(system))
             && !mounts.iter().any(|mount| path.starts_with(&mount.destination))
     };
-    // In this order what lies deeper comes later.
+    // The sort order puts parents before their children.
     named.map(path).filter(usable).collect::<BTreeSet<PathBuf>>().into_iter().collect()
 }
 
-/// How a container is kept apart. `layers` and `mounts` are passed on.
+/// Builds a container's isolation settings. `layers` and `mounts` are passed through.
 pub(crate) fn isolation(
     pod: &Pod,
     container: &Container,
@@ -270,7 +271,7 @@ fn user(
     own: Option<&SecurityContext>,
 ) -> Result<User, RuntimeError> {
     let id = |value: Option<i64>, field: &str| {
-        let bad = |_| RuntimeError::Config(format!("{field} {} is no id", value.unwrap_or_default()));
+        let bad = |_| RuntimeError::Config(format!("{field} {} is not a valid ID", value.unwrap_or_default()));
         value.map(u32::try_from).transpose().map_err(bad)
     };
     let either = |own: Option<i64>, shared: Option<i64>| own.or(shared);
@@ -301,17 +302,20 @@ fn privileges(
     if !matches!(apparmor, AppArmor::Unsaid | AppArmor::Unconfined)
         && let Some(why) = place.machine.no_apparmor(true)
     {
-        // A static pod: others were refused before they began.
+        // Only a static pod gets here: admission rejects the others.
         return refused(&format!("Cannot enforce AppArmor: {why}"));
     }
     let selinux =
         own.and_then(|of| of.se_linux_options.as_ref()).or(shared.and_then(|of| of.se_linux_options.as_ref()));
-    // Most charts that name labels are for any machine: without SELinux they mean nothing. A level only keeps those apart who have labels, so alone
-    // it asks for no more than all other pods here go without.
+    // Most charts that set labels are meant for any machine, and without SELinux the labels have no effect. A level
+    // alone only separates labeled containers from each other, so ignoring it gives the pod the same confinement as all
+    // others here.
     let names_rules =
         selinux.is_some_and(|of| [&of.type_, &of.role, &of.user].into_iter().flatten().any(|word| !word.is_empty()));
     if names_rules && place.machine.selinux {
-        return refused("seLinuxOptions cannot be set: this machine has SELinux, and this node sets no labels");
+        return refused(
+            "seLinuxOptions cannot be set: this machine enforces SELinux, but this node does not support labels",
+        );
     }
     let profile = own.and_then(|of| of.seccomp_profile.as_ref()).or(shared.and_then(|of| of.seccomp_profile.as_ref()));
     let capabilities = own.and_then(|of| of.capabilities.as_ref());
@@ -327,7 +331,7 @@ fn privileges(
         read_only_root: own.and_then(|of| of.read_only_root_filesystem) == Some(true),
         unmasked_proc: own.and_then(|of| of.proc_mount.as_deref()) == Some("Unmasked"),
         seccomp: seccomp(profile, privileged, place.seccomp)?,
-        // From the pod's annotations, which may change while it runs.
+        // Set later from the pod's annotations, which may change while it runs.
         landlock: None,
         apparmor,
     })
@@ -343,8 +347,8 @@ fn apparmor(profile: Option<&AppArmorProfile>) -> Result<AppArmor, RuntimeError>
     }
 }
 
-/// Without a word about it a container gets the runtime's profile, as Docker's do and as a kubelet with `seccompDefault`. `profiles`: where those of
-/// this machine are.
+/// A container without a profile gets the runtime's default, as with Docker or a kubelet with `seccompDefault`.
+/// `profiles` is the directory of local profiles.
 fn seccomp(profile: Option<&SeccompProfile>, privileged: bool, profiles: &Path) -> Result<Seccomp, RuntimeError> {
     if privileged {
         return Ok(Seccomp::Unconfined);
@@ -365,23 +369,23 @@ fn seccomp(profile: Option<&SeccompProfile>, privileged: bool, profiles: &Path) 
     }
 }
 
-/// What the containers of a pod share.
+/// Builds the spec of a pod's sandbox.
 ///
 /// # Errors
-/// [`RuntimeError::Config`]: a sysctl that is not safe, a name that is too long.
+/// [`RuntimeError::Config`] for an unsafe sysctl or a hostname that is too long.
 pub(crate) fn sandbox(pod: &Pod, place: &Place<'_>) -> Result<SandboxSpec, RuntimeError> {
     let spec = pod.spec.clone().unwrap_or_default();
     let text = |of: &Option<String>| of.clone().unwrap_or_default();
     let uid = text(&pod.metadata.uid);
     let mut sysctls = BTreeMap::new();
     if spec.host_network != Some(true) {
-        // As Docker and containerd 2 have it: no container needs a privilege for port 80 or for ping.
+        // As in Docker and containerd 2, binding port 80 and ping need no privileges.
         sysctls.insert("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned());
         let last = place.ids.clamp(1, PING_GROUPS_MAX) - 1;
         sysctls.insert("net.ipv4.ping_group_range".to_owned(), format!("0 {last}"));
     }
     if let Some(why) = forbidden_sysctl(&spec) {
-        // A static pod: others were refused before they began.
+        // Only a static pod gets here: admission rejects the others.
         return Err(RuntimeError::Config(format!("forbidden sysctl: {why}")));
     }
     let asked = spec.security_context.iter().flat_map(|of| of.sysctls.iter().flatten());
@@ -574,8 +578,8 @@ mod tests {
         let user = Machine { root: false, ..all };
         assert_eq!(refused(apparmor, user), "Cannot enforce AppArmor: this node does not run as root");
         let labels = json!({"seLinuxOptions": {"type": "svirt_t", "level": "s0"}});
-        assert!(refused(labels, all).contains("this machine has SELinux"));
-        assert_eq!(refused(json!({"runAsUser": -1}), none), "runAsUser -1 is no id");
+        assert!(refused(labels, all).contains("this machine enforces SELinux"));
+        assert_eq!(refused(json!({"runAsUser": -1}), none), "runAsUser -1 is not a valid ID");
         for path in ["../x.json", "/etc/x.json", "a/../x.json"] {
             let profile = json!({"seccompProfile": {"type": "Localhost", "localhostProfile": path}});
             assert_eq!(refused(profile, none), format!("localhostProfile {path:?} must be relative and without '..'"));

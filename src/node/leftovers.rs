@@ -1,8 +1,8 @@
-//! What agents leave of their pods on this machine, and how it ends: containers and sandboxes outlive their agent, control groups and networks
-//! outlive even them.
+//! Cleans up what agents leave on the machine: containers and sandboxes outlive their agent, and cgroups and networks
+//! outlive those.
 //!
-//! Must never be called while the actors of the pods run: they would start anew what ends here. Called by `cluster`, before an agent's tree starts and
-//! after it has ended.
+//! Must never be called while Pod actors run, because they would restart what this stops. Called by `cluster` before
+//! the agent's tree starts and after it has stopped.
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,10 +17,11 @@ use phalanx_runtime::process::kill_node_processes;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::seconds;
 
-/// What is killed is gone within this time, unless it hangs in the kernel.
-pub(crate) const KILLED_WITHIN: Duration = Duration::from_secs(5);
+/// How long to wait for a killed process. Only one that is stuck in the kernel takes longer.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Ends every container of a node, SIGTERM, SIGKILL after its pod's own grace, at most `grace`, and takes back the sandboxes.
+/// Stops all containers of a node and removes the sandboxes. SIGKILL follows SIGTERM after the pod's grace period,
+/// capped at `grace`.
 pub(crate) async fn stop_containers(
     assignments: &Assignments,
     runtimes: &Runtimes,
@@ -35,16 +36,16 @@ pub(crate) async fn stop_containers(
             let last = layout.attempts(known.uid(), &container.name).into_iter().next_back();
             let Some(attempt) = last else { continue };
             let (runtime, dir) = (runtime.clone(), layout.attempt(known.uid(), &container.name, attempt));
-            // Nobody is left to fence it should the lease lapse meanwhile.
+            // No actor is left to fence the pod if the lease expires meanwhile.
             let own = seconds(own_grace(&known.pod)).max(AFTER_SIGNAL_MIN);
             let grace = if is_exclusive(&known.pod) { Duration::ZERO } else { grace.min(own) };
             stops.push(async move {
                 let Ok(Some(container)) = runtime.adopt(&dir).await else { return };
-                // Signals to a container that has ended are no errors; one that does not heed them is killed.
+                // Signaling an exited container is not an error, and one that ignores the signal is killed.
                 let _ = container.ask_to_end().await;
                 if tokio::time::timeout(grace, container.wait()).await.is_err() {
                     let _ = container.kill().await;
-                    let _ = tokio::time::timeout(KILLED_WITHIN, container.wait()).await;
+                    let _ = tokio::time::timeout(KILL_TIMEOUT, container.wait()).await;
                 }
             });
         }
@@ -57,7 +58,7 @@ pub(crate) async fn stop_containers(
             if let Some(plugins) = plugins {
                 let namespace = runtime.find_sandbox(&dir).await.and_then(|sandbox| sandbox.network_namespace);
                 if let Err(error) = plugins.detach(known.uid(), namespace.as_deref()).await {
-                    tracing::warn!(error = %in_one_line(&error), "a part of a pod's network is left");
+                    tracing::warn!(error = %in_one_line(&error), "cannot remove all of a pod's network");
                 }
             }
             if let Err(error) = runtime.remove_sandbox(&dir).await {
@@ -69,16 +70,17 @@ pub(crate) async fn stop_containers(
 }
 
 impl Agent {
-    /// Ends what still runs of pods that this agent runs in another way, as after a start with another `--runtime`: it would not be found, and the pods
-    /// would run twice. They get other addresses: none serves both ways.
-    pub(super) fn end_former_ways(&self) {
+    /// Kills what is left of pods whose runtime has changed, for example after a start with another `--runtime`. The
+    /// new runtime would not find their containers, so they would run twice. The pods get new addresses, because the
+    /// runtimes use different ranges.
+    pub(super) fn kill_pods_of_other_runtimes(&self) {
         for known in self.assignments.all() {
             let Some(isolates) = self.runtime_of(&known.pod).map(|runtime| runtime.isolates()) else { continue };
             let on_host = known.pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
             let was_isolated = match known.ip {
                 Some(ip) => !self.addresses.is_shared(ip),
                 None if on_host => self.layout.sandbox(known.uid()).exists(),
-                // Without an address nothing of it has begun.
+                // A pod without an address has not started anything.
                 None => continue,
             };
             if was_isolated == isolates {
@@ -94,30 +96,30 @@ impl Agent {
     }
 }
 
-/// What an agent notes in its directory: the control group that all of its own are in.
+/// The file in the agent's directory that records its parent cgroup.
 const CGROUP_BASE_FILE: &str = "cgroup";
 
-/// Has the agent with this directory make control groups below `base`, from now on.
+/// Makes the agent with this directory create its cgroups below `base` from now on.
 pub fn keep_cgroups_in(agent: &Path, base: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(agent)?;
     std::fs::write(agent.join(CGROUP_BASE_FILE), base.as_os_str().as_encoded_bytes())
 }
 
-/// Whether any agent with this directory has isolated its pods: each of those notes their control group.
+/// Whether an agent with this directory has ever isolated pods. Every such agent records its parent cgroup.
 pub fn has_isolated(agent: &Path) -> bool {
     agent.join(CGROUP_BASE_FILE).exists()
 }
 
-/// The part of the cgroup tree of the agent with this absolute directory, below the root of each hierarchy.
+/// The cgroup of the agent with this absolute directory, relative to the root of each hierarchy.
 pub fn cgroup_of(agent: &Path) -> PathBuf {
     let base = std::fs::read_to_string(agent.join(CGROUP_BASE_FILE)).unwrap_or_default();
-    // FNV-1a: the same in every version.
+    // FNV-1a, which is stable across versions.
     let hash = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let hash = agent.as_os_str().as_encoded_bytes().iter().fold(0xcbf2_9ce4_8422_2325, hash);
     Path::new(&base).join("phalanx").join(format!("{hash:016x}"))
 }
 
-/// Removes what the kernel keeps of an agent's isolated pods when all of their processes were killed. Blocks.
+/// Removes the kernel state of an agent's isolated pods, after all their processes were killed. Blocks.
 pub fn forget_pods(agent: &Path) {
     if let Ok(agent) = std::path::absolute(agent) {
         if let Some(added) = phalanx_runtime::added::runtime() {

@@ -1,4 +1,4 @@
-//! The agent: what runs on every machine that runs pods.
+//! The node agent, Phalanx's equivalent of the kubelet. It runs on every machine that runs pods.
 //!
 //! ```text
 //! agent (rest_for_one)
@@ -7,18 +7,18 @@
 //! │   └── <namespace>_<pod>        the pod: order of its containers, status, termination
 //! │       └── containers (one_for_one; restartPolicy is the restart type, CrashLoopBackOff its backoff)
 //! │           └── <container>      one run of a container: start, probes, hooks, end
-//! ├── node                         what this machine is and has
-//! ├── eviction                     which pods have to go when it runs short
+//! ├── node                         the Node's status and conditions
+//! ├── eviction                     evicts pods under resource pressure
 //! ├── volumes                      mounted ConfigMaps, Secrets and tokens, kept fresh
 //! ├── sync                         assignments from the control plane, and from disk before there is one
-//! ├── manifests                    static pods: what files on this machine say runs here
-//! ├── services                     what the node's network must know: service ports, names
+//! ├── manifests                    static pods from files on this machine
+//! ├── services                     Services, DNS and network policies for the node's network
 //! └── ingress                      the node's ports for Ingresses, and their certificates
 //! ```
-//! Data flows one way: assignments come in at `sync` and are kept on disk, Pod actors make them true, statuses and events
-//! leave through `reporter`. The agent must never stop a container because the control plane is silent, because an
-//! actor of its own failed, or because it ends itself: containers outlive it, and the next agent adopts them.
-//! Called by `cluster`, which implements [`ControlPlane`].
+//! Data flows one way: `sync` receives assignments and saves them, Pod actors realize them, and `reporter` sends
+//! statuses and events. The agent must never stop a container because the control plane is unreachable, because one of
+//! its actors failed, or because it exits: containers outlive it, and the next agent adopts them. Called by `cluster`,
+//! which implements [`ControlPlane`].
 // Allowed in one module, whose header says why: `volumes::quota::kernel`.
 #![deny(unsafe_code)]
 
@@ -33,7 +33,6 @@ pub mod env;
 mod env_files;
 pub mod eviction;
 mod grpc;
-mod grpc_health;
 mod halt;
 mod housekeeping;
 mod images;
@@ -113,7 +112,7 @@ use self::periodic::Rounds;
 use self::pod::Wake;
 use self::pod_leases::PodLeases;
 use self::report::{Recorder, StatusBoard};
-use self::streams::{Doors, PodDialer, PodRef, StreamError};
+use self::streams::{PodDialer, PodRef, RunningContainers, StreamError};
 use self::summary::{Disks, Summaries};
 use self::sync::own_grace;
 use self::usage::{Meter, NodeUsage, PastUsage};
@@ -129,7 +128,7 @@ use phalanx_runtime::shim::bound::LeaseFile;
 use phalanx_runtime::{Container, ExecRequest, Runtime, Runtimes, Session};
 use phalanx_sys::files::keep_private;
 
-/// Why an agent cannot be.
+/// Why an agent cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error("cannot use the agent's directory {dir}")]
@@ -138,8 +137,10 @@ pub enum AgentError {
     Domain(#[from] DomainError),
 }
 
-/// One agent: its parts, each with its job in a file of its own, and the tree of their actors. An actor gets the parts that it works with; those of
-/// pods, and `sync`, which makes them, get all. Holds no actor; outlives their restarts.
+/// A node's agent: the shared state of its components, and the definition of their supervision tree.
+///
+/// Each actor gets only the components that it uses; the Pod actors and `sync` get all of them. The agent holds no
+/// actor, and outlives their restarts.
 pub struct Agent {
     pub(crate) config: Arc<AgentConfig>,
     pub(crate) runtimes: Runtimes,
@@ -155,7 +156,7 @@ pub struct Agent {
     pub(crate) node: Arc<NodeInfo>,
     pub(crate) services: Arc<Services>,
     pub(crate) volumes: Arc<Volumes>,
-    pub(crate) doors: Arc<Doors>,
+    pub(crate) running_containers: Arc<RunningContainers>,
     pub(crate) halt: Halt,
     pub(crate) counts: Counts,
     pub(crate) leases: PodLeases,
@@ -166,8 +167,8 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Reads what an earlier agent of this directory left. Starts nothing. Called on the tokio runtime that is to carry the
-    /// connections to services.
+    /// Loads the state that an earlier agent left in the directory, without starting anything. Call it on the tokio
+    /// runtime that should carry Service connections.
     pub fn new(
         config: AgentConfig,
         runtimes: Runtimes,
@@ -176,22 +177,24 @@ impl Agent {
         let failed = |source| AgentError::Dir { dir: config.dir.clone(), source };
         let layout = Layout::new(std::path::absolute(&config.dir).map_err(failed)?);
         let assignments = Arc::new(Assignments::load(layout.clone()).map_err(failed)?);
-        // What containers say lies there, and this lock: who may open it could hold it, and exclusive containers would not end with their agent.
+        // The directory holds container logs and the lock. Another user who could open the lock could hold it, and then
+        // exclusive containers would not end with their agent.
         if let Err(error) = keep_private(layout.root()) {
-            tracing::warn!(dir = %layout.root().display(), %error, "others on this machine may be able to read what containers say");
+            tracing::warn!(dir = %layout.root().display(), %error, "cannot restrict access to the agent's directory; other users may be able to read container logs");
         }
         let lock = std::fs::File::create(layout.lock()).map_err(failed)?;
-        // Waits at most for a shim that is just looking whether it is held.
+        // This waits only while a shim tests the lock.
         lock.lock_shared().map_err(failed)?;
         let config = Arc::new(config);
         let mirrors = Arc::new(Mirrors::new(assignments.clone()));
-        let doors = Arc::new(Doors::new(assignments.clone(), mirrors.clone(), runtimes.clone()));
+        let running_containers =
+            Arc::new(RunningContainers::new(assignments.clone(), mirrors.clone(), runtimes.clone()));
         let own_images = config.isolated.as_ref().map(|isolated| isolated.images.clone());
         let images = Arc::new(Images::new(own_images, runtimes.clone()));
         let volumes = Arc::new(Volumes::new(layout.root().to_owned(), layout.volumes(), control.clone()));
         let summaries = Summaries {
             node: config.node.clone(),
-            meter: Meter::new(doors.clone(), mirrors.clone()),
+            meter: Meter::new(running_containers.clone(), mirrors.clone()),
             assignments: assignments.clone(),
             mirrors: mirrors.clone(),
             runtimes: runtimes.clone(),
@@ -227,17 +230,17 @@ impl Agent {
             assignments,
             mirrors,
             volumes,
-            doors,
+            running_containers,
             halt: Halt::default(),
             images,
             _lock: lock,
         }))
     }
 
-    /// The tree, to be started as a top-level supervisor `agent` or as somebody's child.
+    /// The agent's supervision tree, to start as the top-level supervisor `agent` or as a child.
     ///
-    /// `sync` comes after the pods: they exist before anybody assigns any. A failing reporter takes the pods' actors along, who
-    /// find their containers again and report anew.
+    /// `sync` starts after the pods' supervisor, so that it exists before any pod is assigned. If the reporter fails,
+    /// the Pod actors restart too, adopt their containers and report again.
     pub fn tree(self: &Arc<Self>) -> SupervisorSpec {
         let agent = self.clone();
         let rounds = Rounds {
@@ -245,7 +248,7 @@ impl Agent {
             device_claims: self.config.isolated.is_some().then(|| self.device_claims.clone()),
             device_plugins: self.device_plugins.clone(),
             images: self.images.clone(),
-            doors: self.doors.clone(),
+            running_containers: self.running_containers.clone(),
             recorder: self.recorder.clone(),
             past: self.summaries.meter.past.clone(),
             storage: self.config.isolated.is_some().then(|| self.volumes.drivers.clone()),
@@ -279,7 +282,7 @@ impl Agent {
                     volumes: self.volumes.clone(),
                     runtimes: self.runtimes.clone(),
                     images: self.images.clone(),
-                    doors: self.doors.clone(),
+                    running_containers: self.running_containers.clone(),
                     recorder: self.recorder.clone(),
                     pressures: self.node.pressures.clone(),
                 },
@@ -321,9 +324,9 @@ impl Agent {
     }
 }
 
-/// What `cluster` asks for.
+/// The interface for `cluster`.
 impl Agent {
-    /// What is known of the cluster's services.
+    /// The node's view of the cluster's Services.
     pub fn services(&self) -> &Services {
         &self.services
     }
@@ -333,46 +336,48 @@ impl Agent {
         self.config.host_ip
     }
 
-    /// The address by which the cluster knows the node: the same, or one that only the machine and its pods reach.
+    /// The node's published address: [`host_ip`](Self::host_ip), or an address that only the machine and its pods can
+    /// reach.
     pub fn node_ip(&self) -> IpAddr {
         self.config.node_ip()
     }
 
-    /// An event about this node, for people.
+    /// Records a warning event for this node.
     pub fn warn(&self, reason: &'static str, message: String) {
         self.recorder.node(EventType::Warning, reason, message);
     }
 
-    /// The tokens of pods may count no more, since another key signs them: has new ones fetched now, and not with the next look.
+    /// Fetches new tokens for all pods now. Call it when a change of the signing key may have invalidated them.
     pub fn renew_tokens(&self) {
-        self.volumes.want_look();
+        self.volumes.request_refresh();
     }
 
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// What its exclusive pods go by while the agent stands still. For whoever renews the lease.
+    /// The lease file that fences exclusive pods while the agent is stalled. The task that renews the node's lease
+    /// updates it.
     pub fn lease(&self) -> Arc<LeaseFile> {
         self.leases.node.clone()
     }
 
-    /// Whether pods that are fenced by the node's lease run here, or are to. For whoever renews the lease.
+    /// Whether any pod that is fenced by the node's lease is assigned here.
     pub fn exclusive(&self) -> watch::Receiver<bool> {
         self.assignments.exclusive()
     }
 
-    /// Where the node answers for names; `None` while that has not started.
+    /// The address of the node's DNS server, or `None` if it has not started.
     pub fn resolver(&self) -> Option<SocketAddr> {
         self.services.dns()
     }
 
-    /// Who enforces policies on its pods.
+    /// The filter that enforces NetworkPolicies on the node's pods.
     pub fn policies(&self) -> Option<&PolicyFilter> {
         self.config.policies.as_ref()
     }
 
-    /// The ports of the machine that are to lead to its isolated pods, each as if it were a service.
+    /// The host ports of the node's isolated pods, each represented as a Service port.
     pub fn host_ports(&self) -> Vec<ServicePort> {
         let isolated = |known: &Assignment| known.ip.filter(|ip| !ip.is_loopback());
         let pods = self.assignments.all().into_iter().filter_map(|known| Some((isolated(&known)?, known)));
@@ -380,43 +385,45 @@ impl Agent {
             .collect()
     }
 
-    /// How it connects to its pods.
+    /// How the agent connects to its pods.
     pub fn pod_reach(&self) -> &PodReach {
         &self.config.pod_reach
     }
 
-    /// What its isolated pods have, if it has any.
+    /// The image store and network of isolated pods, if the node supports them.
     pub fn isolated(&self) -> Option<Arc<Isolated>> {
         self.config.isolated.clone()
     }
 
-    /// Where the network namespace of an isolated pod can be opened, while it lives.
+    /// The path of an isolated pod's network namespace, while it exists.
     pub async fn network_namespace(&self, uid: &str) -> Option<PathBuf> {
         let known = self.assignments.find(uid)?;
         self.runtime_of(&known.pod)?.find_sandbox(&self.layout.sandbox(uid)).await?.network_namespace
     }
 
-    /// Takes back the networks that plugins made for pods of former agents of this directory. Before the tree starts.
+    /// Removes the networks that CNI plugins created for pods of earlier agents. Call it before the tree starts.
     pub async fn collect_networks(&self) {
         if let Some(plugins) = self.plugins() {
             plugins.collect(|uid| self.assignments.find(uid).is_some()).await;
         }
     }
 
-    /// Ends what former agents of this directory have left behind of isolated pods, beside those that live, and of pods that this one runs in another
-    /// way. Blocks; before the tree starts, or after it has ended.
+    /// Removes what earlier agents left of isolated pods that no longer exist, and of pods whose runtime has changed.
+    /// Blocks. Call it only while the tree is not running.
     pub fn remove_leftovers(&self) {
-        self.end_former_ways();
+        self.kill_pods_of_other_runtimes();
         if self.config.isolated.is_some() {
             let found = phalanx_runtime::oci::remove_leftovers(&self.cgroup(), &self.layout.containers());
             if !found.is_empty() {
-                tracing::info!(groups = found.len(), "removed what was left of pods");
+                tracing::info!(groups = found.len(), "removed leftover cgroups of pods");
             }
         }
     }
 
-    /// Ends every container of this node: SIGTERM, SIGKILL after its own grace, at most `grace`. For a machine that is switched off; the agent's
-    /// tree must have been stopped before, else it restarts them. The pods remain assigned, and run again at the next
+    /// Stops all containers of this node, for a machine that is being switched off. SIGKILL follows SIGTERM after the
+    /// pod's grace period, capped at `grace`.
+    ///
+    /// Stop the agent's tree first, or it restarts the containers. The pods stay assigned and run again at the next
     /// start.
     pub async fn stop_containers(&self, grace: Duration) {
         leftovers::stop_containers(&self.assignments, &self.runtimes, self.plugins(), grace).await;
@@ -425,21 +432,23 @@ impl Agent {
         if let Some(added) = phalanx_runtime::added::runtime() {
             added.kill_pods(&self.cgroup(), self.layout.root());
         }
-        // As after a power cut: they are asked for again.
+        // As after a power failure, the contents are fetched again at the next start.
         volumes::memory::forget(self.layout.root());
     }
 
-    /// Has all pods end side by side, each within its own grace, or at once: the node is about to stop with what it runs. They stay assigned,
-    /// and run again at the next start. Answers who has not ended yet; to be asked again until nobody is left.
+    /// Stops all pods in parallel, each within its grace period or at once, because the node is about to stop. They
+    /// stay assigned and run again at the next start.
+    ///
+    /// Returns the pods that are still running. Call it repeatedly until none is left.
     pub fn halt(&self, system: &System, at_once: bool) -> Vec<Ending> {
         self.node.begin_halt();
         self.halt.order(at_once);
         let mut left = BTreeSet::new();
         let runs = |container: &Arc<dyn Container>| container.wait().now_or_never().is_none();
-        let running = self.doors.running().into_iter().filter(|(_, container)| runs(container));
+        let running = self.running_containers.running().into_iter().filter(|(_, container)| runs(container));
         let running: BTreeSet<String> = running.map(|((uid, _), _)| uid).collect();
         for known in self.assignments.all() {
-            // A full mailbox holds a Wake already, and an actor that begins looks by itself.
+            // A full mailbox already holds a `Wake`, and an actor that is starting checks by itself.
             let _ = system.named::<PodActor>(&format!("agent/pods/{}", known.key())).tell(Wake);
             if running.contains(known.uid()) {
                 let grace_seconds = if at_once { 0 } else { own_grace(&known.pod) };
@@ -450,28 +459,30 @@ impl Agent {
         left.into_iter().collect()
     }
 
-    /// Waits until it is on disk how the pods have ended that were to [`halt`](Self::halt), if they were, but not for long. To be called before the
-    /// agent's tree is stopped.
+    /// After a [`halt`](Self::halt), waits briefly until the pods' final statuses are on disk. Call it before stopping
+    /// the agent's tree.
     pub async fn halted(&self, system: &System) {
         if self.halt.is_ordered() {
             halt::kept(system, &self.assignments).await;
         }
     }
 
-    /// Waits until the control plane knows it, too, which would else take them for lost with their node. That may be never: whoever asks gives up.
+    /// Waits until the control plane has the final statuses too; otherwise it would consider the pods lost with their
+    /// node. This may never finish, so apply a timeout.
     pub async fn halt_told(&self, system: &System) {
         self.halted(system).await;
         self.board.delivered().await;
     }
 
-    /// Kills the containers of a pod, or one of them, as a crash would: what follows is its restart policy's business. Returns their names.
+    /// Kills one or all containers of a pod to simulate a crash, and returns their names. The restart policy decides
+    /// what follows.
     pub async fn crash(&self, namespace: &str, pod: &str, container: Option<&str>) -> Vec<String> {
         let all = self.assignments.all();
         let Some(known) = all.iter().find(|known| known.namespace() == namespace && known.name() == pod) else {
             return Vec::new();
         };
         let mut killed = Vec::new();
-        for ((uid, name), running) in self.doors.running() {
+        for ((uid, name), running) in self.running_containers.running() {
             let is_meant = uid == known.uid() && container.is_none_or(|wanted| wanted == name);
             if is_meant && running.kill().await.is_ok() {
                 killed.push(name);
@@ -480,27 +491,27 @@ impl Agent {
         killed
     }
 
-    /// Ends all pods in order. Returns how many there were, and how many of them still ran when their time was over.
+    /// Stops all pods in order. Returns the number of pods, and how many were still running at the deadline.
     pub async fn shut_down(&self, system: &System, grace: ShutdownGrace) -> (usize, usize) {
         shutdown::shut_down(system, grace, &self.node, &self.assignments, &self.board, &*self.control).await
     }
 
-    /// Removes images that nobody needs: where the disk is too full, or, with `all`, each of them.
+    /// Removes unused images: all of them with `all`, otherwise only while the disk is too full.
     pub async fn collect_images(&self, all: bool) {
         self.images.collect(all).await;
     }
 
-    /// What the node uses now. Takes half a second where nobody has asked within the last minute.
+    /// The node's current resource usage. Takes half a second if it was not requested in the last minute.
     pub async fn usage(&self) -> NodeUsage {
         self.summaries.meter.usage().await
     }
 
-    /// What the machine used within the last hour.
+    /// The machine's resource usage in the last hour.
     pub fn past_usage(&self) -> Vec<PastUsage> {
         self.summaries.meter.past.all()
     }
 
-    /// The same in the form of a kubelet's `Summary`. Takes a second or two at most.
+    /// The current usage in the format of the kubelet's `Summary`. Takes at most about two seconds.
     pub async fn summary(&self) -> Value {
         self.summaries.summary().await
     }
@@ -515,30 +526,31 @@ impl Agent {
         logs::open_logs(&self.assignments, namespace, pod, request)
     }
 
-    /// Runs a command in a container. It lives as long as the session.
+    /// Runs a command in a container. The command ends with the session.
     pub async fn open_exec(&self, pod: &PodRef, name: &str, request: ExecRequest) -> Result<Session, StreamError> {
-        self.doors.open_exec(pod, name, request).await
+        self.running_containers.open_exec(pod, name, request).await
     }
 
     /// Connects to the main process of a container.
     pub async fn attach(&self, pod: &PodRef, name: &str) -> Result<Session, StreamError> {
-        self.doors.attach(pod, name).await
+        self.running_containers.attach(pod, name).await
     }
 
     /// Connects to a port of a pod.
     pub async fn dial(&self, pod: &PodRef, port: u16) -> Result<TcpStream, StreamError> {
-        self.doors.dial(pod, port).await
+        self.running_containers.dial(pod, port).await
     }
 
-    /// How ports of isolated pods are reached from inside of their network; else they are at the pod's address. The first that is set stays.
+    /// Sets how to connect to a port from inside an isolated pod's network namespace. Without it, the pod's address is
+    /// used. Only the first call has an effect.
     pub fn dial_pods_with(&self, dialer: PodDialer) {
-        self.doors.dial_pods_with(dialer);
+        self.running_containers.dial_pods_with(dialer);
     }
 }
 
-/// What the actors of pods ask for, beside the parts themselves.
+/// Helpers for the Pod and Container actors.
 impl Agent {
-    /// What runs a pod, if this node has it.
+    /// The runtime of a pod, if this node has it.
     pub(crate) fn runtime_of(&self, pod: &Pod) -> Option<Arc<dyn Runtime>> {
         self.assignments.runtime_of(&self.runtimes, pod)
     }
@@ -580,19 +592,19 @@ impl Agent {
         housekeeping::remove_content(of, &self.layout, &self.volumes);
     }
 
-    /// The node's own part of the cgroup tree, relative to the root of each hierarchy. Other nodes of the machine, of this cluster
-    /// or another, may have the same name, and none of them the same directory.
+    /// The node's cgroup, relative to the root of each hierarchy. It is derived from the directory, because other nodes
+    /// on the machine may have the same name.
     pub(crate) fn cgroup(&self) -> PathBuf {
         cgroup_of(self.layout.root())
     }
 }
 
-/// An actor that keeps nothing of its own: each incarnation begins with the same parts.
+/// The child spec of a stateless actor: each incarnation starts as a clone of `actor`.
 fn child<A: Actor + Clone + Send + Sync>(id: &str, actor: A) -> ChildSpec {
     ChildSpec::actor(id, move || actor.clone()).backoff(Backoff::default())
 }
 
-/// The pauses between tries of something that concerns another machine.
+/// The backoff between retries of a remote call.
 #[derive(Debug, Default)]
 pub(crate) struct Retry {
     tries: u32,

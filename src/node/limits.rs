@@ -1,6 +1,6 @@
-//! What containers and whole pods may use, and how much they weigh against others: from their manifest to the kernel's numbers.
+//! Converts the resource requests and limits of containers and pods to cgroup settings and OOM scores.
 //!
-//! Pure; the rules are the kubelet's (`cm/helpers_linux`, `qos/policy`, KEP-2837). Called for what is about to start, and for what is resized.
+//! Pure; the rules are the kubelet's (`cm/helpers_linux`, `qos/policy`, KEP-2837). Used at start and on resize.
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -10,14 +10,15 @@ use phalanx_pods::pod_level;
 use phalanx_pods::requests::{milli, whole};
 use phalanx_runtime::Resources;
 
-/// kubelet: what a container weighs that asks for no CPU.
+/// The kubelet's CPU shares for a container without a CPU request.
 const CPU_SHARES_MIN: u64 = 2;
-/// kubelet: the shortest CPU time in a period of 100 ms.
+/// The kubelet's minimum CPU quota per 100 ms period.
 const CPU_QUOTA_US_MIN: i64 = 1_000;
-/// Processes and threads of one pod (OpenShift's default; kubelet has none): a fork bomb must not take the node along.
+/// The limit of processes and threads per pod, so that a fork bomb cannot take down the node. This is OpenShift's
+/// default; the kubelet has none.
 const POD_PIDS_MAX: u64 = 4_096;
 
-/// CPU in thousandths and memory in bytes; `None` where nothing is said.
+/// Requests and limits: CPU in millicores and memory in bytes. `None` if unset.
 #[derive(Clone, Copy, Default)]
 struct Asked {
     cpu_request: Option<i64>,
@@ -47,7 +48,7 @@ impl Asked {
         }
     }
 
-    /// What the pod has as a whole.
+    /// The pod-level resources.
     fn shared(spec: &PodSpec) -> Self {
         let (requests, limits) = (pod_level::requests(spec), pod_level::limits(spec));
         Self {
@@ -58,14 +59,14 @@ impl Asked {
         }
     }
 
-    /// What the runtime takes for itself: it makes each limit larger and is none by itself.
+    /// The runtime's overhead. It increases existing limits but does not create one.
     fn of_overhead(overhead: &BTreeMap<String, Quantity>) -> Self {
         let cpu = Some(overhead.get("cpu").map_or(0, milli));
         let memory = Some(overhead.get("memory").map_or(0, whole));
         Self { cpu_request: cpu, cpu_limit: cpu, memory_request: memory, memory_limit: memory }
     }
 
-    /// Both together: of the requests what is said, and a limit only where both have one.
+    /// Combines two sets with `both`. A request is kept if either has it; a limit only if both have one.
     fn with(self, other: Self, both: fn(i64, i64) -> i64) -> Self {
         let request = |a: Option<i64>, b: Option<i64>| Some(both(a.unwrap_or(0), b.unwrap_or(0)));
         let limit = |a: Option<i64>, b: Option<i64>| Some(both(a?, b?));
@@ -81,7 +82,7 @@ impl Asked {
         self.with(other, i64::saturating_add)
     }
 
-    /// This, and the other where this says nothing.
+    /// Fills unset values from `other`.
     fn or(self, other: Self) -> Self {
         Self {
             cpu_request: self.cpu_request.or(other.cpu_request),
@@ -107,7 +108,8 @@ pub(crate) fn qos(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.qos_class.as_deref()).unwrap_or("BestEffort")
 }
 
-/// The limits of one container. Where it has none, it has the pod's: programs look at their own group to see how much there is.
+/// The limits of one container. An unset limit falls back to the pod's, because programs read their own cgroup to size
+/// themselves.
 pub(crate) fn container_resources(pod: &Pod, container: &Container, memory_capacity_bytes: i64) -> Resources {
     let (own, shared) = (Asked::of(container), pod.spec.as_ref().map(Asked::shared).unwrap_or_default());
     let limit = Asked { cpu_request: shared.cpu_limit, memory_request: None, ..shared };
@@ -117,7 +119,7 @@ pub(crate) fn container_resources(pod: &Pod, container: &Container, memory_capac
     }
 }
 
-/// kubelet's `GetContainerOOMScoreAdjust`: who uses more than it asked for goes first.
+/// The kubelet's `GetContainerOOMScoreAdjust`: a container that exceeds its request is killed first.
 fn oom_score_adj(pod: &Pod, container: &Container, memory_request: Option<i64>, capacity: i64) -> i32 {
     let spec = pod.spec.as_ref();
     match qos(pod) {
@@ -138,7 +140,7 @@ fn sidecars(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.init_containers.iter().flatten().filter(|init| init.restart_policy.as_deref() == Some("Always"))
 }
 
-/// Of the memory that is asked for the pod as a whole, each container's part of what none claims for itself.
+/// Each container's share of the pod-level memory request that no container requests itself.
 fn unclaimed_share(spec: &PodSpec) -> i64 {
     let Some(shared) = Asked::shared(spec).memory_request else { return 0 };
     let all: Vec<i64> =
@@ -147,13 +149,14 @@ fn unclaimed_share(spec: &PodSpec) -> i64 {
     shared.saturating_sub(claimed).max(0) / i64::try_from(all.len().max(1)).unwrap_or(i64::MAX)
 }
 
-/// A sidecar goes no sooner than the containers that it serves: it counts for what the most modest of them asks for.
+/// The smallest request among the containers that a sidecar serves. It ensures that the sidecar is not killed before
+/// them.
 fn least_request(spec: &PodSpec, container: &Container) -> Option<i64> {
     sidecars(spec).find(|sidecar| sidecar.name == container.name)?;
     spec.containers.iter().map(|of| Asked::of(of).memory_request.unwrap_or(0)).min()
 }
 
-/// The limits of a pod as a whole: what it says itself, or else what its containers may have, whichever of them run together.
+/// The limits of a whole pod: its pod-level resources, or else the maximum that its containers can use at one time.
 pub(crate) fn pod_resources(spec: &PodSpec) -> Resources {
     let mut together = spec.containers.iter().map(Asked::of).reduce(Asked::plus).unwrap_or_default();
     let (mut beside, mut beginning): (Option<Asked>, Option<Asked>) = (None, None);
@@ -247,7 +250,7 @@ mod tests {
         let (a, b) = (of(&pod, 0), of(&pod, 1));
         assert_eq!((a.cpu_shares, a.cpu_quota_us, a.memory_limit_bytes), (Some(1_024), Some(400_000), Some(150 << 20)));
         assert_eq!((b.cpu_shares, b.cpu_quota_us, b.memory_limit_bytes), (Some(4_096), Some(400_000), Some(500 << 20)));
-        // 100 of 300 MiB are claimed: each has a half of the rest beside its own.
+        // 100 of 300 MiB are requested, so each container gets half of the rest on top of its own request.
         assert_eq!((a.oom_score_adj, b.oom_score_adj), (800, 900));
     }
 

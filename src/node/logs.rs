@@ -1,8 +1,9 @@
-//! Reads a container's log back: `kubectl logs`, with `-f`, `--previous`, `--tail`, `--since`, `--timestamps`, `--limit-bytes`.
+//! Reads a container's log for `kubectl logs`, with `-f`, `--previous`, `--tail`, `--since`, `--timestamps` and
+//! `--limit-bytes`.
 //!
-//! It reads files only (the log in CRI format with its rotated predecessors, and the pod's last status), so it works while
-//! the agent restarts, and never touches a container. Which run is meant is the kubelet's choice: the one of the state, or
-//! of the last state for `--previous`. Following ends when that run has ended.
+//! Reads only files (the CRI-format log, its rotated predecessors, and the pod's last status), so it works while the
+//! agent restarts and never touches a container. Like the kubelet, it selects the run from the container's `state`, or
+//! from `lastState` for `--previous`. Following stops when that run ends.
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,18 +19,18 @@ use tokio::sync::mpsc;
 use super::disk::{Assignments, Layout, containers};
 use phalanx_runtime::container_log::{self, rotated};
 
-/// How often a follower looks for more.
+/// The polling interval when following a log.
 const FOLLOW_MS: u64 = 50;
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Chunks that a slow reader may leave waiting; then the log is read no further.
+/// The number of chunks buffered for a slow client before reading pauses.
 const CHUNKS_WAITING: usize = 4;
 /// A record longer than this is broken and skipped.
 const RECORD_BYTES_MAX: usize = 64 * 1024;
 
-/// What `PodLogOptions` asks for.
+/// The options of `PodLogOptions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogRequest {
-    /// May be left out where the pod has one container.
+    /// Optional if the pod has only one container.
     pub container: Option<String>,
     pub follow: bool,
     pub previous: bool,
@@ -40,7 +41,7 @@ pub struct LogRequest {
     pub limit_bytes: Option<u64>,
 }
 
-/// Why there is no log; in Kubernetes' words.
+/// Why a log cannot be read. The messages are Kubernetes'.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error("pod {namespace}/{pod} is not on this node")]
@@ -148,7 +149,7 @@ impl Run {
 }
 
 enum Stop {
-    /// All that was asked for was sent, or nobody listens any more.
+    /// Everything requested was sent, or the client disconnected.
     Done,
     Failed(io::Error),
 }
@@ -162,13 +163,13 @@ impl From<io::Error> for Stop {
 struct Output {
     to: mpsc::Sender<io::Result<Bytes>>,
     request: LogRequest,
-    /// Begun records.
+    /// The bytes of an incomplete record.
     pending: BytesMut,
     /// The last record sent was a partial one.
     begun: bool,
     /// Bytes that may still be sent.
     left: Option<u64>,
-    /// Records of the tail that are still to come: what is written while it is read is no part of it.
+    /// The number of tail records still to send. Records written during the read are not part of the tail.
     tail: Option<u64>,
 }
 
@@ -178,7 +179,7 @@ impl Output {
         Self { to, request, pending: BytesMut::new(), begun: false, left, tail }
     }
 
-    /// Takes in bytes of the log, in order; sends what they complete.
+    /// Consumes the next bytes of the log and sends the records that they complete.
     async fn take(&mut self, bytes: &[u8]) -> Result<(), Stop> {
         self.pending.extend_from_slice(bytes);
         let mut text = BytesMut::new();
@@ -239,7 +240,7 @@ async fn read(log: &Path, run: &Run, out: &mut Output) -> Result<(), Stop> {
     };
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        // Looked at before the last read: what was written before the end is read after it.
+        // Check before the last read, so that everything written before the exit is read.
         let over = !out.request.follow || run.is_over().await;
         let Some((number, mut file)) = open_from(log, next).await? else {
             if over {
@@ -254,7 +255,7 @@ async fn read(log: &Path, run: &Run, out: &mut Output) -> Result<(), Stop> {
         (next, skip) = (number + 1, 0);
         loop {
             let over = !out.request.follow || run.is_over().await;
-            // Whoever writes has another one.
+            // Whether the writer has moved on to a newer file.
             let full = files(log).iter().any(|(of, path)| *of > number && path.exists());
             let mut any = false;
             loop {
@@ -281,7 +282,7 @@ async fn read(log: &Path, run: &Run, out: &mut Output) -> Result<(), Stop> {
     }
 }
 
-/// The files of a log by the numbers that they have, or that the one in use will get.
+/// A log's files with their rotation numbers. The current file has the number that it will get.
 fn files(log: &Path) -> Vec<(u64, PathBuf)> {
     let mut files = rotated(log);
     let newest = files.last().map_or(0, |(number, _)| *number);
@@ -289,14 +290,14 @@ fn files(log: &Path) -> Vec<(u64, PathBuf)> {
     files
 }
 
-/// Opens the first file of a log from this number on that there is.
+/// Opens the log's first existing file whose number is at least `number`.
 async fn open_from(log: &Path, number: u64) -> io::Result<Option<(u64, File)>> {
     let log = log.to_owned();
     let opened = tokio::task::spawn_blocking(move || {
         loop {
             let Some((found, path)) = files(&log).into_iter().find(|(of, _)| *of >= number) else { return Ok(None) };
             match container_log::open(&path) {
-                // Rotated at this moment, and so perhaps the next one.
+                // Check for a concurrent rotation, which would make this the next file.
                 Ok(_) if path == log && files(&log).last().is_none_or(|(of, _)| *of != found) => {}
                 Ok(file) => return Ok(Some((found, File::from_std(file)))),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -327,7 +328,7 @@ async fn tail(log: &Path, lines: u64) -> io::Result<(u64, u64)> {
     Ok(start)
 }
 
-/// Where the last `lines` lines of a file begin, and how many it has of them.
+/// Returns the offset of a file's last `lines` lines, and how many of them it contains.
 async fn last_lines(file: &mut File, lines: u64) -> io::Result<(u64, u64)> {
     let mut end = file.metadata().await?.len();
     let mut found = 0;

@@ -1,4 +1,4 @@
-//! What is counted of a node's containers, under a kubelet's names.
+//! Container and pod metrics, under the kubelet's metric names.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use super::container::Part;
 const STARTED: &str = "kubelet_started_containers_total";
 const ERRORS: &str = "kubelet_started_containers_errors_total";
 const RESTARTED: &str = "phalanx_container_restarts_total";
-/// Dashboards find a kubelet by the first of them.
+/// Dashboards discover kubelets by this metric.
 const OPERATIONS: &str = "kubelet_runtime_operations_total";
 const OPERATION_ERRORS: &str = "kubelet_runtime_operations_errors_total";
 const OPERATION_DURATION: &str = "kubelet_runtime_operations_duration_seconds";
 const POD_START_DURATION: &str = "kubelet_pod_start_duration_seconds";
 
-/// What is asked of runtimes, of one type.
+/// The metrics of one type of runtime operation.
 pub(crate) struct Operation {
     count: Counter,
     errors: Counter,
@@ -26,7 +26,7 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    /// By a kubelet's name for it.
+    /// `name` is the kubelet's name for the operation type.
     fn of(name: &'static str) -> Self {
         Self {
             count: metrics::counter!(OPERATIONS, "operation_type" => name),
@@ -35,7 +35,7 @@ impl Operation {
         }
     }
 
-    /// One has ended.
+    /// Records a finished operation.
     pub(crate) fn ended(&self, took: Duration, is_done: bool) {
         self.count.increment(1);
         self.errors.increment(u64::from(!is_done));
@@ -43,9 +43,9 @@ impl Operation {
     }
 }
 
-/// What happens to containers while the agent lives.
+/// The counters and histograms of the agent's containers and pods.
 pub(crate) struct Counts {
-    /// Each with its errors.
+    /// Started containers, and start errors.
     main: [Counter; 2],
     init: [Counter; 2],
     ephemeral: [Counter; 2],
@@ -53,22 +53,22 @@ pub(crate) struct Counts {
     pub(crate) run_sandbox: Operation,
     pub(crate) pull_image: Operation,
     pub(crate) start_container: Operation,
-    /// From when the node has heard of a pod until it runs.
+    /// The time from the node first seeing a pod until it runs.
     pub(crate) pod_started: Histogram,
 }
 
 impl Counts {
-    pub(crate) fn of(figures: &Metrics) -> Self {
+    pub(crate) fn of(registry: &Metrics) -> Self {
         let of_type =
             |name: &'static str| [STARTED, ERRORS].map(|counted| metrics::counter!(counted, "container_type" => name));
-        figures.record(|| {
+        registry.record(|| {
             metrics::describe_counter!(STARTED, "Containers that were started");
             metrics::describe_counter!(ERRORS, "Containers whose program could not be started");
-            metrics::describe_counter!(RESTARTED, "Those among the started ones that had run before");
-            metrics::describe_counter!(OPERATIONS, "What was asked of runtimes");
-            metrics::describe_counter!(OPERATION_ERRORS, "What of that failed");
-            metrics::describe_histogram!(OPERATION_DURATION, "How long it took");
-            metrics::describe_histogram!(POD_START_DURATION, "Until pods ran, from when their node had heard of them");
+            metrics::describe_counter!(RESTARTED, "Containers that were restarted");
+            metrics::describe_counter!(OPERATIONS, "Runtime operations");
+            metrics::describe_counter!(OPERATION_ERRORS, "Runtime operations that failed");
+            metrics::describe_histogram!(OPERATION_DURATION, "Duration of runtime operations");
+            metrics::describe_histogram!(POD_START_DURATION, "Time from a node first seeing a pod until the pod runs");
             Self {
                 main: of_type("container"),
                 init: of_type("init_container"),
@@ -90,7 +90,7 @@ impl Counts {
         }
     }
 
-    /// A container runs, for the first time with the number 0.
+    /// Records a container start. `attempt` is 0 for the first run.
     pub(crate) fn started(&self, part: Part, attempt: u32) {
         self.of_part(part)[0].increment(1);
         if attempt > 0 {
@@ -98,24 +98,24 @@ impl Counts {
         }
     }
 
-    /// Its program cannot be started.
+    /// Records that a container's program could not be started.
     pub(crate) fn failed(&self, part: Part) {
         self.of_part(part)[1].increment(1);
     }
 }
 
 impl Agent {
-    /// Records what runs now with the recorder of the `metrics` crate; call it as often as that is read.
+    /// Records the current gauges with the `metrics` crate. Call it before each scrape.
     pub fn record_metrics(&self) {
-        let running: Vec<String> = self.doors.running().into_iter().map(|((uid, _), _)| uid).collect();
+        let running: Vec<String> = self.running_containers.running().into_iter().map(|((uid, _), _)| uid).collect();
         let node = self.config.node.clone();
         metrics::gauge!(description: "Always 1; its label is the node's name", "kubelet_node_name", "node" => node)
             .set(1.0);
-        metrics::gauge!(description: "Pods that the node is to run", "kubelet_desired_pods")
+        metrics::gauge!(description: "Pods that are assigned to the node", "kubelet_desired_pods")
             .set(self.assignments.all().len() as f64);
-        metrics::gauge!(description: "Containers that run", "kubelet_running_containers", "container_state" => "running")
+        metrics::gauge!(description: "Running containers", "kubelet_running_containers", "container_state" => "running")
             .set(running.len() as f64);
-        metrics::gauge!(description: "Pods of which a container runs", "kubelet_running_pods")
+        metrics::gauge!(description: "Pods with a running container", "kubelet_running_pods")
             .set(running.into_iter().collect::<BTreeSet<String>>().len() as f64);
     }
 }
@@ -126,8 +126,8 @@ mod tests {
 
     #[test]
     fn starts_are_counted_by_what_a_container_is_to_its_pod() {
-        let figures = Metrics::default();
-        let counts = Counts::of(&figures);
+        let registry = Metrics::default();
+        let counts = Counts::of(&registry);
         counts.started(Part::Main, 0);
         counts.started(Part::Main, 1);
         counts.started(Part::Sidecar, 0);
@@ -144,7 +144,7 @@ mod tests {
             r#"kubelet_started_containers_errors_total{container_type="ephemeral_container"} 1"#,
             "phalanx_container_restarts_total 1",
         ] {
-            assert!(figures.says(line), "{line}\n{}", figures.text());
+            assert!(registry.says(line), "{line}\n{}", registry.text());
         }
     }
 }

@@ -1,7 +1,7 @@
-//! What this machine is and has, as a Node object, and the actor that keeps its conditions fresh.
+//! Describes this machine as a Node object, and contains the actor that keeps its status up to date.
 //!
-//! Everything is read from the system and said as it is; what cannot be known is left out. Whether the node lives is
-//! not decided here: that is the lease's, in `leases`.
+//! All values are read from the system, and unknown ones are omitted. Node liveness is decided elsewhere, by the lease
+//! in `phalanx_failover`.
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
@@ -42,13 +42,13 @@ use phalanx_pods::needs::Need;
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::oci::Feature;
 
-/// The Kubernetes version whose behaviour this agent has, and whose agent it is.
+/// The reported kubelet version: the Kubernetes version that the agent implements, and the Phalanx version.
 pub const KUBELET_VERSION: &str = concat!("v1.36.0+phalanx", ".", env!("CARGO_PKG_VERSION"));
-/// How often conditions are looked at; reported when they changed, and every [`HEARTBEAT_MS`] at least.
-const LOOK_MS: u64 = 10_000;
+/// The interval between status checks. The status is reported when it changes, and at least every [`HEARTBEAT_MS`].
+const POLL_MS: u64 = 10_000;
 /// kubelet's `nodeStatusReportFrequency`.
 const HEARTBEAT_MS: u64 = 300_000;
-/// More than `/proc/meminfo` has; should it grow, it is read in two pieces.
+/// A buffer size above that of `/proc/meminfo`. A larger file takes a second read.
 const MEMINFO_BYTES: usize = 4_096;
 
 fn first_line(path: &str) -> String {
@@ -60,14 +60,16 @@ pub(super) fn meminfo_bytes(field: &str) -> Option<u64> {
     bytes_in(&meminfo()?, field)
 }
 
-/// All of `/proc/meminfo`, for who wants several fields. It says that it is empty, and without room for all of it would be read in many small pieces.
+/// Reads all of `/proc/meminfo`. The file reports a size of zero, so without preallocation it would be read in many
+/// small pieces.
 pub(super) fn meminfo() -> Option<String> {
     let mut text = String::with_capacity(MEMINFO_BYTES);
     File::open("/proc/meminfo").ok()?.read_to_string(&mut text).ok()?;
     Some(text)
 }
 
-/// A field of it. Read here: `procfs` refuses all of them where one is missing that it knows, as on kernels of sandboxes.
+/// Parses one field. `procfs` is not used because it fails if any field that it knows is missing, as on sandbox
+/// kernels.
 pub(super) fn bytes_in(meminfo: &str, field: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
@@ -79,7 +81,7 @@ fn os_image() -> String {
     name.map_or_else(|| std::env::consts::OS.to_owned(), |name| name.trim_matches('"').to_owned())
 }
 
-/// As Go names it, which is how Kubernetes does.
+/// The operating system under Go's name, which Kubernetes uses.
 fn operating_system() -> &'static str {
     match std::env::consts::OS {
         "macos" => "darwin",
@@ -87,22 +89,22 @@ fn operating_system() -> &'static str {
     }
 }
 
-/// What this node is, and what it says of itself.
+/// The node's properties and reported state.
 pub(crate) struct NodeInfo {
     config: Arc<AgentConfig>,
     runtimes: Runtimes,
     images: Arc<Images>,
     devices: Arc<Plugins>,
     storage: Arc<Drivers>,
-    /// On the disk that pods use.
+    /// A path on the disk that pods use.
     disk: PathBuf,
-    /// What the machine is short of, as the actor `eviction` saw it last, or not long before.
+    /// The current and recent pressures, from the `eviction` actor.
     pub(super) pressures: watch::Sender<BTreeSet<Pressure>>,
     pub(super) openings: Arc<Openings>,
     /// Whether pod traffic passes between this node and others, once that is known.
     pub(super) pod_paths: watch::Sender<Option<paths::Condition>>,
     shutting_down: AtomicBool,
-    /// Whether the node is about to stop with all that it runs.
+    /// Whether the node is about to stop together with its pods.
     halts: watch::Sender<bool>,
 }
 
@@ -134,17 +136,18 @@ impl NodeInfo {
         &self.config.node
     }
 
-    /// The machine is about to end.
+    /// Records that the machine is shutting down.
     pub(super) fn begin_shutdown(&self) {
         self.shutting_down.store(true, Ordering::SeqCst);
     }
 
-    /// Whether the machine is about to end.
+    /// Whether the machine is shutting down.
     pub(super) fn is_shutting_down(&self) -> bool {
         self.shutting_down.load(Ordering::SeqCst)
     }
 
-    /// The node is about to stop with all that it runs. What replaces its pods is to go elsewhere: here it would be lost with the node.
+    /// Records that the node is about to stop together with its pods, so that their replacements are scheduled
+    /// elsewhere.
     pub(super) fn begin_halt(&self) {
         self.halts.send_if_modified(|halts| !std::mem::replace(halts, true));
     }
@@ -153,7 +156,7 @@ impl NodeInfo {
         self.pressures.borrow().clone()
     }
 
-    /// The node as it registers.
+    /// The Node object to register.
     pub(super) fn object(&self) -> Node {
         let config = &self.config;
         let mut labels = config.labels.clone();
@@ -162,7 +165,7 @@ impl NodeInfo {
             ("kubernetes.io/os", operating_system()),
             ("kubernetes.io/arch", go_arch()),
             ("phalanx.dev/runtime", self.runtimes.default_name()),
-            // The control plane gives certificates to nodes that say so.
+            // The control plane sends Ingress certificates only to nodes with this label.
             (INGRESS_LABEL, if config.ingress == IngressPorts::Off { "false" } else { "true" }),
         ] {
             labels.insert(key.to_owned(), value.to_owned());
@@ -203,7 +206,8 @@ impl NodeInfo {
         capacity
     }
 
-    /// What pods may use: nothing is set aside for the system, and of devices those that are well.
+    /// The allocatable resources: the full capacity (nothing is reserved for the system), counting only healthy
+    /// devices.
     pub(crate) fn allocatable(&self) -> BTreeMap<String, Quantity> {
         let mut allocatable = self.capacity();
         let devices = self.devices.amounts().into_iter();
@@ -211,7 +215,7 @@ impl NodeInfo {
         allocatable
     }
 
-    /// What a pod of these addresses may know of its node.
+    /// The downward API values for a pod with these addresses.
     pub(crate) fn facts(&self, pod_ips: Vec<IpAddr>) -> NodeFacts {
         NodeFacts {
             node_name: self.config.node.clone(),
@@ -310,11 +314,11 @@ impl NodeInfo {
                 (None, None) => condition("PodsIsolated", false, "OtherRuntimes", "an embedding program runs the pods"),
             },
         ];
-        // Not `NetworkUnavailable`, whose taint would leave no node for any pod where a firewall blocks all of them.
+        // `NetworkUnavailable` is not used: if a firewall blocked all paths, its taint would leave no node for any pod.
         if let Some(paths) = &*self.pod_paths.borrow() {
             conditions.push(condition(POD_NETWORK_READY, paths.is_ready, paths.reason, &paths.message));
         }
-        // Who could answer for addresses of load balancers says where.
+        // A node that can announce load balancer addresses reports its networks.
         let can_answer = self.config.isolated.is_some() && !self.config.pod_reach.is_apart();
         if let Some(networks) = can_answer.then(Networks::here).and_then(Result::ok) {
             conditions.push(condition(ON_NETWORKS, true, "Attached", &networks.to_string()));
@@ -328,10 +332,10 @@ impl NodeInfo {
             conditions.extend(self.config.privileges.lack(feature).map(|why| condition(kind, false, reason, why)));
         }
         conditions.extend(self.config.not_isolated.as_ref().map(|why| match isolates {
-            // Whoever would come would wait.
+            // Pods scheduled here would only wait.
             true => condition("NetworkUnavailable", true, "PodsNotIsolated", why),
             false => {
-                let why = "pods are plain processes here, which nothing confines";
+                let why = "pods on this node run as plain processes without isolation";
                 condition(Need::Landlock.condition(), false, "PlainProcesses", why)
             }
         }));
@@ -343,7 +347,7 @@ impl NodeInfo {
     }
 }
 
-/// Keeps what the control plane knows of the node fresh.
+/// Reports the node's status to the control plane.
 #[derive(Clone)]
 pub struct NodeActor {
     pub(crate) node: Arc<NodeInfo>,
@@ -356,7 +360,7 @@ impl Actor for NodeActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         for runtime in self.node.runtimes.all() {
             if let Some(trouble) = runtime.trouble() {
-                ctx.spawn(tell_trouble(self.recorder.clone(), runtime.name(), trouble));
+                ctx.spawn(report_runtime_state(self.recorder.clone(), runtime.name(), trouble));
             }
         }
         ctx.spawn(self.rounds.clone().keep());
@@ -366,9 +370,9 @@ impl Actor for NodeActor {
             let (mut pressures, mut halts) = (node.pressures.subscribe(), node.halts.subscribe());
             let mut pod_paths = node.pod_paths.subscribe();
             loop {
-                // That pods should go elsewhere, or clients, is told at once.
+                // Report at once any change that should move pods or clients elsewhere.
                 tokio::select! {
-                    () = tokio::time::sleep(Duration::from_millis(LOOK_MS)) => {}
+                    () = tokio::time::sleep(Duration::from_millis(POLL_MS)) => {}
                     _ = pressures.changed() => {}
                     _ = halts.changed() => {}
                     _ = pod_paths.changed() => {}
@@ -397,15 +401,20 @@ impl Actor for NodeActor {
     }
 }
 
-/// Says in events when a runtime cannot be asked anything, and when it can again.
-async fn tell_trouble(recorder: Arc<Recorder>, runtime: &'static str, mut trouble: watch::Receiver<Option<String>>) {
+/// Records an event when a runtime becomes unavailable, and another when it recovers.
+async fn report_runtime_state(
+    recorder: Arc<Recorder>,
+    runtime: &'static str,
+    mut trouble: watch::Receiver<Option<String>>,
+) {
     while trouble.changed().await.is_ok() {
         let (kind, reason, message) = match trouble.borrow_and_update().clone() {
             Some(why) => {
-                let message = format!("{why}. Pods of the runtime {runtime} run on; none starts or ends meanwhile");
+                let message =
+                    format!("{why}. Pods of the runtime {runtime} keep running, but none can start or stop meanwhile");
                 (EventType::Warning, "ContainerRuntimeNotReady", message)
             }
-            None => (EventType::Normal, "ContainerRuntimeReady", format!("The runtime {runtime} answers again")),
+            None => (EventType::Normal, "ContainerRuntimeReady", format!("The runtime {runtime} is available again")),
         };
         recorder.node(kind, reason, message);
     }

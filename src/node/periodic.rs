@@ -1,6 +1,6 @@
-//! What an agent looks after every ten seconds: full logs, the images that it has, processes that died for want of memory, what the machine uses.
+//! The agent's tasks that run every ten seconds: rotating logs, listing images, detecting OOM kills and sampling usage.
 //!
-//! Must never stop anything. Started by the actor `node`.
+//! Must never stop a container. Started by the `node` actor.
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::devices;
 use super::disk::Assignments;
 use super::images::Images;
 use super::report::Recorder;
-use super::streams::Doors;
+use super::streams::RunningContainers;
 use super::usage::Past;
 use super::volumes::csi;
 use phalanx_runtime::container_log;
@@ -23,27 +23,28 @@ const ROUND: Duration = Duration::from_secs(10);
 /// The uid of a pod, and the name of a container in it.
 type ContainerOf = (String, String);
 
-/// What is looked after, and who is told.
+/// The components that the periodic tasks use.
 #[derive(Clone)]
 pub(crate) struct Rounds {
     pub assignments: Arc<Assignments>,
-    /// `None`: containers have no devices here, and no driver is asked.
+    /// `None` if this node gives containers no devices.
     pub device_claims: Option<Arc<devices::Claims>>,
     pub device_plugins: Arc<devices::Plugins>,
     pub images: Arc<Images>,
-    pub doors: Arc<Doors>,
+    pub running_containers: Arc<RunningContainers>,
     pub recorder: Arc<Recorder>,
     pub past: Past,
-    /// `None`: containers have no files of their own here.
+    /// `None` if this node mounts no volumes.
     pub storage: Option<Arc<csi::Drivers>>,
 }
 
-/// How many processes each run of a container had lost at the last look.
+/// The OOM kill count of each container run at the last check.
 #[derive(Default)]
 struct Losses(Option<HashMap<String, u64>>);
 
 impl Losses {
-    /// Who has lost how many since then. At first nobody has: an earlier agent told of them.
+    /// Returns the new OOM kills per container. The first call returns none, because an earlier agent has reported
+    /// those.
     fn since(&mut self, now: Vec<(ContainerOf, String, u64)>) -> Vec<(ContainerOf, u64)> {
         let runs = now.iter().map(|(_, run, kills)| (run.clone(), *kills)).collect();
         let Some(before) = self.0.replace(runs) else { return Vec::new() };
@@ -57,7 +58,7 @@ impl Losses {
 
 impl Rounds {
     pub(crate) async fn keep(self) {
-        // Who looks for plugins of devices sees those of storage. While there are none, nobody looks for these.
+        // The device task also sees the sockets of CSI drivers. The storage task sleeps while there are none.
         let some_plugin = watch::Sender::new(false);
         let devices = async {
             if let Some(claims) = &self.device_claims {
@@ -71,11 +72,11 @@ impl Rounds {
                 csi::follow(drivers, &self.assignments, some_plugin.subscribe(), ROUND).await;
             }
         };
-        // By themselves: a driver may take long to answer.
-        tokio::join!(self.look_after(), devices, storage);
+        // Run concurrently, because a driver may be slow to respond.
+        tokio::join!(self.maintain(), devices, storage);
     }
 
-    async fn look_after(&self) {
+    async fn maintain(&self) {
         let mut losses = Losses::default();
         loop {
             self.past.keep();
@@ -86,7 +87,7 @@ impl Rounds {
             });
             let _ = walk.await;
             for (of, lost) in losses.since(self.oom_kills().await) {
-                self.tell_loss(&of, lost);
+                self.report_oom_kill(&of, lost);
             }
             tokio::time::sleep(ROUND).await;
         }
@@ -94,7 +95,7 @@ impl Rounds {
 
     async fn oom_kills(&self) -> Vec<(ContainerOf, String, u64)> {
         let mut kills = Vec::new();
-        for (of, container) in self.doors.running() {
+        for (of, container) in self.running_containers.running() {
             if let Some(count) = container.oom_kills().await {
                 kills.push((of, container.id().to_owned(), count));
             }
@@ -102,12 +103,12 @@ impl Rounds {
         kills
     }
 
-    /// Its container may not even notice, and its owner wonders.
-    fn tell_loss(&self, (uid, container): &ContainerOf, lost: u64) {
+    /// Records an event for an OOM kill that the container survived and may not even notice.
+    fn report_oom_kill(&self, (uid, container): &ContainerOf, lost: u64) {
         let Some(known) = self.assignments.find(uid) else { return };
         let processes = if lost == 1 { "a process" } else { "processes" };
         let message = format!(
-            "Memory cgroup out of memory: the kernel killed {processes} of container {container}, which runs on"
+            "Memory cgroup out of memory: the kernel killed {processes} of container {container}, which keeps running"
         );
         let field = Some(format!("spec.containers{{{container}}}"));
         self.recorder.pod(&known.pod, field, EventType::Warning, "OOMKilling", message);
@@ -121,7 +122,7 @@ fn compress_logs(assignments: &Assignments) {
         let files = containers.flat_map(|of| std::fs::read_dir(of.path()).into_iter().flatten().flatten());
         for log in files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|end| end == "log")) {
             if let Err(error) = container_log::compress(&log) {
-                tracing::debug!(log = %log.display(), %error, "a full log stays as it is");
+                tracing::debug!(log = %log.display(), %error, "cannot rotate a log");
             }
         }
     }

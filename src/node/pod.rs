@@ -1,9 +1,9 @@
-//! The Pod actor: runs one pod's containers in order, says what its status is, and ends it when it is deleted.
+//! The Pod actor: starts one pod's containers in order, computes its status, and stops it when it is deleted.
 //!
-//! It supervises its Container actors (one_for_one; the restart types and delays do the restarting). It never starts a
-//! process itself, and its own end, for any reason but the pod's, leaves the containers running.
-//! Everything it knows comes from the assignment, from disk and from the containers' slots: a restarted Pod actor
-//! finds its pod as it was.
+//! It supervises the Container actors (`one_for_one`; their restart types and backoff implement the restart policy) and
+//! never starts a process itself. If the actor exits for any reason other than the pod's end, the containers keep
+//! running. All its state comes from the assignment, the disk and the containers' slots, so a restarted Pod actor
+//! continues where the last one stopped.
 mod deadline;
 mod resize;
 mod restart_all;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use self::deadline::Deadline;
 use self::resize::Resizing;
-use self::restart_all::Anew;
+use self::restart_all::RestartStage;
 use self::stop::Hook;
 pub(crate) use self::stop::ordered_grace;
 use super::container::{ContainerActor, Part, Restarts, Run, Slot};
@@ -41,9 +41,9 @@ use phalanx_pods::has_ended;
 use phalanx_runtime::Runtime;
 use phalanx_sys::errors::in_one_line;
 
-/// How often a pod that found no free address looks again.
+/// The retry interval for a pod that found no free address.
 const ADDRESS_RETRY_MS: u64 = 1_000;
-/// What a pod has for its end that had failed before the agent started.
+/// The grace period of a pod that had failed before the agent started.
 const FAILED_GRACE_SECONDS: u64 = 1;
 
 /// Something changed: the assignment or a container.
@@ -52,7 +52,8 @@ impl Message for Wake {
     type Reply = ();
 }
 
-/// The pod must end though its containers would run, within this many seconds. It stays `Failed`, and its owner replaces it.
+/// Fails a pod and stops its containers within the given grace period. The pod stays `Failed`, and its controller
+/// replaces it.
 pub(crate) struct Fail {
     pub uid: String,
     pub failure: Failure,
@@ -62,7 +63,7 @@ impl Message for Fail {
     type Reply = ();
 }
 
-/// A container did not start. Its status says why for so long, and then that it backs off, until the run `attempt`.
+/// A container failed to start. Its status shows the reason for a while, and then the back-off until run `attempt`.
 pub(crate) struct BacksOff {
     pub container: String,
     pub attempt: u32,
@@ -72,13 +73,14 @@ impl Message for BacksOff {
     type Reply = ();
 }
 
-/// Which pod of this name it runs. None once it clears away what is left: a pod that was fenced begins anew under its uid, but with another actor.
+/// Asks for the UID of the pod that the actor runs. The reply is `None` once the actor is cleaning up: a fenced pod
+/// restarts with the same UID, but under another actor.
 pub(crate) struct WhichUid;
 impl Message for WhichUid {
     type Reply = String;
 }
 
-/// Runs one pod. See the module.
+/// Runs one pod.
 pub struct PodActor {
     agent: Arc<Agent>,
     uid: String,
@@ -87,40 +89,40 @@ pub struct PodActor {
     containers: Vec<Arc<Slot>>,
     ephemeral: Vec<Arc<Slot>>,
     runtime: Option<Arc<dyn Runtime>>,
-    /// With a runtime that isolates.
+    /// Set if the runtime isolates pods.
     base: Option<Arc<Base>>,
-    /// What the containers shared was taken back: the pod is over.
+    /// Whether the pod has ended and its sandbox was released.
     released: bool,
     supervisor: Option<SupervisorRef>,
-    /// Containers that the supervisor was told of.
+    /// The containers that have been added to the supervisor.
     supervised: HashSet<String>,
-    /// Those whose actor is just being replaced.
+    /// The containers whose actor is being replaced.
     replaced: HashSet<String>,
-    /// Those whose image has just changed.
+    /// The containers whose image has just changed.
     changed: HashSet<String>,
     stop: watch::Sender<Option<Instant>>,
-    /// Somebody looks when the time is over that `stop` gives.
+    /// Whether a task is waiting for the deadline in `stop`.
     watches_time: bool,
-    /// Sidecars by name: they stop after the others.
+    /// The deadlines of the sidecars, by name. Sidecars stop after the other containers.
     sidecar_stops: HashMap<String, watch::Sender<Option<Instant>>>,
-    /// Their preStop hooks, once they were begun.
+    /// The sidecars' preStop hooks that have been started.
     hooks: HashMap<String, Hook>,
-    /// The pod ends without grace.
+    /// Whether the pod stops without a grace period.
     at_once: bool,
-    /// It has ended by itself, but for what ran beside its containers: nothing makes it fail any more.
+    /// Whether the main containers have finished. The pod can no longer fail, although sidecars may still run.
     done: bool,
     status: Option<PodStatus>,
-    /// When it is written again, if the disk has not taken it.
+    /// The timer for retrying a failed write of the status.
     writes_again: Option<TimerRef>,
     /// Why no container can be started at all.
     blocked: Option<String>,
-    /// The pod is over though its containers would run.
+    /// Set if the pod was failed from outside, regardless of its containers.
     failed: Option<Failure>,
-    /// The control plane is being told that nothing runs any more.
+    /// Whether the pod's termination is being reported to the control plane.
     told: bool,
     finishing: bool,
     resizing: Resizing,
-    anew: Anew,
+    restart_stage: RestartStage,
     deadline: Deadline,
 }
 
@@ -153,12 +155,12 @@ impl PodActor {
             told: false,
             finishing: false,
             resizing: Resizing::default(),
-            anew: Anew::No,
+            restart_stage: RestartStage::No,
             deadline: Deadline::default(),
         }
     }
 
-    /// Takes up the pod, as it is on disk.
+    /// Initializes the actor from the assignment and the state on disk.
     fn take_up(&mut self, assignment: Assignment, ctx: &mut Ctx<Self>) {
         let Some(spec) = assignment.pod.spec.clone() else { return };
         let host_network = spec.host_network == Some(true);
@@ -198,19 +200,19 @@ impl PodActor {
         }
         self.status = self.status.take().or_else(|| self.agent.layout.read_status(&self.uid));
         if let Some(known) = &self.status {
-            // An earlier agent, or reporter, may have ended before this was told. Told twice it changes nothing.
+            // An earlier agent or reporter may have exited before sending this. Sending it twice is harmless.
             self.agent.board.put(self.report_of(&assignment, known.clone()));
-            self.anew = Anew::of(self.status.as_ref());
+            self.restart_stage = RestartStage::of(self.status.as_ref());
             self.failed = self.failed.take().or_else(|| Failure::of(known).filter(|_| assignment.manifest.is_none()));
         }
         if let (None, Some(known)) = (&self.failed, &mut self.status)
             && known.reason.is_some()
         {
-            // Nobody replaces a static pod that its node has ended: it begins again.
+            // No controller replaces a static pod that its node has failed, so it restarts.
             known.phase = None;
         }
         if self.failed.is_some() {
-            // Its containers may have outlived the agent that was ending them.
+            // The containers may have outlived the agent that was stopping them.
             self.stop_within(FAILED_GRACE_SECONDS);
         }
         self.assignment = Some(assignment);
@@ -260,7 +262,7 @@ impl PodActor {
         list.as_ref()?.iter().find(|of| of.name == name)
     }
 
-    /// Looks at everything anew and does what is due.
+    /// Reconciles the pod: reads the current state and takes the next steps.
     fn evaluate(&mut self, ctx: &mut Ctx<Self>) {
         if self.finishing {
             return;
@@ -278,7 +280,7 @@ impl PodActor {
         self.take_up_ephemeral(&assignment.pod);
         let mut stopping = self.stop.borrow().is_some();
         if !stopping && self.is_done(&assignment) {
-            // Who runs beside its containers has nobody left there: its sidecars, and whoever looks into it.
+            // Sidecars and ephemeral containers have nothing left to serve.
             (self.done, stopping) = (true, true);
             self.stop_within(own_grace(&assignment.pod));
         }
@@ -290,7 +292,7 @@ impl PodActor {
             false => {
                 self.resize(&assignment, ctx);
                 self.replace_changed(&assignment, ctx);
-                self.begin_anew(&assignment, ctx);
+                self.restart_all(&assignment, ctx);
             }
         }
 
@@ -310,7 +312,7 @@ impl PodActor {
             self.release(&assignment);
         }
         if stopping && idle && assignment.pod.metadata.deletion_timestamp.is_some() {
-            self.tell_end(&assignment, ctx);
+            self.report_termination(&assignment, ctx);
         }
     }
 
@@ -322,7 +324,7 @@ impl PodActor {
         self.init.iter().chain(&self.containers).chain(&self.ephemeral)
     }
 
-    /// Containers that were added while the pod runs.
+    /// Adds the ephemeral containers that are new in the spec.
     fn take_up_ephemeral(&mut self, pod: &Pod) {
         let Some(runtime) = self.runtime.clone() else { return };
         let all = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
@@ -333,8 +335,8 @@ impl PodActor {
         }
     }
 
-    /// The containers that should have an actor and have none yet. `over`: only what runs already, so that it can be stopped. So it is before all
-    /// begin anew.
+    /// The containers that need an actor and have none. With `over`, or before a restart of all containers, only those
+    /// that are already running, so that they can be stopped.
     fn due(&self, over: bool) -> Vec<Arc<Slot>> {
         let wanted = |slot: &&Arc<Slot>| !self.supervised.contains(slot.name()) && slot.run.lock().wants_actor();
         if over || self.is_held() {
@@ -345,7 +347,7 @@ impl PodActor {
         let plan = plan(&views(&self.init), &views(&self.containers), &hooks);
         let init = plan.init.into_iter().filter_map(|index| self.init.get(index));
         let containers = plan.containers.into_iter().filter_map(|index| self.containers.get(index));
-        // Who looks into a pod may want to see why it does not begin.
+        // Ephemeral containers do not wait for init containers, so that a stuck pod can be debugged.
         init.chain(containers).chain(&self.ephemeral).filter(wanted).cloned().collect()
     }
 
@@ -361,7 +363,7 @@ impl PodActor {
         let (me, of) = (ctx.self_ref(), slot.clone());
         let child = ChildSpec::actor(slot.name(), move || ContainerActor::new(of.clone(), me.clone()))
             .restart(slot.restarts.restart())
-            .shutdown(Shutdown::Brutal) // it holds nothing that must be given back; the container stays
+            .shutdown(Shutdown::Brutal) // the actor needs no cleanup, and the container keeps running
             .backoff(crash_loop::backoff(self.agent.config.crash_loop));
         ctx.pipe(async move { supervisor.start_child(child).await }, move |actor, started, ctx| match started {
             // The supervisor never restarts this actor. If the actor crashes, its container still needs one, or its exit would go unnoticed.
@@ -405,7 +407,7 @@ impl PodActor {
         }
     }
 
-    /// Sees to it that a later agent finds the status, too, as soon as the disk has room for it.
+    /// Saves the status for a later agent, and retries while the write fails.
     fn keep_status(&mut self, ctx: &mut Ctx<Self>) {
         let Some(status) = self.status.as_ref().filter(|_| self.agent.layout.is_unwritten(&self.uid)) else { return };
         self.agent.layout.write_status(&self.uid, status);
@@ -429,7 +431,7 @@ impl PodActor {
         }
     }
 
-    /// Whether its containers have done their work, or never will, whatever runs beside them.
+    /// Whether the main containers have succeeded or failed permanently, ignoring sidecars.
     fn is_done(&self, assignment: &Assignment) -> bool {
         self.status_while(false, assignment).phase.as_deref().is_some_and(has_ended)
     }
@@ -438,7 +440,7 @@ impl PodActor {
         self.status_while(!self.is_idle(), assignment)
     }
 
-    /// `runs`: something of it does, or may.
+    /// Computes the status. `runs` is whether any container is or may be running.
     fn status_while(&self, runs: bool, assignment: &Assignment) -> PodStatus {
         let pod = &assignment.pod;
         let spec = pod.spec.as_ref();
@@ -448,10 +450,10 @@ impl PodActor {
             let state = RunState::Waiting { reason: reason.to_owned(), message: self.blocked.clone() };
             ContainerView { state, ..ContainerView::initial(reason) }
         };
-        // A later agent finds one by one how its containers have ended.
+        // A later agent learns the containers' exits one at a time.
         let known = self.status.as_ref().and_then(|status| status.phase.as_deref());
         let (is_idle, is_over) = (self.is_idle(), known.is_some_and(has_ended));
-        // Whoever halts begins nothing any more.
+        // A halting node starts nothing more.
         let halts = self.agent.halt.is_ordered() && self.stop.borrow().is_some() && is_idle && !is_over;
         let stays = |view: ContainerView| if halts { view.with_its_node() } else { view };
         let views = |slots: &[Arc<Slot>], specs: usize| -> Vec<ContainerView> {
@@ -462,7 +464,7 @@ impl PodActor {
                 |slot: &Arc<Slot>| ContainerView { allocated: Some(assignment.allocated(&slot.spec)), ..slot.view() };
             slots.iter().map(view).map(stays).collect()
         };
-        // New ones may stand before those that were there.
+        // New ephemeral containers may be listed before existing ones.
         let added = spec.into_iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
         let ephemeral = added.map(|of| {
             let slot = self.ephemeral.iter().find(|slot| slot.name() == of.name);
@@ -532,7 +534,7 @@ impl Handler<Fail> for PodActor {
 
 impl Handler<BacksOff> for PodActor {
     fn handle(&mut self, BacksOff { container, attempt, after }: BacksOff, ctx: &mut Ctx<Self>) -> Reply<()> {
-        // The container's own actor has ended with its run.
+        // The container's actor exited with its run, so the timer runs here.
         ctx.pipe(tokio::time::sleep(after), move |actor, (), ctx| {
             if let Some(slot) = actor.slots().find(|slot| slot.name() == container) {
                 slot.run.lock().backs_off(attempt);

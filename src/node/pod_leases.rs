@@ -1,7 +1,8 @@
-//! Until when each fenced pod may run, kept where its shims and the next agent can read it.
+//! Stores the deadline of each fenced pod where its shims and the next agent can read it.
 //!
-//! Each fenced pod has a file in memory (`runtime/shim/bound`): a link to the node's lease, its own deadline, or "for ever" once its fence is lifted.
-//! Without a tmpfs there are no files, and fenced containers end with their agent. Must never decide that a lease is renewed.
+//! Each fenced pod has a file on a tmpfs: a link to the node's lease, its own deadline, or "forever" once its fence is
+//! lifted. Without a tmpfs there are no files, and fenced containers end with their agent. Must never decide that a
+//! lease is renewed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +24,7 @@ pub(crate) struct PodLeases {
     root: PathBuf,
     volumes: Arc<Volumes>,
     pub node: Arc<LeaseFile>,
-    /// Of pods that have a lease of their own, by uid.
+    /// The deadlines of pods that have their own lease, by UID.
     own: Mutex<BTreeMap<String, Deadline>>,
 }
 
@@ -34,10 +35,10 @@ impl PodLeases {
         Self { root, volumes, node, own: Mutex::default() }
     }
 
-    /// The file that a new container of a pod is bound to.
+    /// Returns the lease file for a new container of a pod.
     ///
     /// # Errors
-    /// The lease is over, or its file cannot be written.
+    /// The lease has expired, or its file cannot be written.
     pub fn bind(&self, uid: &str, fencing: Fencing) -> io::Result<Option<PathBuf>> {
         match fencing {
             Fencing::Off => Ok(None),
@@ -54,13 +55,13 @@ impl PodLeases {
         }
     }
 
-    /// How much is left of a pod's own lease.
+    /// The remaining time of a pod's own lease.
     pub fn left(&self, uid: &str) -> Duration {
         let mut own = self.own.lock();
         own.entry(uid.to_owned()).or_insert_with(|| Deadline::read(&self.place(uid)).unwrap_or_default()).left()
     }
 
-    /// Lets a pod run until then, whatever becomes of the node's lease.
+    /// Lets a pod run until `until`, regardless of the node's lease.
     pub fn extend(&self, uid: &str, until: Deadline) {
         let written = self.make_place(uid).and_then(|place| place.map_or(Ok(()), |place| until.write(&place)));
         match written {
@@ -69,7 +70,7 @@ impl PodLeases {
         }
     }
 
-    /// The pod is gone, and its file with its volumes.
+    /// Forgets a removed pod. Its file is removed with its volumes.
     pub fn forget(&self, uid: &str) {
         self.own.lock().remove(uid);
     }

@@ -1,11 +1,12 @@
-//! What the containers of an isolated pod stand on: images, volumes, the sandbox, an address. Made before the first of them starts, found
-//! again by a later agent, made anew when the sandbox was lost, and taken back when nothing of the pod runs any more.
+//! Prepares what the containers of an isolated pod need: images, volumes, the sandbox and an address. These are set up
+//! before the first container starts, adopted by a later agent, recreated if the sandbox is lost, and released after
+//! the last container has exited.
 //!
 //! ```text
 //! image ─┐
-//! volumes ─▶ sandbox ─▶ interface ─▶ containers        each step can be repeated; one that fails is tried again
+//! volumes ─▶ sandbox ─▶ interface ─▶ containers        each step is idempotent, and retried if it fails
 //! ```
-//! Must never decide whether a container runs. Called by containers that are about to start, and by the pod's actor at the end.
+//! Must never decide whether a container runs. Called before each container start, and by the Pod actor at the end.
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::IpAddr;
@@ -36,50 +37,50 @@ use phalanx_rootless as rootless;
 use phalanx_runtime::{ContainerSpec, ImageFiles, Runtime, RuntimeError};
 use phalanx_sys::errors::in_one_line;
 
-/// When a container is to stop, once that is ordered. Nobody waits for a registry from then on.
+/// The container's stop deadline, once it is set. That cancels an image pull.
 type Stop = watch::Receiver<Option<tokio::time::Instant>>;
 
-/// Kubernetes' reason of a container whose pod is not ready for it.
+/// Kubernetes' waiting reason for a container whose pod is not set up yet.
 pub(crate) const CREATING: &str = "ContainerCreating";
 
-/// What isolated pods need of this machine, beside a runtime.
+/// What isolated pods need on this machine in addition to a runtime: images and networking.
 #[derive(Debug)]
 pub struct Isolated {
     pub images: ImageService,
     pub network: PodNetworkConfig,
-    /// Who makes the pods' interfaces instead of `interfaces`.
+    /// The CNI plugins, if they create the pods' interfaces instead of `interfaces`.
     pub plugins: Option<PluginNetworks>,
     interfaces: tokio::sync::OnceCell<PodInterfaces>,
-    /// Keeps other clusters on this machine away from the cluster's ranges.
+    /// Reserves the cluster's address ranges against other clusters on this machine.
     _claim: Claim,
 }
 
 impl Isolated {
-    /// Touches nothing of the machine's network before the first pod needs it.
+    /// Does not change the machine's network until the first pod needs it.
     pub fn new(images: ImageService, network: PodNetworkConfig, claim: Claim, plugins: Option<PluginNetworks>) -> Self {
         Self { images, network, plugins, interfaces: tokio::sync::OnceCell::new(), _claim: claim }
     }
 
-    /// The pods' interfaces.
+    /// Returns the manager of the pods' interfaces, and opens it on first use.
     ///
     /// # Errors
-    /// The machine, or the user, does not allow them.
+    /// The kernel or the user's privileges do not allow it.
     pub async fn interfaces(&self) -> Result<&PodInterfaces, NetworkError> {
         self.interfaces.get_or_try_init(|| PodInterfaces::open(self.network.clone())).await
     }
 
-    /// The other nodes whose pods are to be reached.
+    /// Sets the other nodes whose pods must be reachable.
     pub async fn set_nodes(&self, nodes: Vec<NodeRoute>) -> Result<(), NetworkError> {
         self.interfaces().await?.set_nodes(nodes).await
     }
 
-    /// The same, if somebody has needed them.
+    /// Like [`interfaces`](Self::interfaces), but returns `None` instead of opening it.
     pub fn opened(&self) -> Option<&PodInterfaces> {
         self.interfaces.get()
     }
 }
 
-/// Why something that a pod's containers shared is still there.
+/// Why a pod's sandbox or network could not be released.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReleaseError {
     #[error(transparent)]
@@ -90,17 +91,17 @@ pub(crate) enum ReleaseError {
     Plugins(#[from] CniError),
 }
 
-/// Whether a name means another image tomorrow.
+/// Whether an image name refers to the `latest` tag.
 fn is_latest(name: &str) -> bool {
     phalanx_image::reference(name).is_ok_and(|of| of.digest().is_none() && of.tag().is_none_or(|tag| tag == "latest"))
 }
 
-/// What is told where there is no image, in the words of a kubelet's `images`.
+/// The event and status for a missing image, in the words of the kubelet's `images` package.
 struct Trouble {
-    /// The reason of the event, and what it says.
+    /// The event's reason. `told` is its message.
     event: &'static str,
     told: String,
-    /// What the container's status says.
+    /// The message in the container's status.
     message: String,
 }
 
@@ -128,30 +129,30 @@ impl Trouble {
     }
 }
 
-/// One that keeps its own images makes its containers by itself.
+/// Fails for a runtime with its own image store: it builds containers itself, so devices cannot be added.
 fn gives_devices(runtime: &dyn Runtime) -> Result<(), RuntimeError> {
     match runtime.images() {
-        Some(_) => Err(RuntimeError::Config(format!("the runtime {} gives containers no devices", runtime.name()))),
+        Some(_) => Err(RuntimeError::Config(format!("the runtime {} does not support devices", runtime.name()))),
         None => Ok(()),
     }
 }
 
-/// The container cannot run as it is written.
+/// Wraps an error as an invalid container configuration.
 fn unusable(error: impl Error + 'static) -> RuntimeError {
     RuntimeError::Config(in_one_line(&error))
 }
 
-/// One pod's base.
+/// The shared resources of one isolated pod.
 pub(crate) struct Base {
     agent: Arc<Agent>,
     pod: Arc<Pod>,
-    /// Held while it is being made, so that containers that start together make it once.
+    /// Locked during setup, so that containers that start together set up only once.
     volumes: tokio::sync::Mutex<Option<Arc<PodVolumes>>>,
-    /// Once they are prepared. Held meanwhile.
+    /// The prepared DRA devices. Locked during preparation.
     devices: tokio::sync::Mutex<Option<Arc<Devices>>>,
-    /// What the containers were started from, by name: the `imageID` of their statuses.
+    /// The image that each container was started from, by name. This is the `imageID` in its status.
     images: Mutex<HashMap<String, String>>,
-    /// The sandbox is a new one, in which the init containers have not run.
+    /// Whether the sandbox was recreated and the init containers have not run in it.
     renewed: AtomicBool,
 }
 
@@ -171,7 +172,7 @@ impl Base {
         self.pod.metadata.uid.as_deref().unwrap_or_default()
     }
 
-    /// The pod as it is now: its labels and annotations, and what it holds, may have changed since it was taken up.
+    /// The current pod. Its labels, annotations and resources may have changed since admission.
     fn present(&self) -> Arc<Pod> {
         let known = self.agent.assignments.find(self.uid());
         known.map_or_else(|| self.pod.clone(), |known| known.allocated_pod())
@@ -185,7 +186,7 @@ impl Base {
     fn isolated(&self) -> Result<&Arc<Isolated>, RuntimeError> {
         let missing = || {
             let why = self.agent.config.not_isolated.as_deref();
-            RuntimeError::Config(why.unwrap_or("this node keeps no images").to_owned())
+            RuntimeError::Config(why.unwrap_or("this node has no image store").to_owned())
         };
         self.agent.config.isolated.as_ref().ok_or_else(missing)
     }
@@ -197,7 +198,8 @@ impl Base {
     fn place<'a>(&'a self, cgroup: &'a Path) -> Place<'a> {
         let capacity = self.agent.allocatable().get("memory").map_or(0, phalanx_pods::requests::whole);
         let slot = match self.agent.assignments.find(self.uid()).and_then(|known| known.ip) {
-            // The last parts of the address: no two pods of a cluster on one machine share them. The first parts keep clusters apart.
+            // The low bits of the address are unique among a cluster's pods on one machine. The high bits separate
+            // clusters.
             Some(IpAddr::V4(address)) => (u32::from(address) ^ (u32::from(address) >> 16)) & 0xffff,
             _ => 0,
         };
@@ -208,12 +210,12 @@ impl Base {
             slot,
             ids: rootless::ids(),
             seccomp: &self.agent.config.seccomp,
-            machine: Machine::look(),
+            machine: Machine::detect(),
             domain: &self.agent.config.cluster_dns.domain,
         }
     }
 
-    /// The image of a container, fetched if need be. `field`: where the pod says it, for events.
+    /// Returns a container's image, and pulls it if necessary. `field` is the container's field path, for events.
     pub(crate) async fn image_of(
         &self,
         container: &Container,
@@ -225,7 +227,7 @@ impl Base {
         self.image(name, container.image_pull_policy.as_deref(), field, runtime, stop).await
     }
 
-    /// Completes what the runtime is told of a container: from its image, and with what the pod has.
+    /// Completes a container's runtime spec from its image and the pod's resources.
     pub(crate) async fn complete(
         &self,
         container: &Container,
@@ -236,8 +238,8 @@ impl Base {
         stop: &Stop,
     ) -> Result<ContainerSpec, RuntimeError> {
         let mut volumes = self.ready(runtime).await?;
-        if !are_there(volumes.lasting(container)).await {
-            // A disk has gone while the pod ran. Who mounts nothing of it does not wait.
+        if !are_there(volumes.persistent_paths(container)).await {
+            // A volume became unavailable while the pod ran. Only containers that mount it wait.
             volumes = self.prepare_volumes().await?;
         }
         let mut mounts = volumes.mounts(container, &spec.env).map_err(unusable)?;
@@ -274,7 +276,7 @@ impl Base {
         spec.working_dir = Some(start.working_dir);
         spec.stop_signal = spec.stop_signal.or_else(|| isolation::stop_signal(&image.config));
         if runtime.images().is_some() {
-            // By its name it may be another by now.
+            // Pin the digest, because the tag may have moved by now.
             spec.image.clone_from(&image.digest);
         }
         self.images.lock().insert(container.name.clone(), image.id.clone());
@@ -287,7 +289,7 @@ impl Base {
         Ok(spec)
     }
 
-    /// What a container gets of the devices that the pod has claimed.
+    /// The edits for the container's DRA devices.
     async fn device_edits(&self, container: &Container, runtime: &dyn Runtime) -> Result<Option<Edits>, RuntimeError> {
         let count = device_claims(&self.pod).count();
         if count == 0 {
@@ -300,7 +302,7 @@ impl Base {
             let claims = self.agent.control.device_claims(&self.pod).await;
             let claims = claims.map_err(|error| failed(in_one_line(&error)))?;
             if claims.len() < count {
-                return Err(failed("a claim of the pod has no devices that are kept for it".to_owned()));
+                return Err(failed("a claim of the pod has no devices reserved for it".to_owned()));
             }
             let prepared = self.agent.device_claims.prepare(self.uid(), &claims).await.map_err(failed)?;
             *known = Some(Arc::new(prepared));
@@ -308,7 +310,7 @@ impl Base {
         known.as_ref().map(|devices| devices.edits(container)).transpose().map_err(failed)
     }
 
-    /// What a container gets of the devices that plugins have.
+    /// The environment and edits for the container's device plugin devices.
     async fn plugged(&self, container: &Container, runtime: &dyn Runtime) -> Result<Plugged, RuntimeError> {
         let plugins = &self.agent.device_plugins;
         if plugins.asked(container).is_empty() {
@@ -319,9 +321,10 @@ impl Base {
         plugged.map_err(|why| self.not_yet("FailedAllocateDevices", why))
     }
 
-    /// The state of the container whose processes an ephemeral one is to join (`targetContainerName`).
+    /// The state directory of the container whose process namespace an ephemeral container joins
+    /// (`targetContainerName`).
     fn target(&self, container: &str) -> Result<Option<PathBuf>, RuntimeError> {
-        // It was added after the pod was taken up.
+        // The ephemeral container was added after admission.
         let known = self.agent.assignments.find(self.uid());
         let spec = known.as_ref().and_then(|known| known.pod.spec.as_ref());
         let ephemeral =
@@ -339,7 +342,7 @@ impl Base {
         self.images.lock().get(container).cloned()
     }
 
-    /// Whether a container's image is here, though nobody may ask a registry now: it may have been loaded by hand.
+    /// Whether a container's image is present locally. It may have been loaded by hand during a pull back-off.
     pub(crate) async fn has_image(&self, container: &Container, runtime: &dyn Runtime) -> bool {
         if container.image_pull_policy.as_deref() == Some("Always") {
             return false;
@@ -353,7 +356,8 @@ impl Base {
         }
     }
 
-    /// An image that the pod names, for a container or as a volume. That may take long, and is given up when the container is to stop.
+    /// Returns an image for a container or a volume. A pull can take long, and is canceled when the container must
+    /// stop.
     async fn image(
         &self,
         name: String,
@@ -394,7 +398,7 @@ impl Base {
         let credentials = self.credentials().await.map_err(failed)?;
         let (began, tell, image) = (pulling.clone(), event.clone(), name.clone());
         let meter = Meter::new(move |now| {
-            // Told twice of nothing: as it waits for its turn, and as it begins.
+            // Empty progress is reported twice: when the pull is queued, and when it starts.
             if now == Progress::default() && began.lock().replace(Instant::now()).is_none() {
                 tell(EventType::Normal, "Pulling", format!("Pulling image {image:?}"));
             }
@@ -423,13 +427,13 @@ impl Base {
         };
         event(EventType::Normal, "Pulled", message);
         if let Some(why) = &ready.warning {
-            let message = format!("the policy of this machine warns of image {name:?}: {why}");
+            let message = format!("this machine's image policy warns about image {name:?}: {why}");
             event(EventType::Warning, "PolicyViolation", message);
         }
         Ok(ready)
     }
 
-    /// `imagePullSecrets`; one that is missing is left out, as the kubelet does.
+    /// Reads the `imagePullSecrets`. Like the kubelet, skips those that are missing.
     async fn credentials(&self) -> Result<Vec<Credentials>, ImageError> {
         let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
         let secrets = self.pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
@@ -447,7 +451,8 @@ impl Base {
         Ok(all)
     }
 
-    /// Sees to it that the pod's addresses are known, which the environment of its containers may name: plugins choose them as they connect it.
+    /// Ensures that the pod's addresses are known, because container environments may use them. CNI plugins choose them
+    /// only when they attach the pod.
     pub(crate) async fn has_addresses(base: Option<&Self>, runtime: &dyn Runtime) -> Result<(), RuntimeError> {
         match base {
             Some(base) if base.agent.plugins().is_some() => base.ready(runtime).await.map(drop),
@@ -455,23 +460,23 @@ impl Base {
         }
     }
 
-    /// Where the agent finds what is in an `emptyDir` of the pod; `None`: it has none of this name.
+    /// The path at which the agent can read an `emptyDir` of the pod, or `None` if there is no such volume.
     pub(crate) async fn directory(&self, volume: &str, runtime: &dyn Runtime) -> Result<Option<PathBuf>, RuntimeError> {
         let Some((path, is_inside)) = self.ready(runtime).await?.empty_dir(volume) else { return Ok(None) };
         if !is_inside {
             return Ok(Some(path));
         }
-        // The sandbox alone sees what it has mounted there.
+        // A mount made by the sandbox is visible only in its mount namespace.
         let sandbox = runtime.find_sandbox(&self.sandbox_dir()).await.and_then(|sandbox| sandbox.network_namespace);
         let process = sandbox.as_deref().and_then(|of| of.ancestors().nth(2)).map(|process| process.join("root"));
         Ok(Some(process.unwrap_or_default().join(path.strip_prefix("/").unwrap_or(&path))))
     }
 
-    /// Volumes, sandbox and address, as they must be for a container to start.
+    /// Sets up the volumes, sandbox and address that a container needs to start.
     async fn ready(&self, runtime: &dyn Runtime) -> Result<Arc<PodVolumes>, RuntimeError> {
         let mut made = self.volumes.lock().await;
         self.has_init()?;
-        // Until all of it is as it must be, everything is looked at again.
+        // Clear the cache, so that after a failure everything is checked again.
         let known = made.take();
         let _step = if known.is_none() { Step::of_uuid(self.uid(), "volumes, sandbox and address", "") } else { None };
         let mut volumes = match known.clone() {
@@ -484,7 +489,7 @@ impl Base {
         spec.address = self.addresses().first().copied();
         let asked = Instant::now();
         let sandbox = runtime.create_sandbox(spec).await;
-        // One that was there already was not made.
+        // An existing sandbox does not count as an operation.
         if sandbox.as_ref().map_or(true, |sandbox| sandbox.created) {
             self.agent.counts.run_sandbox.ended(asked.elapsed(), sandbox.is_ok());
         }
@@ -506,7 +511,7 @@ impl Base {
                 None => self.attach(namespace).await?,
             }
             self.obey_policies().await?;
-            // The pod's own files name its addresses.
+            // The pod's generated files contain its addresses.
             if self.addresses() != told {
                 volumes = self.prepare_volumes().await?;
             }
@@ -515,13 +520,13 @@ impl Base {
         Ok(volumes)
     }
 
-    /// Whether init containers have run for it, by what they left on disk.
+    /// Whether init containers have run in this pod, according to their state on disk.
     fn has_begun(&self) -> bool {
         let mut init = self.pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
         init.any(|init| !self.agent.layout.attempts(self.uid(), &init.name).is_empty())
     }
 
-    /// Nothing is started in a sandbox that the init containers have still to prepare: the Pod actor sees to that.
+    /// Fails while the init containers have yet to run in a new sandbox. The Pod actor restarts them.
     fn has_init(&self) -> Result<(), RuntimeError> {
         match self.is_renewed() {
             true => Err(RuntimeError::Waiting { reason: CREATING, message: "the pod has a new sandbox".to_owned() }),
@@ -533,7 +538,7 @@ impl Base {
         self.renewed.load(Ordering::Relaxed)
     }
 
-    /// The pod's containers begin anew.
+    /// Records that the pod's containers are restarting for the new sandbox.
     pub(crate) fn renewal_seen(&self) {
         self.renewed.store(false, Ordering::Relaxed);
     }
@@ -550,7 +555,7 @@ impl Base {
         Ok(Arc::new(prepared))
     }
 
-    /// Gives the pod an interface of Phalanx's own.
+    /// Gives the pod an interface in Phalanx's built-in network.
     async fn attach(&self, namespace: PathBuf) -> Result<(), RuntimeError> {
         let Some(IpAddr::V4(address)) = self.addresses().first().copied() else { return Ok(()) };
         let attachment = Attachment {
@@ -564,13 +569,14 @@ impl Base {
         let interfaces = self.isolated()?.interfaces().await.map_err(|error| self.no_sandbox(&error))?;
         let attached = interfaces.attach(&attachment).await;
         if let Err(NetworkError::AddressTaken(_)) = &attached {
-            // The next try has another. A pod's address may change with its sandbox, and no container knows this one.
+            // Retry with another address. A pod's address may change with its sandbox, and no container has seen this
+            // one.
             self.agent.replace_address(self.uid());
         }
         attached.map_err(|error| self.no_sandbox(&error))
     }
 
-    /// Has NetworkPolicies hold for the pod before anything begins in it: what is connected once stays connected.
+    /// Applies NetworkPolicies before any container starts, because established connections are not cut later.
     async fn obey_policies(&self) -> Result<(), RuntimeError> {
         let (services, own) = (&self.agent.services, self.pod.metadata.namespace.as_deref().unwrap_or_default());
         if !services.look(|of| of.policies.keys().any(|(namespace, _)| namespace == own)) {
@@ -579,7 +585,7 @@ impl Base {
         services.enforce().await.map_err(|error| self.no_sandbox(&error))
     }
 
-    /// Has plugins give the pod an interface, or look at the one that it has.
+    /// Calls the CNI plugins to add the pod's interface, or to check the existing one.
     async fn attach_by(&self, plugins: &PluginNetworks, namespace: &Path, is_new: bool) -> Result<(), RuntimeError> {
         let text = |of: &Option<String>| of.clone().unwrap_or_default();
         let pod = PluginPod {
@@ -609,14 +615,14 @@ impl Base {
         RuntimeError::Waiting { reason: CREATING, message }
     }
 
-    /// What resolvers in the pod's containers read.
+    /// The name resolution files for the pod's containers.
     fn files(&self) -> PodFiles {
         let machine = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let dns = &self.agent.config.cluster_dns;
         let resolv_conf = ResolvConf::for_pod(&self.pod, &ResolvConf::of_machine(machine), dns);
         PodFiles {
             hosts: Some(hosts(&self.pod, &self.addresses(), &machine("/etc/hosts"), &dns.domain)),
-            // One that cannot be is refused by who makes the sandbox.
+            // An invalid hostname is rejected when the sandbox is created.
             hostname: isolation::host_name(&self.pod, &dns.domain).ok().map(|name| name + "\n"),
             resolv_conf: Some(resolv_conf.text()),
         }
@@ -630,11 +636,11 @@ impl Base {
         let rate =
             phalanx_api::quantity::Quantity::parse(text).ok().map(|quantity| quantity.value()).filter(|rate| *rate > 0);
         let bad =
-            || RuntimeError::Config(format!("the annotation {annotation} is no rate in bits per second: {text:?}"));
+            || RuntimeError::Config(format!("the annotation {annotation} is not a rate in bits per second: {text:?}"));
         rate.map(i64::unsigned_abs).map(Some).ok_or_else(bad)
     }
 
-    /// Takes back the sandbox and the address; the volumes stay, for whoever looks at what the pod did.
+    /// Releases the sandbox and the address. The volumes are kept for inspection.
     pub(crate) async fn release(&self, runtime: &dyn Runtime) -> Result<(), ReleaseError> {
         let mut made = self.volumes.lock().await;
         if let Some(plugins) = self.agent.plugins() {
@@ -647,8 +653,8 @@ impl Base {
             interfaces.detach(self.uid()).await?;
         }
         if let Err(why) = self.ask_drivers().await {
-            // The agent's rounds try again. The node says that it has the volumes, so nobody detaches them.
-            tracing::warn!(pod = self.uid(), %why, "drivers have not taken back what a pod had; trying again");
+            // The periodic tasks retry. The node still reports the volumes as in use, so they are not detached.
+            tracing::warn!(pod = self.uid(), %why, "cannot release the volumes or devices of a pod; retrying");
         }
         *self.devices.lock().await = None;
         self.agent.device_plugins.release(self.uid());
@@ -657,8 +663,8 @@ impl Base {
         Ok(())
     }
 
-    /// Returns when drivers have taken back the devices and volumes of a pod of which nothing runs any more. Tells people what they wait for: who
-    /// knows that a driver is gone for good deletes the pod by force.
+    /// Waits until drivers have released the devices and volumes of a stopped pod. Events name the driver, so that a
+    /// user can force-delete the pod if that driver is gone permanently.
     pub(crate) async fn taken_back(&self) {
         let mut volumes = self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let is_driven = volumes.any(|volume| volume.csi.is_some() || claim_of(&self.pod, volume).is_some());
@@ -667,12 +673,12 @@ impl Base {
         }
         let (mut retry, mut told) = (Retry::default(), String::new());
         loop {
-            // Whoever has just begun to mount something ends first.
+            // Wait for a mount that is in progress.
             let made = self.volumes.lock().await;
             let Err(why) = self.ask_drivers().await else { return };
             drop(made);
             if why != told {
-                let message = format!("{why}; if that driver is gone for good, delete the pod with --force");
+                let message = format!("{why}; if that driver is gone permanently, delete the pod with --force");
                 self.agent.recorder.pod(&self.pod, None, EventType::Warning, "FailedUnMount", message);
                 told = why;
             }
@@ -680,7 +686,7 @@ impl Base {
         }
     }
 
-    /// Has drivers take back the devices and volumes of the pod. Can be repeated.
+    /// Asks the drivers to release the pod's devices and volumes. Idempotent.
     async fn ask_drivers(&self) -> Result<(), String> {
         let devices = self.agent.device_claims.release(self.uid()).await;
         let volumes = self.agent.volumes.drivers.release(self.uid()).await;
@@ -689,7 +695,7 @@ impl Base {
     }
 }
 
-/// The ports of the machine that a pod asks for.
+/// The host ports of a pod.
 pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {
     let containers = pod.spec.iter().flat_map(|spec| {
         let sidecars =

@@ -1,18 +1,19 @@
-//! When a container is probed and what the results mean: startup, readiness and liveness.
+//! Schedules startup, readiness and liveness probes, and interprets their results.
 //!
-//! Pure: results and times in, verdicts and delays out. `prober` carries the probes out, the Container actor drives both.
+//! Pure: it takes results and times, and returns verdicts and delays. `prober` executes the probes, and the Container
+//! actor drives both.
 //!
-//! Beside Kubernetes' ticks (`initialDelaySeconds` + k * `periodSeconds`) a startup or readiness probe that has not
-//! succeeded yet is tried again sooner, with growing pauses: a server that needs 30 ms to listen shall not wait a whole
-//! period to be Ready. These extra tries can succeed, but never count as failures.
+//! In addition to Kubernetes' schedule (`initialDelaySeconds` + k * `periodSeconds`), a startup or readiness probe that
+//! has not succeeded yet is retried early, with a growing delay. A server that needs 30 ms to listen then becomes Ready
+//! without waiting a whole period. Early retries can succeed, but never count as failures.
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 use phalanx_actors::Backoff;
 
-/// The pauses before extra tries.
+/// The backoff of early retries.
 const EAGER: Backoff = Backoff::doubling(Duration::from_millis(10), Duration::from_secs(1));
-/// No more extra tries after so many: Kubernetes' own ticks follow.
+/// The maximum number of early retries. After that, only the regular schedule applies.
 const EAGER_TRIES_MAX: u32 = 7;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -59,14 +60,14 @@ impl From<&Probe> for ProbeTimes {
     }
 }
 
-/// What a result meant.
+/// The effect of one probe result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// The verdict that this result brought about, if it changed.
+    /// The new verdict, if this result changed it.
     pub changed: Option<bool>,
-    /// A failure to tell people of.
+    /// Whether to report a failure as an event.
     pub report: bool,
-    /// When to probe next; `None`: not again for this run of the container.
+    /// When to probe next. `None` means never again in this run of the container.
     pub next: Option<Duration>,
 }
 
@@ -78,14 +79,14 @@ pub struct ProbeState {
     verdict: Option<bool>,
     last: Option<bool>,
     run: u32,
-    /// The next of Kubernetes' ticks.
+    /// The next regular probe time.
     tick: Duration,
-    /// Extra tries so far.
+    /// The number of early retries so far.
     eager: u32,
 }
 
 impl ProbeState {
-    /// `verdict`: what is taken to be true until the first result, as after an agent's restart.
+    /// `verdict` is assumed until the first result, for example after an agent restart.
     pub fn new(kind: ProbeKind, times: ProbeTimes, verdict: Option<bool>) -> Self {
         let verdict = verdict.or(match kind {
             ProbeKind::Startup => None,
@@ -105,17 +106,18 @@ impl ProbeState {
         self.times.timeout
     }
 
-    /// A probe that could not be made ended `since` the container's start. It counts for nothing (kubelet: thrown away).
+    /// Records a probe that could not be executed and ended `since` after the container's start. As in the kubelet, it
+    /// does not count.
     pub fn unknown(&mut self, since: Duration) -> Outcome {
         let report = self.on_tick(since);
         Outcome { changed: None, report, next: Some(self.next_delay(since)) }
     }
 
-    /// Whether one of Kubernetes' ticks was due; then the next one is looked for.
+    /// Returns whether a regular probe was due, and if so advances the schedule.
     fn on_tick(&mut self, since: Duration) -> bool {
         let on_tick = since >= self.tick;
         if on_tick {
-            // A probe that took longer than a period skips ticks, it does not make up for them.
+            // A probe that takes longer than a period skips ticks instead of catching up.
             let periods = (since - self.tick).as_millis() / self.times.period.as_millis().max(1) + 1;
             let ahead = self.times.period.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
             self.tick = self.tick.saturating_add(ahead);
@@ -123,7 +125,7 @@ impl ProbeState {
         on_tick
     }
 
-    /// Takes in the result of a probe that ended `since` the container's start.
+    /// Records the result of a probe that ended `since` after the container's start.
     pub fn result(&mut self, success: bool, since: Duration) -> Outcome {
         let on_tick = self.on_tick(since);
         if success {

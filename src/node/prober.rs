@@ -1,7 +1,7 @@
-//! Carries out one probe: a command, an HTTP request, a TCP connection, a question of gRPC's health protocol.
+//! Executes one probe: a command, an HTTP request, a TCP connection or a gRPC health check.
 //!
-//! It says what an answer means (kubelet's `pkg/probe`), decides nothing (`probe` does) and keeps nothing. Also runs lifecycle hooks, which are the
-//! same actions, judged more mildly: a hook is done once it was called.
+//! Classifies the response like the kubelet's `pkg/probe`. It is stateless; `probe` makes the decisions. It also runs
+//! lifecycle hooks, which use the same actions but succeed as soon as the call was made.
 mod http;
 
 use std::error::Error;
@@ -14,20 +14,20 @@ use k8s_openapi::api::core::v1::{Container as ContainerV1, HTTPGetAction, Lifecy
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
 
-use super::{env, grpc_health};
+use super::{env, grpc};
 use phalanx_network::pods::PodReach;
 use phalanx_runtime::{Container, ExecResult, RuntimeError};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::open_files;
 
-/// The pause before a runtime is asked again that did not answer.
+/// The delay before retrying an unavailable runtime.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
-/// How often a probe is tried that could not be made (kubelet's `maxProbeRetries`).
+/// The number of attempts for a probe that cannot be executed (the kubelet's `maxProbeRetries`).
 const TRIES_MAX: usize = 3;
-/// At most this much of an answer is told.
+/// The maximum length of a response in a message.
 const ANSWER_BYTES_MAX: usize = 256;
 
-/// What to do, with names resolved.
+/// The action of a probe or hook, with named ports resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeAction {
     Exec {
@@ -51,18 +51,18 @@ pub enum ProbeAction {
         port: u16,
     },
     Sleep(Duration),
-    /// Cannot be done; says why.
+    /// An invalid action, with the reason.
     Impossible(String),
 }
 
-/// What a probe found, in the kubelet's terms.
+/// The result of a probe, in the kubelet's terms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
     Success,
-    /// As good as a success, and people should know why not more.
+    /// Counts as a success, but is reported as an event.
     Warning(String),
     Failure(String),
-    /// The probe itself could not be made. That says nothing of the container.
+    /// The probe could not be executed, so the container's health is unknown.
     Unknown(String),
 }
 
@@ -75,7 +75,7 @@ impl From<Result<(), String>> for Found {
 impl ProbeAction {
     pub fn of_probe(probe: &Probe, container: &ContainerV1, pod_ip: Option<IpAddr>) -> Self {
         if let Some(exec) = &probe.exec {
-            // What comes from elsewhere is empty here (kubelet's `ExpandContainerCommandOnlyStatic`).
+            // Variables from `valueFrom` expand to nothing (kubelet's `ExpandContainerCommandOnlyStatic`).
             let written = container.env.iter().flatten();
             let written: Vec<_> =
                 written.map(|var| (var.name.clone(), var.value.clone().unwrap_or_default())).collect();
@@ -104,7 +104,7 @@ impl ProbeAction {
         } else if let Some(sleep) = &hook.sleep {
             Self::Sleep(Duration::from_secs(sleep.seconds.max(0).unsigned_abs()))
         } else {
-            // Kubernetes takes `tcpSocket` here, and no kubelet does it.
+            // The API accepts `tcpSocket` for hooks, but the kubelet does not implement it.
             Self::Impossible("invalid handler: a hook has exec, httpGet or sleep".to_owned())
         }
     }
@@ -129,8 +129,8 @@ impl ProbeAction {
         }
     }
 
-    /// Probes a container, over connections that get to pods by `pods`. Texts are the kubelet's where it has some. What could not be made is
-    /// tried again at once.
+    /// Probes a container, connecting through `pods`. Messages are the kubelet's where it has one. A probe that could
+    /// not be executed is retried at once.
     pub async fn probe(&self, container: &Arc<dyn Container>, timeout: Duration, pods: &PodReach) -> Found {
         let mut found = self.probe_once(container, timeout, pods).await;
         for _ in 1..TRIES_MAX {
@@ -167,7 +167,7 @@ impl ProbeAction {
                         }
                         status => Found::Failure(format!("HTTP probe failed with statuscode: {status}")),
                     },
-                    // An answer that broke off is none at all.
+                    // A truncated response is neither a success nor a failure.
                     Err(why) if answered.into_inner() => Found::Unknown(why),
                     Err(why) => Found::Failure(why),
                 }
@@ -175,7 +175,7 @@ impl ProbeAction {
             Self::Grpc { host, port, service } => {
                 let asked = async {
                     let stream = dialer.connect(host, *port).await?;
-                    grpc_health::check(stream, &format!("{}:{port}", in_url(host)), service).await
+                    grpc::health::check(stream, &format!("{}:{port}", in_url(host)), service).await
                 };
                 let late =
                     || format!("timeout: failed to connect service \"{}:{port}\" within {timeout:?}", in_url(host));
@@ -193,10 +193,10 @@ impl ProbeAction {
         }
     }
 
-    /// Runs a hook for at most so long. A server that answers was called, whatever it says.
+    /// Runs a hook with a timeout. Any HTTP response counts as a success.
     ///
     /// # Errors
-    /// What went wrong.
+    /// A message that describes the failure.
     pub async fn run(&self, container: &Arc<dyn Container>, longest: Duration, pods: &PodReach) -> Result<(), String> {
         if let Self::Http { .. } = self {
             let answered = AtomicBool::new(false);
@@ -215,12 +215,12 @@ impl ProbeAction {
         };
         match found {
             Found::Success | Found::Warning(_) => Ok(()),
-            // Where a command has said nothing, nothing follows the colon.
+            // Drop the trailing colon if the command printed nothing.
             Found::Failure(why) | Found::Unknown(why) => Err(why.trim_end().trim_end_matches(':').to_owned()),
         }
     }
 
-    /// What a kubelet calls it as a hook.
+    /// The kubelet's description of this action as a hook.
     pub fn as_hook(&self) -> String {
         match self {
             Self::Exec { command } => format!("Exec lifecycle hook ([{}])", command.join(" ")),
@@ -263,7 +263,7 @@ impl<'a> Dialer<'a> {
 
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, String> {
         self.pods.connect(host, port).await.map_err(|error| {
-            // Without a descriptor to read its files with, the resolver reports an unknown name.
+            // The resolver reports an unknown name when it has no file descriptor left to read its configuration.
             let resolver_starved = || {
                 error.raw_os_error().is_none()
                     && std::fs::File::open("/dev/null").is_err_and(|error| open_files::is_exhausted(&error))
@@ -275,12 +275,12 @@ impl<'a> Dialer<'a> {
 }
 
 /// # Errors
-/// What it means that the command did not end by itself.
+/// The probe result for a command that did not exit by itself.
 async fn exec(container: &Arc<dyn Container>, command: &[String], timeout: Duration) -> Result<ExecResult, Found> {
     loop {
         return match container.exec(command, timeout).await {
             Ok(result) => Ok(result),
-            // That its runtime does not answer says nothing of the container.
+            // An unavailable runtime does not mean that the container is unhealthy.
             Err(RuntimeError::Waiting { .. }) => {
                 tokio::time::sleep(RUNTIME_RETRY).await;
                 continue;
@@ -294,7 +294,8 @@ async fn exec(container: &Arc<dyn Container>, command: &[String], timeout: Durat
     }
 }
 
-/// What the end of a probe's command says of its container. Where the command has printed nothing, a kubelet gives no reason at all.
+/// Classifies the exit of a probe command. If it printed nothing, the exit code is reported; the kubelet would give no
+/// reason.
 fn judge(result: &ExecResult) -> Found {
     match result.code {
         0 => Found::Success,
@@ -303,7 +304,7 @@ fn judge(result: &ExecResult) -> Found {
     }
 }
 
-/// The port that a number or a name means, as the kubelet's `ResolveContainerPort`.
+/// Resolves a port number or name, like the kubelet's `ResolveContainerPort`.
 fn port(port: &IntOrString, container: &ContainerV1) -> Result<u16, String> {
     let number = match port {
         IntOrString::Int(number) => *number,
@@ -331,7 +332,7 @@ fn said(error: impl Error + 'static) -> String {
     in_one_line(&error)
 }
 
-/// In Go's words, for which people search.
+/// Formats a connection error in Go's words, which users search for.
 fn dial_failed(host: &str, port: u16, error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::ConnectionRefused => format!("dial tcp {host}:{port}: connect: connection refused"),
@@ -347,7 +348,7 @@ async fn within<T>(
     tokio::time::timeout(timeout, action).await.unwrap_or_else(|_| Err(late()))
 }
 
-/// IPv6 addresses stand in brackets.
+/// Puts an IPv6 address in brackets.
 fn in_url(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }

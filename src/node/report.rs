@@ -1,8 +1,8 @@
-//! What goes up to the control plane: pod statuses and events, each in a bounded place where the newest wins, and the
-//! actor that empties them.
+//! Sends pod statuses and events to the control plane. Each has a bounded queue in which the newest entries win, and an
+//! actor drains both.
 //!
-//! Pod and Container actors only put things here: none of them ever waits for the network, and an outage of any length
-//! costs at most one status a pod and [`EVENTS_WAITING_MAX`] events.
+//! Pod and Container actors only enqueue, so they never wait for the network. An outage of any length costs memory for
+//! at most one status per pod and [`EVENTS_WAITING_MAX`] events.
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,17 +19,17 @@ use super::control_plane::{ControlPlane, EventRecord, EventType, PodReport, Repo
 use super::manifests::Mirrors;
 use super::sync::{Gone, SyncActor};
 
-/// More events than this wait for the control plane only by dropping the oldest.
+/// The capacity of the event queue. When it is full, the oldest event is dropped.
 pub const EVENTS_WAITING_MAX: usize = 1024;
-/// Reports and events that go in one call.
+/// The maximum number of statuses or events per call.
 const BATCH_MAX: usize = 256;
 
-/// The latest status of each pod that the control plane has not taken yet. At most one for each pod of the node.
+/// The latest undelivered status of each pod.
 #[derive(Default)]
 pub struct StatusBoard {
     waiting: Mutex<BTreeMap<String, PodReport>>,
     filled: Notify,
-    /// Whether everything that was taken has arrived.
+    /// Whether every status has been delivered.
     delivered: watch::Sender<bool>,
 }
 
@@ -42,18 +42,18 @@ impl StatusBoard {
         self.filled.notify_one();
     }
 
-    /// The pod is gone from here: nothing more to say.
+    /// Drops the pending status of a removed pod.
     pub fn forget(&self, uid: &str) {
         self.waiting.lock().remove(uid);
     }
 
-    /// Resolves when the control plane has everything.
+    /// Resolves when every status has been delivered.
     pub async fn delivered(&self) {
-        // The sender lives as long as we do.
+        // `self` owns the sender, so this cannot fail.
         let _ = self.delivered.subscribe().wait_for(|delivered| *delivered).await;
     }
 
-    /// Called when what was taken before has arrived, or was given back.
+    /// Takes the next batch. Call it only after the previous one was delivered or given back.
     fn take(&self) -> Vec<PodReport> {
         let mut waiting = self.waiting.lock();
         self.delivered.send_replace(waiting.is_empty());
@@ -66,7 +66,7 @@ impl StatusBoard {
         batch
     }
 
-    /// What could not be delivered waits again, unless something newer does.
+    /// Requeues undelivered statuses, unless newer ones are queued.
     fn give_back(&self, batch: Vec<PodReport>) {
         let mut waiting = self.waiting.lock();
         for report in batch {
@@ -75,7 +75,7 @@ impl StatusBoard {
     }
 }
 
-/// Events on their way.
+/// The queue of events for the control plane.
 pub struct Recorder {
     node: String,
     waiting: Mutex<VecDeque<EventRecord>>,
@@ -83,7 +83,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// `node`: whose events these are.
+    /// `node` is the source of the events.
     pub fn new(node: String) -> Self {
         Self { node, waiting: Mutex::default(), filled: Notify::new() }
     }
@@ -137,7 +137,7 @@ impl Recorder {
         });
     }
 
-    /// The same event again, while it waits, only counts.
+    /// Queues an event. A duplicate of a queued event only increments its count.
     pub fn record(&self, event: EventRecord) {
         let mut waiting = self.waiting.lock();
         let same = waiting.iter_mut().rev().find(|known| {
@@ -166,7 +166,7 @@ impl Recorder {
     }
 }
 
-/// Delivers statuses and events, with patience.
+/// Delivers statuses and events, and retries with backoff.
 #[derive(Clone)]
 pub struct Reporter {
     pub(crate) board: Arc<StatusBoard>,
@@ -197,7 +197,7 @@ impl Actor for Reporter {
                         retry.reset();
                         for (report, outcome) in reports.into_iter().zip(outcomes) {
                             if outcome == ReportOutcome::Gone {
-                                // A full mailbox is no loss: the next report of this pod will be Gone again.
+                                // If the mailbox is full, the pod's next report returns `Gone` again.
                                 let _ = sync.tell(Gone { uid: report.uid });
                             }
                         }

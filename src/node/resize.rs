@@ -1,10 +1,10 @@
-//! In-place resize: which of the resources that pods ask for while they run this node grants.
+//! Decides which in-place resize requests this node grants.
 //!
 //! ```text
-//!   wanted (the pod's spec) ── settle ──▶ allocated (kept with the assignment) ── pod/resize ──▶ what containers hold (their status)
+//!   wanted (the pod's spec) ── settle ──▶ allocated (kept with the assignment) ── pod/resize ──▶ actual (the containers' statuses)
 //!                                  └────▶ pending: Deferred, or Infeasible
 //! ```
-//! Pure; the rules and the words are the kubelet's. Called by `sync`, which alone changes assignments.
+//! Pure; the rules and messages are the kubelet's. Called by `sync`, the only actor that changes assignments.
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -17,19 +17,19 @@ use super::disk::Assignment;
 use super::status::qos_class;
 use phalanx_pods::requests::{Requests, milli, whole};
 
-/// What became of the resizes of a pod. Kept on disk with its assignment.
+/// The resize state of a pod, persisted with its assignment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Resize {
-    /// What its containers may hold, by name; the pod's spec says what they are to hold.
+    /// The allocated resources by container name. The pod spec has the desired ones.
     pub allocated: BTreeMap<String, ResourceRequirements>,
     pub pending: Option<Pending>,
-    /// What the pod may hold as a whole. `None`: what its spec says.
+    /// The allocated pod-level resources. `None` means those in the spec.
     #[serde(default)]
     pub shared: Option<ResourceRequirements>,
 }
 
 impl Resize {
-    /// All that a pod asks for, granted.
+    /// The state in which all of the pod's requests are granted.
     fn granted(pod: &Pod) -> Self {
         Self { allocated: resources(pod), pending: None, shared: Some(shared(pod)) }
     }
@@ -39,7 +39,7 @@ impl Resize {
     }
 }
 
-/// A resize that is not granted.
+/// A resize that has not been granted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pending {
     /// Kubernetes' `Deferred` or `Infeasible`.
@@ -50,7 +50,7 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Whether it may be granted when others need less.
+    /// Whether it can be granted once other pods use less.
     pub fn is_deferred(&self) -> bool {
         self.reason == "Deferred"
     }
@@ -62,13 +62,13 @@ fn resources(pod: &Pod) -> BTreeMap<String, ResourceRequirements> {
     containers.map(|of| (of.name.clone(), of.resources.clone().unwrap_or_default())).collect()
 }
 
-/// What is asked for the pod as a whole.
+/// The desired pod-level resources.
 fn shared(pod: &Pod) -> ResourceRequirements {
     pod.spec.as_ref().and_then(|spec| spec.resources.clone()).unwrap_or_default()
 }
 
 impl Assignment {
-    /// Takes the pod's newest version. What its containers hold stays as it is until [`settle`] grants another size.
+    /// Updates the pod. The allocated resources do not change until [`settle`] grants the new ones.
     pub fn renew(&mut self, pod: std::sync::Arc<Pod>) {
         let before = Resize::granted(&self.pod);
         if self.resize.is_none() && !before.grants(&pod) {
@@ -77,13 +77,13 @@ impl Assignment {
         self.pod = pod;
     }
 
-    /// What a container may hold here.
+    /// The resources allocated to a container.
     pub fn allocated(&self, container: &Container) -> ResourceRequirements {
         let allocated = self.resize.as_ref().and_then(|resize| resize.allocated.get(&container.name));
         allocated.cloned().or_else(|| container.resources.clone()).unwrap_or_default()
     }
 
-    /// The pod with what its containers may hold instead of what they ask for.
+    /// The pod with its allocated resources in place of the desired ones.
     pub fn allocated_pod(&self) -> std::sync::Arc<Pod> {
         let mut pod = self.pod.clone();
         if let Some(resize) = &self.resize
@@ -101,20 +101,20 @@ impl Assignment {
     }
 }
 
-/// CPU in thousandths and memory in bytes.
+/// The pod's requests: CPU in millicores and memory in bytes.
 fn asked(pod: &Pod) -> [i64; 2] {
     let requests = pod.spec.as_ref().map(Requests::of).unwrap_or_default();
     [requests.cpu_milli, requests.memory_bytes]
 }
 
-/// Grants what fits of the resizes that were asked for. `running`: the pods that use the node's resources. Returns the assignments that
-/// have changed.
+/// Grants the requested resizes that fit, and returns the assignments that changed. `running` are the pods that use the
+/// node's resources.
 pub fn settle(running: &[Assignment], allocatable: &BTreeMap<String, Quantity>, now: Timestamp) -> Vec<Assignment> {
     let amount = |name: &str, of: fn(&Quantity) -> i64| allocatable.get(name).map_or(i64::MAX, of);
     let capacity = [amount("cpu", milli), amount("memory", whole)];
     let mut held: Vec<[i64; 2]> = running.iter().map(|known| asked(&known.allocated_pod())).collect();
     let mut order: Vec<usize> = (0..running.len()).filter(|at| running[*at].is_unsettled()).collect();
-    // Who gives something back makes room; then, as in Kubernetes, who matters most and who has waited longest.
+    // Shrinking pods go first, because they free capacity. Then, as in Kubernetes, by priority and by waiting time.
     order.sort_by_key(|at| {
         let known = &running[*at];
         let grows = asked(&known.pod).iter().zip(held[*at]).any(|(wanted, held)| *wanted > held);
@@ -159,7 +159,7 @@ fn judge(wanted: [i64; 2], held: [i64; 2], used: [i64; 2], capacity: [i64; 2]) -
         }
     }
     for of in [0, 1] {
-        // Who gives something back is never refused, however full the node is.
+        // A decrease is never rejected, however full the node is.
         if wanted[of] > held[of] && wanted[of].saturating_add(used[of]) > capacity[of] {
             let (name, wanted, used, capacity) = (names[of], wanted[of], used[of], capacity[of]);
             let message = format!(
@@ -171,7 +171,7 @@ fn judge(wanted: [i64; 2], held: [i64; 2], used: [i64; 2], capacity: [i64; 2]) -
     Ok(())
 }
 
-/// Whether a container has to begin anew to take these resources instead of those that it holds (`resizePolicy`).
+/// Whether `resizePolicy` requires a restart to change a container from the resources in `held` to the new ones.
 pub fn needs_restart(container: &Container, held: &ResourceRequirements, wanted: &ResourceRequirements) -> bool {
     let differs = |name: &str| {
         let of = |all: &ResourceRequirements| {

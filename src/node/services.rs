@@ -1,5 +1,5 @@
-//! What the node's network must know: service ports for the data plane, names for the resolver. From the control plane's feed, from
-//! disk before there is one.
+//! Feeds Services, endpoints and policies to the node's network components. They come from the control plane, or from
+//! disk until it is reachable.
 //!
 //! ```text
 //!   feed ──▶ Catalog ─┬─▶ ServicePorts ──▶ ServiceTable (packet filter or userspace proxy) ──▶ "applied" back to the feed
@@ -8,11 +8,12 @@
 //!                     ├─▶ Health, for load balancers
 //!                     └─▶ PolicyFilter, where pods have a network of their own
 //! ```
-//! What was known stays true while the control plane is silent, for any length of time and through restarts. The actor `services` is
-//! the only one who changes any of it; `container` asks for variables and, before it stops a pod, whether others have let go of it.
+//! The last known state stays in effect while the control plane is unreachable, for any length of time and across
+//! restarts. Only the `services` actor changes it. `container` reads Service variables, and waits before stopping a pod
+//! until other nodes no longer route to it.
 //!
-//! Policies hold for a pod from its first process to its last. So its node goes by what it knows itself: the control plane hears of its address only
-//! when it begins, and forgets it before it has ended.
+//! NetworkPolicies apply to a pod from its first process to its last. The node therefore uses its own list of local
+//! pods: the control plane learns a pod's address only after it has started, and drops it before it has ended.
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -47,26 +48,27 @@ use phalanx_network::proxy::Proxy;
 use phalanx_network::{ServiceTable, service_links};
 use phalanx_sys::errors::in_one_line;
 
-/// How long a pod's end waits at most for all nodes to let go of it, in milliseconds. It is part of the pod's grace period.
+/// The maximum time that a stopping pod waits for all nodes to stop routing to it. It counts against the pod's grace
+/// period.
 pub const WITHDRAWAL_MS_MAX: u64 = 1_000;
-/// How long the control plane has to say something before a starting agent goes by what is on disk, in milliseconds: what the kernel
-/// or other nodes know is newer than that.
+/// How long a starting agent waits for the control plane before it uses the state on disk, which may be older than what
+/// the kernel and other nodes have.
 const FIRST_NEWS_MS: u64 = 1_000;
-/// The shortest pause before what has changed is written, in milliseconds. An agent that is killed in it, and starts where no server is left, sends
-/// connections where they went before the change, or nowhere.
+/// The minimum delay before changes are written to disk. An agent that is killed during it, and restarts without a
+/// control plane, routes connections by the older state.
 const KEEP_MS_MIN: u64 = 100;
-/// The longest one, in milliseconds: where much is known.
+/// The maximum delay, reached with a large catalog.
 const KEEP_MS_MAX: u64 = 2_000;
-/// The pause is so many times what the last write took.
+/// The delay as a multiple of the last write's duration.
 const KEEP_WRITES: u32 = 20;
-/// The pause before what has changed is written so that it outlives a power cut, in milliseconds: that takes a disk long, and others wait for it.
+/// The delay before changes are written with fsync, which is slow and stalls other writers.
 const SYNC_MS: u64 = 30_000;
-/// Events that are applied together when they have come together.
+/// The maximum number of queued events that are applied together.
 const BATCH_EVENTS: usize = 64;
-/// The pause before a data plane that refused is tried again, in milliseconds.
+/// The retry interval after the data plane has rejected an update.
 const TABLE_RETRY_MS: u64 = 1_000;
 
-/// The address of a service that this node answers for.
+/// The load balancer address of a Service, if this node announces it.
 fn held_here(service: &Service, node: &str) -> Option<Ipv4Addr> {
     let annotation = |name: &str| service.metadata.annotations.as_ref()?.get(name);
     let is_balanced = service.spec.as_ref()?.type_.as_deref() == Some("LoadBalancer");
@@ -74,31 +76,32 @@ fn held_here(service: &Service, node: &str) -> Option<Ipv4Addr> {
     annotation(BALANCED)?.parse().ok()
 }
 
-/// What is known of the cluster's services on this node.
+/// This node's view of the cluster's Services.
 pub struct Services {
     config: Arc<AgentConfig>,
     addresses: Arc<PodAddresses>,
-    /// What is known, for a start without a control plane: as of a moment ago, and what a power cut leaves.
+    /// The catalog on disk, for a start without a control plane: the latest copy, and the fsynced copy.
     files: [PathBuf; 2],
     table: Arc<dyn ServiceTable>,
     catalog: RwLock<Catalog>,
     zone: Arc<RwLock<Zone>>,
     ingress: IngressProxy,
     health: Health,
-    /// The addresses of load balancers that this node answers for, by service.
+    /// The load balancer addresses that this node announces, by Service.
     balanced: watch::Sender<BTreeMap<ServiceKey, Ipv4Addr>>,
     /// Which nodes' pods this node cannot reach.
     pub(super) paths: watch::Sender<Report>,
-    /// Where connections and the resolver run; actors share threads that must not be held up.
+    /// The runtime for connections and the DNS server. Actors share threads that must not be blocked.
     runtime: Handle,
     dns: Mutex<Option<DnsServer>>,
-    /// The revision of the catalog; 0: of nothing. Set while the catalog is locked, so that whoever reads both has a pair.
+    /// The catalog's revision, or 0 if it is empty. Set under the catalog's lock, so that readers see a matching pair.
     revision: Mutex<u64>,
-    /// Told of each change that the disk is to have.
+    /// Notified of each change that must be persisted.
     changed: watch::Sender<()>,
-    /// The disk or the control plane has said what there is, or there is nobody to say it.
+    /// Whether the catalog has been loaded from the control plane or from disk, or neither is available.
     heard: watch::Sender<bool>,
-    /// How often somebody wanted policies to hold, and how many of these have what they wanted. Held while that changes.
+    /// Counts the requests to enforce policies. `enforced` counts those that are fulfilled, and is locked during an
+    /// update.
     wanted: AtomicU64,
     enforced: Arc<tokio::sync::Mutex<u64>>,
 }
@@ -131,7 +134,7 @@ impl Services {
         let mut catalog = Catalog::default();
         let touched = catalog.replace(objects.collect());
         let ingress = IngressProxy::new(config.node.clone(), runtime.clone(), config.pod_reach.clone());
-        // Nobody has been sent anywhere yet.
+        // No request is in flight yet, so there is nothing to drain.
         drop(ingress.update(&catalog, &touched));
         let health = Health::new(config.node.clone(), config.host_ip, runtime.clone());
         let services = Self {
@@ -159,7 +162,7 @@ impl Services {
         Ok(services)
     }
 
-    /// Where the node's resolver answers over UDP and TCP; `None` while it has not started.
+    /// The UDP and TCP address of the node's DNS server, or `None` if it has not started.
     pub fn dns(&self) -> Option<SocketAddr> {
         self.dns.lock().as_ref().map(DnsServer::addr)
     }
@@ -169,17 +172,18 @@ impl Services {
         &self.ingress
     }
 
-    /// The addresses of load balancers that this node is to answer for.
+    /// The load balancer addresses that this node must announce.
     pub fn balanced(&self) -> watch::Receiver<BTreeMap<ServiceKey, Ipv4Addr>> {
         self.balanced.subscribe()
     }
 
-    /// Looks at what is known: services, endpoints, policies.
+    /// Calls `at` with the catalog of Services, endpoints and policies.
     pub fn look<T>(&self, at: impl FnOnce(&Catalog) -> T) -> T {
         at(&self.catalog.read())
     }
 
-    /// The variables by which a pod's containers find services; `isolated`: from a network of its own. As in Kubernetes, none starts before services are known.
+    /// The Service environment variables for a pod's containers. `isolated` is whether the pod has its own network. As
+    /// in Kubernetes, this waits until Services are known.
     pub(super) async fn variables(&self, pod: &Pod, isolated: bool) -> Vec<(String, String)> {
         let heard = async { drop(self.heard.subscribe().wait_for(|heard| *heard).await) };
         let _ = timeout(Duration::from_millis(FIRST_NEWS_MS), heard).await;
@@ -189,11 +193,12 @@ impl Services {
         service_links::variables(&self.catalog.read(), namespace, enabled, announced)
     }
 
-    /// Makes NetworkPolicies true for all pods that are here by now. What fails leaves things as they were.
+    /// Applies the NetworkPolicies to all pods that are currently here. A failure leaves the previous rules in place.
     pub(super) async fn enforce(&self) -> Result<(), NftError> {
         let Some(filter) = self.config.policies.clone() else { return Ok(()) };
         let wanted = 1 + self.wanted.fetch_add(1, Ordering::SeqCst);
-        // Kept by the work itself, which goes on when nobody waits for it any more: what is seen later must be written later.
+        // The task owns the lock, because it continues even if the caller is canceled. Newer state must be written
+        // after older state.
         let mut enforced = self.enforced.clone().lock_owned().await;
         if *enforced >= wanted {
             return Ok(());
@@ -202,8 +207,10 @@ impl Services {
         let node = self.config.node.clone();
         let (policies, pods, namespaces) = self.look(|of| {
             let policies: Vec<_> = of.policies.values().cloned().collect();
-            let (pods, namespaces): (Vec<_>, Vec<_>) =
-                (of.pods.values().cloned().chain(self.untold(of)).collect(), of.namespaces.values().cloned().collect());
+            let (pods, namespaces): (Vec<_>, Vec<_>) = (
+                of.pods.values().cloned().chain(self.unlisted_pods(of)).collect(),
+                of.namespaces.values().cloned().collect(),
+            );
             (policies, pods, namespaces)
         });
         let work = tokio::task::spawn_blocking(move || {
@@ -219,9 +226,9 @@ impl Services {
         work.await.map_err(io::Error::from)?
     }
 
-    /// This node's pods that policies would not find at their addresses by what the control plane has told.
-    fn untold(&self, catalog: &Catalog) -> Vec<Arc<Pod>> {
-        let mut untold = Vec::new();
+    /// The local pods whose current addresses the control plane's data does not have.
+    fn unlisted_pods(&self, catalog: &Catalog) -> Vec<Arc<Pod>> {
+        let mut unlisted_pods = Vec::new();
         for (known, ips) in self.addresses.networked() {
             let told = catalog.pods.get(&(known.namespace().to_owned(), known.name().to_owned()));
             let is_told = ips.iter().all(|ip| told.is_some_and(|told| is_at(told, *ip)));
@@ -232,12 +239,12 @@ impl Services {
             let mut pod = Pod::clone(&known.pod);
             pod.spec.get_or_insert_default().node_name = Some(self.config.node.clone());
             pod.status = Some(PodStatus { pod_ips: Some(pod_ips), ..PodStatus::default() });
-            untold.push(Arc::new(pod));
+            unlisted_pods.push(Arc::new(pod));
         }
-        untold
+        unlisted_pods
     }
 
-    /// Has this node answer for the addresses of these services that are its own.
+    /// Updates which load balancer addresses of these Services this node announces.
     fn balance(&self, touched: &BTreeSet<ServiceKey>) {
         let catalog = self.catalog.read();
         self.balanced.send_if_modified(|held| {
@@ -253,11 +260,11 @@ impl Services {
         });
     }
 
-    /// Has the resolver answer by what is known of these services.
+    /// Updates the DNS records of these Services.
     fn name<'a>(&self, touched: impl IntoIterator<Item = &'a ServiceKey>) {
         let catalog = self.catalog.read();
         let address = |key: &ServiceKey| {
-            // Isolated pods reach services at their own addresses.
+            // Isolated pods reach Services at their cluster IPs.
             if self.config.isolated.is_some() {
                 return None;
             }
@@ -269,8 +276,8 @@ impl Services {
     }
 }
 
-/// Waits until no node sends new connections to a pod of this agent, which is about to be stopped: at most [`WITHDRAWAL_MS_MAX`], and
-/// not at all for a pod that is behind no service.
+/// Waits until no node sends new connections to a pod that is about to stop, for at most [`WITHDRAWAL_MS_MAX`]. Returns
+/// at once if the pod backs no Service.
 pub(super) async fn withdrawn(agent: &Agent, uid: &str) {
     let Some(uid) = &agent.mirrors.api_uid(uid) else { return };
     if !agent.services.look(|catalog| catalog.is_backend(uid)) {
@@ -279,8 +286,8 @@ pub(super) async fn withdrawn(agent: &Agent, uid: &str) {
     let within = Duration::from_millis(WITHDRAWAL_MS_MAX);
     match timeout(within, agent.control.withdrawn(uid, within)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(uid, %error, "a pod is stopped while others may still send to it"),
-        Err(_) => tracing::debug!(uid, "a pod is stopped while others may still send to it: nobody answered"),
+        Ok(Err(error)) => tracing::debug!(uid, %error, "stopping a pod that may still receive traffic"),
+        Err(_) => tracing::debug!(uid, "stopping a pod that may still receive traffic: the withdrawal timed out"),
     }
 }
 
@@ -303,7 +310,7 @@ impl Actor for ServicesActor {
     }
 }
 
-/// Has the resolver run, unless it does.
+/// Starts the DNS server, unless it is running.
 async fn resolve(services: Arc<Services>) {
     let config = &services.config;
     let mut retry = Retry::default();
@@ -317,11 +324,11 @@ async fn resolve(services: Arc<Services>) {
         let start = config.pod_reach.clone().within(start);
         match services.runtime.spawn(start).await {
             Ok(Ok(Ok(server))) => *services.dns.lock() = Some(server),
-            Ok(Ok(Err(error))) => tracing::warn!(error = %in_one_line(&error), "names of services cannot be asked for"),
+            Ok(Ok(Err(error))) => tracing::warn!(error = %in_one_line(&error), "cannot start the DNS server"),
             Ok(Err(error)) => {
-                tracing::warn!(error = %in_one_line(&error), "names of services cannot be asked for from the pods' network")
+                tracing::warn!(error = %in_one_line(&error), "cannot start the DNS server in the pod network")
             }
-            Err(error) => tracing::warn!(%error, "the resolver failed"),
+            Err(error) => tracing::warn!(%error, "the DNS server failed"),
         }
         if services.dns.lock().is_none() {
             tokio::time::sleep(retry.next()).await;
@@ -329,13 +336,14 @@ async fn resolve(services: Arc<Services>) {
     }
 }
 
-/// Has one of the files get what has changed. Beside the follower, whom other nodes' pods wait for: a disk may take long.
+/// Writes changes to one of the files. It runs separately from the feed, because a disk can be slow and other nodes'
+/// pods wait for the feed.
 async fn keep(services: Arc<Services>, mut changed: watch::Receiver<()>, is_synced: bool) {
     let pause_after = |write| if is_synced { Duration::from_millis(SYNC_MS) } else { pause_after(write) };
     let (mut pause, mut is_told) = (pause_after(Duration::ZERO), false);
     while changed.changed().await.is_ok() {
         tokio::time::sleep(pause).await;
-        // What came meanwhile is written, too.
+        // This write also covers the changes made during the delay.
         changed.mark_unchanged();
         let begun = Instant::now();
         let (revision, objects) = services.look(|catalog| (*services.revision.lock(), catalog.objects()));
@@ -352,15 +360,15 @@ async fn keep(services: Arc<Services>, mut changed: watch::Receiver<()>, is_sync
             continue;
         };
         if !std::mem::replace(&mut is_told, true) {
-            tracing::warn!(%error, "what is known of services cannot be kept on disk yet");
+            tracing::warn!(%error, "cannot save the Service catalog; will retry");
         }
-        // There may be room later, and nothing else that changes.
+        // Retry even if nothing else changes: the disk may have space later.
         changed.mark_changed();
         pause = pause.max(UNWRITTEN_RETRY);
     }
 }
 
-/// How long changes are gathered after a write that took so long.
+/// How long to batch changes after a write that took `write`.
 fn pause_after(write: Duration) -> Duration {
     let [least, most] = [KEEP_MS_MIN, KEEP_MS_MAX].map(Duration::from_millis);
     write.saturating_mul(KEEP_WRITES).clamp(least, most)
@@ -371,9 +379,9 @@ struct Follower<'a> {
     control: &'a dyn ControlPlane,
     ports: ServicePorts,
     paths: watch::Receiver<Report>,
-    /// When the data plane is given everything, from then on changes alone. `None`: it has it.
+    /// When to send the full state to the data plane. `None` once it has it; then only changes are sent.
     replace_at: Option<Instant>,
-    /// When policies are to be made true that are not.
+    /// When to retry applying the policies.
     enforce_at: Option<Instant>,
 }
 
@@ -403,9 +411,9 @@ impl<'a> Follower<'a> {
             };
             match feed {
                 Ok(feed) => self.follow(feed, &mut retry).await,
-                Err(error) => tracing::debug!(%error, "no feed of services"),
+                Err(error) => tracing::debug!(%error, "cannot open the Service feed"),
             }
-            // Nobody will say more for the moment.
+            // No more data is expected for now.
             self.services.heard.send_replace(true);
             let again = Instant::now() + retry.next();
             while Instant::now() < again {
@@ -421,7 +429,7 @@ impl<'a> Follower<'a> {
 
     async fn follow(&mut self, mut feed: Feed, retry: &mut Retry) {
         let mut events = Vec::new();
-        // What the data plane goes by, once it does.
+        // The revision to acknowledge once the data plane has applied it.
         let mut pending = 0;
         loop {
             tokio::select! {
@@ -442,7 +450,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Makes events true; the revision that they lead to.
+    /// Applies events, and returns the resulting revision.
     async fn take(&mut self, events: impl Iterator<Item = FeedEvent>) -> u64 {
         let services = self.services;
         let (mut touched, mut upto, mut whole) = (Touched::default(), 0, false);
@@ -467,7 +475,7 @@ impl<'a> Follower<'a> {
         let change = self.ports.update(&services.catalog.read(), &touched.services);
         let proxied = services.ingress.update(&services.catalog.read(), &touched);
         if self.replace_at.is_some() {
-            // The first news, or a data plane that has refused.
+            // This is the first update, or the data plane rejected the last one.
             if whole {
                 self.replace().await;
             }
@@ -481,13 +489,13 @@ impl<'a> Follower<'a> {
             self.sever().await;
         }
         proxied.settled().await;
-        // Whoever is sent here by it is sent on by now.
+        // Announce addresses only after the data plane forwards their traffic.
         services.balance(&touched.services);
         services.health.update(&services.catalog.read(), &touched.services, self.replace_at.is_none());
         if touched.policies {
             self.enforce().await;
         }
-        // After the data plane, which may have found addresses for them.
+        // Update DNS after the data plane, which may have assigned addresses to these Services.
         services.name(&touched.services);
         services.heard.send_replace(true);
         if touched != Touched::default() {
@@ -526,7 +534,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Whoever is connected to a machine that is lost is to hear of it.
+    /// Cuts the connections to pods on lost nodes, so that their clients notice.
     async fn sever(&mut self) {
         let lost = self.services.look(Catalog::lost_ranges);
         if let Err(error) = self.services.table.sever(lost).await {
@@ -537,18 +545,18 @@ impl<'a> Follower<'a> {
     async fn enforce(&mut self) {
         self.enforce_at = None;
         if let Err(error) = self.services.enforce().await {
-            tracing::warn!(error = %in_one_line(&error), "network policies are not enforced as they are now; trying again");
+            tracing::warn!(error = %in_one_line(&error), "cannot apply the current network policies; retrying");
             self.enforce_at = Some(Instant::now() + Duration::from_millis(TABLE_RETRY_MS));
         }
     }
 
     fn refused(&mut self, error: &phalanx_network::ServiceTableError) {
-        tracing::warn!(error = %in_one_line(error), "services are not reached as they should be; trying again");
+        tracing::warn!(error = %in_one_line(error), "cannot update the Service routing; retrying");
         self.replace_at = Some(Instant::now() + Duration::from_millis(TABLE_RETRY_MS));
     }
 }
 
-/// Resolves at a time, if there is one.
+/// Resolves at `time`, or never if it is `None`.
 async fn at(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
@@ -582,7 +590,7 @@ mod tests {
             assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
             return eprintln!("skipped: a packet filter needs root");
         }
-        // Of a network that ends with the last of these.
+        // The network namespace ends with the last of these sockets.
         let open = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             (PolicyFilter::open("10.244.1.0/24".parse().unwrap()).unwrap(), Socket::open().unwrap())
@@ -643,7 +651,7 @@ mod tests {
             _ = futures::future::join_all(kept) => {}
             () = are_written => {}
         }
-        // As file systems leave what was not synced.
+        // A power failure can leave an unsynced file empty.
         std::fs::write(&files[0], "").unwrap();
         let known = agent().services.look(|of| (of.policies.len(), of.services().count()));
         assert_eq!(known, (1, 1));
@@ -655,7 +663,7 @@ mod tests {
         let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
         let agent = Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap();
         let (services, [file, later]) = (agent.services.clone(), &agent.services.files);
-        // No file can take its place.
+        // Make the write fail.
         std::fs::create_dir_all(file.join("full")).unwrap();
         let kept = [false, true].map(|is_synced| keep(services.clone(), services.changed.subscribe(), is_synced));
         services.changed.send_replace(());
@@ -665,7 +673,7 @@ mod tests {
             }
         };
         let are_written = async {
-            // By then the first one was tried.
+            // By then the first write has been attempted.
             is_written(later).await;
             std::fs::remove_dir_all(file).unwrap();
             is_written(file).await;

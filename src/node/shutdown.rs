@@ -1,11 +1,12 @@
-//! The end of the machine: its pods end in order, what others cannot do without last, and nobody sends them anything new.
+//! Graceful node shutdown: stops the pods in order, critical ones last, and admits no new ones.
 //!
 //! ```text
-//! no new pods ─▶ the Node is NotReady ─▶ ordinary pods ─▶ critical pods ─▶ an answer that says how it went
+//! no new pods ─▶ the Node is NotReady ─▶ ordinary pods ─▶ critical pods ─▶ report the result
 //! ```
-//! The rules are the kubelet's (`shutdownGracePeriod`, `shutdownGracePeriodCriticalPods`). Each pod is withdrawn from its services before it
-//! is told to end, and replaced elsewhere meanwhile. Must never hold up the machine for longer than it was given. Called by `cluster`,
-//! for whoever switches the machine off; a node that goes on living takes pods again when its agent starts anew.
+//! The rules are the kubelet's (`shutdownGracePeriod`, `shutdownGracePeriodCriticalPods`). Each pod is removed from its
+//! Services before it is stopped, and is replaced elsewhere meanwhile. Must never delay the machine beyond the given
+//! time. Called by `cluster` when the machine is switched off. If it keeps running, the node admits pods again after
+//! the agent restarts.
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -16,31 +17,31 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::control_plane::ControlPlane;
 use super::disk::{Assignment, Assignments};
-use super::leftovers::KILLED_WITHIN;
+use super::leftovers::KILL_TIMEOUT;
 use super::node_info::NodeInfo;
 use super::pod::{Fail, PodActor, WhichUid};
 use super::report::StatusBoard;
 use super::status::Failure;
 use super::sync::{Close, SyncActor, own_grace};
 
-/// How long the control plane may take to hear of something; without it the machine ends all the same.
-const TOLD_WITHIN: Duration = Duration::from_secs(3);
-/// How often is looked whether pods have ended.
-pub(super) const LOOK: Duration = Duration::from_millis(20);
+/// How long to wait for a report to reach the control plane. The shutdown continues without it.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval for polling whether pods have stopped.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// kubelet's `SystemCriticalPriority`.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
-/// The classes of that priority, which need no PriorityClass to exist.
+/// The built-in classes with that priority, which need no PriorityClass object.
 const CRITICAL_CLASSES: [&str; 2] = ["system-cluster-critical", "system-node-critical"];
-/// Kubernetes' words for a pod that ends with its machine.
+/// Kubernetes' reason and message for a pod that is stopped by a node shutdown.
 const REASON: &str = "Terminated";
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 
-/// How long the pods of a machine have for their end, in seconds.
+/// The time that a machine's pods have to stop, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShutdownGrace {
-    /// All of them together (`shutdownGracePeriod`).
+    /// The total for all pods (`shutdownGracePeriod`).
     pub total_s: u64,
-    /// What of it is for critical pods alone (`shutdownGracePeriodCriticalPods`).
+    /// The part of the total that is reserved for critical pods (`shutdownGracePeriodCriticalPods`).
     pub critical_s: u64,
 }
 
@@ -50,16 +51,16 @@ fn is_critical(pod: &Pod) -> bool {
         || spec.and_then(|spec| spec.priority_class_name.as_deref()).is_some_and(|of| CRITICAL_CLASSES.contains(&of))
 }
 
-/// Pods that end together.
+/// Pods that stop in parallel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// For all of them.
+    /// The time for the whole group.
     pub seconds: u64,
-    /// By key and uid, and what each has of it.
+    /// Each pod's key, UID and grace period.
     pub pods: Vec<(String, String, u64)>,
 }
 
-/// Who ends when. A pod has its own grace period, or what there is for its group if that is less.
+/// Splits the pods into ordinary and critical ones. A pod's grace period is capped at its group's time.
 pub fn groups(pods: &[Assignment], grace: ShutdownGrace) -> [Group; 2] {
     let critical_s = grace.critical_s.min(grace.total_s);
     [(false, grace.total_s - critical_s), (true, critical_s)].map(|(critical, seconds)| {
@@ -69,7 +70,7 @@ pub fn groups(pods: &[Assignment], grace: ShutdownGrace) -> [Group; 2] {
     })
 }
 
-/// Ends all pods in order. Returns how many there were, and how many of them still ran when their time was over.
+/// Stops all pods in order. Returns the number of pods, and how many were still running at the deadline.
 pub(crate) async fn shut_down(
     system: &System,
     grace: ShutdownGrace,
@@ -78,18 +79,18 @@ pub(crate) async fn shut_down(
     board: &StatusBoard,
     control: &dyn ControlPlane,
 ) -> (usize, usize) {
-    // Whoever comes later is refused; whoever came before is among the assignments.
+    // After the reply, new pods are rejected and all earlier ones are in the assignments.
     if system.named::<SyncActor>("agent/sync").ask(Close).await.is_err() {
         node.begin_shutdown();
     }
-    let told = timeout(TOLD_WITHIN, control.node_status(node.name(), node.status())).await;
+    let told = timeout(REPORT_TIMEOUT, control.node_status(node.name(), node.status())).await;
     if !matches!(told, Ok(Ok(()))) {
         tracing::warn!("the control plane does not know yet that this node is shutting down");
     }
     let (mut ended, mut late) = (0, 0);
     for group in groups(&assignments.all(), grace) {
-        tracing::info!(pods = group.pods.len(), seconds = group.seconds, "ending pods");
-        let deadline = Instant::now() + seconds(group.seconds) + KILLED_WITHIN;
+        tracing::info!(pods = group.pods.len(), seconds = group.seconds, "stopping pods");
+        let deadline = Instant::now() + seconds(group.seconds) + KILL_TIMEOUT;
         for (key, uid, grace_seconds) in &group.pods {
             let failure = Failure { reason: REASON.to_owned(), message: MESSAGE.to_owned(), disruption: true };
             let order = Fail { uid: uid.clone(), failure, grace_seconds: *grace_seconds };
@@ -97,19 +98,19 @@ pub(crate) async fn shut_down(
         }
         for (key, uid, _) in &group.pods {
             let over = async {
-                // Nothing of it runs here, and its status says so.
+                // Wait until the pod is removed or its status is terminal.
                 while assignments.find(uid).is_some() && !assignments.layout().is_over(uid) {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                // The status is on disk first, then on the board: the actor answers after both.
+                // The actor saves the status and puts it on the board before it replies.
                 let _ = system.named::<PodActor>(&format!("agent/pods/{key}")).ask(WhichUid).await;
             };
             late += usize::from(timeout_at(deadline, over).await.is_err());
         }
         ended += group.pods.len();
     }
-    if timeout(TOLD_WITHIN, board.delivered()).await.is_err() {
-        tracing::warn!("the control plane does not know yet how all pods have ended");
+    if timeout(REPORT_TIMEOUT, board.delivered()).await.is_err() {
+        tracing::warn!("the final statuses of some pods have not reached the control plane");
     }
     (ended, late)
 }

@@ -1,7 +1,7 @@
-//! A pod's status from what its containers do: phase, conditions, container statuses.
+//! Computes a pod's status from the state of its containers: phase, conditions and container statuses.
 //!
-//! Pure: the same input gives the same status, times come from the caller. The rules are the kubelet's
-//! (`getPhase`, `GeneratePodReadyCondition` and their kin); the Pod actor calls it after every change.
+//! Pure; the caller provides the times. The rules are the kubelet's (`getPhase`, `GeneratePodReadyCondition` and
+//! related functions). The Pod actor calls it after every change.
 use std::net::IpAddr;
 
 use jiff::Timestamp;
@@ -15,17 +15,17 @@ use phalanx_api::kinds::NODE_STOPPED;
 use phalanx_pods::{DISRUPTION_TARGET, has_ended, is_stopped, pod_level};
 use phalanx_runtime::SIGKILL_EXIT_CODE;
 
-/// Why a container waits that was not started yet: see [`first_reason`].
+/// The waiting reasons of a container that has not been started yet. See [`first_reason`].
 const FIRST_REASONS: [&str; 2] = ["PodInitializing", "ContainerCreating"];
-/// The node does not grant what the pod asks for, or not yet.
+/// The condition for a resize that the node has not granted.
 pub const RESIZE_PENDING: &str = "PodResizePending";
-/// It is granted, and not everything holds it.
+/// The condition for a resize that is granted but not fully applied.
 pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 
-/// All containers are ended, to begin anew from the first init container on.
+/// The condition while all containers restart, beginning with the first init container.
 pub const ALL_RESTARTING: &str = "AllContainersRestarting";
 
-/// Kubernetes' times have whole seconds.
+/// Converts a timestamp to a Kubernetes time, which has whole seconds.
 pub fn kube_time(at: Timestamp) -> Time {
     Time(Timestamp::from_second(at.as_second()).unwrap_or(at))
 }
@@ -40,7 +40,7 @@ pub struct Termination {
     pub started_at: Option<Timestamp>,
     pub finished_at: Timestamp,
     pub container_id: Option<String>,
-    /// The most memory that it had used at once. A status does not have it, so a later agent does not know it.
+    /// The peak memory usage. It is not part of the status, so an agent restart loses it.
     pub memory_peak_bytes: Option<u64>,
 }
 
@@ -57,34 +57,34 @@ impl RunState {
     }
 }
 
-/// What is known of one container.
+/// The observed state of one container.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ContainerView {
     pub state: RunState,
     pub last: Option<Termination>,
     pub restart_count: u32,
-    /// The startup probe succeeded, or there is none and it runs.
+    /// Whether the startup probe has succeeded. Without one, whether the container is running.
     pub started: bool,
-    /// The readiness probe succeeds, or there is none and it runs and has started.
+    /// Whether the readiness probe succeeds. Without one, whether the container has started.
     pub ready: bool,
     pub container_id: Option<String>,
-    /// The image of its last run, as its pod asked for it.
+    /// The image of the last run, as named in the pod spec.
     pub image: Option<String>,
-    /// The image that it was started from, by digest, where the runtime runs images.
+    /// The digest of that image, if the runtime uses images.
     pub image_id: Option<String>,
-    /// Whom its last run began as, where the runtime has chosen that.
+    /// The user of the last run, if the runtime chose it.
     pub user: Option<ContainerUser>,
-    /// An init container that goes on running beside the others (`restartPolicy: Always`).
+    /// Whether this is a sidecar: an init container with `restartPolicy: Always`.
     pub sidecar: bool,
-    /// After its last end it is started again.
+    /// Whether the container restarts after its last exit.
     pub again: bool,
-    /// What it holds while it runs.
+    /// The actual resources while it runs.
     pub resources: Option<ResourceRequirements>,
-    /// What it may hold: more, or less, while a resize is under way.
+    /// The allocated resources, which differ from the actual ones during a resize.
     pub allocated: Option<ResourceRequirements>,
 }
 
-/// A condition that a pod has only while it is true.
+/// A pod condition that is present only while it is true.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Holding {
     pub kind: &'static str,
@@ -93,7 +93,7 @@ pub struct Holding {
 }
 
 impl ContainerView {
-    /// Before anything happened to it.
+    /// The state of a container that has never started.
     pub fn initial(reason: &str) -> Self {
         Self {
             state: RunState::waiting(reason),
@@ -112,8 +112,8 @@ impl ContainerView {
         }
     }
 
-    /// Whether the containers behind this init container may start. `begun`: they did, and a sidecar that fails later does not
-    /// take that back.
+    /// Whether the containers after this init container may start. `begun` is set if they already have, which a later
+    /// sidecar failure does not undo.
     fn lets_others_start(&self, begun: bool) -> bool {
         match self.sidecar {
             true => self.started || begun,
@@ -122,21 +122,21 @@ impl ContainerView {
     }
 
     fn has_begun(&self) -> bool {
-        !matches!(self.state, RunState::Waiting { .. }) || self.last.is_some() && !self.begins_anew()
+        !matches!(self.state, RunState::Waiting { .. }) || self.last.is_some() && !self.is_restarting()
     }
 
-    /// Whether it has run, and waits as if it had not: all containers of its pod begin anew.
-    pub(crate) fn begins_anew(&self) -> bool {
-        // One that cannot be started again says more.
+    /// Whether the container has run before and now waits for its turn, because all containers are restarting.
+    pub(crate) fn is_restarting(&self) -> bool {
+        // A container whose restart failed has a more specific reason.
         self.last.is_some() && self.awaits_its_turn() && matches!(self.state, RunState::Waiting { message: None, .. })
     }
 
-    /// Whether nobody has tried to start it.
+    /// Whether no start has been attempted yet.
     pub(crate) fn awaits_its_turn(&self) -> bool {
         matches!(&self.state, RunState::Waiting { reason, .. } if FIRST_REASONS.contains(&&**reason))
     }
 
-    /// How its last run ended, if none goes on.
+    /// How the last run ended, unless one is in progress.
     fn ended(&self) -> Option<&Termination> {
         match &self.state {
             RunState::Running { .. } => None,
@@ -152,17 +152,17 @@ impl ContainerView {
         }
     }
 
-    /// As it is on a node that stops with all that it runs. One that has not run yet does not begin there until the node is back, and whoever owns the
-    /// pod may know that.
+    /// The view on a node that is stopping together with its pods. A container that has not run yet gets a reason that
+    /// explains why it does not start.
     pub(crate) fn with_its_node(self) -> Self {
         if self.last.is_some() || !matches!(self.state, RunState::Waiting { .. }) {
             return self;
         }
-        let message = Some("the node was stopped before it could begin".to_owned());
+        let message = Some("the node was stopped before it could start".to_owned());
         Self { state: RunState::Waiting { reason: NODE_STOPPED.to_owned(), message }, ..self }
     }
 
-    /// As it stays when nobody starts it any more: one that waited to begin anew has ended as it last did.
+    /// The final view once no more restarts follow. A container that was waiting to restart shows its last termination.
     fn settled(&self) -> Self {
         match (&self.state, &self.last) {
             (RunState::Waiting { .. }, Some(last)) => {
@@ -172,7 +172,7 @@ impl ContainerView {
         }
     }
 
-    /// Of a container that nobody finds, by what was told of it.
+    /// The view of a container that cannot be found, based on its last reported status.
     fn lost(known: Option<&ContainerStatus>, now: Timestamp) -> Self {
         let mut view = Self::initial("ContainerCreating");
         let Some(known) = known else { return view };
@@ -193,12 +193,12 @@ impl ContainerView {
         view
     }
 
-    /// How the run ended that its id is of, if it is known to have ended.
+    /// The termination of the run that the container ID refers to, if it is known to have ended.
     pub(crate) fn end(&self) -> Option<&Termination> {
         self.terminated().into_iter().chain(&self.last).find(|how| how.container_id == self.container_id)
     }
 
-    /// Takes another state. An end that only the old one told of is the last one from now on.
+    /// Changes the state. If the old state was a termination, it becomes the last state.
     pub(crate) fn enter(&mut self, state: RunState) {
         if let RunState::Terminated(how) = std::mem::replace(&mut self.state, state)
             && self.terminated().is_none_or(|now| now.container_id != how.container_id)
@@ -207,8 +207,8 @@ impl ContainerView {
         }
     }
 
-    /// As a status that was written before tells of it: what was true stays so until the runtime says otherwise, as an agent's restart is no
-    /// change of any pod. `now` stands for times that the status does not have.
+    /// Restores the view from an earlier status. That stays valid until the runtime reports otherwise, because an agent
+    /// restart must not change any pod. `now` replaces missing times.
     pub(crate) fn recall(&mut self, known: &ContainerStatus, now: Timestamp) {
         let termination = |state: Option<&ContainerState>| {
             let ended = state?.terminated.as_ref()?;
@@ -233,7 +233,7 @@ impl ContainerView {
         self.user.clone_from(&known.user);
         self.resources.clone_from(&known.resources);
         let state = known.state.as_ref();
-        // One that waited for its node does so no more.
+        // A container that waited for its node to return no longer does.
         let waiting = state.and_then(|state| state.waiting.as_ref());
         let waiting = waiting.filter(|waiting| waiting.reason.as_deref() != Some(NODE_STOPPED));
         if let Some(ended) = termination(state) {
@@ -247,7 +247,7 @@ impl ContainerView {
     }
 }
 
-/// When containers are started again: by the word of their pod, or their own.
+/// The restart policy of a pod or a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartPolicy {
     Always,
@@ -260,7 +260,7 @@ impl RestartPolicy {
         Self::named(spec.restart_policy.as_deref()).unwrap_or(Self::Always)
     }
 
-    /// The policy of this name, if it is one.
+    /// Parses a policy name.
     pub fn named(name: Option<&str>) -> Option<Self> {
         match name? {
             "Always" => Some(Self::Always),
@@ -270,7 +270,7 @@ impl RestartPolicy {
         }
     }
 
-    /// Whether a container that ended so is started again.
+    /// Whether a container is restarted after this exit code.
     pub fn restarts(self, exit_code: i32) -> bool {
         match self {
             Self::Always => true,
@@ -280,26 +280,26 @@ impl RestartPolicy {
     }
 }
 
-/// Why a pod is over, whatever its containers say.
+/// Why a pod has failed, regardless of its containers' states.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub reason: String,
     pub message: String,
-    /// The node ended it for reasons of its own: told as the condition `DisruptionTarget`.
+    /// Whether the node ended the pod for its own reasons. Reported as the `DisruptionTarget` condition.
     pub disruption: bool,
 }
 
 impl Failure {
-    /// As a status that was written before tells of it.
+    /// Restores the failure from an earlier status.
     pub fn of(status: &PodStatus) -> Option<Self> {
-        // It is there from the moment at which the pod is told to end.
+        // The reason is set as soon as the pod is ordered to stop, before its phase changes.
         let reason = status.reason.clone()?;
         let disruption = status.conditions.iter().flatten().any(|of| of.type_ == DISRUPTION_TARGET);
         Some(Self { reason, message: status.message.clone().unwrap_or_default(), disruption })
     }
 }
 
-/// Everything that a status is made of.
+/// The inputs of a pod's status.
 pub struct Facts<'a> {
     pub pod: &'a Pod,
     /// In the order of the spec.
@@ -307,10 +307,10 @@ pub struct Facts<'a> {
     pub containers: &'a [ContainerView],
     pub ephemeral: &'a [ContainerView],
     pub host_ip: &'a str,
-    /// None until the pod has what it needs to start containers; the first is `podIP`.
+    /// Empty until the pod is ready to start containers. The first is `podIP`.
     pub pod_ips: &'a [IpAddr],
     pub start_time: Timestamp,
-    /// Something of it runs, or may.
+    /// Whether any container is or may be running.
     pub runs: bool,
     pub failed: Option<&'a Failure>,
     pub holding: &'a [Holding],
@@ -324,21 +324,21 @@ pub fn pod_status(facts: &Facts<'_>) -> PodStatus {
     if facts.failed.is_some() || status.phase.as_deref() != Some("Failed") || !is_stopped(&status) {
         return status;
     }
-    // It does not run again with its node. Whoever replaces it is to know that it has not failed by itself.
+    // The pod does not restart with its node. Its controller should know that it did not fail by itself.
     let message = "The node was stopped with all that it ran.".to_owned();
     let failure = Failure { reason: NODE_STOPPED.to_owned(), message, disruption: true };
     status_in(phase, &Facts { failed: Some(&failure), ..*facts })
 }
 
-/// The last status of a pod that is deleted: nothing of it runs, nor will again, whatever its restartPolicy says. Others may hold on to its
-/// object, and go by its phase (kubelet's `podIsTerminal`).
+/// The final status of a deleted pod. The phase is terminal regardless of `restartPolicy`, because finalizers may keep
+/// the object and controllers rely on its phase (the kubelet's `podIsTerminal`).
 pub fn last_pod_status(facts: &Facts<'_>) -> PodStatus {
     let settled = |views: &[ContainerView]| views.iter().map(ContainerView::settled).collect::<Vec<_>>();
     let (init, containers, ephemeral) = (settled(facts.init), settled(facts.containers), settled(facts.ephemeral));
     status_in(last_phase, &Facts { init: &init, containers: &containers, ephemeral: &ephemeral, ..*facts })
 }
 
-/// The same for a pod of which its node knows nothing: it never ran, or what is left of it was lost with a disk.
+/// Like [`last_pod_status`], for a pod that the node has no state for: it never ran here, or the disk was lost.
 pub fn lost_pod_status(pod: &Pod, now: Timestamp) -> PodStatus {
     let known = pod.status.clone().unwrap_or_default();
     let spec = pod.spec.clone().unwrap_or_default();
@@ -365,7 +365,8 @@ pub fn lost_pod_status(pod: &Pod, now: Timestamp) -> PodStatus {
     })
 }
 
-/// Why a container waits that was never started: a kubelet says the same of all containers of a pod, its init containers too.
+/// The waiting reason of a container that was never started. The kubelet uses the same one for all containers of a pod,
+/// including init containers.
 pub(crate) fn first_reason(pod: &Pod) -> &'static str {
     let initializes = pod.spec.iter().any(|spec| spec.init_containers.iter().flatten().next().is_some());
     let [initializing, creating] = FIRST_REASONS;
@@ -380,7 +381,8 @@ fn last_phase(_: &PodSpec, facts: &Facts<'_>) -> &'static str {
 
 fn status_in(phase: fn(&PodSpec, &Facts<'_>) -> &'static str, facts: &Facts<'_>) -> PodStatus {
     let Some(spec) = &facts.pod.spec else { return PodStatus::default() };
-    // That a pod is over is never taken back, not even where its node cannot take it up any more (kubelet's `generateAPIPodStatus`).
+    // A terminal phase never changes, even if the node can no longer run the pod (the kubelet's
+    // `generateAPIPodStatus`).
     let told = facts.previous.and_then(|status| status.phase.as_deref());
     let over = ["Succeeded", "Failed"].into_iter().find(|end| told == Some(*end));
     let phase = over.unwrap_or_else(|| phase(spec, facts));
@@ -411,19 +413,19 @@ fn status_in(phase: fn(&PodSpec, &Facts<'_>) -> &'static str, facts: &Facts<'_>)
             .then(|| facts.pod_ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect()),
         qos_class: Some(qos_class(facts.pod).to_owned()),
         reason: facts.failed.map(|of| of.reason.clone()),
-        // Others have written it, and a report is the whole status.
+        // Another component writes this field, and a report replaces the whole status.
         resource_claim_statuses: facts.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone()),
         start_time: Some(kube_time(facts.start_time)),
         ..PodStatus::default()
     }
 }
 
-/// An ephemeral container as the ordinary one that it runs as. They have the same fields, and one more.
+/// Converts an ephemeral container to an ordinary one. The fields are the same, except `targetContainerName`.
 pub(crate) fn ephemeral_container(of: &EphemeralContainer) -> Option<Container> {
     phalanx_api::typed_of(&serde_json::to_value(of).ok()?).ok()
 }
 
-/// kubelet's `getPhase`. Whoever replaces a pod that is over, or deletes it, may rely on it that nothing of it runs any more, no sidecar either.
+/// The kubelet's `getPhase`. A terminal phase guarantees that no container is running, not even a sidecar.
 fn phase(_: &PodSpec, facts: &Facts<'_>) -> &'static str {
     let outcome = outcome(facts);
     match facts.runs && has_ended(outcome) {
@@ -433,7 +435,7 @@ fn phase(_: &PodSpec, facts: &Facts<'_>) -> &'static str {
     }
 }
 
-/// The phase by what the containers have done, whatever runs beside them.
+/// The phase according to the containers' results, ignoring sidecars that still run.
 fn outcome(facts: &Facts<'_>) -> &'static str {
     if facts.failed.is_some() {
         return "Failed";
@@ -506,7 +508,7 @@ impl Conditions<'_> {
         self.push("Ready", ready.is_none(), ready);
         self.push("ContainersReady", why.is_none(), why);
         self.push("PodScheduled", true, None);
-        // By this it is replaced while it ends, which must not happen to a pod that never runs twice.
+        // This condition gets the pod replaced while it is still stopping, which must not happen to an exclusive pod.
         let told = |of: &&Failure| of.disruption && (phase == "Failed" || !phalanx_pods::must_run_once(facts.pod));
         if let Some(failure) = facts.failed.filter(told) {
             let why = ("TerminationByKubelet".to_owned(), Some(failure.message.clone()));
@@ -516,7 +518,7 @@ impl Conditions<'_> {
             self.push(kind, true, Some((reason.clone().unwrap_or_default(), message.clone())));
         }
 
-        // What others set (readiness gates, DisruptionTarget) is theirs.
+        // Keep the conditions that other components set (readiness gates, `DisruptionTarget`).
         let own = [RESIZE_PENDING, RESIZE_IN_PROGRESS, ALL_RESTARTING];
         let set = facts.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
         for condition in set.into_iter().flatten() {
@@ -593,7 +595,8 @@ fn container_status(spec: &Container, view: &ContainerView, first: &str) -> Cont
         user: view.user.clone(),
         state: Some(match &view.state {
             RunState::Waiting { reason, message } => {
-                // Who waits for a sandbox or a volume says `ContainerCreating`, whatever pod it is for.
+                // A container that waits for a sandbox or volume reports `ContainerCreating`, even if the pod has init
+                // containers.
                 let reason = if view.awaits_its_turn() { first } else { reason.as_str() };
                 let waiting = ContainerStateWaiting { reason: Some(reason.to_owned()), message: message.clone() };
                 ContainerState { waiting: Some(waiting), ..ContainerState::default() }
@@ -622,13 +625,13 @@ fn terminated(how: &Termination) -> ContainerStateTerminated {
     }
 }
 
-/// Guaranteed, Burstable or BestEffort; the control plane's word where it has said so.
+/// Guaranteed, Burstable or BestEffort. The control plane's value takes precedence.
 pub fn qos_class(pod: &Pod) -> &str {
     if let Some(known) = pod.status.as_ref().and_then(|status| status.qos_class.as_deref()) {
         return known;
     }
     let Some(spec) = &pod.spec else { return "BestEffort" };
-    // What a pod says as a whole decides alone (KEP-2837).
+    // If pod-level resources are set, they alone decide (KEP-2837).
     let all: Vec<Option<&ResourceRequirements>> = match pod_level::resources(spec) {
         Some(shared) => vec![Some(shared)],
         None => spec
@@ -656,18 +659,19 @@ pub fn qos_class(pod: &Pod) -> &str {
     }
 }
 
-/// Which containers of a pod should have an actor now, by what the containers did so far.
+/// The containers of a pod that should have an actor now.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Init containers by index: the one whose turn it is, and sidecars that were reached.
+    /// The indexes of the current init container and of the sidecars before it.
     pub init: Vec<usize>,
-    /// The containers by index, once all init containers have done their part.
+    /// The indexes of the regular containers, once initialization is complete.
     pub containers: Vec<usize>,
 }
 
-/// kubelet's order: init containers one after the other, each to success (a sidecar until it has started), then the containers. They start at
-/// once, but behind one with a postStart hook (`hooks`) only when that has ended, or the container could not be started. Nothing more where an init
-/// container failed for good.
+/// Applies the kubelet's start order. Init containers run one at a time until they succeed (a sidecar, until it has
+/// started). Then the regular containers start together, except that those after one with a postStart hook (`hooks`)
+/// wait until the hook ends or that container fails to start. Nothing more starts after an init container fails
+/// permanently.
 pub fn plan(init: &[ContainerView], containers: &[ContainerView], hooks: &[bool]) -> Plan {
     let begun = containers.iter().any(ContainerView::has_begun);
     let mut plan = Plan::default();
@@ -686,7 +690,7 @@ pub fn plan(init: &[ContainerView], containers: &[ContainerView], hooks: &[bool]
         }
         return plan;
     }
-    // A container runs, in its status, when its hook has ended.
+    // A container's status is Running only after its hook has ended.
     let holds = |index: usize| hooks.get(index) == Some(&true) && containers[index].awaits_its_turn();
     let last = (0..containers.len()).find(|index| holds(*index));
     plan.containers = (0..last.map_or(containers.len(), |last| last + 1)).collect();

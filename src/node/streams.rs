@@ -1,6 +1,7 @@
-//! The way into a pod for people: running a command in a container, attaching to it, connecting to a port.
+//! Exec, attach and port forwarding into pods.
 //!
-//! Which containers run is told by their actors; nothing here starts, stops or restarts one. Called by `cluster`, for servers only.
+//! Container actors register their running containers here; this module never starts or stops one. Called by `cluster`,
+//! on behalf of servers only.
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
@@ -18,14 +19,14 @@ use super::disk::Assignments;
 use super::manifests::Mirrors;
 use phalanx_runtime::{Container, ExecRequest, RuntimeError, Runtimes, Session};
 
-/// A pod that does not accept a connection for this long has none of this port.
+/// The timeout for connecting to a pod's port.
 const DIAL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Connects to a port of a pod from inside of its own network: pod uid and port.
+/// Connects to a port from inside a pod's network namespace, given the pod's UID and the port.
 pub type PodDialer =
     Arc<dyn Fn(String, u16) -> Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>> + Send + Sync>;
 
-/// A pod, and no later one of the same name.
+/// Identifies a pod, and never a later pod of the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodRef {
     pub namespace: String,
@@ -33,7 +34,7 @@ pub struct PodRef {
     pub uid: String,
 }
 
-/// Why there is no way in; in Kubernetes' words.
+/// Why a stream cannot be opened. The messages are Kubernetes'.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
     #[error("pod {} is not on this node", .0.name)]
@@ -46,8 +47,8 @@ pub enum StreamError {
     Dial { pod: PodRef, port: u16, source: io::Error },
 }
 
-/// What runs now, by pod uid and container name, and how the ports of isolated pods are reached.
-pub(crate) struct Doors {
+/// The running containers by pod UID and name, and the means to reach the ports of isolated pods.
+pub(crate) struct RunningContainers {
     assignments: Arc<Assignments>,
     mirrors: Arc<Mirrors>,
     runtimes: Runtimes,
@@ -55,28 +56,28 @@ pub(crate) struct Doors {
     dialer: OnceLock<PodDialer>,
 }
 
-impl Doors {
+impl RunningContainers {
     pub(crate) fn new(assignments: Arc<Assignments>, mirrors: Arc<Mirrors>, runtimes: Runtimes) -> Self {
         Self { assignments, mirrors, runtimes, running: Mutex::default(), dialer: OnceLock::new() }
     }
 
-    /// A container runs. It is forgotten when its actor lets go of it.
+    /// Registers a running container. The entry lapses when its actor drops the container.
     pub(crate) fn opened(&self, uid: &str, name: &str, container: &Arc<dyn Container>) {
         let mut running = self.running.lock();
         running.retain(|_, known| known.strong_count() > 0);
         running.insert((uid.to_owned(), name.to_owned()), Arc::downgrade(container));
     }
 
-    /// What runs now.
+    /// The running containers.
     pub(super) fn running(&self) -> Vec<((String, String), Arc<dyn Container>)> {
         let running = self.running.lock();
         running.iter().filter_map(|(of, container)| Some((of.clone(), container.upgrade()?))).collect()
     }
 
-    /// The running container of a pod.
+    /// Returns a running container of a pod.
     ///
     /// # Errors
-    /// When the pod is not here, or the container does not run now.
+    /// The pod is not on this node, or the container is not running.
     fn container(&self, pod: &PodRef, name: &str) -> Result<Arc<dyn Container>, StreamError> {
         let uid = self.mirrors.local_uid(&pod.uid);
         if self.assignments.find(&uid).is_none() {
@@ -86,24 +87,24 @@ impl Doors {
         found.ok_or_else(|| StreamError::NotRunning(name.to_owned()))
     }
 
-    /// Runs a command in a container. It lives as long as the session.
+    /// Runs a command in a container. The command ends with the session.
     ///
     /// # Errors
-    /// When the container does not run, or the command cannot be started in it.
+    /// The container is not running, or the command cannot be started.
     pub async fn open_exec(&self, pod: &PodRef, name: &str, request: ExecRequest) -> Result<Session, StreamError> {
         self.container(pod, name)?.open_exec(request).await.map_err(|error| of_runtime(error, name))
     }
 
-    /// Connects to the main process of a container.
+    /// Attaches to the main process of a container.
     ///
     /// # Errors
-    /// When the container does not run.
+    /// The container is not running.
     pub async fn attach(&self, pod: &PodRef, name: &str) -> Result<Session, StreamError> {
         self.container(pod, name)?.attach().await.map_err(|error| of_runtime(error, name))
     }
 
-    /// How ports of isolated pods are reached from inside of their network, where servers may listen on loopback alone. Without
-    /// it they are reached at the pod's address. The first that is set stays.
+    /// Sets how to connect from inside an isolated pod's network namespace, where servers may listen only on loopback.
+    /// Without it, the pod's address is used. Only the first call has an effect.
     pub fn dial_pods_with(&self, dialer: PodDialer) {
         let _ = self.dialer.set(dialer);
     }
@@ -111,7 +112,7 @@ impl Doors {
     /// Connects to a port of a pod.
     ///
     /// # Errors
-    /// When the pod is not here, or nothing listens there.
+    /// The pod is not on this node, or nothing listens on the port.
     pub async fn dial(&self, pod: &PodRef, port: u16) -> Result<TcpStream, StreamError> {
         let uid = self.mirrors.local_uid(&pod.uid);
         let known = self.assignments.find(&uid).ok_or_else(|| StreamError::NoPod(pod.clone()))?;
@@ -120,7 +121,7 @@ impl Doors {
         let connect = async {
             match (self.dialer.get(), known.ip) {
                 (Some(dialer), Some(_)) if isolated => dialer(uid, port).await,
-                // Pods that share the machine's network listen on their own address, and no other is theirs.
+                // A pod that shares the host's network listens on its own address; other addresses do not belong to it.
                 (_, Some(address)) => TcpStream::connect(SocketAddr::new(address, port)).await,
                 (_, None) => TcpStream::connect(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)).await,
             }
@@ -130,13 +131,14 @@ impl Doors {
 }
 
 impl Agent {
-    /// Connects to a port at the address of a pod, as anybody in the cluster does: what listens on the pod's loopback interface alone is not there.
+    /// Connects to a port at the pod's address, like any client in the cluster. This does not reach servers that listen
+    /// only on the pod's loopback interface.
     ///
     /// # Errors
-    /// When the pod is not here, or nothing listens there.
+    /// The pod is not on this node, or nothing listens on the port.
     pub async fn dial_address(&self, pod: &PodRef, port: u16) -> Result<TcpStream, StreamError> {
-        let uid = self.doors.mirrors.local_uid(&pod.uid);
-        if self.doors.assignments.find(&uid).is_none() {
+        let uid = self.running_containers.mirrors.local_uid(&pod.uid);
+        if self.running_containers.assignments.find(&uid).is_none() {
             return Err(StreamError::NoPod(pod.clone()));
         }
         let connect = async {

@@ -1,7 +1,7 @@
-//! What a kubelet says at `/stats/summary`: what its node and each of its pods use, and have used since they began.
+//! The kubelet's `/stats/summary`: current and cumulative resource usage of the node and its pods.
 //!
-//! Must never walk disks for longer than a small part of a processor's time, however often it is asked. Called by `cluster`, for clients
-//! of the API server.
+//! Measuring disks must use only a small share of a CPU, however often the summary is requested. Called by `cluster`
+//! for clients of the API server.
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,19 +20,19 @@ use super::eviction::processes;
 use super::images::Images;
 use super::manifests::Mirrors;
 use super::node_info::meminfo_bytes;
-use super::usage::{Look, Meter, NodeUsage, Run, Usage};
+use super::usage::{Meter, NodeUsage, Run, Sample, Usage};
 use super::volumes::{Claimed, DiskUse, Volumes, capacity_bytes};
 use phalanx_api::meta::time;
 use phalanx_runtime::Runtimes;
 
-/// What a pod takes of the disk is measured again after this time at the earliest.
+/// The minimum interval between measurements of a pod's disk usage.
 const DISK_FRESH: Duration = Duration::from_secs(10);
-/// And takes at most one part in so many of a processor's time.
+/// Measuring uses at most this fraction (1/n) of a CPU.
 const DISK_SHARE: u32 = 20;
-/// Who has many files is left out of an answer, and is in a later one.
-const DISK_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a response waits for measurements. A pod with many files appears in a later response.
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Knows what the node and its pods use.
+/// Builds the summaries.
 pub(super) struct Summaries {
     pub node: String,
     pub meter: Meter,
@@ -44,11 +44,11 @@ pub(super) struct Summaries {
     pub disks: Disks,
 }
 
-/// What pods took of the disk when they were measured, by uid.
+/// The last measured disk usage of each pod, by UID.
 #[derive(Default)]
 pub(super) struct Disks {
     measured: Mutex<HashMap<String, Measured>>,
-    /// Held by who measures.
+    /// Held during a measurement.
     turn: Mutex<()>,
 }
 
@@ -58,12 +58,12 @@ struct Measured {
 }
 
 impl Summaries {
-    /// In the form of a kubelet's `Summary`. Takes a second or two at most.
+    /// Returns the kubelet's `Summary`. Takes at most about two seconds.
     pub async fn summary(self: &Arc<Self>) -> Value {
         let (look, usage) = self.meter.seen().await;
         let walker = self.clone();
         let walk = tokio::task::spawn_blocking(move || walker.measure_disks());
-        let (_, claimed) = tokio::join!(tokio::time::timeout(DISK_PATIENCE, walk), self.claimed());
+        let (_, claimed) = tokio::join!(tokio::time::timeout(DISK_TIMEOUT, walk), self.claimed());
         let of = self.clone();
         let summary = tokio::task::spawn_blocking(move || {
             let pods = of.assignments.all();
@@ -80,11 +80,11 @@ impl Summaries {
         summary.await.unwrap_or_default()
     }
 
-    /// By pod. One of which it is not said in time has none.
+    /// The claimed volumes by pod. A pod whose lookup times out has none.
     async fn claimed(&self) -> HashMap<String, Claimed> {
         let pods = self.assignments.all();
         let each = pods.iter().map(|known| async move {
-            let claimed = tokio::time::timeout(DISK_PATIENCE, self.volumes.claimed(&known.pod)).await;
+            let claimed = tokio::time::timeout(DISK_TIMEOUT, self.volumes.claimed(&known.pod)).await;
             (known.uid().to_owned(), claimed.unwrap_or_default())
         });
         join_all(each).await.into_iter().collect()
@@ -105,7 +105,7 @@ impl Summaries {
         }
     }
 
-    fn node_summary(&self, look: &Look, usage: &NodeUsage) -> Value {
+    fn node_summary(&self, look: &Sample, usage: &NodeUsage) -> Value {
         let (at, total) = (time(look.at), meminfo_bytes("MemTotal"));
         let pressures = ["cpu", "memory", "io"].map(|of| std::fs::read_to_string(format!("/proc/pressure/{of}")).ok());
         json!({
@@ -128,7 +128,7 @@ impl Summaries {
         })
     }
 
-    fn pod_summary(&self, known: &Assignment, look: &Look, usage: &NodeUsage, claimed: Option<&Claimed>) -> Value {
+    fn pod_summary(&self, known: &Assignment, look: &Sample, usage: &NodeUsage, claimed: Option<&Claimed>) -> Value {
         let uid = self.mirrors.api_uid(known.uid()).unwrap_or_else(|| known.uid().to_owned());
         let at = time(look.at);
         let runs: Vec<(&str, &Run)> =
@@ -157,9 +157,9 @@ impl Summaries {
         }
         for (name, (claim, path)) in claimed.into_iter().flatten() {
             let mut volume = match capacity_bytes(path) {
-                // What is on a device, its pod alone knows.
+                // Only the pod knows how much of a block device is used.
                 Some(bytes) => json!({"time": at, "capacityBytes": bytes}),
-                // Where the directory is held to a size, this is that of its file system.
+                // For a directory with a quota, the kernel reports the quota as the file system's size.
                 None => file_system(&at, path, None),
             };
             volume["name"] = json!(name);
@@ -193,7 +193,8 @@ impl Summaries {
     }
 }
 
-/// All but what it takes of the disk. A kubelet does not tell `pid`: the number of its main process, as the machine counts.
+/// A container's summary without its disk usage. `pid`, the host PID of its main process, is an extension to the
+/// kubelet's format.
 fn container_summary(name: &str, run: &Run, rate: Option<Usage>) -> Value {
     let (stats, at) = (&run.stats, time(run.stats.at));
     json!({
@@ -221,7 +222,7 @@ fn cpu(at: &str, nanocores: Option<u64>, total_ns: Option<u64>, pressure: &Optio
     json!({"time": at, "usageNanoCores": nanocores, "usageCoreNanoSeconds": total_ns, "psi": psi(pressure)})
 }
 
-/// A disk, and what is used of it: by `used`, or by all.
+/// The statistics of a file system. The usage is `used` if given, otherwise that of the whole file system.
 fn file_system(at: &str, path: &Path, used: Option<DiskUse>) -> Value {
     let Ok(disk) = nix::sys::statvfs::statvfs(path) else { return Value::Null };
     let size = disk.fragment_size();
@@ -241,7 +242,8 @@ fn file_system(at: &str, path: &Path, used: Option<DiskUse>) -> Value {
     })
 }
 
-/// The counters of `/proc/net/dev`, but for what never leaves the machine. The first interface stands for all, as with a kubelet.
+/// The counters of `/proc/net/dev`, without host-internal interfaces. As with the kubelet, the first interface is the
+/// default.
 fn network(at: &str, path: &str) -> Option<Value> {
     let interfaces = interfaces(&std::fs::read_to_string(path).ok()?);
     let mut network = interfaces.first()?.clone();
@@ -255,7 +257,7 @@ fn interfaces(text: &str) -> Vec<Value> {
         let (name, counters) = line.split_once(':')?;
         let name = name.trim();
         let counters: Vec<u64> = counters.split_ascii_whitespace().map_while(|of| of.parse().ok()).collect();
-        // Eight are of what came, then eight of what went.
+        // Eight receive columns, then eight transmit columns.
         let [rx_bytes, _, rx_errors, _, _, _, _, _, tx_bytes, _, tx_errors, ..] = counters[..] else { return None };
         (name != "lo").then(|| {
             json!({"name": name, "rxBytes": rx_bytes, "rxErrors": rx_errors, "txBytes": tx_bytes, "txErrors": tx_errors})
@@ -264,7 +266,7 @@ fn interfaces(text: &str) -> Vec<Value> {
     text.lines().filter_map(interface).collect()
 }
 
-/// What the kernel writes of pressure, by its own names but for `total`, which is nanoseconds here.
+/// Pressure stall information under the kernel's names, except that `total` is in nanoseconds.
 fn psi(text: &Option<String>) -> Option<Value> {
     let record = |line: &str| {
         let of = parse_pressure_record(line).ok()?;
@@ -282,7 +284,7 @@ fn psi(text: &Option<String>) -> Option<Value> {
     Some(psi.into())
 }
 
-/// What is not known is left out.
+/// Removes unknown values.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {

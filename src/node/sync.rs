@@ -1,7 +1,8 @@
-//! Assignments: takes them from the control plane, keeps them on disk, and has a Pod actor run for each.
+//! Receives assignments from the control plane, saves them, and runs a Pod actor for each.
 //!
-//! It never touches a container. On its start it goes by the disk alone, so that a node without a control plane runs what
-//! it ran; the first snapshot then says what to stop. Only pods that must not run twice wait for that snapshot, unless they still run.
+//! It never touches a container. At startup it uses only the disk, so that a node without a control plane keeps running
+//! its pods; the first snapshot then shows which to stop. Only exclusive pods wait for that snapshot, unless they are
+//! still running.
 mod fencing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -33,7 +34,8 @@ use phalanx_runtime::shim::bound::Deadline;
 
 /// Kubernetes' default `terminationGracePeriodSeconds`.
 pub(crate) const GRACE_SECONDS: u64 = 30;
-/// How often a resize that does not fit is looked at again, in milliseconds, beside each time that a pod goes: one may have ended.
+/// The retry interval for a deferred resize, because a pod may have finished. It is also retried whenever a pod is
+/// removed.
 const DEFERRED_RETRY_MS: u64 = 10_000;
 
 /// The control plane does not know this pod.
@@ -44,36 +46,36 @@ impl Message for Gone {
     type Reply = ();
 }
 
-/// This node may have been declared dead: the pods that are fenced by its lease must stop now, without grace. Answers how many were running.
+/// Stops the pods that are fenced by the node's lease at once, because the node may have been declared dead. Replies
+/// with the number that were running.
 pub struct Fence;
 impl Message for Fence {
     type Reply = usize;
 }
 
-/// This node holds its lease, for the first time or again: its exclusive pods may run, those that the control plane still
-/// assigns to it.
+/// The node has acquired or regained its lease. Exclusive pods may run if the control plane still assigns them here.
 pub struct Unfence;
 impl Message for Unfence {
     type Reply = ();
 }
 
-/// The machine is about to end: no new pods.
+/// The machine is shutting down: reject new pods.
 pub(super) struct Close;
 impl Message for Close {
     type Reply = ();
 }
 
-/// Nothing of a pod runs here any more.
+/// A pod's last container has stopped and its cleanup is done.
 pub(crate) struct Finished {
     pub uid: String,
-    /// It was fenced, and its data is still there.
+    /// Whether the pod was fenced, so that its data was kept.
     pub is_kept: bool,
 }
 impl Message for Finished {
     type Reply = ();
 }
 
-/// Others may need less by now.
+/// Retries deferred resizes.
 struct SettleResizes;
 impl Message for SettleResizes {
     type Reply = ();
@@ -91,35 +93,35 @@ impl Message for Assign {
 /// The actor `sync`.
 pub struct SyncActor {
     agent: Arc<Agent>,
-    /// New pods whose name is still held by an old one that is stopping, by key; static ones with their manifest.
+    /// New pods that wait for an old pod of the same name to stop, by key. Static pods include their manifest file.
     held_back: HashMap<String, (Arc<Pod>, Option<String>)>,
-    /// New pods that wait for the node's labels, by uid.
+    /// New pods whose admission waits for the node's current labels, by UID.
     unjudged: HashMap<String, Arc<Pod>>,
-    /// The labels of the Node as last heard.
+    /// The last known labels of the Node.
     labels: BTreeMap<String, String>,
     /// Whether the node holds its lease.
     lease_held: bool,
-    /// Whether a session that began since then has said what is this node's. Until then no exclusive pod is launched, whatever
-    /// the disk or an earlier session says.
+    /// Whether a session that began after the lease was acquired has sent its snapshot. Until then no exclusive pod is
+    /// launched, regardless of the disk or earlier sessions.
     trusted: bool,
-    /// The present session began before the lease was held.
+    /// Whether the current session began before the lease was held.
     is_stale: bool,
-    /// Whether any session has said what is this node's.
+    /// Whether any session has sent its snapshot.
     is_synced: bool,
     /// The uids of fenced pods that have stopped.
     parked: HashSet<String>,
     renewals: Renewals,
     resync: Arc<Resync>,
-    /// When resizes that did not fit are looked at again.
+    /// The timer for retrying deferred resizes.
     resizes: Option<TimerRef>,
 }
 
-/// Ends the present session with the control plane, so that the next begins with everything.
+/// Ends the current session with the control plane, so that the next one starts with a full snapshot.
 #[derive(Default)]
 struct Resync {
     round: AtomicU64,
     ended: Notify,
-    /// Ends the pause after a session that failed.
+    /// Cuts short the backoff after a failed session.
     retry: Notify,
 }
 
@@ -164,7 +166,7 @@ impl SyncActor {
                     }
                 }
                 for uid in self.agent.layout.statuses() {
-                    // Of pods that were refused or fenced, and are gone by now.
+                    // Remove the statuses of rejected or fenced pods that no longer exist.
                     if !assigned.contains(&*uid) && self.agent.assignments.find(&uid).is_none() {
                         self.forget_refused(&uid);
                     }
@@ -195,17 +197,17 @@ impl SyncActor {
 
     fn accept(&mut self, pod: Arc<Pod>, ctx: &mut Ctx<Self>) {
         if !is_path_safe(&pod) || pod.spec.is_none() {
-            tracing::warn!(pod = ?pod.metadata.name, uid = ?pod.metadata.uid, "refused a pod with impossible names");
+            tracing::warn!(pod = ?pod.metadata.name, uid = ?pod.metadata.uid, "rejected a pod with invalid names");
             return;
         }
         if self.agent.mirrors.take(&pod) {
-            return self.report_anew(&pod);
+            return self.report_again(&pod);
         }
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         if let Some(mut known) = self.agent.assignments.find(&uid) {
-            // A pod that was removed once does not come back to life: what ran is gone or going.
+            // A removed pod is never revived: its containers are stopped or stopping.
             if known.pod != pod && known.stop.is_none_or(|stop| !stop.removed || stop.fenced) {
-                // Only the spec and the deletion matter for what runs; a changed status alone is no reason to sync a disk.
+                // Only the spec and the deletion affect what runs. A status change is not worth an fsync.
                 let changed = known.pod.metadata.deletion_timestamp != pod.metadata.deletion_timestamp
                     || known.pod.metadata.deletion_grace_period_seconds != pod.metadata.deletion_grace_period_seconds
                     || known.pod.spec != pod.spec
@@ -225,7 +227,7 @@ impl SyncActor {
             if known.is_fenced() {
                 self.resume(known, ctx);
             } else if must_run_once(&known.pod) && known.stop.is_none() {
-                // It may have waited for its lease, or for this session.
+                // The pod may have been waiting for its lease or for this session.
                 self.launch(&known, ctx);
             }
             return;
@@ -237,12 +239,12 @@ impl SyncActor {
             return self.never_ran(pod, ctx);
         }
         if over.is_some_and(has_ended) {
-            return; // it had its run, of which nothing is left here; running it again would be wrong
+            return; // the pod has already finished and must not run again
         }
         let refused =
             |status: &PodStatus| status.phase.as_deref() == Some("Failed") && status.container_statuses.is_none();
         if let Some(status) = self.agent.layout.read_status(&uid).filter(refused) {
-            // The control plane has not heard it yet.
+            // The control plane does not have this status yet.
             return self.agent.board.put(report_of(&pod, status));
         }
         if let Some(waiting) = self.unjudged.get_mut(&uid) {
@@ -261,7 +263,7 @@ impl SyncActor {
         }
     }
 
-    /// Runs a pod that is new here, as soon as none of its name is left.
+    /// Starts a new pod as soon as no older pod of the same name is left.
     fn begin(&mut self, pod: Arc<Pod>, manifest: Option<String>, ctx: &mut Ctx<Self>) {
         let accepted_at = Timestamp::now();
         let mut assignment = Assignment {
@@ -283,16 +285,17 @@ impl SyncActor {
         self.launch(&assignment, ctx);
     }
 
-    /// Whether a new pod can run here, beside those that are.
+    /// Runs the admission checks for a new pod.
     fn judge(&self, pod: &Pod) -> Result<(), Refusal> {
         if self.agent.node.is_shutting_down() {
             return Err(Refusal::shutting_down());
         }
         let mut allocatable = self.agent.node.allocatable();
-        // One that ended with its agent only begins again: of those that are here the node chooses itself who has to go.
+        // Node pressure does not reject a pod that is only resuming: eviction chooses among the pods that are already
+        // here.
         let was_here = pod.metadata.uid.as_ref().is_some_and(|uid| self.agent.layout.read_status(uid).is_some());
         let pressures = if was_here { BTreeSet::new() } else { self.agent.node.pressures() };
-        // A pod waits for plugins that have still to register anew, as those do that are here already.
+        // Like the existing pods, a new one waits for device plugins that have not registered again yet.
         let awaited = self.agent.device_plugins.awaited();
         allocatable.retain(|name, _| !awaited.contains(name));
         let devices = self.agent.device_plugins.amounts();
@@ -303,24 +306,24 @@ impl SyncActor {
             allocatable: &allocatable,
             devices: &devices.into_keys().collect(),
             pressures: &pressures,
-            no_apparmor: Machine::look().no_apparmor(isolates),
+            no_apparmor: Machine::detect().no_apparmor(isolates),
         };
         let mut others = self.agent.assignments.all();
-        // Their room was given away with their objects.
+        // The capacity of removed pods was released with their objects.
         others.retain(|other| other.stop.is_none_or(|stop| !stop.removed || stop.fenced));
         let judge = |others: &[Assignment]| {
             let others: Vec<Arc<Pod>> = others.iter().map(Assignment::allocated_pod).collect();
             admit(pod, &others.iter().map(|other| &**other).collect::<Vec<_>>(), &here)
         };
         judge(&others).or_else(|_| {
-            // Those that are over take no room. Their files are read only where that matters.
+            // Finished pods use no capacity. Their status files are read only if that can change the result.
             others.retain(|other| !self.agent.layout.is_over(other.uid()));
             judge(&others)
         })
     }
 
-    /// Somebody may have given the node a label since it was heard of last. Where nobody can be asked the pod runs: whoever has
-    /// bound it knew the labels.
+    /// Repeats admission with the node's current labels, which may have changed. If the control plane is unreachable
+    /// the pod is admitted, because the scheduler knew the labels.
     fn judge_by_labels(&mut self, uid: String, pod: Arc<Pod>, ctx: &mut Ctx<Self>) {
         self.unjudged.insert(uid.clone(), pod);
         let agent = self.agent.clone();
@@ -332,7 +335,7 @@ impl SyncActor {
                     actor.judge(&pod)
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the node's labels are not known");
+                    tracing::debug!(%error, "cannot fetch the node's labels");
                     Ok(())
                 }
             };
@@ -343,10 +346,10 @@ impl SyncActor {
         });
     }
 
-    /// The pod is over before it began. That is kept until the control plane has taken it.
+    /// Fails a pod that was not admitted. The status is kept until the control plane has it.
     fn refuse(&self, pod: &Pod, refusal: &Refusal) {
         let (uid, message) = (pod.metadata.uid.as_deref().unwrap_or_default(), refusal.message.clone());
-        tracing::info!(pod = pod_name(pod), reason = refusal.reason, why = message, "refused a pod");
+        tracing::info!(pod = pod_name(pod), reason = refusal.reason, why = message, "rejected a pod");
         let status = refusal.status(pod, Timestamp::now());
         self.agent.layout.write_status(uid, &status);
         self.agent.recorder.pod(pod, None, EventType::Warning, refusal.reason.clone(), message);
@@ -358,8 +361,8 @@ impl SyncActor {
         self.agent.layout.remove_status(uid);
     }
 
-    /// The API shows a static pod from now on, and knows nothing of it yet.
-    fn report_anew(&self, mirror: &Pod) {
+    /// Reports a static pod's status again, for its new mirror pod.
+    fn report_again(&self, mirror: &Pod) {
         let hash = mirror.metadata.annotations.as_ref().and_then(|all| all.get(MIRROR));
         let known = hash.and_then(|uid| self.agent.assignments.find(uid));
         if let Some(known) = known
@@ -373,15 +376,15 @@ impl SyncActor {
         self.parked.remove(known.uid());
         let known = stopped(known, grace_seconds, false);
         match known.pod.metadata.deletion_timestamp {
-            // On disk it is to end already, and the next agent hears again that it is gone.
+            // The stop order is already on disk, and the next agent learns again that the pod is gone.
             Some(_) => self.agent.assignments.stage(known.clone()),
             None => self.agent.assignments.put(known.clone()),
         }
         self.see_off(&known, ctx);
     }
 
-    /// Has a pod go that is to stop. One that waits for the lease has no actor yet, and nobody else would look for what an earlier one left running, nor
-    /// make room for the next pod of its name.
+    /// Ensures that a pod with a stop order gets cleaned up. A pod that waits for the lease has no actor, so nothing
+    /// else would stop its leftover containers or free its name.
     fn see_off(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         self.wake(assignment, ctx);
         if must_run_once(&assignment.pod) {
@@ -389,7 +392,8 @@ impl SyncActor {
         }
     }
 
-    /// A deleted pod that this node never ran, or no longer knows: its object may go.
+    /// Reports termination for a deleted pod that this node never ran or no longer knows, so that its object can be
+    /// removed.
     fn never_ran(&self, pod: Arc<Pod>, ctx: &mut Ctx<Self>) {
         let agent = self.agent.clone();
         ctx.spawn(async move {
@@ -397,7 +401,7 @@ impl SyncActor {
             let of = |text: &Option<String>| text.clone().unwrap_or_default();
             let (namespace, name, uid) = (of(&meta.namespace), of(&meta.name), of(&meta.uid));
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-            // Others may hold on to its object, and go by its phase.
+            // Finalizers may keep the object, and controllers rely on its phase.
             let last =
                 (!phase.is_some_and(has_ended)).then(|| report_of(&pod, lost_pod_status(&pod, Timestamp::now())));
             let tell = async || {
@@ -408,13 +412,13 @@ impl SyncActor {
             };
             let mut retry = Retry::default();
             while let Err(error) = tell().await {
-                tracing::debug!(%error, %namespace, %name, "the end of a pod could not be told");
+                tracing::debug!(%error, %namespace, %name, "cannot report the termination of a pod");
                 tokio::time::sleep(retry.next()).await;
             }
         });
     }
 
-    /// Grants what fits of the resizes that were asked for.
+    /// Grants the requested resizes that fit.
     fn settle_resizes(&mut self, ctx: &mut Ctx<Self>) {
         let mut running = self.agent.assignments.all();
         if running.iter().all(|known| known.resize.is_none()) {
@@ -440,7 +444,7 @@ impl SyncActor {
         }
     }
 
-    /// Tells the pod's actor to look at its assignment. One that does not run will do so by itself.
+    /// Notifies the pod's actor that its assignment changed. An actor that is not running reads it when it starts.
     fn wake(&self, assignment: &Assignment, ctx: &Ctx<Self>) {
         let path = format!("{}/{}", Self::pods_path(ctx), assignment.key());
         let _ = ctx.system().named::<PodActor>(&path).tell(Wake);
@@ -451,7 +455,8 @@ impl SyncActor {
         if starts && !self.is_unfenced(assignment, ctx) {
             return;
         }
-        // It may have been replaced on proof that this machine was dead. A kubelet starts nothing without the API either.
+        // The pod may have been replaced after this machine was proven dead. A kubelet also starts nothing without the
+        // API.
         let may_be_replaced =
             starts && !self.is_synced && must_run_once(&assignment.pod) && !is_exclusive(&assignment.pod);
         let (agent, system, path) = (self.agent.clone(), ctx.system(), Self::pods_path(ctx));
@@ -482,8 +487,8 @@ fn report_of(pod: &Pod, status: PodStatus) -> PodReport {
     }
 }
 
-/// Has a Pod actor run for the assignment, if it takes a while for an old one of the same name to end. A pod that was fenced may be assigned anew
-/// meanwhile, under its uid: whether that one may run is not decided yet.
+/// Starts a Pod actor for the assignment, and waits for an old actor of the same name to exit if necessary. A fenced
+/// pod may be assigned again under the same UID meanwhile; this call does not decide whether that one may run.
 async fn launch(agent: Arc<Agent>, system: System, pods: String, assignment: Assignment) {
     let mut retry = Retry::default();
     let (key, uid) = (assignment.key(), assignment.uid().to_owned());
@@ -512,10 +517,10 @@ async fn launch(agent: Arc<Agent>, system: System, pods: String, assignment: Ass
     }
 }
 
-/// The assignment with the order to stop it.
+/// Adds a stop order to an assignment.
 fn stopped(mut known: Assignment, grace_seconds: u64, fenced: bool) -> Assignment {
     let sooner = known.stop.map_or(grace_seconds, |stop| stop.grace_seconds.min(grace_seconds));
-    // What the control plane has taken away for good stays away.
+    // A permanent removal is never downgraded to fencing.
     let fenced = fenced && known.stop.is_none_or(|stop| stop.fenced || !stop.removed);
     known.stop = Some(StopOrder { grace_seconds: sooner, removed: true, fenced });
     known
@@ -526,12 +531,12 @@ pub(crate) fn own_grace(pod: &Pod) -> u64 {
     spec.map_or(GRACE_SECONDS, |given| phalanx_sys::seconds(given).as_secs())
 }
 
-/// What a pod has for its end whose object is gone. One that is exclusive may be running elsewhere already.
+/// The grace period of a pod whose object is gone. An exclusive pod may already be running elsewhere.
 fn grace_of_gone(pod: &Pod) -> u64 {
     if is_exclusive(pod) { 0 } else { own_grace(pod) }
 }
 
-/// Conditions that others set, on which readiness may depend.
+/// The conditions that other components set, on which readiness may depend.
 fn foreign_conditions(pod: &Pod) -> Vec<(&str, &str)> {
     let gates = pod.spec.iter().flat_map(|spec| spec.readiness_gates.iter().flatten());
     let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -560,7 +565,7 @@ impl Actor for SyncActor {
                     Ok(()) => tracing::debug!("the session with the control plane ended"),
                     Err(error) => tracing::debug!(%error, "no session with the control plane"),
                 }
-                // Who has been without its lease for long must not wait on when that is back.
+                // Skip the backoff when the lease returns, which can follow a long outage.
                 tokio::select! {
                     () = tokio::time::sleep(retry.next()) => {}
                     () = resync.ended.notified() => retry.reset(),
@@ -582,7 +587,7 @@ async fn session(
     let mut assignments = agent.control.assignments().await?;
     while let Some(event) = assignments.recv().await {
         retry.reset();
-        // Asked, not told: the next event waits in the bounded channel until this one is applied.
+        // `ask` provides backpressure: the next event waits in the bounded channel until this one is applied.
         if me.ask(Assign { round, event }).await.is_err() {
             break;
         }
@@ -632,7 +637,7 @@ impl Handler<Manifests> for SyncActor {
                 self.stop(known, grace, ctx);
             }
         }
-        // What a manifest asked for before and does not any more.
+        // Drop waiting static pods; the new plan replaces them.
         self.held_back.retain(|_, (_, manifest)| manifest.is_none());
         for (file, pod) in plan.start.into_iter().filter(|_| !self.agent.node.is_shutting_down()).collect::<Vec<_>>() {
             self.begin(pod, Some(file), ctx);
@@ -651,7 +656,7 @@ impl Handler<Finished> for SyncActor {
                 return ().into();
             }
             if is_kept {
-                // It was removed while it was being parked: another actor clears its data.
+                // The pod was removed while it was being parked. A new actor removes its data.
                 self.launch(&known, ctx);
                 return ().into();
             }

@@ -1,6 +1,6 @@
-//! A container's last words: the end of what it wrote to its `terminationMessagePath`, or of its log.
+//! Reads a container's termination message: the end of its `terminationMessagePath` file, or of its log.
 //!
-//! Containers write these files as they like: only the end is ever read, and only of a regular file.
+//! The container controls these files, so only the end is read, and only from a regular file.
 use std::fs::OpenOptions;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
@@ -9,30 +9,30 @@ use std::path::Path;
 use nix::fcntl::OFlag;
 use phalanx_runtime::container_log::LINE_BYTES_MAX;
 
-/// kubelet: at most this much of a termination message.
+/// The kubelet's limit for one termination message.
 const MESSAGE_BYTES_MAX: u64 = 4096;
-/// kubelet: at most this much of those of a pod's containers together.
+/// The kubelet's limit for all termination messages of a pod.
 const POD_MESSAGES_BYTES_MAX: u64 = 12 * 1024;
-/// kubelet: `FallbackToLogsOnError` takes this much of the log's end.
+/// The kubelet's limit for the log excerpt of `FallbackToLogsOnError`.
 const LOG_BYTES_MAX: usize = 2048;
 const LOG_LINES_MAX: usize = 80;
-/// As much of a log as has that in any case: its longest record, and behind it either so many lines or so much text.
+/// How much of the log to read: the longest possible record, plus enough for either limit.
 const LOG_WINDOW_BYTES: u64 = LINE_BYTES_MAX as u64 + 16 * 1024;
 
-/// What a container of a pod with so many containers left there. `None`: nothing.
+/// Reads the termination message of a container whose pod has `containers` containers. `None` if it is empty.
 pub fn message(path: &Path, containers: usize) -> Option<String> {
     let share = POD_MESSAGES_BYTES_MAX / u64::try_from(containers.max(1)).unwrap_or(u64::MAX);
     let said = file_end(path, MESSAGE_BYTES_MAX.min(share)).ok()?;
     (!said.is_empty()).then(|| String::from_utf8_lossy(&said).into_owned())
 }
 
-/// The end of what a container has said, from its log in CRI format, as `kubectl logs` shows it. `None`: nothing.
+/// Returns the end of a CRI-format log as `kubectl logs` shows it. `None` if it is empty.
 pub fn log_end(path: &Path) -> Option<String> {
     let log = file_end(path, LOG_WINDOW_BYTES).ok()?;
     let is_cut = log.len() as u64 == LOG_WINDOW_BYTES;
-    // Where the window begins nobody knows what is text and what stands before it.
+    // The window may begin in the middle of a record, so skip the first line.
     let whole = log.split(|byte| *byte == b'\n').skip(usize::from(is_cut));
-    // Each record has a time, a stream and whether its line goes on before its text.
+    // Each record has a time, a stream and a partial-line flag before its text.
     let records: Vec<(bool, &[u8])> = whole
         .filter_map(|record| {
             let mut fields = record.splitn(4, |byte| *byte == b' ');
@@ -47,7 +47,7 @@ pub fn log_end(path: &Path) -> Option<String> {
     }
     let mut end = &text[text.len().saturating_sub(LOG_BYTES_MAX)..];
     if end.len() < text.len() {
-        // No letter is shown by its last bytes.
+        // Do not start in the middle of a UTF-8 character.
         let cut = end.iter().take(3).take_while(|byte| **byte & 0xc0 == 0x80).count();
         end = &end[cut..];
     }
@@ -84,7 +84,7 @@ mod tests {
             let said = message(&path, containers).unwrap();
             assert!(said.len() == length && said.ends_with("xthe end"));
         }
-        // A hole as large as a disk costs nothing.
+        // A huge sparse file is cheap to read.
         std::fs::File::create(&path).unwrap().set_len(1 << 40).unwrap();
         assert_eq!(message(&path, 1).unwrap().len(), 4096);
         std::fs::remove_file(&path).unwrap();

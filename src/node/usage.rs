@@ -1,7 +1,8 @@
-//! What this machine and the containers on it use now: CPU as a rate between two looks at the kernel's counters, and memory.
+//! The current CPU and memory usage of this machine and its containers. CPU is a rate between two samples of the
+//! kernel's counters.
 //!
-//! Must never look at containers without being asked: a node that nobody measures spends nothing on it. The machine's last hour is kept, at the cost
-//! of two files of `/proc` each half minute. Called by `cluster`, for servers that answer `kubectl top`.
+//! Containers are sampled only on request, so an unmonitored node pays nothing. The machine's last hour is kept, at the
+//! cost of reading two `/proc` files every 30 seconds. Called by `cluster` for servers that answer `kubectl top`.
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,25 +16,25 @@ use tokio::time::Instant;
 
 use super::manifests::Mirrors;
 use super::node_info::meminfo_bytes;
-use super::streams::Doors;
+use super::streams::RunningContainers;
 pub use phalanx_agent_api::usage::{ContainerUsage, NodeUsage, PastUsage, Usage};
 use phalanx_runtime::process::procfs::NS_PER_TICK;
 use phalanx_runtime::{Container, Stats};
 
-/// Who asks again within this time gets the same answer: a rate over less says little.
+/// How long a result is cached. A rate over a shorter time is not meaningful.
 const FRESH: Duration = Duration::from_secs(1);
-/// An older look says nothing of what is used now.
+/// An older sample is not used as the start of a rate.
 const OLD: Duration = Duration::from_secs(60);
-/// Between two looks where there is no earlier one.
+/// The time between two samples if there is no recent one.
 const WINDOW: Duration = Duration::from_millis(500);
-/// Containers whose runtime does not answer within this time are left out.
-const LOOK_MAX: Duration = Duration::from_secs(1);
-/// Containers that are looked at together.
-const LOOKS_AT_ONCE: usize = 8;
+/// Containers whose runtime does not respond within this time are omitted.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of containers that are sampled concurrently.
+const CONCURRENT_SAMPLES: usize = 8;
 
-/// Seconds between two moments of the machine's past.
+/// The interval between samples in the machine's history.
 const PAST_PERIOD_S: i64 = 30;
-/// Moments that are kept: an hour of them.
+/// The length of the history: one hour.
 const PAST_KEPT: usize = 120;
 
 /// The uid of a pod, and the name of a container in it.
@@ -45,10 +46,10 @@ pub(super) struct Counters {
     pub memory_bytes: u64,
 }
 
-/// One run of a container, as it was seen.
+/// A sample of one container run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run {
-    /// Of this run alone.
+    /// Unique to this run.
     id: String,
     pub pid: Option<u32>,
     pub started_at: Timestamp,
@@ -56,15 +57,15 @@ pub(super) struct Run {
     pub stats: Stats,
 }
 
-/// One look at all counters.
+/// A sample of all counters.
 #[derive(Clone, Debug)]
-pub(super) struct Look {
+pub(super) struct Sample {
     pub at: Timestamp,
     pub machine: Counters,
     pub containers: BTreeMap<ContainerOf, Run>,
 }
 
-/// What the machine used within the last hour.
+/// The machine's usage in the last hour.
 #[derive(Clone, Default)]
 pub(crate) struct Past(Arc<Mutex<Moments>>);
 
@@ -75,7 +76,7 @@ struct Moments {
 }
 
 impl Past {
-    /// Looks at the machine, if that is due.
+    /// Takes a sample if one is due.
     pub(crate) fn keep(&self) {
         let now = Timestamp::now();
         let mut moments = self.0.lock();
@@ -90,7 +91,7 @@ impl Past {
 }
 
 impl Moments {
-    /// Also when the clock was set back.
+    /// A sample is also due if the clock was set back.
     fn is_due(&self, now: Timestamp) -> bool {
         self.last.is_none_or(|(at, _)| !(0..PAST_PERIOD_S).contains(&(now.as_second() - at.as_second())))
     }
@@ -109,20 +110,21 @@ impl Moments {
 /// Measures this machine and its containers.
 pub(super) struct Meter {
     pub past: Past,
-    doors: Arc<Doors>,
+    running_containers: Arc<RunningContainers>,
     mirrors: Arc<Mirrors>,
-    /// The last look, and what was answered then.
-    last: tokio::sync::Mutex<Option<(Instant, Look, NodeUsage)>>,
+    /// The last sample and the result computed from it.
+    last: tokio::sync::Mutex<Option<(Instant, Sample, NodeUsage)>>,
 }
 
-/// In billionths of a CPU; `None` where no time has passed, by a clock that may have been set.
+/// The rate in nanocores. `None` if no time has passed, which can happen when the clock is set.
 fn rate(cpu_ns: u64, from: Timestamp, to: Timestamp) -> Option<u64> {
     let passed_ns = u128::try_from(to.as_nanosecond() - from.as_nanosecond()).ok().filter(|passed| *passed > 0)?;
     u64::try_from(u128::from(cpu_ns) * 1_000_000_000 / passed_ns).ok()
 }
 
-/// What was used between two looks. A run that the first one does not know, or whose counter went back, is measured from its start.
-fn between(before: &Look, now: &Look) -> NodeUsage {
+/// The usage between two samples. A run that is missing from the first, or whose counter went backwards, is measured
+/// from its start.
+fn between(before: &Sample, now: &Sample) -> NodeUsage {
     let containers = now.containers.iter().filter_map(|(of, run)| {
         let at = run.stats.at;
         let same =
@@ -146,7 +148,7 @@ fn between(before: &Look, now: &Look) -> NodeUsage {
     }
 }
 
-/// The time that all CPUs together worked.
+/// The total busy time of all CPUs.
 fn busy_ns(stat: &KernelStats) -> Option<u64> {
     let of = &stat.total;
     Some((of.user + of.nice + of.system + of.irq? + of.softirq?) * NS_PER_TICK)
@@ -164,56 +166,60 @@ fn counters(stats: &Stats) -> Option<Counters> {
     Some(Counters { cpu_ns: stats.cpu_ns?, memory_bytes: stats.memory_working_set_bytes? })
 }
 
-/// What each container that runs uses now; `None` where its runtime does not say.
-pub(super) async fn stats(doors: &Doors) -> HashMap<ContainerOf, Option<Stats>> {
-    let look = |(of, container): (ContainerOf, Arc<dyn Container>)| async move {
-        let stats = tokio::time::timeout(LOOK_MAX, container.stats()).await;
+/// The current statistics of each running container. `None` if its runtime does not provide them.
+pub(super) async fn stats(running_containers: &RunningContainers) -> HashMap<ContainerOf, Option<Stats>> {
+    let sample = |(of, container): (ContainerOf, Arc<dyn Container>)| async move {
+        let stats = tokio::time::timeout(SAMPLE_TIMEOUT, container.stats()).await;
         (of, stats.ok().and_then(Result::ok))
     };
-    futures::stream::iter(doors.running().into_iter().map(look)).buffer_unordered(LOOKS_AT_ONCE).collect().await
+    futures::stream::iter(running_containers.running().into_iter().map(sample))
+        .buffer_unordered(CONCURRENT_SAMPLES)
+        .collect()
+        .await
 }
 
 impl Meter {
-    pub(super) fn new(doors: Arc<Doors>, mirrors: Arc<Mirrors>) -> Self {
-        Self { past: Past::default(), doors, mirrors, last: tokio::sync::Mutex::default() }
+    pub(super) fn new(running_containers: Arc<RunningContainers>, mirrors: Arc<Mirrors>) -> Self {
+        Self { past: Past::default(), running_containers, mirrors, last: tokio::sync::Mutex::default() }
     }
 
-    /// What the node uses now. Takes half a second where nobody has asked within the last minute.
+    /// The node's current usage. Takes half a second if it was not requested in the last minute.
     pub async fn usage(&self) -> NodeUsage {
         self.seen().await.1
     }
 
-    /// The same, and the counters that it is computed from.
-    pub(super) async fn seen(&self) -> (Look, NodeUsage) {
+    /// Like [`usage`](Self::usage), and also returns the sample that it was computed from.
+    pub(super) async fn seen(&self) -> (Sample, NodeUsage) {
         let mut last = self.last.lock().await;
         let before = match last.take() {
-            Some((at, look, answer)) if at.elapsed() < FRESH => {
-                *last = Some((at, look.clone(), answer.clone()));
-                return (look, answer);
+            Some((at, sample, answer)) if at.elapsed() < FRESH => {
+                *last = Some((at, sample.clone(), answer.clone()));
+                return (sample, answer);
             }
-            Some((at, look, _)) if at.elapsed() <= OLD => look,
+            Some((at, sample, _)) if at.elapsed() <= OLD => sample,
             _ => {
-                let look = self.look().await;
+                let sample = self.sample().await;
                 tokio::time::sleep(WINDOW).await;
-                look
+                sample
             }
         };
-        let now = self.look().await;
+        let now = self.sample().await;
         let answer = between(&before, &now);
         *last = Some((Instant::now(), now.clone(), answer.clone()));
         (now, answer)
     }
 
-    async fn look(&self) -> Look {
+    async fn sample(&self) -> Sample {
         let (at, machine) = (Timestamp::now(), machine());
-        let seen = futures::stream::iter(self.runs()).buffer_unordered(LOOKS_AT_ONCE);
-        let containers = seen.take_until(tokio::time::sleep(LOOK_MAX)).filter_map(std::future::ready).collect().await;
-        Look { at, machine, containers }
+        let seen = futures::stream::iter(self.runs()).buffer_unordered(CONCURRENT_SAMPLES);
+        let containers =
+            seen.take_until(tokio::time::sleep(SAMPLE_TIMEOUT)).filter_map(std::future::ready).collect().await;
+        Sample { at, machine, containers }
     }
 
-    /// Each container that runs, about to be looked at.
+    /// A future for each running container that samples it.
     fn runs(&self) -> Vec<BoxFuture<'static, Option<(ContainerOf, Run)>>> {
-        let look = |((uid, name), container): (ContainerOf, Arc<dyn Container>)| {
+        let sample = |((uid, name), container): (ContainerOf, Arc<dyn Container>)| {
             let of = (self.mirrors.api_uid(&uid).unwrap_or(uid), name);
             let seen = async move {
                 let stats = container.stats().await.ok()?;
@@ -222,7 +228,7 @@ impl Meter {
             };
             seen.boxed()
         };
-        self.doors.running().into_iter().map(look).collect()
+        self.running_containers.running().into_iter().map(sample).collect()
     }
 }
 
@@ -238,22 +244,22 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// A look at second `at` with one container that runs since `started`.
-    fn look(at: i64, id: &str, started: i64, cpu_ms: u64) -> Look {
+    /// A sample at second `at` with one container that has run since `started`.
+    fn sample(at: i64, id: &str, started: i64, cpu_ms: u64) -> Sample {
         let counters = Counters { cpu_ns: cpu_ms * 1_000_000, memory_bytes: MIB };
         let stats = Stats { at: second(at), ..Stats::default() };
         let run = Run { id: id.to_owned(), started_at: second(started), counters, stats, pid: None };
         let containers = BTreeMap::from([(("uid".to_owned(), "c".to_owned()), run)]);
-        Look { at: second(at), machine: counters, containers }
+        Sample { at: second(at), machine: counters, containers }
     }
 
-    fn millicores(before: &Look, now: &Look) -> Option<u64> {
+    fn millicores(before: &Sample, now: &Sample) -> Option<u64> {
         between(before, now).containers.first().map(|of| of.usage.cpu_nanocores / 1_000_000)
     }
 
     #[test]
     fn what_was_used_between_two_looks_is_a_rate() {
-        let answer = between(&look(100, "a", 0, 5_000), &look(110, "a", 0, 10_000));
+        let answer = between(&sample(100, "a", 0, 5_000), &sample(110, "a", 0, 10_000));
         assert_eq!(answer.window_ms, 10_000);
         assert_eq!(answer.machine, Usage { cpu_nanocores: 500_000_000, memory_bytes: MIB });
         assert_eq!(answer.containers[0].usage, answer.machine);
@@ -262,23 +268,23 @@ mod tests {
     #[test]
     fn a_container_that_restarted_is_measured_from_its_start() {
         // Whether or not the new run has used more than the old one.
-        assert_eq!(millicores(&look(100, "a", 0, 5_000), &look(110, "b", 106, 1_000)), Some(250));
-        assert_eq!(millicores(&look(100, "a", 0, 100), &look(110, "b", 106, 1_000)), Some(250));
+        assert_eq!(millicores(&sample(100, "a", 0, 5_000), &sample(110, "b", 106, 1_000)), Some(250));
+        assert_eq!(millicores(&sample(100, "a", 0, 100), &sample(110, "b", 106, 1_000)), Some(250));
     }
 
     #[test]
     fn a_counter_that_went_back_and_a_clock_that_was_set_give_no_nonsense() {
-        assert_eq!(millicores(&look(100, "a", 0, 5_000), &look(200, "a", 0, 4_000)), Some(20));
-        assert_eq!(millicores(&look(100, "a", 0, 1_000), &look(50, "a", 0, 5_000)), Some(100));
-        assert_eq!(millicores(&look(100, "a", 60, 1_000), &look(50, "a", 60, 5_000)), None, "it starts tomorrow");
-        assert_eq!(between(&look(100, "a", 0, 9), &look(50, "a", 0, 5)).machine.cpu_nanocores, 0);
+        assert_eq!(millicores(&sample(100, "a", 0, 5_000), &sample(200, "a", 0, 4_000)), Some(20));
+        assert_eq!(millicores(&sample(100, "a", 0, 1_000), &sample(50, "a", 0, 5_000)), Some(100));
+        assert_eq!(millicores(&sample(100, "a", 60, 1_000), &sample(50, "a", 60, 5_000)), None, "it starts tomorrow");
+        assert_eq!(between(&sample(100, "a", 0, 9), &sample(50, "a", 0, 5)).machine.cpu_nanocores, 0);
     }
 
     #[test]
     fn the_last_hour_of_the_machine_is_kept() {
         let mut moments = Moments::default();
         let counters = |cpu_s: u64| Counters { cpu_ns: cpu_s * 1_000_000_000, memory_bytes: MIB };
-        // Half a CPU, looked at each ten seconds for two hours.
+        // Half a CPU, sampled every ten seconds for two hours.
         for at in (0..7_200).step_by(10) {
             if moments.is_due(second(at)) {
                 moments.keep(second(at), counters(at.unsigned_abs() / 2));

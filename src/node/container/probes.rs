@@ -1,4 +1,4 @@
-//! The probes of a container that runs: the actor has `prober` ask, and `probe` says what the answers mean.
+//! Schedules the probes of a running container. `prober` executes them, and `probe` interprets the results.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl Probes {
     }
 }
 
-/// For how long a container has run. The machine's clock is asked once: if that is set back, no probe may wait until it has caught up.
+/// How long a container has run. The wall clock is read only once, so that setting it back does not delay probes.
 #[derive(Clone, Copy)]
 struct Age {
     before: Duration,
@@ -52,10 +52,10 @@ impl Age {
 }
 
 impl ContainerActor {
-    /// The container runs: probes begin, unless it is to end already.
+    /// Starts the probes of a running container, unless it is already stopping.
     pub(super) fn up(&mut self, container: Arc<dyn Container>, ctx: &mut Ctx<Self>) {
         let spec = &self.slot.spec;
-        // Of a run that outlived its actor; a new one has neither started nor become ready.
+        // Restores the state of an adopted run. A new run is neither started nor ready.
         let before = self.slot.view();
         let probe = |kind: ProbeKind, probe: &Option<Probe>, verdict: Option<bool>| {
             probe.as_ref().map(|probe| {
@@ -95,7 +95,7 @@ impl ContainerActor {
         let container = probes.container.clone();
         let Some((state, action)) = probes.of(kind) else { return };
         let (timeout, action, slot) = (state.timeout(), action.clone(), self.slot.clone());
-        // Later ones would make the trace as long as the pod lives.
+        // Trace only until the container is ready, or the trace would last as long as the pod.
         let awaited = self.awaited.as_ref().map(Step::trace);
         ctx.pipe(
             async move {
@@ -113,9 +113,9 @@ impl ContainerActor {
 
     fn probed(&mut self, kind: ProbeKind, found: Found, ctx: &mut Ctx<Self>) {
         if self.must_stop() && kind != ProbeKind::Readiness {
-            return; // nobody starts it again, and who may still send to it is told by its readiness
+            return; // it will not be restarted, so only its readiness matters
         }
-        let Some(probes) = self.probes.as_mut() else { return }; // it was told to end meanwhile
+        let Some(probes) = self.probes.as_mut() else { return }; // it was asked to stop meanwhile
         let since = probes.age.now();
         let Some((state, _)) = probes.of(kind) else { return };
         let outcome = match &found {

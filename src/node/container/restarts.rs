@@ -1,7 +1,8 @@
-//! What follows the end of a container: nothing, its next run, or that all containers of its pod begin anew.
+//! Decides what follows a container's exit: nothing, a restart, or a restart of all containers of the pod.
 //!
-//! Pure. The rules are Kubernetes' (`ContainerShouldRestart`): those of the container for its exit code (`restartPolicyRules`, KEP-5307), then its
-//! own `restartPolicy`, then the pod's. The supervisor of the containers restarts, and learns by an actor's exit what is to follow.
+//! Pure. The rules are Kubernetes' (`ContainerShouldRestart`), in this order: the container's `restartPolicyRules` for
+//! the exit code (KEP-5307), its own `restartPolicy`, and the pod's. The containers' supervisor performs the restart,
+//! based on the actor's exit reason.
 use k8s_openapi::api::core::v1::{Container, ContainerRestartRule};
 use phalanx_actors::{Exit, Restart};
 
@@ -14,16 +15,16 @@ pub(crate) enum Follows {
     Nothing,
     /// The next run.
     Restart,
-    /// All containers of the pod begin anew, from the first init container on (KEP-5532).
+    /// All containers of the pod restart, beginning with the first init container (KEP-5532).
     RestartAll,
 }
 
-/// When a container is started again.
+/// The restart policy of one container.
 #[derive(Clone, Debug)]
 pub(crate) struct Restarts {
     policy: RestartPolicy,
     rules: Vec<ContainerRestartRule>,
-    /// It has done its work when it has succeeded.
+    /// An init container is never restarted after it succeeds.
     is_init: bool,
 }
 
@@ -32,7 +33,7 @@ impl Restarts {
     pub(crate) fn of(part: Part, container: &Container, pod: RestartPolicy) -> Self {
         let own = RestartPolicy::named(container.restart_policy.as_deref());
         let policy = match (part, own.unwrap_or(pod)) {
-            // Added to look into a pod that runs: once.
+            // An ephemeral container runs once.
             (Part::Ephemeral, _) => RestartPolicy::Never,
             (Part::Init, RestartPolicy::Always) => RestartPolicy::OnFailure,
             (_, policy) => policy,
@@ -52,10 +53,10 @@ impl Restarts {
         if again && !(self.is_init && exit_code == 0) { Follows::Restart } else { Follows::Nothing }
     }
 
-    /// As the type of the actor's child.
+    /// The supervisor's restart type for the container's actor.
     pub(crate) fn restart(&self) -> Restart {
         match self.policy {
-            // What follows is told by each exit.
+            // The actor's exit reason decides each time.
             _ if !self.rules.is_empty() => Restart::Transient,
             RestartPolicy::Always => Restart::Permanent,
             RestartPolicy::OnFailure => Restart::Transient,
@@ -63,7 +64,7 @@ impl Restarts {
         }
     }
 
-    /// The exit of the actor whose container ended so.
+    /// The actor's exit reason for this container exit.
     pub(crate) fn exit(&self, ended: &ExitStatus, follows: Follows) -> Exit {
         let code = ended.code;
         let why = match ended.signal {
@@ -85,7 +86,7 @@ fn matches(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     match &*codes.operator {
         "In" => is_listed,
         "NotIn" => !is_listed,
-        // Of a later version: it says nothing here.
+        // An operator from a later Kubernetes version never matches.
         _ => false,
     }
 }

@@ -1,14 +1,14 @@
-//! The runs of one container: which it is, how far it is, and what the pod's status says of it.
+//! The state machine of one container: its current run, that run's stage, and the status to report.
 //!
 //! ```text
 //!        take_up        begin           started            ended
 //!  Idle ────────▶ Due ────────▶ Begun ──────────▶ Running ────────▶ Idle, and the next run has the next number
 //!    ▲             │             │ ▲
 //!    ├── let_go ───┤             │ └ also a run that an earlier agent left, or an incarnation of the actor that failed
-//!    └─────────────┴─────────────┘ waits: it cannot be made yet; stays_idle: its pod is to stop
+//!    └─────────────┴─────────────┘ waits: it cannot be created yet; stays_idle: its pod must stop
 //! ```
-//! Pure: state, event and time in, the next state and what follows from it out. It must never read a clock, nor do anything to a container.
-//! The Container actor tells it of a run, the Pod actor of what comes before; nobody else changes anything here.
+//! Pure: it takes events and times, and returns decisions. It must never read a clock or act on a container. Only the
+//! Container actor (during a run) and the Pod actor (before a run) change it.
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -20,15 +20,15 @@ use crate::status::{ContainerView, RunState, Termination};
 use phalanx_runtime::signal::SIGTERM;
 use phalanx_runtime::{ExitStatus, ProcessUser, SIGKILL_EXIT_CODE};
 
-/// What a container is to its pod.
+/// The role of a container in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// Has to succeed before the pod goes on, and so is never ready while it runs.
+    /// Must succeed before the pod continues, so it is never ready while it runs.
     Init,
     /// An init container with `restartPolicy: Always`.
     Sidecar,
     Main,
-    /// Added to a pod that runs, to look into it: runs once, whatever the pod's policy.
+    /// A debugging container added to a running pod. It runs once, regardless of the pod's policy.
     Ephemeral,
 }
 
@@ -37,7 +37,7 @@ impl Part {
         if container.restart_policy.as_deref() == Some("Always") { Self::Sidecar } else { Self::Init }
     }
 
-    /// The list of the pod's spec that it is in.
+    /// The list in the pod spec that contains the container.
     pub(crate) fn list(self) -> &'static str {
         match self {
             Self::Init | Self::Sidecar => "initContainers",
@@ -47,22 +47,22 @@ impl Part {
     }
 }
 
-/// The runs of one container, each held as a `C` while it goes on.
+/// The runs of one container. `C` is the handle of a running container.
 pub(crate) struct Run<C> {
     part: Part,
     restarts: Restarts,
-    /// The number of the run that goes on, or else of the next.
+    /// The number of the current run, or of the next one if none is in progress.
     attempt: u32,
     stage: Stage<C>,
     view: ContainerView,
     crash: CrashLoop,
-    /// Why the start of the run that goes on is none, if it is.
+    /// Why the current run failed to start, if it did.
     unstarted: Option<Unstarted>,
-    /// What the status says once it has said that for long enough.
+    /// The back-off state to report once the start failure has been shown for long enough.
     back_off: Option<RunState>,
-    /// It ended so that all containers of its pod begin anew, after this pause.
+    /// Set if the exit requires all containers of the pod to restart, after this delay.
     calls_all: Option<Duration>,
-    /// All containers of its pod are to begin anew: until then nothing is started.
+    /// Whether the container is held until all containers of the pod restart.
     held: bool,
 }
 
@@ -70,22 +70,22 @@ pub(crate) struct Run<C> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct After {
     pub follows: Follows,
-    /// Before it does, if there is one.
+    /// The delay before the restart, if any.
     pub pause: Option<Duration>,
-    /// For how long the status says why the start was none, before it [`backs_off`](Run::backs_off).
-    pub told_for: Option<Duration>,
+    /// How long the status shows the start failure before it [`backs_off`](Run::backs_off).
+    pub shown_for: Option<Duration>,
 }
 
-/// Why a start was none though the program was begun, or was to be, as a status says it.
+/// The status reason and message of a run that was created but failed to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Unstarted {
     reason: &'static str,
     message: String,
 }
 
-/// For how long a status says what went wrong, before it says that the container backs off for so long. A kubelet says the latter when it looks again,
-/// after ten seconds.
-pub(crate) fn told_for(pause: Duration) -> Duration {
+/// How long the status shows a start failure before it shows a back-off of `pause`. The kubelet switches at its next
+/// sync, after ten seconds.
+pub(crate) fn shown_for(pause: Duration) -> Duration {
     const LONGEST: Duration = Duration::from_secs(10);
     (pause / 2).min(LONGEST)
 }
@@ -95,7 +95,7 @@ enum Stage<C> {
     Idle,
     /// Nothing runs, and an actor is about to begin.
     Due,
-    /// The run was begun. It is just being started, or nobody knows yet what became of it.
+    /// The run has begun: it is starting, or its state is not known yet.
     Begun,
     Running {
         container: C,
@@ -103,30 +103,31 @@ enum Stage<C> {
     },
 }
 
-/// What a container that runs was told.
+/// Why a running container was asked to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// To end: whether it is started again is its policy's business.
+    /// Its restart policy decides whether it starts again.
     Stopped,
-    /// To begin anew, whatever its policy is.
+    /// It restarts regardless of its policy.
     Replaced,
-    /// To end with its pod, which is deleted. It is ready for as long as it answers: others may have nobody else (KEP-1669).
+    /// Its pod is being deleted. It stays ready while its probe succeeds, because it may be a Service's last endpoint
+    /// (KEP-1669).
     Deleted,
 }
 
-/// What an incarnation of the actor has to do first.
+/// The first action of an incarnation of the actor.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next<C> {
     /// Begin a run.
     Begin,
-    /// Find out what became of this run. `ran`: it is known to have started.
+    /// Determine the state of this run. `ran` is set if it is known to have started.
     Adopt { attempt: u32, ran: bool },
-    /// Look after what runs: the incarnation before failed, the container did not.
+    /// Watch the running container: the previous incarnation failed, but the container did not.
     Watch(C),
 }
 
 impl<C: Clone> Run<C> {
-    /// As an earlier agent left it: by its last status, and by the last run whose state is on disk.
+    /// Restores the state that an earlier agent left, from the last status and the last run on disk.
     pub(crate) fn found(
         part: Part,
         restarts: Restarts,
@@ -150,19 +151,19 @@ impl<C: Clone> Run<C> {
             calls_all: None,
             held: false,
         };
-        if run.view.begins_anew() && on_disk.is_none_or(|last| last == run.view.restart_count) {
-            // All containers of its pod were to begin anew, and it has not.
+        if run.view.is_restarting() && on_disk.is_none_or(|last| last == run.view.restart_count) {
+            // A restart of all containers was under way, and this one has not restarted yet.
             run.attempt += 1;
         } else if on_disk.is_some() {
-            // The runtime says what became of it.
+            // The runtime will report the run's state.
             run.stage = Stage::Begun;
             if run.view.restart_count != attempt {
-                // The status does not know this run yet. It began with what was granted last.
+                // The status predates this run, which started with the most recently allocated resources.
                 run.view.resources = None;
                 (run.view.started, run.view.ready) = (false, false);
             }
         } else if run.view.container_id.is_some() {
-            // It left nothing that outlives its agent (a task): it is gone.
+            // The run left no state, so it ended with its agent (a task, for example).
             let known = run.view.end().map(|how| how.exit_code);
             if known.is_none() {
                 run.view.enter(RunState::Terminated(Termination {
@@ -181,7 +182,7 @@ impl<C: Clone> Run<C> {
         run
     }
 
-    /// The number of the run that goes on, or else of the next.
+    /// The number of the current run, or of the next one if none is in progress.
     pub(crate) fn attempt(&self) -> u32 {
         self.attempt
     }
@@ -190,7 +191,7 @@ impl<C: Clone> Run<C> {
         &self.view
     }
 
-    /// What runs now.
+    /// The running container, if any.
     pub(crate) fn running(&self) -> Option<&C> {
         match &self.stage {
             Stage::Running { container, .. } => Some(container),
@@ -198,37 +199,37 @@ impl<C: Clone> Run<C> {
         }
     }
 
-    /// Whether nothing of it runs or is about to.
+    /// Whether the container is neither running nor about to start.
     pub(crate) fn is_idle(&self) -> bool {
         matches!(self.stage, Stage::Idle)
     }
 
-    /// Whether something runs, or may run.
+    /// Whether the container is or may be running.
     pub(crate) fn is_open(&self) -> bool {
         matches!(self.stage, Stage::Begun | Stage::Running { .. })
     }
 
-    /// Whether an actor has something to do for it: not for a container that has ended for good.
+    /// Whether the container needs an actor. One that has ended permanently does not.
     pub(crate) fn wants_actor(&self) -> bool {
         self.is_open()
             || self.view.terminated().is_none_or(|how| self.restarts.after(how.exit_code) == Follows::Restart)
     }
 
-    /// It is to have an actor.
+    /// Records that an actor is about to be started.
     pub(crate) fn take_up(&mut self) {
         if self.is_idle() {
             self.stage = Stage::Due;
         }
     }
 
-    /// The actor that it was to have could not be started.
+    /// Records that the actor could not be started.
     pub(crate) fn let_go(&mut self) {
         if matches!(self.stage, Stage::Due) {
             self.stage = Stage::Idle;
         }
     }
 
-    /// An incarnation of its actor starts.
+    /// Returns the first action for a new incarnation of the actor.
     pub(crate) fn next(&self) -> Next<C> {
         match &self.stage {
             Stage::Idle | Stage::Due => Next::Begin,
@@ -240,7 +241,7 @@ impl<C: Clone> Run<C> {
         }
     }
 
-    /// A run begins, with these resources, of this image. Returns its number.
+    /// Begins a run with these resources and this image, and returns its number.
     pub(crate) fn begin(&mut self, resources: ResourceRequirements, image: Option<String>) -> u32 {
         self.stage = Stage::Begun;
         (self.unstarted, self.back_off) = (None, None);
@@ -250,24 +251,24 @@ impl<C: Clone> Run<C> {
         self.attempt
     }
 
-    /// No run begins, and none was begun: the pod is to stop.
+    /// Records that no run was begun because the pod must stop.
     pub(crate) fn stays_idle(&mut self) {
         self.stage = Stage::Idle;
     }
 
-    /// The run could not be made. The same is to be tried again, unless the pod stops meanwhile.
+    /// Records that the container could not be created. The same run is retried unless the pod stops.
     pub(crate) fn waits(&mut self, reason: &str, message: String) {
         self.stage = Stage::Idle;
         self.view.enter(RunState::Waiting { reason: reason.to_owned(), message: Some(message) });
     }
 
-    /// Its program could not run, or its postStart hook has failed: when the run has ended, and is to be followed by another, its status says so
-    /// (kubelet's `reasonCache`).
+    /// Records that the program could not be executed or the postStart hook failed. The status shows the reason after
+    /// the run ends, if a restart follows (the kubelet's `reasonCache`).
     pub(crate) fn fails_to_start(&mut self, reason: &'static str, message: String) {
         self.unstarted = Some(Unstarted { reason, message });
     }
 
-    /// The status has said for long enough why this run, which was to be the one before `next`, was no start.
+    /// Switches the status from the start failure to the back-off, if the next run is still `next`.
     pub(crate) fn backs_off(&mut self, next: u32) {
         if self.attempt == next
             && let Some(state) = self.back_off.take()
@@ -276,19 +277,20 @@ impl<C: Clone> Run<C> {
         }
     }
 
-    /// It waits, for whatever reason, and its pod asks for another image by now. `None`: for none that could change, as of an ephemeral container.
+    /// Whether the container is waiting and its pod now specifies another image. `image` is `None` if the image cannot
+    /// change, as for an ephemeral container.
     pub(crate) fn waits_for_other_image(&self, image: Option<&String>) -> bool {
         let waits = matches!(self.view.state, RunState::Waiting { .. }) && !self.view.awaits_its_turn();
         let is_other = self.view.image.as_ref().zip(image).is_some_and(|(had, wanted)| had != wanted);
         waits && self.running().is_none() && is_other
     }
 
-    /// It begins at once, whatever became of it before: it is another program now.
+    /// Clears the back-off, because the container now has another image.
     pub(crate) fn forgives(&mut self) {
         self.crash = CrashLoop::default();
     }
 
-    /// The container runs: it was just started, or found. The status says so once it is [`up`](Self::up).
+    /// Records that the container was started or adopted. The status shows it as running once it is [`up`](Self::up).
     pub(crate) fn started(&mut self, container: C, id: String, image_id: Option<String>) {
         self.stage = Stage::Running { container, ending: None };
         self.view.restart_count = self.attempt;
@@ -296,7 +298,7 @@ impl<C: Clone> Run<C> {
         self.view.image_id = image_id.or(self.view.image_id.take());
     }
 
-    /// Whom it runs as.
+    /// Records the user that the container runs as.
     pub(crate) fn runs_as(&mut self, user: ProcessUser) {
         let linux = LinuxContainerUser {
             uid: user.uid.into(),
@@ -306,11 +308,11 @@ impl<C: Clone> Run<C> {
         self.view.user = Some(ContainerUser { linux: Some(linux) });
     }
 
-    /// Its postStart hook is done. What a run that was found had reached stays true until its probes say otherwise. Returns whether it is
-    /// to be probed.
+    /// Records that the postStart hook has finished, and returns whether to probe the container. An adopted run keeps
+    /// its started and ready state until a probe changes it.
     pub(crate) fn up(&mut self, started_at: Timestamp, startup_probe: bool, readiness_probe: bool) -> bool {
         if self.running().is_none() {
-            // The hook has outlived it: one that only sleeps hears of nothing.
+            // The container exited during the hook, which a sleep hook does not notice.
             return false;
         }
         let (was_started, was_ready) = (self.view.started, self.view.ready);
@@ -326,7 +328,7 @@ impl<C: Clone> Run<C> {
         self.set_ready(!readiness_probe);
     }
 
-    /// What its readiness probe says.
+    /// Records the result of the readiness probe.
     pub(crate) fn set_ready(&mut self, ready: bool) {
         self.view.ready = ready && self.part != Part::Init && !self.is_ending();
     }
@@ -335,7 +337,8 @@ impl<C: Clone> Run<C> {
         matches!(self.stage, Stage::Running { ending: Some(Ending::Stopped | Ending::Replaced), .. })
     }
 
-    /// It is to end. Returns whom to tell: nobody where nothing runs yet, or where it was told before.
+    /// Records that the container must stop. Returns the container to stop, or `None` if it is not running yet or is
+    /// already stopping.
     pub(crate) fn end(&mut self, how: Ending) -> Option<C> {
         self.view.ready &= how == Ending::Deleted;
         match &mut self.stage {
@@ -347,13 +350,13 @@ impl<C: Clone> Run<C> {
         }
     }
 
-    /// How this run has ended, where an earlier agent has told that. The runtime may know less by now: containerd forgets a container with its pod's
-    /// sandbox.
-    pub(crate) fn told_end(&self) -> Option<Termination> {
+    /// The termination of this run as an earlier agent reported it. The runtime may no longer know it: containerd
+    /// forgets a container together with its sandbox.
+    pub(crate) fn reported_end(&self) -> Option<Termination> {
         self.view.end().filter(|_| self.view.restart_count == self.attempt).cloned()
     }
 
-    /// How the end of the run counts: one that was ended to begin anew is no success, after which nothing would.
+    /// The exit as the restart policy sees it. A run that was stopped in order to restart never counts as a success.
     pub(crate) fn counted(&self, exit: ExitStatus) -> ExitStatus {
         let replaced = matches!(self.stage, Stage::Running { ending: Some(Ending::Replaced), .. });
         match replaced && self.restarts.after(exit.code) == Follows::Nothing {
@@ -362,8 +365,8 @@ impl<C: Clone> Run<C> {
         }
     }
 
-    /// The run has ended, `ran` after its actor began with it. `over`: the pod is to stop, and nothing is started again. `name` is what the
-    /// status then calls the container.
+    /// Records that the run ended, `ran` after its actor took it over. `over` is set if the pod must stop, so no
+    /// restart follows. `name` identifies the container in the status message.
     pub(crate) fn ended(
         &mut self,
         how: Termination,
@@ -383,12 +386,12 @@ impl<C: Clone> Run<C> {
             reason: "CrashLoopBackOff".to_owned(),
             message: Some(format!("back-off {} restarting failed {name}", go_duration(pause))),
         });
-        let mut after = After { follows, pause, told_for: None };
+        let mut after = After { follows, pause, shown_for: None };
         match (follows, self.unstarted.take(), back_off) {
             (Follows::Restart, Some(Unstarted { reason, message }), back_off) => {
                 self.view.enter(RunState::Waiting { reason: reason.to_owned(), message: Some(message) });
                 self.back_off = back_off;
-                after.told_for = pause.map(told_for);
+                after.shown_for = pause.map(shown_for);
             }
             (Follows::Restart, None, Some(back_off)) => self.view.enter(back_off),
             (Follows::RestartAll, ..) => self.calls_all = again,
@@ -397,7 +400,7 @@ impl<C: Clone> Run<C> {
         after
     }
 
-    /// Nothing is left of the run.
+    /// Clears the state of the finished run.
     fn over(&mut self, exit_code: i32) {
         self.stage = Stage::Idle;
         self.attempt += 1;
@@ -406,30 +409,31 @@ impl<C: Clone> Run<C> {
         self.view.again = self.held || self.restarts.after(exit_code) != Follows::Nothing;
     }
 
-    /// Whether its end is to have all containers of the pod begin anew, and after which pause.
+    /// The delay after which all containers of the pod restart, if this container's exit requires that.
     pub(crate) fn calls_all(&self) -> Option<Duration> {
         self.calls_all
     }
 
-    /// Whether it has ended for good, and nothing that others need ended with it.
+    /// Whether the container has ended permanently, without taking along anything that other containers need.
     pub(crate) fn has_done_its_work(&self) -> bool {
         self.part == Part::Main && self.view.terminated().is_some() && !self.view.again
     }
 
-    /// Whether it waits until all containers of the pod begin anew.
+    /// Whether the container is held until all containers of the pod restart.
     pub(crate) fn is_held(&self) -> bool {
         self.held
     }
 
-    /// All containers of the pod are to begin anew. What runs has to end first, and nothing is started until [`begin_anew`](Self::begin_anew).
+    /// Holds the container for a restart of all containers. It must exit first, and does not start until
+    /// [`reset`](Self::reset).
     pub(crate) fn hold(&mut self) {
         self.held = true;
         self.view.ready = false;
         self.view.again = self.part != Part::Ephemeral;
     }
 
-    /// It waits for its turn as at the pod's beginning, whatever it did before. An ephemeral container had its one run.
-    pub(crate) fn begin_anew(&mut self, first_reason: &str) {
+    /// Returns the container to its initial waiting state. An ephemeral container does not run again.
+    pub(crate) fn reset(&mut self, first_reason: &str) {
         self.held = false;
         self.calls_all = None;
         if self.part != Part::Ephemeral {
@@ -438,7 +442,7 @@ impl<C: Clone> Run<C> {
         }
     }
 
-    /// Its limits were changed while it runs.
+    /// Records the resources after an in-place resize.
     pub(crate) fn holds(&mut self, resources: ResourceRequirements) {
         self.view.resources = Some(resources);
     }

@@ -1,7 +1,5 @@
-//! What lasts of a container while its actor comes and goes: its manifest, its place in the pod, its [`Run`]s. Shared by the Pod actor and the
-//! incarnations of the Container actor.
-//!
-//! Decides nothing: `run` does.
+//! The state of a container that outlives its actor: its manifest, its role in the pod, and its [`Run`]. Shared by the
+//! Pod actor and the incarnations of the Container actor. The decisions are in `run`.
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,9 +28,9 @@ pub(crate) struct Slot {
     pub(crate) part: Part,
     pub(crate) restarts: Restarts,
     pub(crate) runtime: Arc<dyn Runtime>,
-    /// With a runtime that isolates.
+    /// Set if the runtime isolates pods.
     pub(crate) base: Option<Arc<Base>>,
-    /// When set: stop by then.
+    /// The deadline by which the pod must stop, if any.
     pub(crate) stop: watch::Receiver<Option<Instant>>,
     pub(crate) run: Mutex<Run<Arc<dyn Container>>>,
 }
@@ -46,7 +44,7 @@ impl Slot {
         self.run.lock().view().clone()
     }
 
-    /// Whether nothing of it runs or is about to.
+    /// Whether the container is neither running nor about to start.
     pub(crate) fn is_idle(&self) -> bool {
         self.run.lock().is_idle()
     }
@@ -85,7 +83,7 @@ impl Slot {
         format!("{}_{}({})", self.pod_name(), self.namespace(), self.uid())
     }
 
-    /// Where the pod says it: what events about it name.
+    /// The container's field path in the pod, for events.
     pub(super) fn field(&self) -> String {
         format!("spec.{}{{{}}}", self.part.list(), self.name())
     }
@@ -98,7 +96,7 @@ impl Slot {
         Duration::from_secs(own_grace(&self.pod))
     }
 
-    /// Its manifest as it is now: an image may be changed while the pod runs, and so may what it may hold.
+    /// The current manifest. The image and resources can change while the pod runs.
     pub(super) fn manifest(&self) -> ContainerV1 {
         let Some(known) = self.agent.assignments.find(self.uid()) else { return self.spec.clone() };
         let image = image_of(&known.pod, self.name()).or_else(|| self.spec.image.clone());
@@ -107,7 +105,7 @@ impl Slot {
 
     /// How a run ended, in Kubernetes' terms.
     pub(super) fn termination(&self, attempt: u32, started_at: Option<Timestamp>, exit: &ExitStatus) -> Termination {
-        // Who ends with his node has not failed, nor has he done his work if he is to run again.
+        // A container that was stopped with its node has not failed, and has not completed if it would be restarted.
         let is_done = exit.code == 0 && self.restarts.after(0) == Follows::Nothing;
         let by_code = match exit.code {
             _ if self.agent.halt.is_ordered() && !is_done => NODE_STOPPED,
@@ -139,7 +137,7 @@ impl Slot {
     }
 }
 
-/// The image that a pod asks for now for one of its containers.
+/// The image that the pod currently specifies for a container.
 pub(crate) fn image_of(pod: &Pod, container: &str) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let mut all = spec.containers.iter().chain(spec.init_containers.iter().flatten());

@@ -1,6 +1,7 @@
-//! What a runtime has to know to run a container: its manifest, completed with what the pod and this node have.
+//! Builds the runtime's spec of a container from its manifest, its pod and this node.
 //!
-//! Fails where something is missing that may still come. Must never start anything; called by the Container actor before each run.
+//! Fails if something is missing that may still appear. Must never start anything. Called by the Container actor before
+//! each run.
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Container as ContainerV1;
@@ -20,19 +21,19 @@ use phalanx_sys::errors::in_one_line;
 use phalanx_sys::files::{self, Survives};
 
 impl Slot {
-    /// Everything that the runtime must know for a run of the container with this manifest.
+    /// Builds the spec for one run of the container with this manifest.
     pub(super) async fn container_spec(
         &self,
         attempt: u32,
         container: ContainerV1,
     ) -> Result<ContainerSpec, RuntimeError> {
-        // A container that finds its files missing tells less.
+        // This error is clearer than that of a container whose files are missing.
         let mounts = self.spec.volume_mounts.iter().flatten().filter(|mount| !volumes::is_automatic(mount));
         let mounts = mounts.map(|mount| (&mount.name, &mount.mount_path));
         let devices = self.spec.volume_devices.iter().flatten().map(|device| (&device.name, &device.device_path));
         if let Some((volume, path)) = mounts.chain(devices).next().filter(|_| !self.runtime.isolates()) {
             return Err(RuntimeError::Config(format!(
-                "container {:?} mounts volume {volume:?} at {path}, and the runtime {:?} mounts no volumes",
+                "container {:?} mounts volume {volume:?} at {path}, but the runtime {:?} does not support volumes",
                 self.name(),
                 self.runtime.name()
             )));
@@ -40,13 +41,13 @@ impl Slot {
         let landlock = self.landlock()?;
         Base::has_addresses(self.base.as_deref(), &*self.runtime).await?;
         let mut facts = self.agent.facts(self.agent.pod_ips(self.uid()));
-        // What a container without a limit may use is the pod's, where that has one.
+        // A container without a limit falls back to the pod-level limit, if there is one.
         let shared = self.pod.spec.iter().flat_map(pod_level::limits);
         facts.allocatable.extend(shared.map(|(name, amount)| (name.to_owned(), amount.clone())));
         let container = env_files::fill(container, self.base.as_deref(), &*self.runtime).await?;
         let sources = self.sources().await?;
         let links = self.agent.services.variables(&self.pod, self.runtime.isolates()).await;
-        // Its labels, annotations and resources may have changed since it was taken up.
+        // The pod's labels, annotations and resources may have changed since it was admitted.
         let pod =
             self.agent.assignments.find(self.uid()).map_or_else(|| self.pod.clone(), |known| known.allocated_pod());
         let env = env::resolve_with(links, &pod, &container, &facts, &sources)
@@ -95,7 +96,7 @@ impl Slot {
             None => spec,
         };
         if let Some((isolation, mut rules)) = spec.isolation.as_mut().zip(landlock) {
-            // Its last words are asked for by the pod itself.
+            // The pod itself asks for the termination message, so its file is always writable.
             if let Some(write) = &mut rules.write {
                 write.extend(isolation.termination_log.clone());
             }
@@ -106,7 +107,7 @@ impl Slot {
 
     /// The Landlock rules that the pod has for this container.
     fn landlock(&self) -> Result<Option<Landlock>, RuntimeError> {
-        // Those of an ephemeral container came after the pod was taken up.
+        // The rules of an ephemeral container are added after the pod was admitted.
         let known = self.agent.assignments.find(self.uid());
         let pod = known.as_ref().map_or(&self.pod, |known| &known.pod);
         let name = format!("{}{}", landlock::PREFIX, self.name());
@@ -114,20 +115,20 @@ impl Slot {
         if self.runtime.name() != "oci" {
             let runtime = self.runtime.name();
             return Err(RuntimeError::Config(format!(
-                "the annotation {name} asks for Landlock, by which the runtime {runtime:?} confines nothing"
+                "the annotation {name} requests Landlock, which the runtime {runtime:?} does not support"
             )));
         }
         let rules = Landlock::parse(text);
         rules.map(Some).map_err(|why| RuntimeError::Config(format!("the annotation {name} is invalid: {why}")))
     }
 
-    /// What an exclusive container goes by while this agent stands still. Without a tmpfs there is nothing: whoever renews the lease must not wait
-    /// for a disk.
+    /// The lease file that fences an exclusive container while this agent is stalled. There is none without a tmpfs,
+    /// because renewing the lease must not wait for a disk.
     fn lease(&self) -> Result<Option<PathBuf>, RuntimeError> {
         self.agent.leases.bind(self.uid(), self.fencing()).map_err(|error| RuntimeError::Config(in_one_line(&error)))
     }
 
-    /// Where command line, environment and their sources are kept: in memory where there are Secrets among them.
+    /// The directory for the command line, the environment and their sources. It is in memory if they include Secrets.
     fn private_dir(&self) -> Result<Option<PathBuf>, RuntimeError> {
         if env::references(&self.spec).iter().all(|(kind, _)| *kind != SourceKind::Secret) {
             return Ok(None);
@@ -137,7 +138,8 @@ impl Slot {
         Ok(Some(volumes.private_dir(self.uid(), self.name())))
     }
 
-    /// The ConfigMaps and Secrets of the environment; as last seen, when the control plane cannot be asked.
+    /// Fetches the ConfigMaps and Secrets of the environment. Uses the last known ones if the control plane is
+    /// unreachable.
     async fn sources(&self) -> Result<Sources, RuntimeError> {
         let references = env::references(&self.spec);
         if references.is_empty() {
@@ -175,16 +177,17 @@ impl Slot {
         Ok(sources)
     }
 
-    /// The signal that its manifest wants it to be ended by, if it says.
+    /// The manifest's `lifecycle.stopSignal`, if set.
     fn stop_signal(&self) -> Result<Option<i32>, RuntimeError> {
         let Some(name) = self.spec.lifecycle.as_ref().and_then(|of| of.stop_signal.as_deref()) else { return Ok(None) };
         if self.runtime.images().is_some() {
             let runtime = self.runtime.name();
-            let why =
-                format!("lifecycle.stopSignal cannot be given to the runtime {runtime:?}, which asks the image alone");
+            let why = format!(
+                "lifecycle.stopSignal is not supported by the runtime {runtime:?}, which uses only the image's stop signal"
+            );
             return Err(RuntimeError::Config(why));
         }
-        let unknown = || RuntimeError::Config(format!("lifecycle.stopSignal {name:?} is no signal"));
+        let unknown = || RuntimeError::Config(format!("lifecycle.stopSignal {name:?} is not a known signal"));
         signal::number(name).map(Some).ok_or_else(unknown)
     }
 }

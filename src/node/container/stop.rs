@@ -1,7 +1,7 @@
-//! The end of a container that is told to end: its hook, its signal, patience, SIGKILL.
+//! Stops a container: preStop hook, stop signal, grace period, SIGKILL. The rules are the kubelet's (`killContainer`).
 //!
-//! Called by the Container actor; the Pod actor runs the hooks of sidecars, which must not wait until it is their turn. The rules are the
-//! kubelet's (`killContainer`).
+//! Called by the Container actor. The Pod actor runs the hooks of sidecars, because those must not wait for the
+//! sidecar's turn to stop.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,14 +21,14 @@ use phalanx_runtime::{Container, ExitStatus, SHIM_KILLED, SIGKILL_EXIT_CODE};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::seconds;
 
-/// From its signal on a container has at least this, however short its grace is or whatever its hook left of it (kubelet's
+/// The minimum time between the stop signal and SIGKILL, however little of the grace period is left (the kubelet's
 /// `minimumGracePeriodInSeconds`).
 pub(crate) const AFTER_SIGNAL_MIN: Duration = Duration::from_secs(2);
 const KILL_RETRY_MS: u64 = 500;
 
-/// The container ends, and begins anew whatever its pod's restartPolicy is.
+/// Stops the container and restarts it, regardless of the pod's `restartPolicy`.
 pub(crate) struct Replace {
-    /// As an event tells it, behind the container's name.
+    /// The reason, which follows the container's name in the event.
     pub why: &'static str,
 }
 impl Message for Replace {
@@ -37,7 +37,7 @@ impl Message for Replace {
 
 impl Handler<Replace> for ContainerActor {
     fn handle(&mut self, Replace { why }: Replace, ctx: &mut Ctx<Self>) -> Reply<()> {
-        // One that is told to end already begins anew, or is not to.
+        // A container that is already stopping either restarts anyway or must not restart.
         if self.probes.is_some() && !self.must_stop() {
             self.slot.event(EventType::Normal, "Killing", format!("Container {} {why}", self.slot.name()));
             self.end_within(self.slot.grace(), Ending::Replaced, ctx);
@@ -47,7 +47,7 @@ impl Handler<Replace> for ContainerActor {
 }
 
 impl ContainerActor {
-    /// Has the container end within this time, or sooner if its pod is to.
+    /// Stops the container within `grace`, or by the pod's deadline if that is earlier.
     pub(super) fn end_within(&mut self, grace: Duration, how: Ending, ctx: &mut Ctx<Self>) {
         self.probes = None;
         let Some(container) = self.update(|run| run.end(how)) else { return };
@@ -58,7 +58,7 @@ impl ContainerActor {
         });
     }
 
-    /// The pod is to stop. Whatever is being started is stopped once it has started.
+    /// Stops the container because its pod must stop. A container that is starting is stopped once it has started.
     pub(super) fn stop_now(&mut self, ctx: &mut Ctx<Self>) {
         let how = if self.slot.is_deleted() { Ending::Deleted } else { Ending::Stopped };
         if how == Ending::Stopped {
@@ -68,7 +68,7 @@ impl ContainerActor {
         self.slot.event(EventType::Normal, "Killing", format!("Stopping container {}", self.slot.name()));
         let mut time = Time::of(&self.slot, None);
         ctx.spawn(async move {
-            // The Pod actor has seen to the hook of a sidecar.
+            // The Pod actor runs the hook of a sidecar.
             if time.slot.part != Part::Sidecar {
                 time.withdrawn(&container).await;
                 time.run_hook(&container).await;
@@ -84,12 +84,12 @@ impl Slot {
         Some(ProbeAction::of_hook(hook, &self.spec, self.pod_ip()))
     }
 
-    /// Whether its pod is being deleted, and not ended by its node.
+    /// Whether the pod is being deleted, as opposed to being stopped by its node.
     fn is_deleted(&self) -> bool {
         self.agent.assignments.find(self.uid()).is_some_and(|known| known.pod.metadata.deletion_timestamp.is_some())
     }
 
-    /// The pod's fencing as it is now: a default one can be lifted while it runs.
+    /// The pod's current fencing mode. A default mode can be lifted while the pod runs.
     pub(super) fn fencing(&self) -> Fencing {
         self.agent.assignments.find(self.uid()).map_or_else(|| fencing(&self.pod), |known| fencing(&known.pod))
     }
@@ -102,11 +102,11 @@ impl Slot {
         self.agent.assignments.find(self.uid()).is_some_and(|known| ordered_grace(&known) == Some(0))
     }
 
-    /// The end of a run, with the reason for it where the run was killed for want of a lease: by this agent, or by a shim, which looks at the lease
-    /// itself and may be quicker. Of shims people need not know.
+    /// Adds the reason to an exit if the run was killed because the node lost its lease. The killer is either this
+    /// agent or the shim, which checks the lease itself and may be faster. The message does not mention the shim.
     pub(super) fn explain(&self, exit: ExitStatus) -> ExitStatus {
         let was_killed = exit.code == SIGKILL_EXIT_CODE && exit.reason.is_none();
-        // Not one that is found dead: it may have ended with an earlier agent.
+        // This does not apply to a container that was found dead: it may have ended with an earlier agent.
         let was_watched = self.run.lock().running().is_some();
         if exit.message.as_deref() == Some(SHIM_KILLED) {
             return ExitStatus { message: Some(KILLED_WITH[usize::from(was_watched)].to_owned()), ..exit };
@@ -123,20 +123,22 @@ impl Slot {
         exit
     }
 
-    /// Whether nothing of it is to be started. An agent that stood still hears at once that its lease has lapsed and that it is held again. So the
-    /// assignment counts, too: the Pod actor may hear of the order when a start is allowed already.
+    /// Whether the container must not be started.
+    ///
+    /// An agent that was stalled learns at the same moment that its lease expired and that it is renewed. The Pod actor
+    /// may then receive the stop order after starts are allowed again, so the assignment is checked too.
     pub(super) fn must_stop(&self) -> bool {
         self.stop.borrow().is_some() || self.run.lock().is_held() || self.must_end_at_once()
     }
 
-    /// Who must never run twice may be running elsewhere already.
+    /// Whether the pod is exclusive and may already be running on another node.
     fn must_end_at_once(&self) -> bool {
         self.agent.halt.is_at_once() || self.fencing() != Fencing::Off && self.has_no_grace()
     }
 }
 
-/// The time that a container has for its end: until its own deadline or that of its pod, whichever is earlier. The latter may be brought
-/// forward at any time.
+/// The time that a container has to stop: until its own deadline or its pod's, whichever is earlier. The pod's deadline
+/// can be brought forward at any time.
 pub(crate) struct Time {
     slot: Arc<Slot>,
     own: Option<Instant>,
@@ -148,7 +150,7 @@ impl Time {
         Self { slot: slot.clone(), own, order: slot.stop.clone() }
     }
 
-    /// That of a sidecar whose turn has not come: it has what `pod` says.
+    /// The time of a sidecar that is waiting for its turn to stop. `pod` is the deadline.
     pub(crate) fn of_sidecar(slot: &Arc<Slot>, pod: watch::Receiver<Option<Instant>>) -> Self {
         Self { slot: slot.clone(), own: None, order: pod }
     }
@@ -160,7 +162,7 @@ impl Time {
         }
     }
 
-    /// Resolves when it is over. `signalled`: when the container was asked to end.
+    /// Resolves when the time is up. `signalled` is when the container received its stop signal.
     async fn over(&mut self, signalled: Option<Instant>) {
         loop {
             let least = signalled.filter(|_| !self.slot.must_end_at_once()).map(|at| at + AFTER_SIGNAL_MIN);
@@ -174,7 +176,7 @@ impl Time {
         }
     }
 
-    /// Nobody is to be sent to a container that has been told to go.
+    /// Waits until traffic is no longer routed to the stopping container.
     pub(crate) async fn withdrawn(&mut self, container: &Arc<dyn Container>) {
         let slot = self.slot.clone();
         if slot.has_no_grace() || slot.is_fenced() {
@@ -196,7 +198,8 @@ impl Time {
         let pods = slot.agent.config.pod_reach.clone();
         tokio::select! {
             result = hook.run(container, HOOK_MAX, &pods) => if let Err(error) = result {
-                // As a kubelet: what a hook says may be a secret, and whoever reads events may not read logs of the node.
+                // Like the kubelet, keep the hook's output out of the event: it may contain secrets, and more people
+                // can read events than node logs.
                 tracing::info!(pod = slot.of_pod(), container = slot.name(), %error, "a preStop hook failed");
                 slot.event(EventType::Warning, "FailedPreStopHook", "PreStopHook failed".to_owned());
             },
@@ -205,13 +208,13 @@ impl Time {
         }
     }
 
-    /// The signal, patience, SIGKILL. Resolves when the container has ended.
+    /// Sends the stop signal, waits for the grace period, and sends SIGKILL. Resolves when the container has exited.
     async fn end(mut self, container: Arc<dyn Container>) {
         let _step = Step::of_uuid(self.slot.uid(), "stop container", self.slot.name());
         if !self.slot.must_end_at_once() {
             let signalled = Instant::now();
             if let Err(error) = container.ask_to_end().await {
-                tracing::warn!(error = %in_one_line(&error), container = container.id(), "cannot ask a container to stop");
+                tracing::warn!(error = %in_one_line(&error), container = container.id(), "cannot send the stop signal to a container");
             }
             tokio::select! {
                 biased;
@@ -258,7 +261,7 @@ mod tests {
         let spec = assigned.pod.spec.as_ref().unwrap().containers[0].clone();
         let restarts = Restarts::of(Part::Main, &spec, RestartPolicy::Always);
         let view = ContainerView::initial("ContainerCreating");
-        // What the Pod actor orders.
+        // The Pod actor's stop order.
         let (_order, stop) = watch::channel(None);
         let slot = Slot {
             agent: agent.clone(),

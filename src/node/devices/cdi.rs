@@ -1,7 +1,7 @@
-//! What a container needs for a device, as a driver has written it down on this machine: the Container Device Interface.
+//! The Container Device Interface (CDI): files on this machine that describe what a container needs to use a device.
 //!
-//! A driver names devices as `vendor.com/class=name`, and files in the directories of [`DIRS`] say what that means. They belong to whoever runs the
-//! machine, so what they ask for is done. Only `intelRdt` and the network devices of CDI are not known here.
+//! A driver names a device as `vendor.com/class=name`, and the files in [`DIRS`] define it. The machine's administrator
+//! owns these files, so they are trusted. `intelRdt` and CDI network devices are not supported.
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -9,9 +9,9 @@ use serde_json::{Map, Value};
 
 use phalanx_runtime::{DeviceNode, Isolation, Mount};
 
-/// Where the files are. What is in the last one counts more.
+/// The directories of CDI files. The last one takes precedence.
 pub const DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
-/// A larger file is none of a driver's.
+/// Larger files are ignored.
 const FILE_LEN_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Default, Deserialize)]
@@ -20,7 +20,7 @@ struct Spec {
     /// `vendor.com/class`.
     kind: String,
     devices: Vec<Device>,
-    /// For each of its devices.
+    /// Edits that apply to every device of this file.
     container_edits: Edits,
 }
 
@@ -31,7 +31,7 @@ struct Device {
     container_edits: Edits,
 }
 
-/// What a container gets.
+/// Changes to a container's spec.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Edits {
@@ -80,7 +80,7 @@ impl Edits {
         self.additional_gids.extend(&more.additional_gids);
     }
 
-    /// Gives a container what it needs. What the pod itself says of its environment counts more.
+    /// Applies the edits. The pod's own environment variables take precedence.
     pub fn apply(&self, isolation: &mut Isolation, env: &mut Vec<(String, String)>) {
         for (name, value) in self.env.iter().filter_map(|line| line.split_once('=')) {
             if env.iter().all(|(known, _)| known != name) {
@@ -92,7 +92,7 @@ impl Edits {
             path: node.path.clone(),
         });
         for node in nodes {
-            // Devices may share one, such as that by which their driver is asked.
+            // Devices may share a node, such as their driver's control device.
             if isolation.devices.iter().all(|known| known.path != node.path) {
                 isolation.devices.push(node);
             }
@@ -124,10 +124,10 @@ fn read(path: &Path) -> Option<Spec> {
     phalanx_yaml::of_value(object).ok()
 }
 
-/// What a container needs for these devices.
+/// Returns the edits for these devices.
 ///
 /// # Errors
-/// Nothing on this machine says what one of them is.
+/// No CDI file describes one of them.
 pub fn edits(dirs: &[PathBuf], ids: &[String]) -> Result<Edits, String> {
     let mut specs = Vec::new();
     for dir in dirs.iter().rev() {

@@ -1,27 +1,24 @@
-//! The words between a node and the drivers of devices: gRPC over a Unix socket, as a kubelet speaks it. Device plugins (`plugin`) and drivers of
-//! volumes (`volumes/csi`) are called by the same [`call`].
-//!
-//! Four calls with a few fields each. What a driver says is a stranger's, and what cannot be read is an error.
+//! Client for the kubelet's plugin registration API, which all kinds of plugins serve, and for DRA drivers.
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use hyper::http::request::Builder;
-use tokio::net::UnixStream;
 
-use crate::grpc;
-use phalanx_api::{Status, read_number, read_parts, write_part};
+use crate::grpc::generated::dra::dra_plugin_client::DraPluginClient;
+use crate::grpc::generated::dra::{Claim, ClaimsRequest};
+use crate::grpc::generated::plugin_registration::registration_client::RegistrationClient;
+use crate::grpc::generated::plugin_registration::{Empty, RegistrationStatus};
+use crate::grpc::{call, call_with_timeout};
 
-/// As long as a kubelet waits for a driver.
-const WITHIN: Duration = Duration::from_secs(45);
-/// As long as it waits until a plugin has said who it is, and has heard whether it is known. All plugins are asked, and one that hangs holds up others.
-const INFO_WITHIN: Duration = Duration::from_secs(1);
-const NOTICE_WITHIN: Duration = Duration::from_secs(5);
-/// A driver that is needed now may take longer to say that it is there.
-const FOUND_WITHIN: Duration = Duration::from_secs(10);
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+/// The kubelet's timeout for `GetInfo`. It is short because plugins are queried in turn, so one that hangs delays the
+/// others.
+const INFO_TIMEOUT: Duration = Duration::from_secs(1);
+/// The kubelet's timeout for `NotifyRegistrationStatus`.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for `GetInfo` when a pod is waiting for the driver.
+const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A claim, as drivers know it.
+/// Identifies a ResourceClaim to a driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ClaimRef {
     pub namespace: String,
@@ -32,167 +29,121 @@ pub struct ClaimRef {
 /// A device that a driver has prepared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prepared {
-    /// The requests that it is for; all of the claim where there is none.
+    /// The claim's requests that the device is for. Empty means all of them.
     pub requests: Vec<String>,
     pub cdi_ids: Vec<String>,
 }
 
-/// Who answers at a socket of the directory where plugins register.
+/// The plugin behind a socket in the registration directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plugin {
     pub kind: String,
     pub name: String,
-    /// Where it takes calls.
+    /// The socket of the plugin's own service. Empty if that is the registration socket.
     pub endpoint: String,
     pub versions: Vec<String>,
 }
 
-const DRIVER: &str = "k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin";
-
 pub async fn info(socket: &Path) -> Result<Plugin, String> {
-    info_within(INFO_WITHIN, socket).await
+    info_with_timeout(INFO_TIMEOUT, socket).await
 }
 
-/// The plugin of this kind and name, with its socket, if it answers at one of these. All are asked at once, and one that hangs is waited for only
-/// where no other is meant.
+/// Finds the plugin of this kind and name among `sockets`. They are queried concurrently, so a plugin that hangs delays
+/// the result only if no other matches.
 pub async fn find(sockets: Vec<PathBuf>, kind: &str, name: &str) -> Option<(PathBuf, Plugin)> {
-    let ask = |socket: PathBuf| async move {
-        // One that is gone leaves its socket behind.
-        let plugin = info_within(FOUND_WITHIN, &socket).await.ok()?;
+    let query = |socket: PathBuf| async move {
+        // A plugin that has exited leaves its socket behind.
+        let plugin = info_with_timeout(FIND_TIMEOUT, &socket).await.ok()?;
         Some((socket, plugin))
     };
-    let mut asked: FuturesUnordered<_> = sockets.into_iter().map(ask).collect();
-    while let Some(answer) = asked.next().await {
-        let meant = answer.filter(|(_, plugin)| plugin.kind == kind && plugin.name == name);
-        if meant.is_some() {
-            return meant;
+    let mut queries: FuturesUnordered<_> = sockets.into_iter().map(query).collect();
+    while let Some(response) = queries.next().await {
+        let found = response.filter(|(_, plugin)| plugin.kind == kind && plugin.name == name);
+        if found.is_some() {
+            return found;
         }
     }
     None
 }
 
-async fn info_within(within: Duration, socket: &Path) -> Result<Plugin, String> {
-    let answer = call_within(within, socket, "pluginregistration.Registration/GetInfo", &[]).await?;
-    let mut plugin = Plugin::default();
-    for (number, value) in fields(&answer)? {
-        match number {
-            1 => plugin.kind = text(value)?,
-            2 => plugin.name = text(value)?,
-            3 => plugin.endpoint = text(value)?,
-            4 => plugin.versions.push(text(value)?),
-            _ => {}
-        }
-    }
-    Ok(plugin)
+async fn info_with_timeout(timeout: Duration, socket: &Path) -> Result<Plugin, String> {
+    let rpc = |channel| async move { RegistrationClient::new(channel).get_info(Empty {}).await };
+    let info = call_with_timeout(timeout, socket, rpc).await?;
+    Ok(Plugin { kind: info.r#type, name: info.name, endpoint: info.endpoint, versions: info.supported_versions })
 }
 
-/// Tells a plugin that it is known here.
-pub async fn welcome(socket: &Path) -> Result<(), String> {
-    // `plugin_registered: true`.
-    notify(socket, &[0x08, 1]).await
+/// Notifies a plugin that it is registered.
+pub async fn accept(socket: &Path) -> Result<(), String> {
+    notify(socket, RegistrationStatus { plugin_registered: true, error: String::new() }).await
 }
 
-/// Tells a plugin why it is not known here, for its own log. Most end then, and begin anew.
-pub async fn refuse(socket: &Path, why: &str) {
-    let mut status = Vec::new();
-    write_part(2, why.as_bytes(), &mut status);
-    // Who does not hear it is asked again all the same.
-    let _ = notify(socket, &status).await;
+/// Notifies a plugin why its registration failed. Most plugins log the reason and restart.
+pub async fn reject(socket: &Path, why: &str) {
+    // The notification is only for the plugin's log, so a failure changes nothing.
+    let _ = notify(socket, RegistrationStatus { plugin_registered: false, error: why.to_owned() }).await;
 }
 
-async fn notify(socket: &Path, status: &[u8]) -> Result<(), String> {
-    let method = "pluginregistration.Registration/NotifyRegistrationStatus";
-    call_within(NOTICE_WITHIN, socket, method, status).await.map(drop)
+async fn notify(socket: &Path, status: RegistrationStatus) -> Result<(), String> {
+    let rpc = |channel| async move { RegistrationClient::new(channel).notify_registration_status(status).await };
+    call_with_timeout(NOTIFY_TIMEOUT, socket, rpc).await.map(drop)
 }
 
 pub async fn prepare(socket: &Path, claim: &ClaimRef) -> Result<Vec<Prepared>, String> {
-    let answer = of_claim(socket, "NodePrepareResources", claim).await?;
-    let mut devices = Vec::new();
-    for (number, value) in fields(&answer)? {
-        match number {
-            1 => {
-                let mut device = Prepared::default();
-                for (number, value) in fields(value)? {
-                    match number {
-                        1 => device.requests.push(text(value)?),
-                        4 => device.cdi_ids.push(text(value)?),
-                        _ => {}
-                    }
-                }
-                devices.push(device);
-            }
-            2 if !value.is_empty() => return Err(text(value)?),
-            _ => {}
-        }
+    let rpc = |channel| async move { DraPluginClient::new(channel).node_prepare_resources(request(claim)).await };
+    let result = call(socket, rpc).await?.claims.remove(&claim.uid).ok_or_else(|| no_result(claim))?;
+    if !result.error.is_empty() {
+        return Err(result.error);
     }
-    Ok(devices)
+    let devices = result.devices.into_iter();
+    Ok(devices.map(|device| Prepared { requests: device.request_names, cdi_ids: device.cdi_device_ids }).collect())
 }
 
 pub async fn unprepare(socket: &Path, claim: &ClaimRef) -> Result<(), String> {
-    let answer = of_claim(socket, "NodeUnprepareResources", claim).await?;
-    match fields(&answer)?.into_iter().find(|(number, value)| *number == 1 && !value.is_empty()) {
-        Some((_, why)) => Err(text(why)?),
-        None => Ok(()),
+    let rpc = |channel| async move { DraPluginClient::new(channel).node_unprepare_resources(request(claim)).await };
+    let result = call(socket, rpc).await?.claims.remove(&claim.uid).ok_or_else(|| no_result(claim))?;
+    if result.error.is_empty() { Ok(()) } else { Err(result.error) }
+}
+
+fn request(claim: &ClaimRef) -> ClaimsRequest {
+    let ClaimRef { namespace, name, uid } = claim.clone();
+    ClaimsRequest { claims: vec![Claim { namespace, uid, name }] }
+}
+
+fn no_result(claim: &ClaimRef) -> String {
+    format!("the driver returned no result for claim {}/{}", claim.namespace, claim.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc::tests::{OK, exchange, message};
+
+    fn claim() -> ClaimRef {
+        ClaimRef { namespace: "n".into(), name: "c".into(), uid: "u".into() }
     }
-}
 
-/// The driver's answer about one claim.
-async fn of_claim(socket: &Path, method: &str, claim: &ClaimRef) -> Result<Vec<u8>, String> {
-    let (mut asked, mut request) = (Vec::new(), Vec::new());
-    for (number, value) in [(1, &claim.namespace), (2, &claim.uid), (3, &claim.name)] {
-        write_part(number, value.as_bytes(), &mut asked);
+    fn response(uid: &str, result: &[u8]) -> Vec<u8> {
+        message(&[(1, &message(&[(1, uid.as_bytes()), (2, result)]))])
     }
-    write_part(1, &asked, &mut request);
-    let answer = call(socket, &format!("{DRIVER}/{method}"), &request).await?;
-    for (_, entry) in fields(&answer)?.into_iter().filter(|(number, _)| *number == 1) {
-        let entry = fields(entry)?;
-        let part = |wanted: u32| entry.iter().find(|(number, _)| *number == wanted).map(|(_, value)| *value);
-        if part(1) == Some(claim.uid.as_bytes()) {
-            return Ok(part(2).unwrap_or_default().to_vec());
-        }
+
+    #[tokio::test]
+    async fn preparing_a_claim_returns_its_devices_or_the_error_of_the_driver() {
+        let call = async |response: Vec<u8>| exchange(&response, OK, async |at| prepare(at, &claim()).await).await;
+        let device = message(&[(1, b"gpu"), (2, b"pool"), (3, b"gpu-0"), (4, b"v/c=0")]);
+        let (devices, path, request) = call(response("u", &message(&[(1, &device)]))).await;
+        assert_eq!(devices, Ok(vec![Prepared { requests: vec!["gpu".into()], cdi_ids: vec!["v/c=0".into()] }]));
+        assert_eq!(path, "/k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin/NodePrepareResources");
+        assert_eq!(request, message(&[(1, &message(&[(1, b"n"), (2, b"u"), (3, b"c")]))]));
+        assert_eq!(call(response("u", &message(&[(1, &device), (2, b"busy")]))).await.0, Err("busy".into()));
+        assert_eq!(call(response("other", &[])).await.0, Err("the driver returned no result for claim n/c".into()));
     }
-    Err(format!("the driver says nothing of the claim {}/{}", claim.namespace, claim.name))
-}
 
-/// Asks the program behind a socket, and gives its answer.
-pub async fn call(socket: &Path, method: &str, message: &[u8]) -> Result<Vec<u8>, String> {
-    call_within(WITHIN, socket, method, message).await
-}
-
-async fn call_within(within: Duration, socket: &Path, method: &str, message: &[u8]) -> Result<Vec<u8>, String> {
-    let exchange = async {
-        let (stream, head) = reach(socket, method).await?;
-        grpc::call(stream, head, message, ANSWER_BYTES_MAX).await.map_err(|error| error.to_string())
-    };
-    let answer = tokio::time::timeout(within, exchange).await;
-    answer.map_err(|_| format!("{} does not answer within {} s", socket.display(), within.as_secs()))?
-}
-
-/// A call without a message, and with answers until the other side has no more or is gone.
-pub async fn listen(socket: &Path, method: &str, hear: &mut (dyn FnMut(Vec<u8>) + Send)) -> Result<(), String> {
-    let (stream, head) = reach(socket, method).await?;
-    grpc::listen(stream, head, &[], ANSWER_BYTES_MAX, hear).await.map_err(|error| error.to_string())
-}
-
-async fn reach(socket: &Path, method: &str) -> Result<(UnixStream, Builder), String> {
-    let stream = UnixStream::connect(socket).await.map_err(|error| format!("{}: {error}", socket.display()))?;
-    Ok((stream, hyper::Request::post(format!("http://localhost/{method}"))))
-}
-
-pub fn text(value: &[u8]) -> Result<String, String> {
-    String::from_utf8(value.to_vec()).map_err(|_| "the answer is no text".to_owned())
-}
-
-/// The fields of a message that have a length, by their numbers.
-pub fn fields(message: &[u8]) -> Result<Vec<(u32, &[u8])>, String> {
-    read_parts(message).map_err(not_understood)
-}
-
-/// The number in a field; 0 where there is none.
-pub fn number_in(message: &[u8], field: u32) -> Result<u64, String> {
-    read_number(message, field).map_err(not_understood)
-}
-
-fn not_understood(_: Status) -> String {
-    "the answer is not understood".to_owned()
+    #[tokio::test]
+    async fn unpreparing_a_claim_accepts_an_entry_without_a_value() {
+        let call = async |response: Vec<u8>| exchange(&response, OK, async |at| unprepare(at, &claim()).await).await;
+        let (result, path, _) = call(message(&[(1, &message(&[(1, b"u")]))])).await;
+        assert_eq!((result, &*path), (Ok(()), "/k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin/NodeUnprepareResources"));
+        assert_eq!(call(response("u", &message(&[(1, b"busy")]))).await.0, Err("busy".into()));
+        assert!(call(Vec::new()).await.0.is_err());
+    }
 }

@@ -1,14 +1,15 @@
-//! The devices that pods claim (`resource.k8s.io`), on the machine that has them.
+//! The node's side of Dynamic Resource Allocation (DRA): prepares the devices that pods claim (`resource.k8s.io`).
 //!
 //! ```text
-//!   claims kept for the pod ──▶ driver: prepare ──▶ CDI names ──▶ cdi: what containers get
-//!                                  └──▶ `devices/CLAIM/POD` below the agent's directory, until the pod has ended: the last one has it undone
+//!   claims reserved for pod ──▶ driver: prepare ──▶ CDI names ──▶ cdi: what containers get
+//!                                  └──▶ `devices/CLAIM/POD` in the agent's directory; the claim's last pod unprepares it
 //! ```
 //!
-//! Drivers are programs of others, mostly DaemonSets. They open a socket in [`PLUGINS`], as for a kubelet, and each call to them can be repeated. So a
-//! machine where several nodes run has drivers for one of them at most. Called by the base of pods, and by the agent's rounds.
+//! Drivers are third-party programs, usually DaemonSets. They open a socket in [`PLUGINS`], as they do for a kubelet,
+//! so only one node per machine can use drivers. Every call to a driver is idempotent. Called by `pod_setup` and by the
+//! agent's periodic tasks.
 //!
-//! Devices that pods have without a claim, as extended resources, come from [`plugins`].
+//! Devices that pods request as extended resources, without a claim, are in [`plugins`].
 mod cdi;
 pub(super) mod driver;
 mod plugin;
@@ -33,25 +34,24 @@ pub use self::plugins::{DIR as DEVICE_PLUGINS, Plugged, Plugins};
 pub use self::pool::unavailable;
 use super::disk::{Assignments, replace};
 
-/// Where drivers say that they are there.
+/// The kubelet's plugin registration directory.
 pub const PLUGINS: &str = "/var/lib/kubelet/plugins_registry";
-/// What drivers of devices call themselves, and the words that are spoken here.
+/// The plugin type of DRA drivers, and the supported API version.
 const KIND: &str = "DRAPlugin";
 const VERSION: &str = "v1.DRAPlugin";
-/// Beside the names of the pods that have a claim: what its drivers know it by.
+/// The file that identifies a claim to its drivers. It is next to the files of the claim's pods.
 const CLAIM_FILE: &str = "claim.json";
 
-/// What is prepared for a pod: what a claim is called there, and a device of it.
+/// The devices prepared for a pod, each with the pod's name for its claim.
 pub struct Devices(Vec<(String, Prepared)>);
 
-/// Which claim a directory is about, and who has prepared it.
+/// The claim that a directory belongs to, and the drivers that prepared it.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Kept {
     claim: ClaimRef,
     drivers: Vec<String>,
 }
 
-/// The sockets of plugins.
 fn sockets() -> Vec<PathBuf> {
     sockets_in(Path::new(PLUGINS))
 }
@@ -61,9 +61,9 @@ pub(super) fn sockets_in(dir: &Path) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|end| end == "sock")).collect()
 }
 
-/// Where a driver takes calls.
+/// Returns the socket of a driver's DRA service.
 async fn endpoint(name: &str) -> Result<PathBuf, String> {
-    let missing = || format!("DRA driver {name} is not registered: no socket in {PLUGINS} is its own");
+    let missing = || format!("DRA driver {name} is not registered: no socket in {PLUGINS} belongs to it");
     let (socket, plugin) = driver::find(sockets(), KIND, name).await.ok_or_else(missing)?;
     address(&plugin, &socket)
 }
@@ -71,18 +71,18 @@ async fn endpoint(name: &str) -> Result<PathBuf, String> {
 fn address(plugin: &Plugin, socket: &Path) -> Result<PathBuf, String> {
     if !plugin.versions.iter().any(|version| version == VERSION) {
         let (name, spoken) = (&plugin.name, plugin.versions.join(", "));
-        return Err(format!("DRA driver {name} speaks {spoken}, and {VERSION} is needed"));
+        return Err(format!("DRA driver {name} supports {spoken}, but {VERSION} is required"));
     }
     Ok(if plugin.endpoint.is_empty() { socket.to_owned() } else { PathBuf::from(&plugin.endpoint) })
 }
 
-/// Tells drivers that are new that they are known. Many wait for that.
+/// Registers new plugins and notifies them of the result, which many of them wait for.
 #[derive(Default)]
-pub struct Welcomes(HashMap<PathBuf, Option<SystemTime>>);
+pub struct Registrar(HashMap<PathBuf, Option<SystemTime>>);
 
-impl Welcomes {
-    /// `some`: is told whether there are plugins of any kind.
-    pub async fn say(&mut self, plugins: &Plugins, some: &watch::Sender<bool>) {
+impl Registrar {
+    /// Handles the sockets that are new. Publishes in `some` whether any plugin exists.
+    pub async fn register_new(&mut self, plugins: &Plugins, some: &watch::Sender<bool>) {
         let there = sockets();
         let is_some = !there.is_empty();
         some.send_if_modified(|before| mem::replace(before, is_some) != is_some);
@@ -96,29 +96,29 @@ impl Welcomes {
             let taken = match &*plugin.kind {
                 KIND => address(&plugin, &socket).map(drop),
                 plugin::KIND => plugins.register(&plugin, &socket).await,
-                // Other plugins, such as those for storage, are somebody else's.
+                // Other kinds, such as CSI drivers, are registered elsewhere.
                 _ => {
                     self.0.insert(socket, made);
                     continue;
                 }
             };
-            // Who is refused is not asked again either.
-            let has_heard = match taken {
-                Ok(()) => driver::welcome(&socket).await.is_ok(),
+            // A rejected plugin is not queried again either.
+            let is_notified = match taken {
+                Ok(()) => driver::accept(&socket).await.is_ok(),
                 Err(why) => {
                     tracing::warn!(%why, "a plugin could not register");
-                    driver::refuse(&socket, &why).await;
+                    driver::reject(&socket, &why).await;
                     true
                 }
             };
-            if has_heard {
+            if is_notified {
                 self.0.insert(socket, made);
             }
         }
     }
 }
 
-/// Greets drivers, and takes back what pods have no more. `some`: see [`Welcomes::say`].
+/// Registers new plugins and releases the devices of pods that have ended. For `some`, see [`Registrar::register_new`].
 pub async fn follow(
     claims: &Claims,
     plugins: &Plugins,
@@ -126,25 +126,27 @@ pub async fn follow(
     some: &watch::Sender<bool>,
     round: Duration,
 ) {
-    let mut welcomes = Welcomes::default();
+    let mut registrar = Registrar::default();
     loop {
-        welcomes.say(plugins, some).await;
+        registrar.register_new(plugins, some).await;
         plugins.release_ended(assignments);
         for uid in claims.over(assignments) {
             if let Err(why) = claims.release(&uid).await {
-                tracing::debug!(pod = &*uid, %why, "the devices of a pod that is over are not taken back; trying again");
+                tracing::debug!(pod = &*uid, %why, "cannot release the devices of a pod that has ended; retrying");
             }
         }
         tokio::time::sleep(round).await;
     }
 }
 
-/// The claims that are prepared here. Pods may share one, so one pod at a time has it prepared or undone: else the last one to end would take the
-/// devices from the next that begins.
+/// The claims that are prepared on this node.
+///
+/// Pods may share a claim, so each claim has a lock. Without it, a pod that ends could unprepare the devices of one
+/// that is starting.
 pub struct Claims {
-    /// Has a directory for each.
+    /// Contains a directory for each claim.
     dir: PathBuf,
-    /// By the uid of the claim, as long as somebody has its turn or waits for it.
+    /// The locks by claim UID. An entry exists while its lock is held or awaited.
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
@@ -163,21 +165,22 @@ impl Claims {
         turn.lock_owned().await
     }
 
-    /// Their uids.
+    /// The UIDs of the claims.
     fn all(&self) -> Vec<String> {
         names(&self.dir)
     }
 
-    /// The pods that need none of their devices any more. Of one that has ended and is still there, a driver may have been away at its end.
+    /// The pods that no longer need their devices. This includes ended pods that still exist, whose driver may have
+    /// been unavailable when they ended.
     fn over(&self, assignments: &Assignments) -> BTreeSet<String> {
         let users = self.all().into_iter().flat_map(|claim| users(&self.dir.join(claim)));
         users.filter(|uid| assignments.is_over(uid)).collect()
     }
 
-    /// Has the drivers prepare the claims of a pod, each with what it is called there.
+    /// Prepares a pod's claims, each given with the pod's name for it.
     ///
     /// # Errors
-    /// Why a claim is not ready, for people.
+    /// A user-facing message about the claim that is not ready.
     pub async fn prepare(&self, pod_uid: &str, claims: &[(String, ResourceClaim)]) -> Result<Devices, String> {
         let mut devices = Vec::new();
         for (own, claim) in claims {
@@ -190,7 +193,7 @@ impl Claims {
             drivers.sort();
             drivers.dedup();
             let _turn = self.turn(&known.uid).await;
-            // Before anything is prepared: who dies now has it undone all the same.
+            // Record the claim first, so that it is unprepared even if the agent crashes now.
             let kept = Kept { claim: known.clone(), drivers: drivers.clone() };
             keep(&self.dir.join(&known.uid), pod_uid, &kept).map_err(|error| error.to_string())?;
             for name in drivers {
@@ -202,10 +205,10 @@ impl Claims {
         Ok(Devices(devices))
     }
 
-    /// Takes back what was prepared for a pod that has ended, and that no other pod of this node has.
+    /// Unprepares the claims of an ended pod that no other pod on this node uses.
     ///
     /// # Errors
-    /// A driver does not undo it, or is not there: to be tried again.
+    /// A driver failed or is unavailable. The caller should retry.
     pub async fn release(&self, pod_uid: &str) -> Result<(), String> {
         for claim in self.all() {
             let dir = self.dir.join(&claim);
@@ -215,7 +218,7 @@ impl Claims {
             let _turn = self.turn(&claim).await;
             let users = users(&dir);
             if !users.iter().any(|uid| uid == pod_uid) {
-                // Done by somebody else meanwhile.
+                // Another task released it meanwhile.
                 continue;
             }
             if users.len() > 1 {
@@ -240,7 +243,7 @@ fn keep(dir: &Path, pod_uid: &str, kept: &Kept) -> std::io::Result<()> {
     std::fs::write(dir.join(pod_uid), "")
 }
 
-/// The pods that have a claim here, by uid. `dir`: that of the claim.
+/// The UIDs of the pods that use the claim stored in `dir`.
 fn users(dir: &Path) -> Vec<String> {
     let mut users = names(dir);
     users.retain(|name| name != CLAIM_FILE);
@@ -253,10 +256,10 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 impl Devices {
-    /// What a container gets of them: of the claims that it names, and of those the requests that it names.
+    /// Returns the edits for the claims and requests that the container names.
     ///
     /// # Errors
-    /// Nothing on this machine says what one of them is.
+    /// No CDI file describes one of the devices.
     pub fn edits(&self, container: &Container) -> Result<Edits, String> {
         let dirs = cdi::DIRS.map(PathBuf::from);
         cdi::edits(&dirs, &self.ids(container))

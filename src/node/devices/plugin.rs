@@ -1,6 +1,4 @@
-//! The words between a node and device plugins (`v1beta1.DevicePlugin`), the interface by which most devices reach pods.
-//!
-//! Says nothing of who gets which device: that is [`super::pool`]'s. What a plugin says is a stranger's, and what cannot be read is an error.
+//! Client for device plugins (`v1beta1.DevicePlugin`). [`super::pool`] decides which container gets which device.
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -8,18 +6,20 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::cdi::{self, Edits};
-use super::driver::{call, fields, listen, number_in, text};
-use phalanx_api::{write_number, write_part};
+use crate::grpc::generated::device_plugin::device_plugin_client::DevicePluginClient;
+use crate::grpc::generated::device_plugin::{
+    AllocateRequest, AllocateResponse, ContainerPreference, DeviceIds, DeviceList, Empty, PreferredAllocationRequest,
+};
+use crate::grpc::{self, call};
 
-/// What plugins call themselves in the directory where all kinds of them register, and the words that are spoken here.
+/// The plugin type of device plugins in the registration directory, and the supported API version.
 pub const KIND: &str = "DevicePlugin";
 pub const VERSION: &str = "v1beta1";
-const SERVICE: &str = "v1beta1.DevicePlugin";
 const HEALTHY: &str = "Healthy";
-/// Annotations by which a plugin names CDI devices to runtimes, with commas between them. Nobody here reads others.
+/// The prefix of annotations that list CDI devices, separated by commas. Other annotations are ignored.
 const CDI_ANNOTATION: &str = "cdi.k8s.io/";
 
-/// What a plugin wants to be asked.
+/// The optional calls that a plugin asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// `PreStartContainer`, before each start of a container.
@@ -28,18 +28,18 @@ pub struct Options {
     pub preferences: bool,
 }
 
-/// What a container gets with its devices. It is kept, so that it starts anew with the same.
+/// The result of `Allocate` for a container. It is persisted, so that a restarted container gets the same.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Given {
-    /// Counts more than the image's environment, and less than the pod's.
+    /// Overrides the image's environment; the pod's environment overrides it.
     pub env: BTreeMap<String, String>,
     devices: Vec<Inside>,
     mounts: Vec<Inside>,
     cdi_ids: Vec<String>,
 }
 
-/// Something of the machine.
+/// A host path that appears in the container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Inside {
@@ -51,7 +51,7 @@ struct Inside {
 
 impl Given {
     /// # Errors
-    /// Nothing on this machine says what one of its CDI devices is.
+    /// No CDI file describes one of the CDI devices.
     pub fn edits(&self, cdi_dirs: &[PathBuf]) -> Result<Vec<Edits>, String> {
         let nodes = self.devices.iter().map(|of| json!({"path": of.path, "hostPath": of.source}));
         let mounts = self.mounts.iter().map(|of| {
@@ -64,138 +64,82 @@ impl Given {
     }
 }
 
-fn method(name: &str) -> String {
-    format!("{SERVICE}/{name}")
-}
-
 pub async fn options(socket: &Path) -> Result<Options, String> {
-    let answer = call(socket, &method("GetDevicePluginOptions"), &[]).await?;
-    Ok(Options { before_starts: number_in(&answer, 1)? != 0, preferences: number_in(&answer, 2)? != 0 })
+    let rpc = |channel| async move { DevicePluginClient::new(channel).get_device_plugin_options(Empty {}).await };
+    let options = call(socket, rpc).await?;
+    Ok(Options { before_starts: options.pre_start_required, preferences: options.get_preferred_allocation_available })
 }
 
-/// Hears of a plugin's devices, each time of all, with whether they are well. Ends with the plugin.
-pub async fn follow(socket: &Path, hear: &mut (dyn FnMut(BTreeMap<String, bool>) + Send)) -> Result<(), String> {
-    let mut each = |list: Vec<u8>| match devices(&list) {
-        Ok(devices) => hear(devices),
-        Err(why) => tracing::warn!(socket = %socket.display(), %why, "a list of devices is left out"),
-    };
-    listen(socket, &method("ListAndWatch"), &mut each).await
-}
-
-fn devices(list: &[u8]) -> Result<BTreeMap<String, bool>, String> {
-    let mut devices = BTreeMap::new();
-    for (_, device) in fields(list)?.into_iter().filter(|(number, _)| *number == 1) {
-        let (mut id, mut is_healthy) = (String::new(), false);
-        for (number, value) in fields(device)? {
-            match number {
-                1 => id = text(value)?,
-                2 => is_healthy = value == HEALTHY.as_bytes(),
-                _ => {}
-            }
-        }
-        devices.insert(id, is_healthy);
+/// Passes each device list (device ID to whether it is healthy) to `on_list`, until the plugin ends the stream.
+pub async fn follow(socket: &Path, on_list: &mut (dyn FnMut(BTreeMap<String, bool>) + Send)) -> Result<(), String> {
+    let mut client = DevicePluginClient::new(grpc::connect(socket).await?);
+    let mut lists = client.list_and_watch(Empty {}).await.map_err(grpc::describe)?.into_inner();
+    while let Some(list) = lists.message().await.map_err(grpc::describe)? {
+        on_list(devices(list));
     }
-    Ok(devices)
+    Ok(())
 }
 
-/// A message about some devices of one container.
-fn of_container(parts: &[(u32, &[String])], more: &[u8]) -> Vec<u8> {
-    let (mut container, mut message) = (Vec::new(), Vec::new());
-    for (number, ids) in parts {
-        ids.iter().for_each(|id| write_part(*number, id.as_bytes(), &mut container));
-    }
-    container.extend_from_slice(more);
-    write_part(1, &container, &mut message);
-    message
+fn devices(list: DeviceList) -> BTreeMap<String, bool> {
+    list.devices.into_iter().map(|device| (device.id, device.health == HEALTHY)).collect()
 }
 
-/// Which `count` of the `available` devices the plugin would take, `reused` among them.
+/// Returns the `count` devices that the plugin prefers among `available`. They must include `reused`.
 pub async fn preferred(
     socket: &Path,
     available: &[String],
     reused: &[String],
     count: usize,
 ) -> Result<Vec<String>, String> {
-    let mut size = Vec::new();
-    write_number(3, count as u64, &mut size);
-    let message = of_container(&[(1, available), (2, reused)], &size);
-    let answer = call(socket, &method("GetPreferredAllocation"), &message).await?;
-    let mut ids = Vec::new();
-    for (_, container) in fields(&answer)?.into_iter().filter(|(number, _)| *number == 1) {
-        for (_, id) in fields(container)?.into_iter().filter(|(number, _)| *number == 1) {
-            ids.push(text(id)?);
-        }
-    }
-    Ok(ids)
+    let container = ContainerPreference {
+        available_ids: available.to_vec(),
+        must_include_ids: reused.to_vec(),
+        allocation_size: i32::try_from(count).unwrap_or(i32::MAX),
+    };
+    let request = PreferredAllocationRequest { container_requests: vec![container] };
+    let rpc = |channel| async move { DevicePluginClient::new(channel).get_preferred_allocation(request).await };
+    Ok(call(socket, rpc).await?.container_responses.into_iter().flat_map(|container| container.ids).collect())
 }
 
-/// Has the plugin give these devices to a container.
+/// Allocates these devices to a container.
 pub async fn allocate(socket: &Path, ids: &[String]) -> Result<Given, String> {
-    given(&call(socket, &method("Allocate"), &of_container(&[(1, ids)], &[])).await?)
+    let request = AllocateRequest { container_requests: vec![DeviceIds { ids: ids.to_vec() }] };
+    given(call(socket, |channel| async move { DevicePluginClient::new(channel).allocate(request).await }).await?)
 }
 
-/// Tells the plugin that a container with these devices is about to start.
+/// Notifies the plugin that a container with these devices is about to start.
 pub async fn before_start(socket: &Path, ids: &[String]) -> Result<(), String> {
-    let mut message = Vec::new();
-    ids.iter().for_each(|id| write_part(1, id.as_bytes(), &mut message));
-    call(socket, &method("PreStartContainer"), &message).await.map(drop)
+    let request = DeviceIds { ids: ids.to_vec() };
+    let rpc = |channel| async move { DevicePluginClient::new(channel).pre_start_container(request).await };
+    call(socket, rpc).await.map(drop)
 }
 
-fn given(answer: &[u8]) -> Result<Given, String> {
-    let answer = fields(answer)?;
-    let container = answer.iter().find(|(number, _)| *number == 1);
-    let (_, container) = container.ok_or("the plugin says nothing of the container")?;
-    let mut given = Given::default();
-    for (number, value) in fields(container)? {
-        match number {
-            1 => {
-                let (name, value) = pair(value)?;
-                given.env.insert(name, value);
-            }
-            2 => given.mounts.push(inside(value)?),
-            // What the container may do with it is not looked at: it may read and write.
-            3 => given.devices.push(inside(value)?),
-            4 => {
-                let (name, value) = pair(value)?;
-                if name.starts_with(CDI_ANNOTATION) {
-                    given.cdi_ids.extend(value.split(',').map(|id| id.trim().to_owned()));
-                }
-            }
-            5 => given.cdi_ids.push(pair(value)?.0),
-            _ => {}
-        }
-    }
-    // Some plugins name them in both ways.
-    given.cdi_ids.sort();
-    given.cdi_ids.dedup();
-    Ok(given)
-}
-
-/// The first two fields, both text.
-fn pair(message: &[u8]) -> Result<(String, String), String> {
-    let mut pair = (String::new(), String::new());
-    for (number, value) in fields(message)? {
-        match number {
-            1 => pair.0 = text(value)?,
-            2 => pair.1 = text(value)?,
-            _ => {}
-        }
-    }
-    Ok(pair)
-}
-
-fn inside(message: &[u8]) -> Result<Inside, String> {
-    let (path, source) = pair(message)?;
-    Ok(Inside { path: path.into(), source: source.into(), read_only: number_in(message, 3)? != 0 })
+fn given(response: AllocateResponse) -> Result<Given, String> {
+    let container = response.container_responses.into_iter().next();
+    let container = container.ok_or("the plugin returned no allocation for the container")?;
+    let annotations = container.annotations.iter().filter(|(name, _)| name.starts_with(CDI_ANNOTATION));
+    let annotated = annotations.flat_map(|(_, ids)| ids.split(',')).map(|id| id.trim().to_owned());
+    let mut cdi_ids: Vec<String> = annotated.chain(container.cdi_devices.into_iter().map(|cdi| cdi.name)).collect();
+    // Some plugins name a device in both places.
+    cdi_ids.sort();
+    cdi_ids.dedup();
+    let inside =
+        |path: String, source: String, read_only| Inside { path: path.into(), source: source.into(), read_only };
+    let devices = container.devices.into_iter().map(|device| inside(device.container_path, device.host_path, false));
+    let mounts =
+        container.mounts.into_iter().map(|mount| inside(mount.container_path, mount.host_path, mount.read_only));
+    Ok(Given { env: container.envs, devices: devices.collect(), mounts: mounts.collect(), cdi_ids })
 }
 
 #[cfg(test)]
 mod tests {
+    use phalanx_api::{write_number, write_part};
     use phalanx_runtime::Isolation;
+    use prost::Message;
 
     use super::*;
 
-    /// A message of texts.
+    /// Encodes a message of string fields.
     fn message(fields: &[(u32, &str)]) -> Vec<u8> {
         let mut message = Vec::new();
         fields.iter().for_each(|(number, text)| write_part(*number, text.as_bytes(), &mut message));
@@ -216,12 +160,12 @@ mod tests {
         let mut answer = Vec::new();
         write_part(1, &container, &mut answer);
 
-        let mut given = given(&answer).unwrap();
+        let mut given = given(AllocateResponse::decode(&*answer).unwrap()).unwrap();
         assert_eq!(given.env, BTreeMap::from([("GPU".to_owned(), "a".to_owned())]));
         assert_eq!(given.cdi_ids, ["v/c=0", "v/c=1"]);
         assert!(given.edits(&[]).unwrap_err().contains("v/c=0"), "nobody describes it");
         given.cdi_ids.clear();
-        // What is kept on disk means the same.
+        // The value survives a round trip through its stored form.
         let given: Given = serde_json::from_value(serde_json::to_value(&given).unwrap()).unwrap();
         let mut isolation = Isolation::default();
         given.edits(&[]).unwrap().iter().for_each(|edits| edits.apply(&mut isolation, &mut Vec::new()));
@@ -229,7 +173,7 @@ mod tests {
         assert_eq!((mount.source.to_str(), mount.destination.to_str()), (Some("/usr/lib/gpu"), Some("/lib/gpu")));
         assert!(mount.read_only);
         assert_eq!((device.source.to_str(), device.path.to_str()), (Some("/dev/gpu1"), Some("/dev/gpu")));
-        assert!(super::given(&[]).is_err());
+        assert!(super::given(AllocateResponse::default()).is_err());
     }
 
     #[test]
@@ -238,7 +182,7 @@ mod tests {
         for device in [&[(1, "a"), (2, "Healthy")][..], &[(1, "b"), (2, "Unhealthy")], &[(1, "c")]] {
             write_part(1, &message(device), &mut list);
         }
-        let found = devices(&list).unwrap();
+        let found = devices(DeviceList::decode(&*list).unwrap());
         assert_eq!(
             found.into_iter().filter(|(_, is_healthy)| *is_healthy).collect::<Vec<_>>(),
             [("a".to_owned(), true)]

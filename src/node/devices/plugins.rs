@@ -1,11 +1,12 @@
-//! Devices that containers have as extended resources (`limits: {nvidia.com/gpu: 1}`), by the plugins that others bring.
+//! Manages device plugins, which provide devices as extended resources (`limits: {nvidia.com/gpu: 1}`).
 //!
 //! ```text
-//!   plugin ── registers ──────────▶ registration, or the directory where all kinds of plugins do
-//!          ── lists its devices ──▶ pool: how many the Node's status shows, and who is let in by `admission`
-//!          ◀── allocate, start ──── a container that is about to start; kept in `device-plugins.json` until its pod is over
+//!   plugin ── registers ──────────▶ registration, or the plugin registration directory
+//!          ── lists its devices ──▶ pool: the counts for the Node's status and for `admission`
+//!          ◀── allocate, start ──── a container that is about to start; kept in `device-plugins.json` until its pod ends
 //! ```
-//! Must never stop a container: it keeps its devices while the plugin is away. Kept alive by the agent's rounds, asked by the base of pods.
+//! Must never stop a container: a container keeps its devices while the plugin is unavailable. Driven by the agent's
+//! periodic tasks, and called by `pod_setup`.
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -26,18 +27,18 @@ use crate::disk::{Assignments, replace};
 use phalanx_api::validate::is_extended_resource;
 use phalanx_pods::requests::whole;
 
-/// Where device plugins register and have their sockets. A pod that mounts it has it made.
+/// The directory of `kubelet.sock` and the plugins' sockets. It is created when a pod mounts it.
 pub const DIR: &str = "/var/lib/kubelet/device-plugins";
-/// Plugins that have registered and are not asked yet. The next one waits until there is room.
+/// The capacity of the queue of new registrations. Further ones wait.
 const REGISTERED_MAX: usize = 64;
-/// A plugin may register just before it takes calls.
+/// A plugin may register shortly before it starts serving.
 const TRIES: u32 = 10;
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The plugins of a machine, and what containers have of them.
+/// The device plugins of a machine and the devices allocated to containers.
 pub struct Plugins {
     dir: PathBuf,
-    /// Whose programs may be plugins: the agent's own user.
+    /// The agent's user ID. Only plugins that run as this user are accepted.
     user: u32,
     file: PathBuf,
     pool: Mutex<Pool>,
@@ -46,10 +47,10 @@ pub struct Plugins {
     registered: tokio::sync::Mutex<mpsc::Receiver<Registered>>,
 }
 
-/// What a container gets with its devices.
+/// The environment and spec changes for a container's devices.
 #[derive(Default)]
 pub struct Plugged {
-    /// Counts more than the image's environment, and less than the pod's.
+    /// Overrides the image's environment; the pod's environment overrides it.
     pub env: Vec<(String, String)>,
     pub edits: Vec<Edits>,
 }
@@ -61,7 +62,7 @@ impl Plugins {
         let kept = match std::fs::read(&file).map(|text| serde_json::from_slice(&text)) {
             Ok(Ok(kept)) => kept,
             Ok(Err(error)) => {
-                tracing::warn!(file = %file.display(), %error, "nobody knows any more which containers have which devices");
+                tracing::warn!(file = %file.display(), %error, "cannot read the device allocations; discarding them");
                 Kept::default()
             }
             Err(_) => Kept::default(),
@@ -78,7 +79,8 @@ impl Plugins {
         }
     }
 
-    /// Hears plugins and follows them, as long as it is polled. `round`: how often it looks whether there is a place for them.
+    /// Accepts registrations and watches the plugins for as long as it is polled. `round` is the interval at which it
+    /// checks for the plugin directory.
     pub async fn keep(self: &Arc<Self>, round: Duration) {
         self.pool.lock().forget_plugins(Instant::now());
         tokio::join!(registration::keep(&self.dir, self.user, &self.sender, round), self.follow_all());
@@ -97,38 +99,42 @@ impl Plugins {
         }
     }
 
-    /// Takes a plugin that has registered where all kinds of them do.
+    /// Accepts a plugin from the plugin registration directory.
     ///
     /// # Errors
-    /// It speaks other words, or has what no pod can ask for.
+    /// Its API version is not supported, or its name is not an extended resource name.
     pub async fn register(&self, plugin: &driver::Plugin, socket: &Path) -> Result<(), String> {
         let driver::Plugin { name, versions, endpoint, .. } = plugin;
         if !versions.iter().any(|version| version == VERSION) {
-            return Err(format!("device plugin {name} speaks {}, and {VERSION} is needed", versions.join(", ")));
+            return Err(format!("device plugin {name} supports {}, but {VERSION} is required", versions.join(", ")));
         }
         if !is_extended_resource(name) {
-            return Err(format!("{name:?} is no name of a resource, such as example.com/gpu"));
+            return Err(format!("{name:?} is not an extended resource name, such as example.com/gpu"));
         }
         let socket = if endpoint.is_empty() { socket.to_owned() } else { PathBuf::from(endpoint) };
         let registered = Registered { resource: name.clone(), socket };
-        self.sender.send(registered).await.map_err(|_| "this node ends".to_owned())
+        self.sender.send(registered).await.map_err(|_| "the node is shutting down".to_owned())
     }
 
     async fn follow(&self, Registered { resource, socket }: Registered) {
         let turn = self.change(|pool| pool.registered(&resource, Instant::now()));
-        let ended = self.hear(&resource, &socket, turn).await;
+        let ended = self.watch_devices(&resource, &socket, turn).await;
         self.pool.lock().gone(&resource, turn, Instant::now());
         self.changed.notify_one();
         let why = ended.err().unwrap_or_default();
-        tracing::warn!(resource, why, "a device plugin is gone; containers keep its devices, and none gets a new one");
+        tracing::warn!(
+            resource,
+            why,
+            "a device plugin disconnected; existing allocations are kept, new ones will fail"
+        );
     }
 
-    async fn hear(&self, resource: &str, socket: &Path, turn: u64) -> Result<(), String> {
+    async fn watch_devices(&self, resource: &str, socket: &Path, turn: u64) -> Result<(), String> {
         let mut tries = 1;
         let options = loop {
             let options = match socket.metadata() {
                 Ok(about) if about.uid() == self.user => plugin::options(socket).await,
-                Ok(_) => Err(format!("{} is no socket of the node's own user", socket.display())),
+                Ok(_) => Err(format!("{} is not owned by the node's user", socket.display())),
                 Err(error) => Err(format!("{}: {error}", socket.display())),
             };
             match options {
@@ -139,29 +145,29 @@ impl Plugins {
             tries += 1;
         };
         let plugin = Plugin { socket: socket.to_owned(), options };
-        let mut hear = |devices: BTreeMap<String, bool>| {
+        let mut watch_devices = |devices: BTreeMap<String, bool>| {
             self.pool.lock().listed(resource, turn, &plugin, devices);
             self.changed.notify_one();
         };
-        plugin::follow(socket, &mut hear).await
+        plugin::follow(socket, &mut watch_devices).await
     }
 
-    /// Of each resource how many the node has, and how many pods may use.
+    /// The capacity and the allocatable count of each resource.
     pub fn amounts(&self) -> BTreeMap<String, (usize, usize)> {
         self.pool.lock().amounts(Instant::now())
     }
 
-    /// Resources whose plugins are expected, so that their amounts say nothing yet.
+    /// The resources whose plugins have not registered again yet, so that their counts are unknown.
     pub fn awaited(&self) -> BTreeSet<String> {
         self.pool.lock().awaited(Instant::now())
     }
 
-    /// Returns when amounts may have changed since it was asked last.
+    /// Resolves when the counts may have changed since the last call.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// The resources of plugins that a container asks for, and how many of each.
+    /// The device plugin resources that a container requests, with their counts.
     pub fn asked<'a>(&self, container: &'a Container) -> Vec<(&'a str, usize)> {
         let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
         let pool = self.pool.lock();
@@ -170,10 +176,10 @@ impl Plugins {
         devices.filter_map(count).filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Gives a container that is about to start its devices: those that it had at its last start, if this is another one.
+    /// Allocates devices to a container that is about to start. A restarted container gets the same ones.
     ///
     /// # Errors
-    /// They are not there, or the plugin does not give them, in words for people. To be tried again.
+    /// A user-facing message if too few devices are available or the plugin fails. The caller should retry.
     pub async fn prepare(
         &self,
         pod: &Pod,
@@ -226,7 +232,7 @@ impl Plugins {
             match plugin::preferred(&offer.plugin.socket, &all, &offer.reused, asks.count).await {
                 Ok(devices) => preferred = devices,
                 Err(why) => {
-                    tracing::warn!(resource = asks.resource, %why, "the plugin does not say which devices it prefers")
+                    tracing::warn!(resource = asks.resource, %why, "cannot get the device plugin's preferred allocation")
                 }
             }
         }
@@ -234,7 +240,7 @@ impl Plugins {
         Ok((offer.plugin, devices))
     }
 
-    /// Takes back what a pod had, which has ended.
+    /// Releases the devices of a pod that has ended.
     pub fn release(&self, pod_uid: &str) {
         let has_some = self.pool.lock().pods().iter().any(|uid| uid == pod_uid);
         if has_some {
@@ -242,27 +248,27 @@ impl Plugins {
         }
     }
 
-    /// The same for all pods that are gone, or of which nothing runs any more.
+    /// Releases the devices of all pods that have ended or were removed.
     pub fn release_ended(&self, assignments: &Assignments) {
         let pods = self.pool.lock().pods();
         pods.iter().filter(|uid| assignments.is_over(uid)).for_each(|uid| self.release(uid));
     }
 
-    /// Changes what is kept, on disk too.
+    /// Changes the pool and persists it.
     fn change<T>(&self, change: impl FnOnce(&mut Pool) -> T) -> T {
         let mut pool = self.pool.lock();
         let result = change(&mut pool);
         let text = serde_json::to_vec(pool.kept()).map_err(std::io::Error::from);
-        // After a power cut no container has any.
+        // No fsync: after a power failure no container has a device.
         if let Err(error) = text.and_then(|text| replace(&self.file, &text, false)) {
             let file = self.file.display();
-            tracing::warn!(%file, %error, "the next agent will not know which containers have which devices");
+            tracing::warn!(%file, %error, "cannot save the device allocations; a restart of the agent will lose them");
         }
         result
     }
 }
 
-/// The containers that have ended for good when this one begins.
+/// The init containers that have completed by the time this container starts.
 fn before(pod: &Pod, container: &str) -> Vec<String> {
     let init = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
     let earlier = init.take_while(|of| of.name != container);

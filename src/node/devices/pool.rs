@@ -1,12 +1,12 @@
-//! Which devices of plugins there are, and who has them. Pure: rules and numbers are those of a kubelet (`cm/devicemanager`).
+//! Tracks the devices of device plugins and their allocation. Pure; the rules are the kubelet's (`cm/devicemanager`).
 //!
 //! ```text
 //!                      capacity   allocatable
-//!   plugin is there    all        those that are well
-//!   for five minutes   all        none               after it went, or the agent began
+//!   plugin connected   all        the healthy ones
+//!   for five minutes   all        none               after a disconnect or agent start
 //!   then               none       none               until it is back
 //! ```
-//! What a device is near to (NUMA) counts for nothing. Called by [`super::plugins`].
+//! NUMA topology is ignored. Called by [`super::plugins`].
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,33 +15,34 @@ use serde::{Deserialize, Serialize};
 
 use super::plugin::{Given, Options};
 
-/// How long a plugin may be away before its devices count as gone for good (kubelet's `endpointStopGracePeriod`).
+/// How long a plugin may be disconnected before its devices leave the capacity (the kubelet's
+/// `endpointStopGracePeriod`).
 const AWAY_MAX: Duration = Duration::from_secs(300);
 
-/// A plugin that answers.
+/// A connected plugin.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plugin {
     pub socket: PathBuf,
     pub options: Options,
 }
 
-/// What a container has of a resource.
+/// A container's devices of one resource.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Held {
     pub devices: Vec<String>,
-    /// Once the plugin has said it.
+    /// Set once `Allocate` has succeeded.
     pub given: Option<Given>,
 }
 
 /// By container and resource.
 type OfPod = BTreeMap<String, BTreeMap<String, Held>>;
 
-/// What outlives an agent.
+/// The state that is persisted across agent restarts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Kept {
-    /// The start of the machine at which this held.
+    /// The boot ID for which this state is valid.
     boot: String,
     resources: Vec<String>,
     /// By uid.
@@ -50,14 +51,14 @@ pub struct Kept {
 
 #[derive(Debug)]
 struct Resource {
-    /// Which registration is the present one.
+    /// The number of the current registration.
     turn: u64,
     plugin: Option<Plugin>,
-    /// Whether they are well.
+    /// Device ID to whether it is healthy.
     devices: BTreeMap<String, bool>,
-    /// Whether this agent has heard of its devices.
+    /// Whether this agent has received a device list.
     is_known: bool,
-    /// Since when there is no plugin, if there is none.
+    /// When the plugin disconnected. Meaningless while it is connected.
     away_since: Instant,
 }
 
@@ -67,23 +68,23 @@ impl Resource {
     }
 }
 
-/// Who wants some.
+/// A container's request for devices.
 #[derive(Clone, Copy, Debug)]
 pub struct Asks<'a> {
-    /// Its uid.
+    /// The pod's UID.
     pub pod: &'a str,
     pub container: &'a str,
     pub resource: &'a str,
     pub count: usize,
-    /// Containers of the pod that have ended for good when this one begins: it takes over what they had.
+    /// The pod's init containers that have completed by now. Their devices are reused.
     pub before: &'a [String],
 }
 
-/// What a container could have.
+/// The devices that are available to a container.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Offer {
     pub plugin: Plugin,
-    /// What the pod has already. Taken first.
+    /// Devices that the pod already holds. They are used first.
     pub reused: Vec<String>,
     pub free: Vec<String>,
 }
@@ -95,7 +96,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// What an earlier agent kept. Nobody has a device any more once the machine was started again.
+    /// Restores an earlier agent's state. A reboot clears all allocations.
     pub fn new(mut kept: Kept, boot: String, now: Instant) -> Pool {
         if kept.boot != boot {
             kept.pods.clear();
@@ -108,7 +109,8 @@ impl Pool {
         &self.kept
     }
 
-    /// A plugin says that it is there. Answers by which number it is heard; an earlier one of the same resource is not, from now on.
+    /// Records a registration and returns its number. Updates from earlier registrations of the resource are ignored
+    /// from now on.
     pub fn registered(&mut self, name: &str, now: Instant) -> u64 {
         let resource = self.resources.entry(name.to_owned()).or_insert_with(|| {
             self.kept.resources.push(name.to_owned());
@@ -130,7 +132,7 @@ impl Pool {
         }
     }
 
-    /// Nobody listens to plugins any more: they have to register anew.
+    /// Marks all plugins as disconnected. They must register again.
     pub fn forget_plugins(&mut self, now: Instant) {
         for resource in self.resources.values_mut().filter(|of| of.plugin.is_some()) {
             (resource.plugin, resource.away_since, resource.is_known) = (None, now, false);
@@ -138,7 +140,7 @@ impl Pool {
         }
     }
 
-    /// Of each resource how many there are, and how many pods may use.
+    /// The capacity and the allocatable count of each resource.
     pub fn amounts(&self, now: Instant) -> BTreeMap<String, (usize, usize)> {
         let amount = |of: &Resource| match &of.plugin {
             Some(_) => (of.devices.len(), of.devices.values().filter(|is_healthy| **is_healthy).count()),
@@ -148,18 +150,18 @@ impl Pool {
         self.resources.iter().map(|(name, of)| (name.clone(), amount(of))).collect()
     }
 
-    /// The resources of which is not known yet how many there are: their plugins have still to register with this agent.
+    /// The resources whose counts are unknown because their plugins have not registered with this agent yet.
     pub fn awaited(&self, now: Instant) -> BTreeSet<String> {
         let is_awaited = |of: &Resource| !of.is_known && now.saturating_duration_since(of.away_since) < AWAY_MAX;
         self.resources.iter().filter(|(_, of)| is_awaited(of)).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether a plugin has this resource, or had it.
+    /// Whether a plugin provides or provided this resource.
     pub fn has(&self, name: &str) -> bool {
         self.resources.contains_key(name)
     }
 
-    /// Who answers for it.
+    /// The connected plugin of a resource.
     pub fn plugin(&self, name: &str) -> Option<&Plugin> {
         self.resources.get(name)?.plugin.as_ref()
     }
@@ -169,7 +171,7 @@ impl Pool {
     }
 
     /// # Errors
-    /// There are not enough, in words for people.
+    /// A user-facing message if too few devices are available.
     pub fn offer(&self, asks: Asks<'_>) -> Result<Offer, String> {
         let Asks { resource: name, count, .. } = asks;
         let known = self.resources.get(name);
@@ -180,7 +182,7 @@ impl Pool {
         for (pod, containers) in &self.kept.pods {
             for (container, of) in containers {
                 let devices = of.get(name).into_iter().flat_map(|held| &held.devices);
-                // Its own are left from a start that was broken off.
+                // Devices that the container itself holds are left from an interrupted start.
                 let is_own = container == asks.container || asks.before.contains(container);
                 match pod == asks.pod && is_own {
                     true => had.extend(devices),
@@ -198,10 +200,11 @@ impl Pool {
         }
     }
 
-    /// Gives a container its devices: what its pod has already, then what the plugin prefers. Others may have taken some since it was asked.
+    /// Reserves devices for a container: first those that its pod already holds, then the plugin's preferred ones that
+    /// are still free.
     ///
     /// # Errors
-    /// As of [`Pool::offer`].
+    /// See [`Pool::offer`].
     pub fn take(&mut self, asks: Asks<'_>, preferred: &[String]) -> Result<Vec<String>, String> {
         let Offer { reused, free, .. } = self.offer(asks)?;
         let liked = preferred.iter().filter(|id| reused.contains(id) || free.contains(id));
@@ -217,7 +220,7 @@ impl Pool {
         Ok(devices)
     }
 
-    /// What the plugin has said of the devices that a container took; `None`: it does not give them.
+    /// Records the result of `Allocate` for a container's devices. `None` means it failed, and releases them.
     pub fn given(&mut self, asks: Asks<'_>, given: Option<Given>) {
         let Some(of) = self.kept.pods.get_mut(asks.pod).and_then(|pod| pod.get_mut(asks.container)) else { return };
         if given.is_none() {
@@ -227,18 +230,18 @@ impl Pool {
         }
     }
 
-    /// The pods that have some, by uid.
+    /// The UIDs of the pods that hold devices.
     pub fn pods(&self) -> Vec<String> {
         self.kept.pods.keys().cloned().collect()
     }
 
-    /// Answers whether the pod had any.
+    /// Releases a pod's devices, and returns whether it had any.
     pub fn release(&mut self, pod: &str) -> bool {
         self.kept.pods.remove(pod).is_some()
     }
 }
 
-/// Why a container does not get what it asks for, in a kubelet's words.
+/// The kubelet's message for a request that cannot be satisfied.
 pub fn unavailable(resource: &str, requested: usize, available: usize) -> String {
     format!("requested number of devices unavailable for {resource}. Requested: {requested}, Available: {available}")
 }
@@ -249,7 +252,7 @@ mod tests {
 
     const GPU: &str = "example.com/gpu";
 
-    /// One with the devices `a`, `b` and `c`, of which the last is not well.
+    /// A pool with the devices `a`, `b` and `c`, of which `c` is unhealthy.
     fn pool(now: Instant) -> (Pool, u64) {
         let mut pool = Pool::new(Kept::default(), "boot".to_owned(), now);
         let turn = pool.registered(GPU, now);
@@ -292,7 +295,7 @@ mod tests {
         assert_eq!(pool.take(asks("q", "c", 1, &[]), &["b".into()]).unwrap(), ["a"]);
         assert!(pool.release("p") && !pool.release("p"));
         assert_eq!(pool.take(asks("r", "c", 1, &[]), &[]).unwrap(), ["b"]);
-        // The plugin does not give it.
+        // `Allocate` fails.
         pool.given(asks("r", "c", 1, &[]), None);
         assert_eq!(pool.offer(asks("s", "c", 1, &[])).unwrap().free, ["b"]);
     }

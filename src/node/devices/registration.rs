@@ -1,10 +1,10 @@
-//! Where device plugins say that they are there: a kubelet's socket, `kubelet.sock` in the directory of their own ones.
+//! Serves `kubelet.sock`, where device plugins register with `v1beta1.Registration/Register`.
 //!
-//! The socket has one call, `v1beta1.Registration/Register`. It is answered by hand: plugins written in Go name the socket's path as the host
-//! that they call, which HTTP libraries refuse, and of a call's headers nothing is needed here.
+//! The server implements the little HTTP/2 that this call needs instead of using tonic: plugins written in Go send the
+//! socket's path as `:authority`, which the `h2` crate rejects. Request headers are ignored.
 //!
-//! Only programs of this agent's own user are heard, so where it is root, only root's. A directory that is not there, or is somebody else's, is left
-//! alone, and so is one where a kubelet or another node of this machine answers. Called by [`super::plugins`].
+//! Only clients that run as the agent's user are accepted. The directory is left alone if it is missing, belongs to
+//! another user, or is served by a kubelet or by another node of this machine. Called by [`super::plugins`].
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
@@ -13,42 +13,46 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use phalanx_api::validate::is_extended_resource;
+use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::driver::{fields, text};
 use super::plugin::VERSION;
+use crate::grpc::generated::device_plugin::RegisterRequest;
 
 const SOCKET: &str = "kubelet.sock";
-/// Plugins that register at the same time. The next one waits.
+/// The limit of concurrent connections. Further ones wait.
 const CONNECTIONS_MAX: usize = 64;
-/// Registering takes no time, and some plugins do not hang up.
+/// The maximum lifetime of a connection. Registering is quick, but some plugins never disconnect.
 const CONNECTION: Duration = Duration::from_secs(60);
 
-/// A plugin that wants to be asked.
+/// A successful registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registered {
     /// Such as `example.com/gpu`.
     pub resource: String,
-    /// Where it takes calls.
+    /// The socket of the plugin's service.
     pub socket: PathBuf,
 }
 
-/// Hears plugins as long as it is polled. Whether it may is looked at anew each `round`.
+/// Accepts registrations for as long as it is polled. If the directory is unavailable, checks again every `round`.
 pub async fn keep(dir: &Path, user: u32, registered: &mpsc::Sender<Registered>, round: Duration) {
     loop {
         match open(dir, user).await {
             Ok(Some((listener, _lock))) => serve(dir, user, &listener, registered, round).await,
             Ok(None) => {}
-            Err(error) => tracing::debug!(dir = %dir.display(), %error, "no device plugin can register here"),
+            Err(error) => {
+                tracing::debug!(dir = %dir.display(), %error, "cannot open the device plugin registration socket")
+            }
         }
         tokio::time::sleep(round).await;
     }
 }
 
-/// The socket, and what keeps other nodes of this machine away. `None`: that is not this node's.
+/// Binds the socket and locks the directory against other nodes of this machine. Returns `None` if the directory is not
+/// available to this node.
 async fn open(dir: &Path, user: u32) -> io::Result<Option<(UnixListener, File)>> {
     if !dir.metadata().is_ok_and(|about| about.is_dir() && about.uid() == user) {
         return Ok(None);
@@ -57,7 +61,7 @@ async fn open(dir: &Path, user: u32) -> io::Result<Option<(UnixListener, File)>>
     if lock.try_lock().is_err() || UnixStream::connect(dir.join(SOCKET)).await.is_ok() {
         return Ok(None);
     }
-    // Plugins see by that that they have to register anew.
+    // Plugins register again when their socket is removed.
     for file in std::fs::read_dir(dir)?.flatten() {
         if file.file_type()?.is_socket() {
             std::fs::remove_file(file.path())?;
@@ -66,7 +70,7 @@ async fn open(dir: &Path, user: u32) -> io::Result<Option<(UnixListener, File)>>
     Ok(Some((UnixListener::bind(dir.join(SOCKET))?, lock)))
 }
 
-/// Until the socket is removed.
+/// Serves until the socket is removed.
 async fn serve(dir: &Path, user: u32, listener: &UnixListener, registered: &mpsc::Sender<Registered>, round: Duration) {
     let mut clients = JoinSet::new();
     while dir.join(SOCKET).exists() {
@@ -77,7 +81,7 @@ async fn serve(dir: &Path, user: u32, listener: &UnixListener, registered: &mpsc
         let client = match accepted {
             Ok((client, _)) => client,
             Err(error) => {
-                tracing::warn!(%error, "device plugins cannot register");
+                tracing::warn!(%error, "cannot accept a device plugin connection");
                 return;
             }
         };
@@ -91,37 +95,30 @@ async fn serve(dir: &Path, user: u32, listener: &UnixListener, registered: &mpsc
     }
 }
 
-/// What a plugin says of itself.
+/// Decodes and validates a registration request.
 ///
 /// # Errors
-/// It is not understood, or is none that pods could ask for; for the plugin's own log.
+/// A message for the plugin's log if the request is malformed or invalid.
 fn read(framed: &[u8], dir: &Path) -> Result<Registered, String> {
     if framed.first() != Some(&0) {
         return Err("the message is compressed".to_owned());
     }
-    let (mut version, mut endpoint, mut resource) = (String::new(), String::new(), String::new());
-    for (number, value) in fields(framed.get(5..).unwrap_or_default())? {
-        match number {
-            1 => version = text(value)?,
-            2 => endpoint = text(value)?,
-            3 => resource = text(value)?,
-            _ => {}
-        }
-    }
+    let request = RegisterRequest::decode(framed.get(5..).unwrap_or_default()).map_err(|error| error.to_string())?;
+    let RegisterRequest { version, endpoint, resource_name: resource } = request;
     if version != VERSION {
-        return Err(format!("the plugin speaks {version:?}, and {VERSION} is needed"));
+        return Err(format!("the plugin uses API version {version:?}, but {VERSION} is required"));
     }
     if !is_extended_resource(&resource) {
-        return Err(format!("{resource:?} is no name of a resource, such as example.com/gpu"));
+        return Err(format!("{resource:?} is not an extended resource name, such as example.com/gpu"));
     }
-    // A path would lead to sockets that are no plugin's.
+    // A path could point to a socket that does not belong to a plugin.
     if Path::new(&endpoint).file_name().is_none_or(|name| name != &*endpoint) {
-        return Err(format!("{endpoint:?} is no socket in {}", dir.display()));
+        return Err(format!("{endpoint:?} is not the name of a socket in {}", dir.display()));
     }
     Ok(Registered { resource, socket: dir.join(endpoint) })
 }
 
-// ---- HTTP/2 (RFC 9113), as far as one call needs it --------------------------------------------------------------------------
+// ---- the subset of HTTP/2 (RFC 9113) that one call needs ----
 
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0;
@@ -132,11 +129,11 @@ const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
-/// Nobody may send more at once who was not told so.
+/// The default `SETTINGS_MAX_FRAME_SIZE`.
 const FRAME_BYTES_MAX: usize = 16_384;
 const HEADER_BYTES_MAX: usize = 0x7f + 0x7f;
 
-/// Answers whoever has connected until he hangs up. He sends 64 KiB at most: he is never told that there is room for more.
+/// Serves a client until it disconnects. No `WINDOW_UPDATE` is sent, so a client may send at most 64 KiB.
 async fn answer(mut client: UnixStream, dir: &Path, registered: &mpsc::Sender<Registered>) -> io::Result<()> {
     let mut preface = [0; 24];
     client.read_exact(&mut preface).await?;
@@ -173,7 +170,7 @@ async fn answer(mut client: UnixStream, dir: &Path, registered: &mpsc::Sender<Re
     }
 }
 
-/// What is in a frame of data.
+/// Returns the payload of a DATA frame without its padding.
 fn content(flags: u8, body: &[u8]) -> &[u8] {
     match body.split_first() {
         Some((padding, rest)) if flags & PADDED != 0 => &rest[..rest.len().saturating_sub(usize::from(*padding))],
@@ -190,9 +187,9 @@ fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// An empty message, or why there is none.
+/// Encodes the response: an empty message, or the error.
 fn reply(stream: u32, error: Option<&str>) -> Vec<u8> {
-    // `:status: 200`, which has a number of its own (RFC 7541).
+    // `:status: 200` from the HPACK static table (RFC 7541).
     let mut headers = vec![0x88];
     header("content-type", "application/grpc", &mut headers);
     match error {
@@ -211,7 +208,7 @@ fn reply(stream: u32, error: Option<&str>) -> Vec<u8> {
     }
 }
 
-/// A header that nobody is to remember, as it is, and at most as long as two bytes can say.
+/// Encodes a literal header without indexing, truncated so that its length fits in two bytes.
 fn header(name: &str, value: &str, headers: &mut Vec<u8>) {
     headers.push(0);
     for text in [name, value] {
@@ -225,20 +222,34 @@ fn header(name: &str, value: &str, headers: &mut Vec<u8>) {
 }
 
 #[cfg(test)]
-mod tests {
-    use phalanx_api::write_part;
-
-    use super::super::driver::call;
+pub(super) mod tests {
     use super::*;
+    use crate::grpc::generated::device_plugin::registration_client::RegistrationClient;
+    use crate::grpc::tests::message;
 
-    const REGISTER: &str = "v1beta1.Registration/Register";
+    pub async fn register(socket: &Path, version: &str, endpoint: &str, resource: &str) -> Result<(), String> {
+        let request =
+            RegisterRequest { version: version.into(), endpoint: endpoint.into(), resource_name: resource.into() };
+        let rpc = |channel| async move { RegistrationClient::new(channel).register(request).await };
+        crate::grpc::call(socket, rpc).await.map(drop)
+    }
 
-    fn message(version: &str, endpoint: &str, resource: &str) -> Vec<u8> {
-        let mut message = Vec::new();
-        for (number, text) in [(1, version), (2, endpoint), (3, resource)] {
-            write_part(number, text.as_bytes(), &mut message);
-        }
-        message
+    /// Plugins written in Go send this, and it is the reason why the server is not tonic's.
+    #[tokio::test]
+    async fn a_plugin_may_send_the_socket_path_as_the_authority() {
+        let dir = Path::new("/plugins");
+        let mut headers = Vec::new();
+        header(":authority", "/plugins/kubelet.sock", &mut headers);
+        let request = message(&[(1, b"v1beta1"), (2, b"gpu.sock"), (3, b"example.com/gpu")]);
+        let framed = [&[0, 0, 0, 0, u8::try_from(request.len()).unwrap()], &request[..]].concat();
+        let call = [PREFACE.to_vec(), frame(HEADERS, END_HEADERS, 1, &headers), frame(DATA, END_STREAM, 1, &framed)];
+        let (mut client, server) = UnixStream::pair().unwrap();
+        client.write_all(&call.concat()).await.unwrap();
+        client.shutdown().await.unwrap();
+        let (sender, mut registered) = mpsc::channel(1);
+        assert_eq!(answer(server, dir, &sender).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        let plugin = Registered { resource: "example.com/gpu".into(), socket: dir.join("gpu.sock") };
+        assert_eq!(registered.try_recv().ok(), Some(plugin));
     }
 
     #[tokio::test]
@@ -255,17 +266,16 @@ mod tests {
 
         let (sender, mut registered) = mpsc::channel(1);
         let client = async {
-            for (wrong, why) in [
-                (message("v1alpha", "gpu.sock", "example.com/gpu"), "v1beta1 is needed"),
-                (message("v1beta1", "gpu.sock", "cpu"), "is no name of a resource"),
-                (message("v1beta1", "../gpu.sock", "example.com/gpu"), "is no socket in"),
-                (message("v1beta1", "", "example.com/gpu"), "is no socket in"),
+            for (version, endpoint, resource, why) in [
+                ("v1alpha", "gpu.sock", "example.com/gpu", "v1beta1 is required"),
+                ("v1beta1", "gpu.sock", "cpu", "is not an extended resource name"),
+                ("v1beta1", "../gpu.sock", "example.com/gpu", "is not the name of a socket in"),
+                ("v1beta1", "", "example.com/gpu", "is not the name of a socket in"),
             ] {
-                let said = call(&socket, REGISTER, &wrong).await.unwrap_err();
-                assert!(said.contains("grpc-status 3") && said.contains(why), "{said}");
+                let error = register(&socket, version, endpoint, resource).await.unwrap_err();
+                assert!(error.contains("grpc-status 3") && error.contains(why), "{error}");
             }
-            let answer = call(&socket, REGISTER, &message("v1beta1", "gpu.sock", "example.com/gpu")).await;
-            assert_eq!(answer, Ok(Vec::new()));
+            assert_eq!(register(&socket, "v1beta1", "gpu.sock", "example.com/gpu").await, Ok(()));
             let plugin = Registered { resource: "example.com/gpu".into(), socket: dir.path().join("gpu.sock") };
             assert_eq!(registered.recv().await, Some(plugin));
         };
@@ -274,10 +284,10 @@ mod tests {
             () = client => {}
             () = serve(dir.path(), user, &listener, &sender, round) => panic!("the socket is there"),
         }
-        // Another user's program is not heard, though it may connect.
-        let stranger = async { call(&socket, REGISTER, &[]).await.unwrap_err() };
+        // A client of another user can connect, but is not served.
+        let other_user = async { register(&socket, "v1beta1", "gpu.sock", "example.com/gpu").await.unwrap_err() };
         tokio::select! {
-            _ = stranger => {}
+            _ = other_user => {}
             () = serve(dir.path(), user + 1, &listener, &sender, round) => panic!("the socket is there"),
         }
     }

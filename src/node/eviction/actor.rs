@@ -1,7 +1,7 @@
-//! The actor `eviction`: looks at the machine and at pods with limits, and has done what the core decides.
+//! The `eviction` actor: monitors the machine and the pods that have disk limits, and carries out the core's decisions.
 //!
-//! Holds nothing that a successor would miss for long: it sees again what is short. Must never stop a container: a pod that has to
-//! go is told so, and ends itself.
+//! A restart loses nothing important, because the next incarnation observes the same shortages. Must never stop a
+//! container itself: it asks the pod's actor to do so.
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::images::Images;
 use crate::pod::{Fail, PodActor};
 use crate::report::Recorder;
 use crate::status::Failure;
-use crate::streams::Doors;
+use crate::streams::RunningContainers;
 use crate::sync::own_grace;
 use crate::usage::stats;
 use crate::volumes::Volumes;
@@ -31,22 +31,23 @@ use crate::{Assignment, EventType};
 use phalanx_pods::requests::{Requests, whole};
 use phalanx_runtime::{Runtimes, Stats};
 
-/// How often the machine is looked at (kubelet: 10 s, and woken by the kernel for memory). A disk fills fast, and a look is cheap.
-const LOOK: Duration = Duration::from_secs(1);
-/// When nothing could be done about a full disk, this passes before images and pods are gone through again.
+/// The interval between observations. The kubelet uses 10 s plus kernel notifications for memory; disks fill fast and
+/// an observation is cheap.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before images and pods are examined again, if nothing could be freed on a full disk.
 const FRUITLESS: Duration = Duration::from_secs(10);
-/// kubelet's `podCleanupTimeout`: nobody else has to go until the one who was told has gone, or this has passed.
-const GONE_WITHIN: Duration = Duration::from_secs(30);
-const GONE_LOOK: Duration = Duration::from_millis(100);
-/// How often a pod with limits is measured, at most.
+/// How long to wait for an evicted pod to go before evicting another (the kubelet's `podCleanupTimeout`).
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+const CLEANUP_POLL: Duration = Duration::from_millis(100);
+/// The minimum interval between measurements of a pod with limits.
 const MEASURE: Duration = Duration::from_secs(1);
-/// Measuring a pod takes at most one part in so many of a processor's time: who has many files is measured less often, and by that
-/// nobody else is.
+/// Measuring a pod uses at most this fraction (1/n) of a CPU. A pod with many files is measured less often, without
+/// affecting other pods.
 const MEASURE_SHARE: u32 = 20;
-/// Not even then less often.
+/// The maximum interval between measurements.
 const MEASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// Evicts pods under node pressure, and pods that exceed their disk limits.
 #[derive(Clone)]
 pub struct EvictionActor {
     pub(crate) settings: Settings,
@@ -54,9 +55,9 @@ pub struct EvictionActor {
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) runtimes: Runtimes,
     pub(crate) images: Arc<Images>,
-    pub(crate) doors: Arc<Doors>,
+    pub(crate) running_containers: Arc<RunningContainers>,
     pub(crate) recorder: Arc<Recorder>,
-    /// What the machine is short of, told by this actor alone.
+    /// The node's current pressures. Only this actor writes them.
     pub(crate) pressures: watch::Sender<BTreeSet<Pressure>>,
 }
 
@@ -78,7 +79,7 @@ struct Evictor {
     pods: String,
 }
 
-/// Deals with shortages of the machine, one after the other.
+/// Handles the machine's shortages one at a time.
 async fn keep_watch(evictor: Evictor) {
     let (here, started) = (&evictor.here, Instant::now());
     remove_forgotten(&here.assignments, &here.runtimes).await;
@@ -86,18 +87,18 @@ async fn keep_watch(evictor: Evictor) {
     loop {
         let now = started.elapsed();
         let shortage = watch.look(&here.observe(), now);
-        here.tell_pressures(watch.pressures(now));
+        here.report_pressures(watch.pressures(now));
         let pause = match shortage {
             Some(shortage) => evictor.relieve(&watch, &shortage).await,
-            None => LOOK,
+            None => POLL_INTERVAL,
         };
         tokio::time::sleep(pause).await;
     }
 }
 
-/// Ends pods that take more of the disk than their own limits allow.
+/// Evicts pods that exceed their own disk limits.
 async fn keep_limits(evictor: Evictor) {
-    // When each is to be measured next, by uid.
+    // The time of each pod's next measurement, by UID.
     let mut due: HashMap<String, Instant> = HashMap::new();
     loop {
         let mut pods = evictor.here.assignments.all();
@@ -110,7 +111,7 @@ async fn keep_limits(evictor: Evictor) {
             }
             let Some(used) = evictor.here.measured(&known).await else { continue };
             let pause = (began.elapsed() * MEASURE_SHARE).clamp(MEASURE, MEASURE_PAUSE_MAX);
-            // A little early, so that a pause is no longer than the next look.
+            // Slightly early, so that the pod does not miss the next tick.
             due.insert(known.uid().to_owned(), began + pause - MEASURE / 10);
             if let Some(message) = exceeded(&known.pod, &used) {
                 evictor.evict(&known, message, false, GRACE_SECONDS);
@@ -121,40 +122,40 @@ async fn keep_limits(evictor: Evictor) {
 }
 
 impl Evictor {
-    /// What is not needed goes first, then a pod. Gives when to look again.
+    /// Reclaims unused resources first, then evicts a pod. Returns when to check again.
     async fn relieve(&self, watch: &Watch, shortage: &Shortage) -> Duration {
         let (here, signal) = (&self.here, shortage.threshold.signal);
         let is_disk = signal.pressure() == Pressure::Disk;
         if is_disk {
             here.reclaim_disk().await;
             if watch.is_over(&here.observe()) {
-                return LOOK;
+                return POLL_INTERVAL;
             }
         }
         let mut pods = here.assignments.all();
         pods.retain(|known| here.is_active(known));
         let candidates = here.candidates(signal, &pods).await;
         let Some(chosen) = victim(signal, &candidates) else {
-            tracing::debug!(signal = signal.name(), "the node is short, and there is no pod that could go");
-            return if is_disk { FRUITLESS } else { LOOK };
+            tracing::debug!(signal = signal.name(), "the node is under pressure, but no pod can be evicted");
+            return if is_disk { FRUITLESS } else { POLL_INTERVAL };
         };
         let message = format!("Attempting to reclaim {}", signal.resource());
         here.recorder.node(EventType::Warning, "EvictionThresholdMet", message);
-        let Some(known) = pods.iter().find(|known| known.uid() == chosen.uid) else { return LOOK };
+        let Some(known) = pods.iter().find(|known| known.uid() == chosen.uid) else { return POLL_INTERVAL };
         let grace = watch.grace_seconds(&shortage.threshold, own_grace(&known.pod));
         self.evict(known, self::message(shortage, chosen), true, grace);
-        let deadline = Instant::now() + GONE_WITHIN;
+        let deadline = Instant::now() + CLEANUP_TIMEOUT;
         while Instant::now() < deadline && !here.is_cleared(known) {
-            tokio::time::sleep(GONE_LOOK).await;
+            tokio::time::sleep(CLEANUP_POLL).await;
         }
-        LOOK
+        POLL_INTERVAL
     }
 
     fn evict(&self, known: &Assignment, message: String, disruption: bool, grace_seconds: u64) {
         tracing::info!(pod = known.key(), why = message, "evicted");
         let failure = Failure { reason: EVICTED.to_owned(), message, disruption };
         let order = Fail { uid: known.uid().to_owned(), failure, grace_seconds };
-        // One that is just being restarted is told after the next look.
+        // If the pod's actor is restarting, the next check sends the message again.
         let _ = self.system.named::<PodActor>(&format!("{}/{}", self.pods, known.key())).tell(order);
     }
 }
@@ -164,10 +165,10 @@ impl EvictionActor {
         observe(self.assignments.layout().root(), self.images.dir())
     }
 
-    fn tell_pressures(&self, now: BTreeSet<Pressure>) {
+    fn report_pressures(&self, now: BTreeSet<Pressure>) {
         let before = self.pressures.borrow().clone();
         if before != now {
-            // Whoever waits for a change is woken by nothing else.
+            // Send only on a change, so that receivers are not woken needlessly.
             self.pressures.send_replace(now.clone());
         }
         for changed in before.symmetric_difference(&now) {
@@ -184,7 +185,7 @@ impl EvictionActor {
         }
     }
 
-    /// Whether a pod runs or is to run, and nobody has told it to stop.
+    /// Whether a pod is running or pending, and has no stop order.
     fn is_active(&self, known: &Assignment) -> bool {
         known.stop.is_none()
             && known.pod.metadata.deletion_timestamp.is_none()
@@ -196,25 +197,25 @@ impl EvictionActor {
         tokio::task::spawn_blocking(move || PodDisk::of(&known, &layout, &volumes)).await.ok()
     }
 
-    /// Whether nothing is left of a pod that was evicted.
+    /// Whether an evicted pod's resources have been freed.
     fn is_cleared(&self, known: &Assignment) -> bool {
         let (uid, layout) = (known.uid(), self.assignments.layout());
         let left = [layout.pod_containers(uid), layout.pod_logs(known.namespace(), known.name(), uid)];
         !left.iter().any(|dir| dir.exists()) && !self.volumes.is_prepared(uid)
     }
 
-    /// What containers that have ended left, and images that nobody needs.
+    /// Removes the files of terminated containers, and unused images.
     async fn reclaim_disk(&self) {
         let assignments = self.assignments.clone();
         let _ = tokio::task::spawn_blocking(move || remove_dead_containers(&assignments)).await;
         self.images.collect(true).await;
     }
 
-    /// What each pod uses of what is short.
+    /// Measures each pod's usage of the scarce resource.
     async fn candidates(&self, signal: Signal, pods: &[Assignment]) -> Vec<Candidate> {
         let stats = match signal.pressure() {
             Pressure::Disk => HashMap::new(),
-            _ => stats(&self.doors).await,
+            _ => stats(&self.running_containers).await,
         };
         let mut candidates = Vec::new();
         for known in pods {
@@ -240,7 +241,7 @@ fn candidate(signal: Signal, known: &Assignment, disk: Option<&PodDisk>, stats: 
         }
         _ => 0,
     };
-    // `None`: it runs and cannot be measured.
+    // `None` if the container is running but cannot be measured.
     let used = |container: &Container| -> Option<u64> {
         if let Some(disk) = disk {
             let total = disk.containers.get(&container.name).map(|of| of.total()).unwrap_or_default();

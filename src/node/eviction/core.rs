@@ -1,10 +1,11 @@
-//! What a node that runs short does: which pressures it tells of, what it reclaims, and which pod has to go.
+//! Eviction decisions: which pressures to report, when to reclaim, and which pod to evict.
 //!
 //! ```text
 //! observations ─▶ Watch::look ─▶ pressures of the Node
 //!                     └────────▶ a shortage ─▶ reclaim ─▶ Watch::is_over? ─▶ victim ─▶ message
 //! ```
-//! Pure: observations and a time in, decisions out. The rules are the kubelet's (`eviction_manager`). Driven by the actor.
+//! Pure: it takes observations and a time, and returns decisions. The rules are the kubelet's (`eviction_manager`).
+//! Driven by the actor.
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -12,32 +13,32 @@ use std::time::Duration;
 
 use super::thresholds::{Pressure, Settings, Signal, Threshold};
 
-/// How much of something there is.
+/// The observed amounts of one resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observed {
     pub available: u64,
     pub capacity: u64,
 }
 
-/// One look at the machine. What could not be read is left out, and nothing follows from it.
+/// One observation of the machine. A signal that could not be read is absent and triggers nothing.
 pub type Observations = BTreeMap<Signal, Observed>;
 
-/// Something of which there is too little, for long enough.
+/// A threshold that has been crossed for longer than its grace period.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Shortage {
     pub threshold: Threshold,
     pub observed: Observed,
 }
 
-/// What a node remembers between two looks.
+/// The state kept between observations.
 #[derive(Debug)]
 pub struct Watch {
     settings: Settings,
-    /// Since when thresholds are passed, by their place in the settings.
+    /// When each threshold was crossed, by its index in the settings.
     since: BTreeMap<usize, Duration>,
-    /// Those that have driven pods away, until enough is free again.
+    /// The thresholds that trigger eviction. They remain until enough has been reclaimed.
     driving: BTreeSet<usize>,
-    /// When pressures were seen last.
+    /// When each pressure was last observed.
     seen: BTreeMap<Pressure, Duration>,
 }
 
@@ -52,7 +53,7 @@ impl Watch {
         Self { settings, since: BTreeMap::new(), driving: BTreeSet::new(), seen: BTreeMap::new() }
     }
 
-    /// Takes in a look at the machine; `now` counts from any fixed moment. Gives what is to be dealt with first, if anything.
+    /// Processes an observation and returns the most urgent shortage, if any. `now` is measured from any fixed point.
     pub fn look(&mut self, observed: &Observations, now: Duration) -> Option<Shortage> {
         let thresholds = &self.settings.thresholds;
         let passed = |(at, of): &(usize, &Threshold)| is_short(of, observed, self.driving.contains(at));
@@ -64,60 +65,60 @@ impl Watch {
         }
         let ripe = |at: &usize| now.saturating_sub(self.since[at]) >= thresholds[*at].grace;
         self.driving = passed.into_iter().filter(ripe).collect();
-        // They are in the order in which they are dealt with.
+        // The thresholds are sorted by priority.
         let threshold = thresholds[*self.driving.first()?];
         Some(Shortage { threshold, observed: *observed.get(&threshold.signal)? })
     }
 
-    /// What the Node tells of: what was seen at the last look or not long before.
+    /// The pressures that the Node reports: those observed within the transition period.
     pub fn pressures(&self, now: Duration) -> BTreeSet<Pressure> {
         let recent = |at: &Duration| *at == now || now.saturating_sub(*at) < self.settings.transition;
         self.seen.iter().filter(|(_, at)| recent(at)).map(|(pressure, _)| *pressure).collect()
     }
 
-    /// Whether nothing is short any more, after something was reclaimed.
+    /// Whether reclaiming has ended all shortages.
     pub fn is_over(&self, observed: &Observations) -> bool {
         !self.settings.thresholds.iter().any(|of| is_short(of, observed, true))
     }
 
-    /// What a pod has for its end that goes because of this threshold, in seconds.
+    /// The grace period, in seconds, of a pod that is evicted because of this threshold.
     pub fn grace_seconds(&self, of: &Threshold, own_seconds: u64) -> u64 {
         let soft = if of.grace.is_zero() { 0 } else { self.settings.soft_grace.as_secs() };
         soft.min(own_seconds).max(GRACE_SECONDS)
     }
 }
 
-/// kubelet: what a pod has for its end that must go at once.
+/// The kubelet's grace period for an immediate eviction.
 pub const GRACE_SECONDS: u64 = 1;
 
-/// What is used, and what was asked for.
+/// The usage and the request of one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Use {
     pub used: u64,
     pub requested: u64,
 }
 
-/// One container's share in a shortage of memory or disk.
+/// One container's usage of the scarce memory or disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerUse {
     pub name: String,
     pub of: Use,
 }
 
-/// A pod that may have to go. What it uses is of what is short.
+/// A pod that may be evicted, with its usage of the scarce resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub uid: String,
     pub priority: i32,
-    /// Static pods and those that the system needs never go.
+    /// Static and system-critical pods are never evicted.
     pub critical: bool,
     /// `None`: it cannot be measured.
     pub of: Option<Use>,
     pub containers: Vec<ContainerUse>,
 }
 
-/// Who has to go first: whoever uses more than it asked for, of those the least important, of those the one that uses most
-/// beyond its request. Processes are asked for by nobody: there the least important goes first.
+/// Selects the pod to evict: pods above their request first, then the lowest priority, then the largest excess. PIDs
+/// have no requests, so for them the lowest priority goes first.
 pub fn victim<'a>(signal: Signal, pods: &'a [Candidate]) -> Option<&'a Candidate> {
     let rank = |pod: &&'a Candidate| {
         let Use { used, requested } = pod.of.unwrap_or_default();
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_soft_threshold_waits_for_its_period_and_a_moment_of_relief_begins_it_anew() {
+    fn a_soft_threshold_waits_for_its_period_and_a_moment_of_relief_restarts_it() {
         let mut watch = watch("", "memory.available<200Mi", "");
         let (short, enough) = (seen(&[(MemoryAvailable, 150)]), seen(&[(MemoryAvailable, 250)]));
         assert_eq!(watch.look(&short, at(0)), None);
@@ -222,7 +223,7 @@ mod tests {
         Candidate { uid: uid.to_owned(), priority, critical: false, of: Some(of), containers }
     }
 
-    /// Who goes, one after the other.
+    /// The order in which the pods are evicted.
     fn order(signal: Signal, mut pods: Vec<Candidate>) -> Vec<String> {
         let mut gone = Vec::new();
         while let Some(next) = victim(signal, &pods).map(|pod| pod.uid.clone()) {

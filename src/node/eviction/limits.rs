@@ -1,7 +1,7 @@
-//! What a pod may take of the disk (`emptyDir.sizeLimit`, limits of `ephemeral-storage`), and what is said of one that took more.
+//! Checks a pod's disk limits (`emptyDir.sizeLimit` and `ephemeral-storage`).
 //!
-//! Pure; rules and words are the kubelet's (`localStorageEviction`). Volumes in memory are not looked at: the kernel keeps them to
-//! their size. Called by the actor for each pod that has been measured.
+//! Pure; the rules and messages are the kubelet's (`localStorageEviction`). Memory-backed volumes are not checked,
+//! because the kernel enforces their size. The actor calls this for each pod that it has measured.
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::measure::PodDisk;
@@ -10,12 +10,12 @@ use phalanx_api::quantity::Quantity;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 
-/// Whether a pod has limits of the disk, and so has to be measured.
+/// Whether a pod has disk limits, and so must be measured.
 pub fn has_limits(pod: &Pod) -> bool {
     volume_limits(pod).next().is_some() || containers(pod).any(|container| limit(container).is_some())
 }
 
-/// Which of its limits a pod exceeds, if any, in Kubernetes' words.
+/// Returns the kubelet's message for the limit that a pod exceeds, if any.
 pub fn exceeded(pod: &Pod, used: &PodDisk) -> Option<String> {
     let over = |bytes: u64, limit: &Quantity| i64::try_from(bytes).unwrap_or(i64::MAX) > limit.value();
     for (volume, limit) in volume_limits(pod) {
@@ -35,7 +35,7 @@ pub fn exceeded(pod: &Pod, used: &PodDisk) -> Option<String> {
     })
 }
 
-/// Of volumes on disk.
+/// The size limits of disk-backed volumes.
 fn volume_limits(pod: &Pod) -> impl Iterator<Item = (&str, Quantity)> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(|volume| {
@@ -52,7 +52,7 @@ fn limit(container: &Container) -> Option<Quantity> {
     positive(&container.resources.as_ref()?.limits.as_ref()?.get(EPHEMERAL_STORAGE)?.0)
 }
 
-/// The sum of the limits that containers have, though others may have none, or the highest of an init container.
+/// The sum of the containers' limits (even if some have none), or the highest init container limit if that is larger.
 fn pod_limit(pod: &Pod) -> Option<Quantity> {
     let spec = pod.spec.as_ref()?;
     let init = || spec.init_containers.iter().flatten();
@@ -108,7 +108,7 @@ mod tests {
         let container = "Container a exceeded its local ephemeral storage limit \"10Mi\". ";
         assert_eq!(said(&[], &[("a", 5, 6)]).as_deref(), Some(container));
         let all = "Pod ephemeral local storage usage exceeds the total limit of containers 30Mi. ";
-        // Also by what has no limit of its own.
+        // Usage without a limit of its own also counts.
         assert_eq!(said(&[("free", 15)], &[("a", 5, 1), ("c", 10, 0)]).as_deref(), Some(all));
         assert_eq!(said(&[("small", u64::MAX / MIB)], &[]).as_deref(), Some(volume), "too deep to be measured");
     }

@@ -1,8 +1,8 @@
-//! What a pod takes of the disk: its containers' changes to their images, their logs, its volumes.
+//! Measures a pod's disk usage: writable layers, logs and volumes.
 //!
-//! Walks the trees file by file, which costs about two microseconds a file while the kernel remembers them. The caller decides how often: a pod
-//! with limits is measured every second, but with no more than a twentieth of a processor, so that a pod with many files is measured less often
-//! and no other is. Without limits a pod is measured only when some pod has to go. Blocks, and follows no link that a container made.
+//! Walks the directory trees, at about two microseconds per cached file. The caller decides how often: a pod with
+//! limits is measured every second, using at most 5% of a CPU; a pod without limits only when some pod must be evicted.
+//! Blocks, and never follows a symlink that a container created.
 use std::collections::BTreeMap;
 
 use crate::Assignment;
@@ -10,10 +10,10 @@ use crate::disk::{Layout, containers};
 use crate::volumes::{DiskUse, Volumes, usage};
 use phalanx_runtime::oci::WRITABLE_LAYER;
 
-/// What one container takes.
+/// The disk usage of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ContainerDisk {
-    /// What it has changed in its image, or written to its working directory where it has none.
+    /// The writable layer, or the working directory of a container without an image.
     pub layer: DiskUse,
     pub logs: DiskUse,
 }
@@ -26,7 +26,7 @@ impl ContainerDisk {
     }
 }
 
-/// What a pod takes, by the names of its `emptyDir`s and of its containers.
+/// The disk usage of a pod, by `emptyDir` name and by container name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodDisk {
     pub volumes: BTreeMap<String, DiskUse>,
@@ -38,7 +38,7 @@ impl PodDisk {
         let uid = known.uid();
         let logs = layout.pod_logs(known.namespace(), known.name(), uid);
         let container = |name: &str| {
-            // Those that ran before are kept for a while, and are not held against the one that runs.
+            // Earlier runs are kept for a while, but do not count against the current one.
             let last = layout.attempts(uid, name).into_iter().next_back();
             let layer = last.and_then(|attempt| usage(&layout.attempt(uid, name, attempt).join(WRITABLE_LAYER)).ok());
             let layer = layer.or_else(|| usage(&layout.pod_work(uid).join(name)).ok());

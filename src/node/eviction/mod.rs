@@ -1,11 +1,12 @@
-//! Eviction: which pods have to go when the machine runs short, or when they take more of its disk than they may.
+//! Evicts pods when the machine is short of resources, or when they exceed their disk limits.
 //!
 //! ```text
 //! observe ─▶ core (thresholds) ─▶ pressures: the Node's conditions, admission
-//!                 └─▶ reclaim what nobody needs ─▶ the pod that is missed least ─┐
+//!                 └─▶ reclaim unused resources ──▶ select the pod to evict ──────┐
 //! measure ─▶ limits (emptyDir, ephemeral-storage) ───────────────────────────────┴─▶ its actor ends it: Failed, Evicted
 //! ```
-//! `core`, `limits` and `thresholds` are pure. Must never evict what the system itself needs. Its owner replaces an evicted pod.
+//! `core`, `limits` and `thresholds` are pure. Must never evict a critical pod. An evicted pod's controller replaces
+//! it.
 mod actor;
 mod core;
 pub(super) mod limits;
@@ -20,12 +21,12 @@ pub(super) use self::observe::processes;
 pub use self::thresholds::{Pressure, Settings};
 use super::manifests::core::{MIRROR, SOURCE};
 
-/// Kubernetes' reason of a pod that had to go.
+/// Kubernetes' status reason for an evicted pod.
 pub const EVICTED: &str = "Evicted";
 /// kubelet's `SystemCriticalPriority`.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// Static pods, which nobody would replace, and those that the system needs (kubelet's `IsCriticalPod`).
+/// Whether a pod is static (no controller would replace it) or system-critical (the kubelet's `IsCriticalPod`).
 pub fn is_critical(pod: &Pod) -> bool {
     let annotation = |name: &str| pod.metadata.annotations.as_ref().and_then(|all| all.get(name));
     annotation(SOURCE).is_some_and(|source| source != "api")

@@ -1,4 +1,5 @@
-//! One look at the machine: a few files of the kernel and one system call a disk, some 50 microseconds.
+//! Observes the machine's resources. Reads a few kernel files and makes one system call per disk: about 50
+//! microseconds.
 use std::path::Path;
 
 use procfs::sys::kernel::{pid_max, threads_max};
@@ -8,7 +9,7 @@ use super::core::{Observations, Observed};
 use super::thresholds::Signal;
 use crate::node_info::{bytes_in, meminfo};
 
-/// `nodefs`: a place on the disk with volumes, logs and what containers write; `imagefs`: on the one with images.
+/// `nodefs` is a path on the disk with volumes, logs and writable layers; `imagefs` is one on the disk with images.
 pub fn observe(nodefs: &Path, imagefs: Option<&Path>) -> Observations {
     let mut seen = Observations::new();
     let memory = meminfo().unwrap_or_default();
@@ -24,7 +25,7 @@ pub fn observe(nodefs: &Path, imagefs: Option<&Path>) -> Observations {
         let size = disk.fragment_size();
         let (available, capacity) = (disk.blocks_available() * size, disk.blocks() * size);
         seen.insert(bytes, Observed { available, capacity });
-        // Some file systems have as many as fit and count none.
+        // File systems that allocate inodes dynamically report a total of zero.
         if disk.files() > 0 {
             seen.insert(inodes, Observed { available: disk.files_available(), capacity: disk.files() });
         }
@@ -35,7 +36,7 @@ pub fn observe(nodefs: &Path, imagefs: Option<&Path>) -> Observations {
     seen
 }
 
-/// Processes and threads that there are, and that there may be.
+/// The current and the maximum number of processes and threads.
 pub fn processes() -> Option<(u64, u64)> {
     let pids = pid_max().ok().and_then(|most| u64::try_from(most).ok());
     let most = pids.into_iter().chain(threads_max().ok().map(u64::from)).min()?;

@@ -1,9 +1,9 @@
-//! When a node counts as short of something: thresholds, as a kubelet takes them (`memory.available<100Mi`).
+//! Eviction thresholds, in the kubelet's syntax (`memory.available<100Mi`).
 //!
-//! A node that has its machine for itself evicts as a kubelet does. One that shares the machine with its owner (`phalanx up`, embedded clusters)
-//! evicts late: people's disks are so full that no node would take a pod if 10 and 15 % had to be free.
+//! A node with a dedicated machine uses the kubelet's defaults. A node on a personal machine (`phalanx up`, embedded
+//! clusters) evicts later: such disks are often so full that requiring 10% and 15% free would reject every pod.
 //!
-//! Pure. Read once, from the flags of a member or from [`Settings::default`].
+//! Pure. Read once, from the node's flags or from [`Settings::default`].
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use jiff::SignedDuration;
 
 use phalanx_api::quantity::{Quantity, Suffix};
 
-/// What is watched. In the order in which a shortage is dealt with: memory first, as a kubelet does.
+/// An eviction signal, in the order in which shortages are handled: memory first, as in the kubelet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     MemoryAvailable,
-    /// Of the disk with volumes, logs and what containers write.
+    /// The disk with volumes, logs and writable layers.
     NodefsAvailable,
     NodefsInodesFree,
-    /// Of the disk with images.
+    /// The disk with images.
     ImagefsAvailable,
     ImagefsInodesFree,
     PidAvailable,
 }
 
-/// What the Node says of a shortage.
+/// A node pressure condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
     Memory,
@@ -75,7 +75,7 @@ impl Signal {
         }
     }
 
-    /// Kubernetes' name of what is short.
+    /// The Kubernetes name of the resource.
     pub fn resource(self) -> &'static str {
         match self {
             Self::MemoryAvailable => "memory",
@@ -85,7 +85,7 @@ impl Signal {
         }
     }
 
-    /// An amount of it as Kubernetes writes it.
+    /// Formats an amount of the resource as a Kubernetes quantity.
     pub fn quantity(self, amount: u64) -> Quantity {
         let suffix = match self {
             Self::MemoryAvailable | Self::NodefsAvailable | Self::ImagefsAvailable => Suffix::Binary,
@@ -104,7 +104,7 @@ impl FromStr for Signal {
     }
 }
 
-/// An amount, or a share of all that there is.
+/// An absolute amount, or a share of the capacity.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Amount {
     Units(u64),
@@ -120,31 +120,31 @@ impl Amount {
     }
 }
 
-/// Less than this, for this long, and pods have to go.
+/// Pods are evicted when less than `value` is available for longer than `grace`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Threshold {
     pub signal: Signal,
     pub value: Amount,
     /// Zero for a hard threshold.
     pub grace: Duration,
-    /// So much more than `value` must be free again before the shortage counts as over.
+    /// How much more than `value` must be available before the shortage ends.
     pub reclaim: Option<Amount>,
 }
 
-/// What a node does when it runs short.
+/// The eviction settings of a node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     pub thresholds: Vec<Threshold>,
-    /// For so long after a shortage the Node goes on telling of it, so that pods do not come back at once.
+    /// How long the Node keeps reporting pressure after a shortage, so that pods do not return at once.
     pub transition: Duration,
-    /// What pods have at most for their end when a soft threshold drives them away.
+    /// The maximum grace period of a pod that is evicted by a soft threshold.
     pub soft_grace: Duration,
 }
 
 /// kubelet's `evictionHard`.
 pub const HARD: &str =
     "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
-/// For nodes that share a machine with its owner: that one's disk may be nearly full, and pods run all the same.
+/// The hard thresholds for a node on a personal machine, whose disk may be nearly full.
 pub const HARD_LOCAL: &str = "memory.available<100Mi,nodefs.available<1Gi,nodefs.inodesFree<1%";
 /// kubelet's `evictionPressureTransitionPeriod`.
 pub const TRANSITION: &str = "5m";
@@ -156,7 +156,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Those of nodes that share a machine with its owner.
+    /// The settings for a node on a personal machine.
     pub fn local() -> Self {
         Self::hard(HARD_LOCAL)
     }
@@ -170,7 +170,8 @@ impl Settings {
         })
     }
 
-    /// From kubelet's flags: `hard` and `soft` as `SIGNAL<AMOUNT,...`, `soft_periods` and `reclaims` as `SIGNAL=VALUE,...`.
+    /// Parses the kubelet's flags: `hard` and `soft` as `SIGNAL<AMOUNT,...`, `soft_periods` and `reclaims` as
+    /// `SIGNAL=VALUE,...`.
     pub fn parse(
         hard: &str,
         soft: &str,
@@ -191,25 +192,25 @@ impl Settings {
             let grace = period.ok_or(ThresholdError::Period(signal.name()))?;
             thresholds.push(Threshold { signal, value, grace, reclaim: reclaim(signal) });
         }
-        // Nothing at all is how a threshold is switched off.
+        // A value of zero disables a threshold.
         thresholds.retain(|of| !matches!(of.value, Amount::Units(0)) && of.value != Amount::Percent(0.0));
         thresholds.sort_by_key(|of| of.signal);
         Ok(Self { thresholds, transition: duration(transition)?, soft_grace: Duration::from_secs(soft_grace_seconds) })
     }
 }
 
-/// Why a flag cannot be used.
+/// An invalid eviction flag.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ThresholdError {
-    #[error("{0:?} is not watched; there are: {all}", all = Signal::ALL.map(Signal::name).join(", "))]
+    #[error("{0:?} is not an eviction signal; valid signals: {all}", all = Signal::ALL.map(Signal::name).join(", "))]
     Signal(String),
-    #[error("{0:?} is no threshold; write them like memory.available<100Mi,nodefs.available<10%")]
+    #[error("{0:?} is not a threshold; use a form like memory.available<100Mi,nodefs.available<10%")]
     Form(String),
-    #[error("{0:?} is neither an amount (100Mi) nor a share (10%)")]
+    #[error("{0:?} is neither an amount (100Mi) nor a percentage (10%)")]
     Amount(String),
-    #[error("{0:?} is no length of time; write 90s or 1m30s")]
+    #[error("{0:?} is not a duration; use a form like 90s or 1m30s")]
     Duration(String),
-    #[error("the soft threshold of {0} needs a period: --eviction-soft-grace-period {0}=1m")]
+    #[error("the soft threshold of {0} needs a grace period: --eviction-soft-grace-period {0}=1m")]
     Period(&'static str),
 }
 
@@ -284,12 +285,12 @@ mod tests {
         assert_eq!((memory.reclaim, pids.reclaim), (Some(Amount::Units(500 * MIB)), None));
         assert_eq!(pids.value.of(1000), 200);
         for (hard, soft, said) in [
-            ("memory<1Gi", "", "\"memory\" is not watched"),
-            ("memory.available>1Gi", "", "is no threshold"),
+            ("memory<1Gi", "", "\"memory\" is not an eviction signal"),
+            ("memory.available>1Gi", "", "is not a threshold"),
             ("memory.available<lots", "", "neither an amount"),
             ("memory.available<101%", "", "neither an amount"),
             ("memory.available<-1", "", "neither an amount"),
-            ("", "memory.available<1Gi", "needs a period"),
+            ("", "memory.available<1Gi", "needs a grace period"),
         ] {
             let refused = Settings::parse(hard, soft, "", "", "5m", 0).unwrap_err().to_string();
             assert!(refused.contains(said), "{refused}");

@@ -102,7 +102,7 @@ async fn a_tail_ends_where_the_log_ended_unless_it_is_followed() {
     for (follow, expected) in [(false, "one\n"), (true, "one\ntwo\n")] {
         let (to, mut from) = mpsc::channel(1);
         let mut out = Output::new(to, LogRequest { tail_lines: Some(1), follow, ..LogRequest::default() });
-        // The second was written after somebody had looked where the last line begins.
+        // The second record was written after the start of the last line was determined.
         let taken = out.take(&[record(1, "F", "one"), record(2, "F", "two")].concat()).await;
         assert_eq!(taken.is_ok(), follow);
         assert_eq!(from.recv().await.unwrap().unwrap(), expected);

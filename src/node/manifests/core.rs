@@ -1,4 +1,4 @@
-//! What manifests on this machine say, and what follows from it. Pure.
+//! Parses static pod manifests, and plans which pods and mirror pods to start and stop. Pure.
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -15,24 +15,24 @@ use phalanx_api::{
 };
 use phalanx_sys::errors::in_one_line;
 
-/// Where a pod comes from; Kubernetes' word for a manifest is `file`.
+/// The annotation with a pod's source, which is `file` for a static pod.
 pub const SOURCE: &str = "kubernetes.io/config.source";
-/// Which version of the manifest it is.
+/// The annotation with the hash of the manifest.
 pub const HASH: &str = "kubernetes.io/config.hash";
 const SEEN: &str = "kubernetes.io/config.seen";
 
-/// The pods of each file, or why it has none.
+/// The pods of each file, or the file's error.
 pub type Files = BTreeMap<String, Result<Vec<Arc<Pod>>, String>>;
 
-/// The static pods that the manifest `file` describes.
+/// Returns the static pods that the manifest `file` describes.
 ///
 /// # Errors
-/// One line for people: which document, and what is wrong with it.
+/// A one-line message that names the document and its problem.
 pub fn pods(file: &str, text: &str, node: &str, now: Timestamp) -> Result<Vec<Arc<Pod>>, String> {
     read(file, text, node, now, &mut Vec::new())
 }
 
-/// The same. What they are started without is added to `warnings`.
+/// Like [`pods`], and adds the fields that were ignored to `warnings`.
 pub(super) fn read(
     file: &str,
     text: &str,
@@ -42,12 +42,12 @@ pub(super) fn read(
 ) -> Result<Vec<Arc<Pod>>, String> {
     let documents = yaml::documents(text).map_err(|error| in_one_line(&error))?;
     if documents.is_empty() {
-        return Err("there is nothing in it".to_owned());
+        return Err("the file is empty".to_owned());
     }
     let each = documents.into_iter().map(|(object, line)| {
         let mut said = Vec::new();
         let pod = pod(file, object, node, now, &mut said).map(Arc::new);
-        // A field with a slip in its name is missing by its own: both are told.
+        // A misspelled field is both unknown and missing, so report both.
         said.extend(pod.as_ref().err().cloned());
         let told = format!("the document at line {line}: {}", said.join(", "));
         match pod {
@@ -64,16 +64,16 @@ fn pod(file: &str, object: Object, node: &str, now: Timestamp, warnings: &mut Ve
     let kinds = Kinds::builtin();
     let kind = kinds.of(&object).filter(|kind| kind.is("", "Pod"));
     let kind = kind.ok_or_else(|| match meta::kind(&object) {
-        "" | "Pod" => "it does not say that it is a Pod (apiVersion: v1, kind: Pod)".to_owned(),
-        other => format!("a {other} cannot run without the API, only a Pod can"),
+        "" | "Pod" => "it is not declared as a Pod (apiVersion: v1, kind: Pod)".to_owned(),
+        other => format!("a {other} cannot be a static manifest, only a Pod can"),
     })?;
     let decoded = conform_object(kind, object, FieldValidation::Warn).map_err(|status| status.message)?;
     warnings.extend(decoded.warnings);
     let mut pod = decoded.object;
     if let Some(what) = api_reference(&pod["spec"]) {
-        return Err(format!("it uses {what}, which a pod that runs without the API cannot"));
+        return Err(format!("it uses {what}, which static pods cannot use"));
     }
-    // Another file, or another text, is another pod.
+    // A different file or different content makes a different pod.
     let said = format!("{node}\n{file}\n{pod}");
     let digest = ring::digest::digest(&ring::digest::SHA256, said.as_bytes());
     let hash: String = digest.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect();
@@ -88,7 +88,7 @@ fn pod(file: &str, object: Object, node: &str, now: Timestamp, warnings: &mut Ve
         annotations[name] = value.into();
     }
     pod["spec"]["nodeName"] = node.into();
-    // Nobody could start it anywhere else.
+    // A static pod cannot move to another node, so it tolerates all `NoExecute` taints.
     let all = json!({"operator": "Exists", "effect": "NoExecute"});
     match pod["spec"].get_mut("tolerations").and_then(Value::as_array_mut) {
         Some(tolerations) => tolerations.push(all),
@@ -96,7 +96,7 @@ fn pod(file: &str, object: Object, node: &str, now: Timestamp, warnings: &mut Ve
     }
     prepare_create(kind, &mut pod, &NewObject { now, uid: &hash, namespace: &namespace });
     if let Some(spec) = pod["spec"].as_object_mut() {
-        // It has no account, and so no token.
+        // A static pod has no service account, and so no token.
         spec.retain(|field, _| !matches!(field.as_str(), "serviceAccount" | "serviceAccountName"));
     }
     let causes = validate_create(kind, &pod);
@@ -106,12 +106,14 @@ fn pod(file: &str, object: Object, node: &str, now: Timestamp, warnings: &mut Ve
     }
     let pod: Pod = phalanx_api::typed_of(&pod).map_err(|error| in_one_line(&error))?;
     match is_exclusive(&pod) {
-        true => Err("only the control plane can see to it that an exclusive pod runs once".to_owned()),
+        true => {
+            Err("a static pod cannot be exclusive: only the control plane can ensure that a pod runs once".to_owned())
+        }
         false => Ok(pod),
     }
 }
 
-/// What is to be done so that this machine runs what its manifests say.
+/// The changes that make the running static pods match the manifests.
 #[derive(Debug, Default, PartialEq)]
 pub struct Plan {
     /// By uid.
@@ -120,14 +122,14 @@ pub struct Plan {
     pub start: Vec<(String, Arc<Pod>)>,
 }
 
-/// A file that cannot be read says nothing: what ran of it goes on.
+/// Plans the changes. The pods of an unreadable file keep running.
 pub fn plan(known: &[Assignment], files: &Files) -> Plan {
     let mut names = BTreeSet::new();
     let mut wanted: BTreeMap<&str, (&String, &Arc<Pod>)> = BTreeMap::new();
     for (file, pods) in files {
         for pod in pods.iter().flatten() {
             let meta = &pod.metadata;
-            // Of two pods of one name the first file's is meant.
+            // If two pods have the same name, the first file wins.
             if names.insert((&meta.namespace, &meta.name)) {
                 wanted.insert(meta.uid.as_deref().unwrap_or_default(), (file, pod));
             }
@@ -144,24 +146,24 @@ pub fn plan(known: &[Assignment], files: &Files) -> Plan {
     plan
 }
 
-/// A pod in the API that shows a static one.
+/// A mirror pod in the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
     pub uid: String,
-    /// Of the static pod that it shows.
+    /// The hash of the static pod that it mirrors.
     pub hash: String,
-    /// Somebody has deleted it.
+    /// Whether the mirror pod is being deleted.
     pub deleted: bool,
 }
 
-/// Whether a pod of the API shows this pod: a static one of its own name. Whoever may make pods can call one a mirror of any other, and must not get
-/// into that by it.
+/// Whether a pod in the API mirrors this static pod. The names must match: anyone who can create pods can annotate one
+/// as the mirror of any other, and must not gain access to it that way.
 pub fn shows((namespace, name): &(String, String), seen: &Seen, known: &Assignment) -> bool {
     let is_named = known.namespace() == namespace && known.name() == name;
     is_named && known.manifest.is_some() && known.uid() == seen.hash
 }
 
-/// What makes the API show what runs here.
+/// An API request that brings the mirror pods up to date.
 #[derive(Clone, Debug, PartialEq)]
 pub enum MirrorStep {
     Create(Arc<Pod>),
@@ -183,7 +185,7 @@ pub fn mirror_steps(known: &[Assignment], seen: &BTreeMap<(String, String), Seen
     delete.chain(missing.map(|(_, known)| MirrorStep::Create(mirror(&known.pod)))).collect()
 }
 
-/// The pod as the API is to show it.
+/// Builds the mirror pod of a static pod.
 fn mirror(of: &Pod) -> Arc<Pod> {
     let mut pod = of.clone();
     let hash = pod.metadata.uid.take().unwrap_or_default();
@@ -240,10 +242,10 @@ mod tests {
     fn what_cannot_run_is_said_in_one_line() {
         let secret = WEB.replace("image: i", "image: i, envFrom: [{secretRef: {name: s}}]");
         for (text, says) in [
-            ("", "there is nothing in it"),
+            ("", "the file is empty"),
             ("a: [", "line 1"),
-            ("a: b", "it does not say that it is a Pod"),
-            ("apiVersion: v1\nkind: Secret\nmetadata: {name: s}", "a Secret cannot run without the API"),
+            ("a: b", "it is not declared as a Pod"),
+            ("apiVersion: v1\nkind: Secret\nmetadata: {name: s}", "a Secret cannot be a static manifest"),
             (&WEB.replace("image: i", "image: ''"), "spec.containers[0].image: Required value"),
             (&secret, "it uses secretRef"),
             (&WEB.replace("name: web", "name: web, annotations: {phalanx.dev/exclusive: 'true'}"), "exclusive"),

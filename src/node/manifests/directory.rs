@@ -1,4 +1,4 @@
-//! A directory of manifests, and when something in it has changed.
+//! Reads a directory of manifests and watches it for changes.
 use std::collections::BTreeMap;
 use std::io;
 use std::mem::MaybeUninit;
@@ -13,13 +13,13 @@ use tokio::io::unix::AsyncFd;
 
 use super::core::{self, Files};
 
-/// Other files are none of ours: editors leave some beside those that they write.
+/// Files with other extensions, such as editor backups, are ignored.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 /// Larger than any object that the API takes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// Files are read when nothing was written for so long: who writes one in pieces is let finish.
+/// Files are read after this long without a write, so that a writer can finish.
 const QUIET: Duration = Duration::from_millis(100);
-/// Events that are read at once, in bytes.
+/// The buffer size for inotify events.
 const EVENTS_BYTES: usize = 4_096;
 
 pub(super) struct Directory {
@@ -28,7 +28,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Makes the directory where there is none, so that there is something to watch.
+    /// Opens the directory, and creates it if necessary so that it can be watched.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
         let watch = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
@@ -42,13 +42,13 @@ impl Directory {
         inotify::add_watch(&watch, path, changes | WatchFlags::ONLYDIR)?;
         #[expect(
             deprecated,
-            reason = "what follows it is unsafe, for types that may close their descriptor; this one cannot"
+            reason = "the replacement is unsafe because some types can close their descriptor; this one cannot"
         )]
         let watch = AsyncFd::with_interest(watch, Interest::READABLE)?;
         Ok(Self { path: path.to_owned(), watch })
     }
 
-    /// Reads all manifests. Also says what is wrong with some, by their paths.
+    /// Reads all manifests. Also returns the problems found, by path.
     pub(super) async fn read(&self, node: &str) -> io::Result<(Files, BTreeMap<PathBuf, String>)> {
         let (path, node) = (self.path.clone(), node.to_owned());
         let read = tokio::task::spawn_blocking(move || {
@@ -62,8 +62,8 @@ impl Directory {
                 }
                 let mut warnings = Vec::new();
                 let pods = text(&path).and_then(|text| core::read(name, &text, &node, Timestamp::now(), &mut warnings));
-                let refused = pods.as_ref().err().map(|why| format!("{why}; what ran of this file goes on"));
-                let passed_over = || format!("{}; the pod runs without that", warnings.join(", "));
+                let refused = pods.as_ref().err().map(|why| format!("{why}; running pods from this file are kept"));
+                let passed_over = || format!("{}; ignored, the pod runs anyway", warnings.join(", "));
                 let fault = refused.or_else(|| (!warnings.is_empty()).then(passed_over));
                 files.insert(name.to_owned(), pods);
                 faults.extend(fault.map(|fault| (path, fault)));
@@ -73,7 +73,7 @@ impl Directory {
         read.await.map_err(io::Error::other)?
     }
 
-    /// Resolves when something has changed and nothing changes any more.
+    /// Resolves after a change, once the directory is quiet again.
     pub(super) async fn changed(&mut self) -> io::Result<()> {
         self.events().await?;
         while let Ok(more) = tokio::time::timeout(QUIET, self.events()).await {
@@ -82,7 +82,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Waits for events and takes them.
+    /// Waits for inotify events and consumes them.
     async fn events(&mut self) -> io::Result<()> {
         loop {
             let mut ready = self.watch.readable().await?;
@@ -111,7 +111,7 @@ impl Directory {
 fn text(path: &Path) -> Result<String, String> {
     let size = std::fs::metadata(path).map_err(|error| error.to_string())?.len();
     if size > FILE_BYTES_MAX {
-        return Err(format!("it has more than {} MiB", FILE_BYTES_MAX >> 20));
+        return Err(format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20));
     }
     phalanx_yaml::file(path).map_err(|error| error.to_string())
 }

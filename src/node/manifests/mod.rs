@@ -1,12 +1,12 @@
-//! Static pods: what the files of a directory say runs on this machine, whether or not there is a control plane.
+//! Static pods: pods defined by the files in a directory. They run with or without a control plane.
 //!
 //! ```text
 //!   directory ─inotify─▶ core::pods ─▶ sync ─▶ assignments ─▶ Pod actors        no API is needed for any of this
 //!                                                  └─▶ core::mirror_steps ─▶ a mirror pod in the API for each
 //! ```
-//! The API only shows them: who deletes a mirror pod gets another one, and ends nothing. A static pod is known to the API by the uid of
-//! its mirror, see [`Mirrors::api_uid`]. What is wrong with a manifest is an event of the node. Must never end a pod because its manifest cannot be
-//! read.
+//! Mirror pods are only a view: a deleted one is recreated, and the static pod keeps running. The API knows a static
+//! pod by its mirror's UID. Manifest errors are reported as node events. Must never stop a pod because its manifest
+//! cannot be read.
 pub mod core;
 mod directory;
 
@@ -31,18 +31,18 @@ use super::sync::SyncActor;
 /// The pause before a directory that cannot be read is tried again.
 const DIRECTORY_RETRY: Duration = Duration::from_secs(10);
 
-/// What the manifests say now.
+/// The current content of the manifest directory.
 pub(crate) struct Manifests(pub Files);
 impl Message for Manifests {
     type Reply = ();
 }
 
-/// The pods by which the API shows this node's static ones.
+/// The mirror pods of this node's static pods.
 pub(crate) struct Mirrors {
     assignments: Arc<Assignments>,
     /// By namespace and name.
     seen: Mutex<BTreeMap<(String, String), Seen>>,
-    /// Counts what may call for a look.
+    /// Incremented whenever the mirror pods may need an update.
     changes: watch::Sender<u64>,
 }
 
@@ -51,12 +51,12 @@ impl Mirrors {
         Self { assignments, seen: Mutex::default(), changes: watch::Sender::default() }
     }
 
-    /// Something runs, or is shown, that was not, or no longer.
+    /// Signals that a static pod or a mirror pod was added or removed.
     pub(crate) fn look(&self) {
         self.changes.send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Nothing that was seen before counts any more: everything is told anew.
+    /// Forgets all mirror pods, before the control plane sends a full list.
     pub(crate) fn forget(&self) {
         self.seen.lock().clear();
     }
@@ -66,7 +66,7 @@ impl Mirrors {
         self.look();
     }
 
-    /// Takes a pod of the API, if it is a mirror.
+    /// Records a pod from the API if it is a mirror pod, and returns whether it is.
     pub(crate) fn take(&self, pod: &Pod) -> bool {
         let meta = &pod.metadata;
         let Some(hash) = meta.annotations.as_ref().and_then(|all| all.get(MIRROR)) else { return false };
@@ -78,7 +78,7 @@ impl Mirrors {
         true
     }
 
-    /// By the uids of the static pods.
+    /// The UIDs of the mirror pods, by the UIDs of their static pods.
     fn uids(&self) -> HashMap<String, String> {
         let seen = self.seen.lock();
         let shown =
@@ -86,7 +86,7 @@ impl Mirrors {
         shown.map(|(_, seen)| (seen.hash.clone(), seen.uid.clone())).collect()
     }
 
-    /// The uid by which the API knows a pod of this node; `None` for a static pod that it does not show.
+    /// The UID by which the API knows a local pod. `None` for a static pod without a mirror.
     pub(crate) fn api_uid(&self, uid: &str) -> Option<String> {
         match self.assignments.find(uid).is_some_and(|known| known.manifest.is_some()) {
             true => self.uids().remove(uid),
@@ -94,13 +94,14 @@ impl Mirrors {
         }
     }
 
-    /// The uid here of a pod that the API knows by this one.
+    /// The local UID of the pod that the API knows as `uid`.
     pub(crate) fn local_uid(&self, uid: &str) -> String {
         let shown = self.uids().into_iter().find(|(_, mirror)| mirror == uid);
         shown.map_or_else(|| uid.to_owned(), |(uid, _)| uid)
     }
 
-    /// Reports as the API is to have them. What it does not show is left out: its status is told as soon as it does.
+    /// Rewrites reports to use API UIDs. Drops those of static pods without a mirror; their status is reported once
+    /// they have one.
     pub(super) fn for_api(&self, reports: Vec<PodReport>) -> Vec<PodReport> {
         let reports = reports.into_iter();
         reports.filter_map(|report| Some(PodReport { uid: self.api_uid(&report.uid)?, ..report })).collect()
@@ -111,7 +112,7 @@ impl Mirrors {
 #[derive(Clone)]
 pub struct ManifestsActor {
     pub(crate) node: String,
-    /// `None`: this node has no static pods.
+    /// The manifest directory, if the node has one.
     pub(crate) dir: Option<PathBuf>,
     pub(crate) mirrors: Arc<Mirrors>,
     pub(crate) recorder: Arc<Recorder>,
@@ -132,13 +133,13 @@ impl Actor for ManifestsActor {
                         loop {
                             let (files, faults) = directory.read(&node).await?;
                             complain(faults, &mut told, &recorder);
-                            // An actor that is just being restarted starts this one anew, too.
+                            // If `sync` is restarting, this actor restarts with it.
                             let _ = sync.ask(Manifests(files)).await;
                             directory.changed().await?;
                         }
                     };
                     let Err::<std::convert::Infallible, std::io::Error>(error) = follow.await;
-                    tracing::warn!(dir = %dir.display(), %error, "the manifests of static pods cannot be read; what runs of them goes on");
+                    tracing::warn!(dir = %dir.display(), %error, "cannot read the static pod manifests; running static pods are kept");
                     tokio::time::sleep(DIRECTORY_RETRY).await;
                 }
             });
@@ -156,7 +157,7 @@ impl Actor for ManifestsActor {
                         let _ = changes.changed().await;
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "static pods cannot be shown in the API");
+                        tracing::debug!(%error, "cannot update the mirror pods");
                         tokio::time::sleep(retry.next()).await;
                     }
                 }
@@ -166,7 +167,7 @@ impl Actor for ManifestsActor {
     }
 }
 
-/// Tells of each fault once.
+/// Reports each manifest problem once.
 fn complain(faults: BTreeMap<PathBuf, String>, told: &mut BTreeMap<PathBuf, String>, recorder: &Recorder) {
     for (file, why) in faults.iter().filter(|(file, why)| told.get(*file) != Some(*why)) {
         let message = format!("{}: {why}", file.display());
@@ -176,8 +177,8 @@ fn complain(faults: BTreeMap<PathBuf, String>, told: &mut BTreeMap<PathBuf, Stri
     *told = faults;
 }
 
-/// Has the API show what runs here. Says nothing twice: what it did comes back with the next assignments. A pod that it refuses, as where its
-/// namespace is missing, keeps no other from being shown.
+/// Creates and deletes mirror pods. Sends no request twice, because the results come back with the next assignments. A
+/// rejected pod (for a missing namespace, for example) does not block the others.
 async fn show(mirrors: &Mirrors, control: &dyn ControlPlane) -> Result<(), ControlPlaneError> {
     let steps = mirror_steps(&mirrors.assignments.all(), &mirrors.seen.lock().clone());
     let mut shown = Ok(());
@@ -185,7 +186,7 @@ async fn show(mirrors: &Mirrors, control: &dyn ControlPlane) -> Result<(), Contr
         let taken = match step {
             MirrorStep::Create(pod) => {
                 let hash = pod.metadata.annotations.as_ref().and_then(|all| all.get(HASH)).cloned();
-                tracing::debug!(pod = ?pod.metadata.name, ?hash, "showing a static pod");
+                tracing::debug!(pod = ?pod.metadata.name, ?hash, "creating a mirror pod");
                 control.mirror(pod).await
             }
             MirrorStep::Delete(namespace, name, uid) => control.pod_terminated(&namespace, &name, &uid).await,

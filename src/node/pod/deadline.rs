@@ -1,4 +1,4 @@
-//! `activeDeadlineSeconds`: for how long a pod may be active on its node. Also of a pod that runs it may be set, or made shorter.
+//! Enforces `activeDeadlineSeconds`, which can also be set or shortened on a running pod.
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,21 +10,21 @@ use crate::disk::Assignment;
 use crate::status::Failure;
 use crate::sync::own_grace;
 
-/// The deadline that is waited for.
+/// The pending deadline.
 #[derive(Default)]
 pub(super) struct Deadline {
     seconds: Option<i64>,
     timer: Option<TimerRef>,
 }
 
-/// It has passed.
+/// The deadline has passed.
 struct DeadlineExceeded;
 impl Message for DeadlineExceeded {
     type Reply = ();
 }
 
 impl PodActor {
-    /// Waits for the deadline that the pod has now.
+    /// Sets the timer for the pod's current deadline.
     pub(super) fn watch_deadline(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         let seconds = assignment.pod.spec.as_ref().and_then(|spec| spec.active_deadline_seconds);
         if seconds == self.deadline.seconds {

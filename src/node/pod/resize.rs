@@ -1,7 +1,8 @@
-//! Has the containers of a pod hold what a resize granted: their limits change while they run, or they begin anew (`resizePolicy`).
+//! Applies an in-place resize: changes the limits of running containers, or restarts them if `resizePolicy` requires
+//! it.
 //!
-//! What a container holds is in its status, and so on disk: a later agent goes on where this one was. The group of the whole pod is
-//! widened before its containers grow and narrowed after they have shrunk.
+//! A container's actual resources are in its status, which is on disk, so a later agent can continue a resize. The
+//! pod's cgroup grows before its containers grow, and shrinks after they have shrunk.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,35 +22,35 @@ use phalanx_pods::requests::whole;
 use phalanx_runtime::{Container, Resources, RuntimeError};
 use phalanx_sys::errors::in_one_line;
 
-/// The pauses before limits that were refused are tried again: what a container uses changes without a word.
+/// The backoff for retrying rejected limits. Polling is needed because memory usage changes without notice.
 const REFUSED_RETRY: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(5));
 
-/// How far the present resize of a pod is.
+/// The progress of the current resize.
 #[derive(Default)]
 pub(super) struct Resizing {
-    /// Something holds not yet what it may.
+    /// Whether any actual resources differ from the allocated ones.
     under_way: bool,
-    /// Limits are being changed just now.
+    /// Whether a limit change is in flight.
     active: bool,
     /// Why the last try failed.
     error: Option<String>,
-    /// How many tries failed since the last that did not.
+    /// The number of consecutive failures.
     failures: u32,
-    /// What the group of the whole pod was last limited to.
+    /// The limits last applied to the pod's cgroup.
     group: Option<Resources>,
-    /// What the pod holds as a whole, where that has changed since this agent took it up.
+    /// The actual pod-level resources, if they have changed since this agent took over the pod.
     shared: Option<ResourceRequirements>,
     retry: Option<TimerRef>,
 }
 
-/// What the whole pod holds when all of its containers hold what they may.
+/// The pod-level settings to apply once all containers have their allocated resources.
 struct Settled {
     group: Resources,
-    /// Where that has changed.
+    /// The pod-level resources, if they changed.
     shared: Option<ResourceRequirements>,
 }
 
-/// A container that runs with other resources than it may hold.
+/// A running container whose resources differ from the allocated ones.
 struct Due {
     slot: Arc<Slot>,
     container: Arc<dyn Container>,
@@ -58,7 +59,7 @@ struct Due {
 }
 
 impl PodActor {
-    /// What the pod's conditions say of its resizes.
+    /// The pod's resize conditions.
     pub(super) fn resize_conditions(&self, assignment: &Assignment) -> Vec<Holding> {
         let pending = assignment.resize.as_ref().and_then(|resize| resize.pending.as_ref());
         let pending = pending.map(|pending| Holding {
@@ -74,14 +75,14 @@ impl PodActor {
         pending.into_iter().chain(progress).collect()
     }
 
-    /// What the pod holds as a whole, where it has anything so; `spec`: with what it may hold.
+    /// The actual pod-level resources, if the pod has any. `spec` has the allocated ones.
     fn shared(&self, spec: &PodSpec) -> Option<ResourceRequirements> {
         let granted = pod_level::resources(spec)?;
         let told = || self.status.as_ref().and_then(|status| status.resources.clone());
         Some(self.resizing.shared.clone().or_else(told).unwrap_or_else(|| granted.clone()))
     }
 
-    /// The status, with what the pod holds as a whole.
+    /// Adds the pod-level resources to the status.
     pub(super) fn with_shared(&self, status: PodStatus, assignment: &Assignment) -> PodStatus {
         if assignment.pod.spec.as_ref().and_then(pod_level::resources).is_none() {
             return status;
@@ -126,14 +127,14 @@ impl PodActor {
         }
         let (restart, mut change): (Vec<Due>, Vec<Due>) =
             due.into_iter().partition(|due| needs_restart(&due.slot.spec, &due.held, &due.granted));
-        // What the pod has as a whole changes last, when all hold what they may.
+        // Pod-level resources change last, after all containers have theirs.
         change.retain(|due| restart.is_empty() || due.held != due.granted);
         for due in &restart {
             let path = format!("{}/containers/{}", ctx.path(), due.slot.name());
             let _ = ctx.system().named::<ContainerActor>(&path).tell(Replace { why: "resize requires restart" });
         }
         if !runtime.isolates() {
-            // It limits nothing: there is nothing to change.
+            // The runtime enforces no limits, so there is nothing to apply.
             change.iter().for_each(Due::holds);
             if !change.is_empty() {
                 let _ = ctx.self_ref().tell(Wake);
@@ -142,7 +143,7 @@ impl PodActor {
         }
         let settled = restart.is_empty();
         if change.is_empty() && !settled {
-            // What begins anew takes what it may hold; the next look goes on from there.
+            // A restarted container gets its allocated resources. The next evaluation continues from there.
             return;
         }
         let capacity = self.agent.allocatable().get("memory").map_or(0, whole);
@@ -164,7 +165,7 @@ impl PodActor {
         ctx.pipe(
             async move {
                 let group = async |limits: &Resources| match runtime.update_sandbox(&dir, limits).await {
-                    // What is not there yet begins with it.
+                    // A sandbox that does not exist yet is created with the new limits.
                     Err(RuntimeError::NotRunning) => Ok(()),
                     changed => changed.map_err(|error| in_one_line(&error)),
                 };
@@ -214,7 +215,7 @@ impl PodActor {
         self.evaluate(ctx);
     }
 
-    /// The pod as its containers are now.
+    /// The pod spec with the containers' actual resources.
     fn held(&self, spec: &PodSpec) -> PodSpec {
         let mut spec = spec.clone();
         for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
@@ -240,7 +241,8 @@ impl PodActor {
     }
 }
 
-/// `shared`: what the pod holds as a whole changes, and with it the limits of containers that have none of their own.
+/// `shared` is set if pod-level resources change, which also changes the limits of containers that have none of their
+/// own.
 fn due(slot: &Arc<Slot>, assignment: &Assignment, shared: bool) -> Option<Due> {
     let container = slot.run.lock().running()?.clone();
     let held = slot.view().resources.or_else(|| slot.spec.resources.clone()).unwrap_or_default();
@@ -259,7 +261,7 @@ impl Due {
         if let Some(limit) = granted.memory_limit_bytes
             && held.memory_limit_bytes.is_none_or(|held| limit < held)
         {
-            // The kernel would end processes, or refuse. What it can write to disk does not count.
+            // The kernel would kill processes or reject the limit. Reclaimable page cache does not count.
             let stats = self.container.stats().await.map_err(|error| in_one_line(&error))?;
             if let Some(used) = stats.memory_working_set_bytes.filter(|used| *used >= limit) {
                 let name = self.slot.name();
@@ -274,7 +276,7 @@ impl Due {
     }
 }
 
-/// The limits under which both fit.
+/// The larger of each limit.
 fn widest(one: &Resources, other: &Resources) -> Resources {
     fn of<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
         Some(one?.max(other?))

@@ -1,11 +1,14 @@
-//! All containers of a pod begin anew, from its first init container on, when one ends in a way that asks for it (`RestartAllContainers`,
-//! KEP-5532), which leaves what they share: sandbox, addresses, volumes. So they do, too, when their sandbox has ended and is a new one: what init
-//! containers had prepared in there is gone (kubelet's `computePodActions`).
+//! Restarts all containers of a pod, beginning with the first init container.
+//!
+//! This happens when a container's exit matches a `RestartAllContainers` rule (KEP-5532); the sandbox, addresses and
+//! volumes are kept. It also happens when the sandbox was recreated, because what the init containers prepared in it is
+//! gone (the kubelet's `computePodActions`).
 //!
 //! ```text
-//! one ends so ──▶ Ending: the others end, without hooks or grace ──▶ Clearing: their actors go, and a crash loop waits ──▶ No: all await their turn
+//! trigger ──▶ Ending: kill the others, no hooks or grace ──▶ Clearing: remove the actors, back off ──▶ No: start in order
 //! ```
-//! A single container begins anew when its image is changed. The condition `AllContainersRestarting` says so meanwhile; an agent that finds it in the pod's last status goes on here.
+//! The `AllContainersRestarting` condition is set meanwhile, and an agent that finds it in the last status continues
+//! the restart. This module also restarts a single container whose image has changed.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,21 +22,22 @@ use crate::disk::Assignment;
 use crate::status::{ALL_RESTARTING, Holding};
 use phalanx_runtime::signal::SIGTERM;
 
-/// From the change of an image until the container ends for it. Who changes it twice has one new container, and who reads the status right behind his
-/// change finds the one that runs, ready: with a kubelet the pod is ready all the while. On a busy machine that reader comes two seconds later.
+/// The delay between an image change and the container's restart. Two quick changes cause one restart, and a client
+/// that reads the status right after its change sees a ready container, as it would with a kubelet. On a busy machine
+/// that read can be two seconds late.
 const IMAGE_SETTLES: Duration = Duration::from_secs(3);
 
-/// How far it is.
+/// The stage of a restart of all containers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Anew {
+pub(super) enum RestartStage {
     #[default]
     No,
     Ending,
     Clearing,
 }
 
-impl Anew {
-    /// As an earlier agent left it.
+impl RestartStage {
+    /// Restores the stage from an earlier agent's last status.
     pub(super) fn of(status: Option<&PodStatus>) -> Self {
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         let under_way = conditions.any(|of| of.type_ == ALL_RESTARTING && of.status == "True");
@@ -42,14 +46,18 @@ impl Anew {
 }
 
 impl PodActor {
-    /// What the pod's conditions say beside what each pod has.
+    /// The pod's conditions in addition to the standard ones.
     pub(super) fn holding(&self, assignment: &Assignment) -> Vec<Holding> {
-        let anew = (self.anew != Anew::No).then_some(Holding { kind: ALL_RESTARTING, reason: None, message: None });
-        self.resize_conditions(assignment).into_iter().chain(anew).collect()
+        let restarting = (self.restart_stage != RestartStage::No).then_some(Holding {
+            kind: ALL_RESTARTING,
+            reason: None,
+            message: None,
+        });
+        self.resize_conditions(assignment).into_iter().chain(restarting).collect()
     }
 
-    /// Has those containers begin anew whose image was changed while they run, and those at once that wait for something else with the one that they
-    /// had: a kubelet backs off from the same image alone.
+    /// Restarts running containers whose image has changed. A waiting container with a changed image starts at once,
+    /// because the kubelet's back-off applies only to the same image.
     pub(super) fn replace_changed(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         let waits = |slot: &&Arc<Slot>| {
             let image = image_of(&assignment.pod, slot.name());
@@ -66,7 +74,7 @@ impl PodActor {
         }
     }
 
-    /// Its image has settled, perhaps as it was.
+    /// Restarts a container after the delay, unless its image was changed back.
     fn replace(&mut self, slot: &Slot, ctx: &mut Ctx<Self>) {
         self.changed.remove(slot.name());
         if self.assignment.as_ref().is_some_and(|known| runs_another_image(slot, &known.pod)) {
@@ -75,12 +83,12 @@ impl PodActor {
         }
     }
 
-    /// Another actor takes the place of one that waits, or of its pause.
+    /// Replaces the actor of a waiting container, which skips its back-off.
     fn begin_at_once(&mut self, slot: Arc<Slot>, ctx: &mut Ctx<Self>) {
         let name = slot.name().to_owned();
         let Some(supervisor) = self.supervisor.clone().filter(|_| self.replaced.insert(name.clone())) else { return };
         let gone = async move {
-            // It may have ended by itself.
+            // The actor may have exited already.
             let _ = supervisor.terminate_child(&name).await;
             let _ = supervisor.delete_child(&name).await;
             name
@@ -93,14 +101,14 @@ impl PodActor {
         });
     }
 
-    /// Does the next step, if there is one.
-    pub(super) fn begin_anew(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
+    /// Takes the next step of a restart of all containers, if there is one.
+    pub(super) fn restart_all(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         let caller = self.slots().find_map(|slot| Some((slot.name().to_owned(), slot.run.lock().calls_all()?)));
-        if self.anew == Anew::No {
+        if self.restart_stage == RestartStage::No {
             let (reason, message) = match &caller {
                 Some((name, _)) => (
                     "RestartingAllContainers",
-                    format!("Container {name} ended so that all containers of the pod restart"),
+                    format!("Container {name} exited and triggered a restart of all containers of the pod"),
                 ),
                 None if self.base.as_ref().is_some_and(|base| base.is_renewed()) => {
                     ("SandboxChanged", "Pod sandbox changed, all of its containers restart".to_owned())
@@ -108,12 +116,12 @@ impl PodActor {
                 None => return,
             };
             self.agent.recorder.pod(&assignment.pod, None, EventType::Normal, reason, message);
-            self.anew = Anew::Ending;
+            self.restart_stage = RestartStage::Ending;
         }
-        if self.anew == Anew::Clearing {
+        if self.restart_stage == RestartStage::Clearing {
             return;
         }
-        // What has done its work is not done again for a new sandbox.
+        // A new sandbox does not rerun containers that have completed.
         for slot in self.slots().filter(|slot| caller.is_some() || !slot.run.lock().has_done_its_work()) {
             let was_held = {
                 let mut run = slot.run.lock();
@@ -122,27 +130,27 @@ impl PodActor {
                 was_held
             };
             if !was_held && !slot.is_idle() {
-                // One that is just being started gives way when it has.
+                // A container that is starting is killed once it has started.
                 let _ = ctx.system().named::<ContainerActor>(&actor_of(slot, ctx)).tell(GiveWay);
             }
         }
         let Some(supervisor) = self.supervisor.clone().filter(|_| self.slots().all(|slot| slot.is_idle())) else {
             return;
         };
-        self.anew = Anew::Clearing;
+        self.restart_stage = RestartStage::Clearing;
         let names: Vec<String> = self.supervised.iter().cloned().collect();
         let pause = caller.map(|(_, pause)| pause).unwrap_or_default();
         ctx.pipe(
             async move {
                 for name in names {
-                    // Some have gone by themselves.
+                    // Some actors have exited already.
                     let _ = supervisor.terminate_child(&name).await;
                     let _ = supervisor.delete_child(&name).await;
                 }
                 tokio::time::sleep(pause).await;
             },
             |actor, (), ctx| {
-                actor.anew = Anew::No;
+                actor.restart_stage = RestartStage::No;
                 actor.supervised.clear();
                 if let Some(base) = &actor.base {
                     base.renewal_seen();
@@ -151,25 +159,25 @@ impl PodActor {
                     return;
                 };
                 for slot in actor.slots().filter(|slot| slot.run.lock().is_held()) {
-                    slot.run.lock().begin_anew(first_reason(&assignment.pod));
+                    slot.run.lock().reset(first_reason(&assignment.pod));
                 }
                 actor.evaluate(ctx);
             },
         );
     }
 
-    /// Whether nothing is to be started before all have ended.
+    /// Whether nothing may start until all containers have exited.
     pub(super) fn is_held(&self) -> bool {
-        self.anew != Anew::No
+        self.restart_stage != RestartStage::No
     }
 
-    /// An earlier agent was about it: none of the pod's ends since counts.
+    /// Resumes a restart that an earlier agent began. Exits since then do not count.
     pub(super) fn hold_all(&self) {
         self.slots().filter(|_| self.is_held()).for_each(|slot| slot.run.lock().hold());
     }
 }
 
-/// Whether a container runs with another image than its pod has for it by now, and can begin anew.
+/// Whether a container runs an outdated image and can be restarted.
 fn runs_another_image(slot: &Slot, pod: &Pod) -> bool {
     let image = image_of(pod, slot.name());
     let is_other = {

@@ -1,7 +1,7 @@
-//! The end of a pod: its containers are told to stop, sidecars last; what they shared goes; the control plane is told when drivers have taken back
-//! their part; and with the pod's object goes all else.
+//! Terminates a pod: stops its containers (sidecars last), releases the sandbox, and reports to the control plane once
+//! drivers have released its volumes and devices. The remaining files are removed when the pod object is gone.
 //!
-//! Called by the Pod actor alone, which decides that it is time.
+//! Called only by the Pod actor, which decides when.
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -20,16 +20,17 @@ use phalanx_pods::has_ended;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::seconds;
 
-/// The shortest grace of a pod, whatever was ordered (kubelet), in seconds. Only who must never run twice ends without any.
+/// The kubelet's minimum grace period. Only an exclusive pod can be stopped without any.
 const GRACE_SECONDS_MIN: u64 = 1;
-/// Whoever has not heard by then that the object of an ended pod is gone asks for it.
-const GONE_TOLD: Duration = Duration::from_secs(1);
+/// How long to wait for the notification that a terminated pod's object is gone, before asking again.
+const REMOVAL_WAIT: Duration = Duration::from_secs(1);
 
-/// For how long a pod stays that has ended in less time than it was given. With a kubelet each does, and who asks for more than a pod has by itself
-/// wants to see how it ends; nobody else is to wait for a successor.
-const LOOKED_AT: Duration = Duration::from_secs(1);
+/// How long the object of a terminated pod stays if it was deleted with a longer grace period than its own. Such a
+/// client wants to observe the termination, which a kubelet is slow enough to allow. Other pods go at once, so that
+/// their replacements do not wait.
+const LINGER: Duration = Duration::from_secs(1);
 
-/// How many seconds a pod has for its end, if it is to: by the order to its node, or by its deletion.
+/// The grace period in seconds, from the stop order or from the pod's deletion. `None` if the pod need not stop.
 pub(crate) fn ordered_grace(assignment: &Assignment) -> Option<u64> {
     let meta = &assignment.pod.metadata;
     let deleted = meta
@@ -40,15 +41,15 @@ pub(crate) fn ordered_grace(assignment: &Assignment) -> Option<u64> {
     ordered.into_iter().chain(deleted).min()
 }
 
-/// For how long the object of a pod stays when nothing of it runs any more.
+/// How long a pod's object stays after its last container has exited.
 fn stays_for(pod: &Pod) -> Duration {
     let given = pod.metadata.deletion_grace_period_seconds.map_or(0, |given| seconds(given).as_secs());
-    if given > own_grace(pod) { LOOKED_AT } else { Duration::ZERO }
+    if given > own_grace(pod) { LINGER } else { Duration::ZERO }
 }
 
 impl PodActor {
-    /// Sidecars end when all that they serve has ended, the last one first (KEP-753); when the pod's time is over, all of them. Their preStop
-    /// hooks wait for nobody.
+    /// Stops the sidecars in reverse order after all other containers have exited (KEP-753), or all at once at the
+    /// pod's deadline. Their preStop hooks start immediately.
     pub(super) fn stop_sidecars(&mut self, ctx: &mut Ctx<Self>) {
         let Some(until) = *self.stop.borrow() else { return };
         let is_late = self.at_once || until <= Instant::now();
@@ -87,16 +88,16 @@ impl PodActor {
         }
     }
 
-    /// Tells the containers to stop, if the pod is to; sooner, if it is now to stop sooner.
+    /// Orders the containers to stop if the pod must, or brings their deadline forward.
     pub(super) fn order_stop(&mut self, assignment: &Assignment) {
         let halt = &self.agent.halt;
-        // Who mounts volumes for others ends after them, while there is time.
+        // A CSI driver's pod stops after the pods that use its volumes, as long as time remains.
         let is_due = halt.is_at_once() || halt.is_ordered() && !self.agent.volumes.drivers.need(&assignment.pod);
         let halted = is_due.then(|| own_grace(&assignment.pod));
         let Some(grace) = ordered_grace(assignment).into_iter().chain(halted).min() else { return };
         if halt.is_at_once() || grace == 0 && is_exclusive(&assignment.pod) {
             if !std::mem::replace(&mut self.at_once, true) {
-                // Whoever is patient with a container looks anew, also when its time was over already.
+                // Wake every task that waits for a container, even if its deadline had already passed.
                 self.stop.send_replace(Some(Instant::now()));
             }
             return;
@@ -104,20 +105,20 @@ impl PodActor {
         self.stop_within(grace);
     }
 
-    /// Has the containers stop within this many seconds; never later than they were told before.
+    /// Stops the containers within `grace` seconds. Never extends an earlier deadline.
     pub(super) fn stop_within(&mut self, grace: u64) {
         bring_forward(&self.stop, Instant::now() + seconds(grace.max(GRACE_SECONDS_MIN)), false);
     }
 
-    /// Looks again when the pod's time is over.
+    /// Schedules an evaluation at the pod's deadline.
     pub(super) fn watch_time(&mut self, ctx: &mut Ctx<Self>) {
         if !std::mem::replace(&mut self.watches_time, true) {
             ctx.pipe(passed(self.stop.subscribe()), |actor, (), ctx| actor.evaluate(ctx));
         }
     }
 
-    /// The pod has done its work: what its containers shared goes, its logs and its status stay until it is deleted. Of one that was
-    /// evicted only the status stays: the node needs the room.
+    /// Releases the sandbox of a finished pod. Its logs and status stay until it is deleted. Of an evicted pod only the
+    /// status stays, because the node needs the space.
     pub(super) fn release(&mut self, assignment: &Assignment) {
         if std::mem::replace(&mut self.released, true) {
             return;
@@ -131,13 +132,13 @@ impl PodActor {
             {
                 tracing::warn!(
                     error = %in_one_line(&error),
-                    "cannot take back the sandbox of a pod that has ended; tried again when it is deleted"
+                    "cannot remove the sandbox of a finished pod; will retry when the pod is deleted"
                 );
             }
             if evicted {
                 let remove = move || {
                     agent.remove_content(&of);
-                    // There may have been no room for it before. One whose object is gone by now is just being cleared away.
+                    // The disk may have been too full for the status before. Skip a pod that is already being removed.
                     if !was_removed(&agent, of.uid()) {
                         agent.layout.write_status(of.uid(), &status);
                     }
@@ -147,9 +148,9 @@ impl PodActor {
         });
     }
 
-    /// Nothing of a deleted pod runs any more: tells the control plane, for as long as it takes. While others hold on to its object, people
-    /// can read its logs.
-    pub(super) fn tell_end(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
+    /// Reports to the control plane that a deleted pod has terminated, and retries until that succeeds. The logs stay
+    /// readable while finalizers keep the object.
+    pub(super) fn report_termination(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         if std::mem::replace(&mut self.told, true) {
             return;
         }
@@ -160,12 +161,13 @@ impl PodActor {
             let (namespace, name, uid) = (assignment.namespace(), assignment.name(), assignment.uid());
             let (mut retry, mut stays) = (Retry::default(), stays_for(&assignment.pod));
             while !was_removed(&agent, uid) {
-                // The exit codes first: who watches the pod should see them.
+                // Report the status first, so that watchers see the exit codes.
                 let told = match agent.control.report(vec![last.clone()]).await {
                     Ok(_) => {
                         tokio::time::sleep(std::mem::take(&mut stays)).await;
                         if let Some(base) = &base {
-                            // As with a kubelet: who waits for the object to go may use its volumes on another node.
+                            // As with a kubelet, wait for the drivers: once the object is gone, its volumes may be used
+                            // on another node.
                             base.taken_back().await;
                         }
                         agent.control.pod_terminated(namespace, name, uid).await
@@ -173,29 +175,32 @@ impl PodActor {
                     Err(error) => Err(error),
                 };
                 let Err(error) = told else { break };
-                tracing::debug!(error = %in_one_line(&error), %namespace, %name, "the end of a pod could not be told");
+                tracing::debug!(error = %in_one_line(&error), %namespace, %name, "cannot report the termination of a pod");
                 tokio::time::sleep(retry.next()).await;
             }
-            tokio::time::sleep(GONE_TOLD).await;
+            tokio::time::sleep(REMOVAL_WAIT).await;
             if !was_removed(&agent, uid) {
-                // Either somebody holds on to it, and an older report may have come after the last one, or the answer is that it is gone.
+                // If a finalizer keeps the object, an older report may have overwritten the last one. Otherwise the
+                // reply confirms that it is gone.
                 agent.board.put(last);
             }
         });
     }
 
-    /// What the next launch of a fenced pod goes on from: all of its containers begin anew, and it is known how often they had and how they ended.
-    /// One that was over stays so: that may be on its way to the control plane, and another takes its place then.
+    /// The status from which a fenced pod's next launch continues: all containers restart, keeping their restart counts
+    /// and last exits. A pod that had finished stays finished, because that may already have been reported and the pod
+    /// replaced.
     fn status_to_go_on_from(&self, assignment: &Assignment) -> PodStatus {
         let told = self.status.as_ref().and_then(|status| status.phase.as_deref());
         if !self.done && !told.is_some_and(has_ended) {
             let first = first_reason(&assignment.pod);
-            self.slots().for_each(|slot| slot.run.lock().begin_anew(first));
+            self.slots().for_each(|slot| slot.run.lock().reset(first));
         }
         self.current_status(assignment)
     }
 
-    /// The pod is none of this node's any more, or was fenced, and nothing of it runs. Clears the disk, except of a fenced pod: that still exists.
+    /// Cleans up after a stopped pod that is no longer assigned here or was fenced. The files of a fenced pod are kept,
+    /// because it still exists.
     pub(super) fn finish(&mut self, assignment: Assignment, ctx: &mut Ctx<Self>) {
         self.finishing = true;
         self.agent.board.forget(&self.uid);
@@ -206,43 +211,44 @@ impl PodActor {
         let (uid, base, runtime) = (self.uid.clone(), self.base.clone(), self.runtime.clone());
         let kept = assignment.is_fenced().then(|| self.status_to_go_on_from(&assignment));
         if let Some(status) = &kept {
-            // It must be in no Service from the moment that the control plane hears of this node again.
+            // The pod must be out of all Services as soon as the control plane hears from this node again.
             self.agent.board.put(self.report_of(&assignment, status.clone()));
         }
         let is_kept = kept.is_some();
         let clear = async move {
-            // Its address may be given away only when its sandbox is gone.
+            // The address may be reassigned only after the sandbox is gone.
             if let (Some(base), Some(runtime)) = (base, runtime) {
                 let mut retry = Retry::default();
                 while let Err(error) = base.release(&*runtime).await {
-                    tracing::warn!(error = %in_one_line(&error), "cannot take back what a pod's containers shared");
+                    tracing::warn!(error = %in_one_line(&error), "cannot remove the sandbox of a pod");
                     tokio::time::sleep(retry.next()).await;
                 }
             }
             let remove = move || match &kept {
                 Some(status) => {
-                    // First, for an agent that dies meanwhile. The sync actor removes the status of any other pod.
+                    // Save the status first, in case the agent crashes. The `sync` actor removes the status of other
+                    // pods.
                     agent.layout.write_status(assignment.uid(), status);
                     agent.layout.remove_containers(assignment.uid());
                 }
                 None => agent.remove_content(&assignment),
             };
             let _ = tokio::task::spawn_blocking(remove).await;
-            // A sync actor that is just being restarted finds the assignment and starts a Pod actor that ends as this one.
+            // If `sync` is restarting, it finds the assignment and starts a Pod actor that repeats this cleanup.
             let _ = sync.ask(Finished { uid, is_kept }).await;
         };
         ctx.pipe(clear, |_, (), ctx| ctx.stop(Exit::Normal));
     }
 }
 
-/// How far the preStop hook of a sidecar is.
+/// The progress of a sidecar's preStop hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hook {
     Running,
     Done,
 }
 
-/// Sets a deadline, never a later one than before. `always`: says so also where nothing changes.
+/// Sets a deadline, but never a later one. With `always`, notifies receivers even if nothing changed.
 fn bring_forward(stop: &watch::Sender<Option<Instant>>, deadline: Instant, always: bool) {
     stop.send_if_modified(|stop| match stop {
         Some(before) if *before <= deadline => always,
@@ -272,7 +278,7 @@ async fn passed(mut stop: watch::Receiver<Option<Instant>>) {
     }
 }
 
-/// The control plane has said that the pod is none of ours.
+/// Whether the control plane has unassigned the pod from this node.
 fn was_removed(agent: &Agent, uid: &str) -> bool {
     agent.assignments.find(uid).is_none_or(|known| known.stop.is_some_and(|stop| stop.removed))
 }
@@ -291,9 +297,9 @@ mod tests {
             stays_for(&serde_json::from_value(pod).unwrap())
         };
         for (own, given) in [(None, 60), (Some(0), 60), (Some(0), 1), (Some(5), i64::MAX)] {
-            assert_eq!(stays(own, given), LOOKED_AT, "{own:?} {given}");
+            assert_eq!(stays(own, given), LINGER, "{own:?} {given}");
         }
-        // As it says itself, or less: its successor may wait for its name.
+        // With the pod's own grace period or less, a replacement may be waiting for the name.
         for (own, given) in [(None, 30), (None, 0), (Some(0), 0), (Some(5), 5), (Some(i64::MAX), i64::MAX)] {
             assert_eq!(stays(own, given), Duration::ZERO, "{own:?} {given}");
         }

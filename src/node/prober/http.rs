@@ -1,6 +1,7 @@
-//! One HTTP request to a container, as a kubelet's probes and hooks make it: what is sent, and which redirects are followed.
+//! The HTTP request of a probe or hook: which headers are sent, and which redirects are followed.
 //!
-//! The rules are those of `pkg/probe/http` and of Go's client beneath it. What an answer means is decided in the module above.
+//! The rules are those of the kubelet's `pkg/probe/http` and of Go's HTTP client. The parent module interprets the
+//! response.
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,23 +17,23 @@ use super::{Dialer, in_url, said};
 use phalanx_network::any_certificate;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Go's `http.Client` goes no further.
+/// The redirect limit of Go's `http.Client`.
 const REDIRECTS_MAX: usize = 10;
-/// At most this much of an answer is read.
+/// The maximum number of body bytes to read.
 const BODY_BYTES_MAX: usize = 10 * 1024;
-/// Headers that Go's client writes itself, whatever is asked for.
+/// Headers that Go's client always sets itself.
 const OWN_HEADERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "trailer"];
 
-/// Something to be asked over HTTP.
+/// The target of an HTTP probe or hook.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub tls: bool,
     pub host: String,
     pub port: u16,
-    /// As [`request_target`] has it.
+    /// In the form that [`request_target`] returns.
     pub path: String,
     pub headers: Vec<(String, String)>,
-    /// A hook is called without TLS where the server speaks none, a probe is not.
+    /// A hook falls back to plain HTTP if the server does not speak TLS. A probe does not.
     pub is_hook: bool,
 }
 
@@ -43,8 +44,8 @@ pub(super) struct Answer {
 }
 
 impl Target {
-    /// Asks, also where redirects on the same host lead; one that leads elsewhere is an answer. `answered` is set once that came, though it may
-    /// break off.
+    /// Sends the request and follows redirects to the same host. A redirect to another host is returned as the
+    /// response. `answered` is set once the final response begins, even if its body is then truncated.
     pub async fn get(mut self, dialer: &Dialer<'_>, answered: &AtomicBool) -> Result<Answer, String> {
         for _ in 0..REDIRECTS_MAX {
             let failed = |error| format!("Get {:?}: {error}", self.url());
@@ -65,7 +66,7 @@ impl Target {
         format!("{}:{}", in_url(&self.host), self.port)
     }
 
-    /// Where a redirect leads, if that is the same host.
+    /// The target of a redirect, if it is on the same host.
     fn redirected(&self, location: &str) -> Option<Self> {
         let from = Url::parse(&self.url()).ok()?;
         let to = from.join(location).ok().filter(|to| to.host() == from.host())?;
@@ -74,7 +75,7 @@ impl Target {
         let mut next = self.clone();
         (next.tls, next.port, next.path) = (tls, port, to[Position::BeforePath..Position::AfterQuery].to_owned());
         if Url::parse(location).is_ok() {
-            // It names its host itself.
+            // The redirect URL names its own host.
             next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
         }
         Some(next)
@@ -153,7 +154,7 @@ impl Target {
             }
         }
         for (name, value) in &self.headers {
-            // Whoever sets one of these to nothing wants it left out.
+            // An empty value for one of these headers omits the header.
             let unwanted =
                 value.is_empty() && ["accept", "user-agent"].iter().any(|own| name.eq_ignore_ascii_case(own));
             if !unwanted && !OWN_HEADERS.iter().any(|own| name.eq_ignore_ascii_case(own)) {
@@ -175,12 +176,12 @@ fn speaks_no_tls(error: &io::Error) -> bool {
     matches!(cause, Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
 
-/// A value of any letters, not of ASCII's alone.
+/// A header value that may contain non-ASCII characters.
 fn text(value: &str) -> Result<HeaderValue, String> {
     HeaderValue::from_bytes(value.as_bytes()).map_err(said)
 }
 
-/// The connection drives the exchange; its own end comes first only when it broke.
+/// Awaits an exchange while driving its connection. The connection finishes first only if it fails.
 async fn driven<T>(
     connection: impl Future<Output = hyper::Result<()>>,
     exchange: impl Future<Output = Result<T, String>>,
@@ -191,8 +192,8 @@ async fn driven<T>(
     }
 }
 
-/// The path and query of a request, from what people write as `path`: without a host or a fragment, and with every character escaped that a
-/// request cannot have. What has a broken escape is a path as it stands, with all its letters (Go's `url.Parse`).
+/// Converts a probe's `path` to a request's path and query: removes any host and fragment, and escapes characters that
+/// are not allowed. As with Go's `url.Parse`, a value with an invalid escape is taken literally as a path.
 pub(super) fn request_target(given: &str) -> String {
     let bytes = given.as_bytes();
     let is_escape =

@@ -150,7 +150,7 @@ async fn an_http_probe_judges_by_the_status_and_sends_its_headers() {
     assert!(requests[0].starts_with("get /sub/x http/1.1\r\n"), "{}", requests[0]);
     assert!(requests[3].starts_with("get /sub/up?a=b http/1.1\r\nhost: me\r\n"), "{}", requests[3]);
     assert!(requests[0].contains("host: me\r\n") && requests[0].contains("x-a: b\r\n"), "{}", requests[0]);
-    // A port that is held and not listened on: one that was merely closed may be somebody else's by now.
+    // Bind a port without listening. A closed port could be reused by another process.
     let held = tokio::net::TcpSocket::new_v4().unwrap();
     held.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let nobody = ProbeAction::Tcp { host: "127.0.0.1".into(), port: held.local_addr().unwrap().port() };
@@ -158,7 +158,7 @@ async fn an_http_probe_judges_by_the_status_and_sends_its_headers() {
     assert!(matches!(&refused, Found::Failure(why) if why.contains("connection refused")), "{refused:?}");
 }
 
-/// Of X.509's first version, and expired. Made by `openssl x509 -req -signkey` for this test alone.
+/// An expired X.509 v1 certificate, created for this test with `openssl x509 -req -signkey`.
 const OLD_CERTIFICATE: &str = "MIIBAzCBqgIBATAKBggqhkjOPQQDAjAOMQwwCgYDVQQDDANvbGQwHhcNMjYxMjIwMDcyODI1WhcNMjYxMjIxMDcyODI1WjAO\
     MQwwCgYDVQQDDANvbGQwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNCAAQ07KxI7+qEvWd8Wry/lWoqpdMmsnDOZoIDkcS6JYFnPjmytMjS79/K+59eVQEK\
     OVzIEOcRktMfuNGKt2nPORbdMAoGCCqGSM49BAMCA0gAMEUCIEp8axct91TBoY+daa3ujdUmEJbwjEaAmMQFf3r97GaIAiEAnIQxxHkL4ti6AwCwjgJh\

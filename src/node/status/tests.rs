@@ -52,7 +52,7 @@ fn view(word: &str) -> ContainerView {
     }
 }
 
-/// As containers without a policy of their own are in such a pod.
+/// The views of containers that inherit the pod's restart policy.
 fn views(policy: &str, words: &[&str]) -> Vec<ContainerView> {
     let policy = RestartPolicy::named(Some(policy)).unwrap();
     let again = |view: ContainerView| {
@@ -334,20 +334,20 @@ fn a_post_start_hook_holds_back_the_containers_behind_it() {
 }
 
 #[test]
-fn containers_that_begin_anew_wait_for_their_init_containers() {
-    let anew = ContainerView { last: Some(ended(137)), again: true, ..view("new") };
-    let sidecar = ContainerView { sidecar: true, ..anew.clone() };
+fn containers_that_restart_wait_for_their_init_containers() {
+    let restarted = ContainerView { last: Some(ended(137)), again: true, ..view("new") };
+    let sidecar = ContainerView { sidecar: true, ..restarted.clone() };
     assert_eq!(
-        plan(&[anew.clone(), sidecar.clone()], std::slice::from_ref(&anew), &[]),
+        plan(&[restarted.clone(), sidecar.clone()], std::slice::from_ref(&restarted), &[]),
         Plan { init: vec![0], containers: vec![] }
     );
-    let plan = plan(&[view("ok"), sidecar], std::slice::from_ref(&anew), &[]);
+    let plan = plan(&[view("ok"), sidecar], std::slice::from_ref(&restarted), &[]);
     assert_eq!(plan, Plan { init: vec![1], containers: vec![] }, "the sidecar's start before is past");
     let phase = |views: &[ContainerView]| {
         let pod = pod("Never", 0, views.len());
         status_with(&pod, views).phase.unwrap()
     };
-    assert_eq!(phase(std::slice::from_ref(&anew)), "Pending");
+    assert_eq!(phase(std::slice::from_ref(&restarted)), "Pending");
     let held = ContainerView { again: true, ..view("bad") };
     assert_eq!(phase(&[held]), "Running", "it has not failed");
 }

@@ -8,7 +8,7 @@ use crate::AgentConfig;
 use crate::volumes::tests::Objects;
 
 #[tokio::test]
-async fn who_was_to_launch_a_pod_leaves_it_alone_once_it_is_assigned_anew() {
+async fn a_pending_launch_is_dropped_once_the_pod_is_assigned_again() {
     let dir = tempfile::tempdir().unwrap();
     let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
     let agent = Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap();
@@ -17,10 +17,10 @@ async fn who_was_to_launch_a_pod_leaves_it_alone_once_it_is_assigned_anew() {
     let pod = json!({"metadata": {"name": "db", "namespace": "default", "uid": "u1"}, "spec": {"containers": []}});
     let fenced = json!({"pod": pod, "ip": null, "accepted_at": "2026-01-01T00:00:00Z", "stop": null});
     let fenced: Assignment = serde_json::from_value(fenced).unwrap();
-    // Under the same uid. It waits until a session has said that it is this node's still.
-    let anew = Assignment { accepted_at: Timestamp::now(), ..fenced.clone() };
-    agent.assignments.put(anew.clone());
-    for (assignment, runs) in [(fenced, false), (anew, true)] {
+    // The same UID. The pod waits until a session confirms that it is still assigned here.
+    let restarted = Assignment { accepted_at: Timestamp::now(), ..fenced.clone() };
+    agent.assignments.put(restarted.clone());
+    for (assignment, runs) in [(fenced, false), (restarted, true)] {
         launch(agent.clone(), system.clone(), "pods".to_owned(), assignment).await;
         assert_eq!(system.whereis("pods/default_db").is_some(), runs);
     }
@@ -37,7 +37,7 @@ async fn a_node_asks_what_it_is_to_run_as_soon_as_its_lease_is_back() {
         let system = System::builder("n1").local().build().unwrap();
         let sync = ChildSpec::actor("sync", move || SyncActor::new(agent.clone()));
         system.start(SupervisorSpec::new("agent", Strategy::OneForOne).child(sync)).await.unwrap();
-        // By then it rests for as long as it ever does.
+        // By then the backoff has reached its maximum.
         registered.wait_for(|count| *count > 10).await.unwrap();
         let back = tokio::time::Instant::now();
         system.named::<SyncActor>("agent/sync").ask(Unfence).await.unwrap();

@@ -1,13 +1,13 @@
-//! Writes the files of a volume so that whoever reads them sees all of the old ones or all of the new ones.
+//! Updates the files of a volume atomically: a reader sees either all old files or all new ones.
 //!
 //! ```text
-//! conf ──> ..data/conf           what containers open; made once
+//! conf ──> ..data/conf           what containers open; created once
 //! ..data ──> ..2026_12_17_…      changed by one rename
 //! ..2026_12_17_…/conf            written before that, never after
 //! ```
-//! The layout is the kubelet's, which programs that watch `..data` know. Nothing is synced: a volume whose files a power cut
-//! has taken is written again before its pod starts. Must have a volume to itself: containers only read it, and nobody else puts anything there
-//! but empty directories, for containers that mount a `subPath` which the volume does not have (yet).
+//! The layout is the kubelet's, which programs that watch `..data` rely on. Nothing is fsynced: after a power failure
+//! the volume is rewritten before its pod starts. This module must be the volume's only writer. The one exception is an
+//! empty directory for a `subPath` mount that the volume does not contain yet.
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -18,9 +18,9 @@ use super::tree;
 
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_tmp";
-/// Of a volume's directories.
+/// The mode of a volume's directories.
 pub const DIRECTORY_MODE: u32 = 0o755;
-/// What a volume's group may do with its directories; new files get the group, too.
+/// The directory permissions for the `fsGroup`, including setgid.
 const GROUP_DIRECTORY_MODE: u32 = 0o2550;
 const GROUP_FILE_MODE: u32 = 0o440;
 
@@ -34,11 +34,12 @@ pub struct File {
     pub uid: Option<u32>,
 }
 
-/// Files by their path in the volume: relative, names alone, none that begins with `..`, none below another.
+/// Files by their path in the volume. Paths are relative and normalized, do not begin with `..`, and are not nested in
+/// one another.
 pub type Files = BTreeMap<String, File>;
 
-/// Makes `volume`, an existing directory, hold these files and no others. `group` is the pod's `fsGroup`, which may then read
-/// them. False: they were there already, and nothing was touched.
+/// Replaces the content of the existing directory `volume` with these files. `group` is the pod's `fsGroup`, which gets
+/// read access. Returns `false` if the content was already up to date.
 pub fn write(volume: &Path, files: &Files, group: Option<u32>) -> io::Result<bool> {
     let tops: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).collect();
     let current = fs::read_link(volume.join(DATA)).ok();
@@ -92,7 +93,7 @@ pub fn write(volume: &Path, files: &Files, group: Option<u32>) -> io::Result<boo
     Ok(true)
 }
 
-/// Whether a volume has files that were written as a whole.
+/// Whether a volume has been written completely at least once.
 pub fn is_written(volume: &Path) -> bool {
     volume.join(DATA).is_dir()
 }
@@ -109,7 +110,7 @@ fn entries(directory: &Path) -> io::Result<Vec<String>> {
     fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Whether a name is an empty directory that was made for a container.
+/// Whether `name` is an empty directory that was created for a `subPath` mount.
 fn is_place(volume: &Path, name: &str) -> bool {
     let path = volume.join(name);
     !name.starts_with("..")
@@ -117,7 +118,7 @@ fn is_place(volume: &Path, name: &str) -> bool {
         && count(&path).is_ok_and(|of| of == 0)
 }
 
-/// Whether the volume shows these names, and nothing is left of an interrupted change.
+/// Whether the volume has exactly these top-level links and no leftovers of an interrupted update.
 fn shows(volume: &Path, current: &Path, tops: &BTreeSet<&str>) -> io::Result<bool> {
     let mut found = entries(volume)?;
     found.retain(|name| tops.contains(name.as_str()) || !is_place(volume, name));
@@ -196,7 +197,7 @@ mod tests {
         let before = fs::read_link(at.join(DATA)).unwrap();
         assert!(!write(at, &wanted, None).unwrap());
         assert_eq!(fs::read_link(at.join(DATA)).unwrap(), before);
-        // An agent died before it had made the links, and while it wrote the next version.
+        // An agent crashed before creating the links, and again while writing the next version.
         fs::remove_file(at.join("a")).unwrap();
         fs::create_dir(at.join("..2020_01_01_00_00_00.half")).unwrap();
         symlink("..2020_01_01_00_00_00.half", at.join(DATA_NEXT)).unwrap();
@@ -255,7 +256,7 @@ mod tests {
                 let mut whole = 0;
                 loop {
                     let last = over.load(Ordering::Relaxed);
-                    // By name there is always a whole file; that the one before it was removed may be noticed while it opens.
+                    // A successful read always returns a whole file. Opening can fail while the old version is removed.
                     if let Ok(one) = fs::read(dir.path().join("one")) {
                         assert!(one.len() == 20_000 && one.iter().all(|letter| *letter == one[0]));
                     }

@@ -1,6 +1,6 @@
-//! Volumes that are block devices (`volumeMode: Block`): where this machine has them itself, and who may use a volume as what it is.
+//! Raw block volumes (`volumeMode: Block`): finds local devices, and checks that containers use a volume in its mode.
 //!
-//! Words are a kubelet's. Must never open a device. Called by its siblings and for the summary of the node.
+//! The messages are the kubelet's. Must never open a device. Called by sibling modules and by `summary`.
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -9,10 +9,10 @@ use nix::sys::stat::{major, minor};
 
 use super::{Cause, host_path, is_root};
 
-/// The kernel counts in these, whatever the device itself does.
+/// The unit in which the kernel reports sizes, regardless of the device's sector size.
 const SECTOR_BYTES: u64 = 512;
 
-/// Why these containers cannot have a volume as they say, as files or as a device; `None`: they can.
+/// Returns an error message if a container mounts a block volume or uses a file system volume as a device.
 pub(super) fn misused<'a>(
     mut containers: impl Iterator<Item = &'a Container>,
     volume: &str,
@@ -26,23 +26,24 @@ pub(super) fn misused<'a>(
     containers.any(misuses).then(|| format!("volume {volume} has volumeMode {mode}, but is specified in {field}"))
 }
 
-/// Where a volume is that no driver has to bring.
+/// The host path of a volume that needs no driver.
 pub(super) fn path(spec: &PersistentVolumeSpec) -> Option<&Path> {
     let local = spec.local.as_ref().map(|of| &of.path);
     local.or(spec.host_path.as_ref().map(|of| &of.path)).map(Path::new)
 }
 
-/// The same, once it is known to be a device. Links are left to whoever makes a container: they may lead to another one by then.
+/// Like [`path`], and checks that it is a block device. Symlinks are resolved when the container is created, because
+/// their target may change until then.
 pub(super) fn find(spec: &PersistentVolumeSpec) -> Result<PathBuf, Cause> {
     if !is_root() {
-        return Err(Cause::Mount("only a node that runs as root gives block devices to containers".to_owned()));
+        return Err(Cause::Mount("block volumes require a node that runs as root".to_owned()));
     }
     let path = path(spec).ok_or(Cause::Unsupported("of its PersistentVolume, as a block device"))?;
     host_path::check(path, "BlockDevice")?;
     Ok(path.to_owned())
 }
 
-/// How many bytes a block device holds. `None`: there is no device at this path; 0 where the kernel does not know it.
+/// The size of a block device: `None` if `path` is not one, 0 if the kernel does not know the size.
 pub fn capacity_bytes(path: &Path) -> Option<u64> {
     let about = path.metadata().ok().filter(|about| about.file_type().is_block_device())?;
     let file = format!("/sys/dev/block/{}:{}/size", major(about.rdev()), minor(about.rdev()));

@@ -1,6 +1,6 @@
-//! `hostPath`: looks whether the machine has what the pod says, and makes it where the type says so.
+//! Checks a `hostPath` volume against its type, and creates the path if the type requires that.
 //!
-//! The words of the errors are the kubelet's. Must never change what is there already.
+//! The error messages are the kubelet's. Must never change an existing path.
 use std::fs::{File, FileType, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
@@ -12,11 +12,12 @@ use nix::sys::stat::{Mode, mkdirat};
 use super::{Cause, csi};
 use crate::devices::{DEVICE_PLUGINS, PLUGINS};
 
-/// kubelet's, for what it makes.
+/// The kubelet's modes for created directories and files.
 const DIRECTORY_MODE: u32 = 0o755;
 const FILE_MODE: u32 = 0o644;
 
-/// What a kubelet makes on each machine, so that manifests of plugins and drivers take it for granted. Here the first pod that mounts it has it made.
+/// Directories that a kubelet creates on every machine, so that plugin manifests assume they exist. Here they are
+/// created when a pod first mounts them.
 const KUBELETS: [&str; 5] =
     [csi::KUBELET, "/var/lib/kubelet/plugins", "/var/lib/kubelet/pods", DEVICE_PLUGINS, PLUGINS];
 
@@ -28,12 +29,13 @@ fn type_of<'a>(path: &Path, type_: &'a str) -> &'a str {
     }
 }
 
-/// Makes a directory, and what is missing above it.
+/// Creates a directory and its missing parents.
 fn make_directory(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|directory| !directory.is_dir()).collect();
     for directory in missing.into_iter().rev() {
         let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { continue };
-        // Held open: who may write on the way there could else have another directory's mode changed.
+        // Hold the parent open. Otherwise a user with write access to the path could redirect the mode change to
+        // another directory.
         let parent = open(parent, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
         match mkdirat(&parent, name, Mode::from_bits_truncate(DIRECTORY_MODE)) {
             Ok(()) => {
@@ -41,7 +43,7 @@ fn make_directory(path: &Path) -> io::Result<()> {
                 let made = openat(&parent, name, flags, Mode::empty()).map_err(io::Error::from);
                 let _ = made.and_then(|made| complete_mode(&File::from(made), DIRECTORY_MODE));
             }
-            // Another pod of this node wants the same one.
+            // Another pod created it concurrently.
             Err(_) if directory.is_dir() => {}
             Err(error) => return Err(error.into()),
         }
@@ -49,16 +51,16 @@ fn make_directory(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives what was just made the part of `mode` that the agent's umask took, which is for its own files. Some file systems have modes of their own and
-/// refuse: there it stays as it is.
+/// Restores the bits of `mode` that the agent's umask removed from a new file. File systems with fixed modes reject
+/// this, which is ignored.
 fn complete_mode(made: &File, mode: u32) -> io::Result<()> {
     let mut permissions = made.metadata()?.permissions();
     permissions.set_mode(permissions.mode() | mode);
     made.set_permissions(permissions)
 }
 
-/// Checks `path` against the `type` of a `hostPath` volume, and makes it if the type is `DirectoryOrCreate`, `FileOrCreate`, or
-/// empty (then a directory, as container runtimes do).
+/// Checks `path` against the `type` of a `hostPath` volume. Creates it if the type is `DirectoryOrCreate`,
+/// `FileOrCreate`, or empty (as a directory, like container runtimes do).
 pub fn check(path: &Path, type_: &str) -> Result<(), Cause> {
     let type_ = type_of(path, type_);
     let (name, is): (_, fn(&FileType) -> bool) = match type_ {
@@ -84,7 +86,7 @@ pub fn check(path: &Path, type_: &str) -> Result<(), Cause> {
                         let _ = complete_mode(&made, FILE_MODE);
                         Ok(())
                     }
-                    // Another pod of this node wants the same file.
+                    // Another pod created it concurrently.
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
                     Err(error) => Err(error),
                 },
@@ -159,7 +161,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (folder, file) = (dir.path().join("a/b"), dir.path().join("a/b/file"));
         let make = || {
-            // Of this thread alone: other tests make files, too.
+            // Change the umask of this thread only, because other tests create files too.
             unshare(CloneFlags::CLONE_FS).unwrap();
             umask(Mode::from_bits_truncate(0o077));
             check(&folder, "DirectoryOrCreate").unwrap();

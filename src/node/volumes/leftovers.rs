@@ -1,9 +1,10 @@
-//! What is left mounted on the machine when an agent was killed: volumes of drivers, and what privileged containers have mounted in volumes that they
-//! share with the machine (`mountPropagation: Bidirectional`).
+//! Unmounts what a killed agent left on the host: CSI volumes, and mounts that privileged containers made in volumes
+//! with `mountPropagation: Bidirectional`.
 //!
-//! An agent that stops in order has drivers take back theirs. For one that was killed nobody does, and who then removed its directory would remove what
-//! is in these volumes. So they are taken off, as the end of the machine would do it; a later agent has drivers undo the rest. Must never take off what
-//! somebody has mounted for the agent, such as a disk for all volumes.
+//! An agent that stops cleanly has drivers unmount their volumes. After a kill they stay mounted, and removing the
+//! agent's directory would delete their data. They are therefore detached, as a reboot would do; a later agent has the
+//! drivers undo the rest. Must never unmount what an administrator mounted for the agent, such as a disk for all
+//! volumes.
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -13,16 +14,16 @@ use super::csi;
 use crate::Layout;
 use phalanx_runtime::proc;
 
-/// Takes it off, when nothing of the agent runs any more. Blocks.
+/// Unmounts the leftovers of an agent whose processes have all ended. Blocks.
 ///
 /// # Errors
-/// The kernel refuses something. All else is done.
+/// The first unmount that failed. The others are still attempted.
 pub fn unmount(agent: &Path) -> Result<(), String> {
     let mounted: Vec<PathBuf> = proc::mounts().map(|mount| mount.mount_point).collect();
     take_off(agent, Path::new(csi::KUBELET), &mounted)
 }
 
-/// `mounted`: all that is. What lies on top of something else comes later.
+/// `mounted` lists all mount points, each after those that it is stacked on.
 fn take_off(agent: &Path, kubelet: &Path, mounted: &[PathBuf]) -> Result<(), String> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let volumes = real(&Layout::new(agent.to_owned()).volumes());
@@ -34,9 +35,9 @@ fn take_off(agent: &Path, kubelet: &Path, mounted: &[PathBuf]) -> Result<(), Str
     };
     let mut done = Ok(());
     for place in mounted.iter().rev().filter(|place| is_left(place)) {
-        // Whoever still has a file open there keeps it.
+        // A lazy unmount: open files stay usable.
         match umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-            // It went with another one.
+            // It was unmounted together with another one.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
             Err(errno) => done = done.and(Err(format!("cannot unmount {}: {}", place.display(), errno.desc()))),
         }
@@ -54,7 +55,7 @@ mod tests {
 
     use super::*;
 
-    /// What is mounted below a directory for the calling thread.
+    /// The mount points below a directory, as the calling thread sees them.
     fn mounted(root: &Path) -> Vec<PathBuf> {
         let mounts = std::fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
         let places = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
@@ -84,7 +85,7 @@ mod tests {
                 std::fs::create_dir_all(place).unwrap();
                 mount(Some("tmpfs"), place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
             };
-            // Somebody's disk for all volumes, and one to which a container has made a link.
+            // An administrator's disk for all volumes, and one to which a container has created a symlink.
             put(&volumes);
             put(&elsewhere);
             let shared = volumes.join("u1/shared");

@@ -1,9 +1,9 @@
-//! Where the files lie that must not lie on a disk: Secrets, tokens of service accounts, and until when the node holds its lease.
+//! The directory for files that must not be on disk: Secrets, service account tokens, and the node's lease deadline.
 //!
-//! An agent whose own directory is in memory keeps them there. Any other has a directory of its own on a tmpfs of the machine
-//! (`/run`, else `/dev/shm`), named after the agent's: the next agent finds it again, and containers go on reading it
-//! meanwhile. Where the machine has no tmpfs that this user may write, they lie in the agent's directory, which is said aloud
-//! once. Such a directory ends with its agent's: [`forget`] is what a power cut does, [`collect`] finds what was orphaned.
+//! If the agent's own directory is in memory, they are stored there. Otherwise the agent uses a directory on a tmpfs
+//! (`/run`, else `/dev/shm`) whose name is derived from its own, so that the next agent finds it and containers can
+//! keep reading it. Without a writable tmpfs, they are stored in the agent's directory and a warning is logged once.
+//! [`forget`] removes the directory, as a power failure would, and [`collect`] removes orphaned ones.
 use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
@@ -13,10 +13,10 @@ use super::tree;
 
 const BASES: [&str; 2] = ["/run", "/dev/shm"];
 const PREFIX: &str = "phalanx-";
-/// A link in the directory to whose it is.
+/// A symlink in the directory that points to its agent's directory.
 const OWNER: &str = ".owner";
 
-/// The directory for an agent's directory, whether it exists or not.
+/// The in-memory directory of an agent, whether or not it exists.
 pub fn directory(agent: &Path) -> PathBuf {
     let own = agent.join("secrets");
     if is_memory(agent) {
@@ -50,7 +50,7 @@ fn is_memory(_: &Path) -> bool {
     false
 }
 
-/// The directory, made, if it is in memory.
+/// Creates and returns the directory, or returns `None` if it would be on disk.
 pub fn in_memory(agent: &Path) -> io::Result<Option<PathBuf>> {
     let directory = directory(agent);
     match directory.parent().is_some_and(is_memory) {
@@ -59,12 +59,12 @@ pub fn in_memory(agent: &Path) -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// Makes the directory. One that somebody else has made there is refused.
+/// Creates the directory. Fails if it exists and belongs to another user.
 pub fn make(directory: &Path, agent: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(directory) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         Ok(()) if !directory.parent().is_some_and(is_memory) => {
-            tracing::warn!(dir = %directory.display(), "no tmpfs of this machine can be written: secrets lie on disk");
+            tracing::warn!(dir = %directory.display(), "no writable tmpfs on this machine; secrets are stored on disk");
         }
         made => made?,
     }
@@ -86,7 +86,7 @@ fn is_ours(found: &Metadata) -> bool {
     found.uid() == nix::unistd::geteuid().as_raw()
 }
 
-/// Removes what the agent of this directory has in memory: nothing of the node runs any more.
+/// Removes an agent's in-memory files, after all of the node's containers have stopped.
 pub fn forget(agent: &Path) {
     let Some(directory) = elsewhere(agent) else { return };
     let known = std::fs::symlink_metadata(&directory).is_ok_and(|found| found.is_dir() && is_ours(&found));
@@ -95,7 +95,7 @@ pub fn forget(agent: &Path) {
     }
 }
 
-/// Removes what agents left in memory whose own directory is gone.
+/// Removes the in-memory directories of agents whose own directory no longer exists.
 pub fn collect() {
     for entry in bases().filter_map(|base| std::fs::read_dir(base).ok()).flatten().flatten() {
         let named = entry.file_name().to_string_lossy().starts_with(PREFIX);
@@ -106,7 +106,7 @@ pub fn collect() {
         };
         if named && ours && orphaned() {
             let removed = tree::remove(&entry.path());
-            tracing::info!(dir = %entry.path().display(), ?removed, "removed secrets of an agent that is no more");
+            tracing::info!(dir = %entry.path().display(), ?removed, "removed secrets of an agent that no longer exists");
         }
     }
 }

@@ -1,17 +1,21 @@
-//! The volumes of pods: directories and files of this machine that containers mount.
+//! Pod volumes: the directories and files on this machine that containers mount.
 //!
 //! ```text
 //! <agent>/volumes/<uid>/<volume>/            emptyDir; configMap, projected and downwardAPI without secrets
 //!                      /.etc/                hosts, hostname and resolv.conf of the pod
 //! <memory>/<uid>/<volume>/                   secret, and projected with secrets or tokens: never on a disk, see `memory`
 //!                /.tokens.json               tokens of service accounts that were issued to the pod
-//!                /.containers/<container>/   command line and environment of a container that has Secrets there, and what those are
+//!                /.containers/<container>/   command line and environment of a container that uses Secrets, and those Secrets
 //! ```
-//! `prepare` before a pod's sandbox is made, `mounts` for each start of a container, `refresh` while the pod runs, `remove` when
-//! nothing of it runs any more. Nothing is mounted here: an `emptyDir` in memory, or an NFS volume, is an empty directory to this
-//! process, and what is mounted on it is seen in the sandbox alone, and ends with it; so are `subPath`s looked up, see [`runtime::Mount`](Mount). Must never
-//! follow a link that a container made, nor keep a pod from running on because the control plane is silent. Volumes of drivers are mounted on the
-//! machine, by these: see [`csi`].
+//! Call `prepare` before a pod's sandbox is created, `mounts` for each container start, `refresh` while the pod runs,
+//! and `remove` after it has stopped.
+//!
+//! This module mounts nothing. A memory-backed `emptyDir` or an NFS volume is an empty directory to this process: the
+//! mount exists only in the sandbox and ends with it. `subPath`s are resolved there too; see [`runtime::Mount`](Mount).
+//! CSI drivers mount their volumes on the host (the `csi` module).
+//!
+//! Must never follow a symlink that a container created, or keep a pod from running because the control plane is
+//! unreachable.
 mod atomic;
 mod block;
 pub mod csi;
@@ -58,23 +62,24 @@ use phalanx_pods::volumes::{claim_of, is_block};
 use phalanx_rootless as rootless;
 use phalanx_runtime::{NfsMount, Tmpfs};
 
-/// kubelet's, for `emptyDir`: any user of any container may write.
+/// The kubelet's mode for an `emptyDir`: any user in any container may write.
 const EMPTY_DIR_MODE: u32 = 0o777;
-/// With an `fsGroup`, new files get it, too.
+/// With an `fsGroup`, new files inherit the group.
 const SET_GID: u32 = 0o2000;
-/// The pod's directory. Other users of the machine have no business below it.
+/// The mode of a pod's directory, which keeps out other users of the machine.
 const POD_MODE: u32 = 0o700;
 const ETC: &str = ".etc";
 const TOKENS: &str = ".tokens.json";
 const CONTAINERS: &str = ".containers";
-/// Pods that share a lock wait for each other's writes.
+/// The number of locks. Writes of pods that share a lock are serialized.
 const LOCKS: usize = 16;
-/// What the control plane adds to each pod, with the token of its service account, is named so.
+/// The name prefix of the service account token volume that the control plane adds to each pod.
 const AUTOMATIC: &str = "kube-api-access-";
-/// A pod whose machine was started again begins without that token when the control plane has been silent for so long: nobody is there to whom it would show it.
+/// After a reboot, a pod starts without that token once the control plane has been unreachable for this long. There is
+/// no API server to present it to anyway.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Why a volume, or the mount of one, cannot be.
+/// Why a volume or a volume mount cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     #[error("MountVolume.SetUp failed for volume {volume:?} : {cause}")]
@@ -87,7 +92,7 @@ pub enum VolumeError {
     Mount { container: String, path: String, why: String },
 }
 
-/// What is wrong with a volume.
+/// The cause of a volume's failure.
 #[derive(Debug, thiserror::Error)]
 pub enum Cause {
     /// A ConfigMap, a Secret or a field of the pod.
@@ -101,7 +106,7 @@ pub enum Cause {
     HostPathIo { path: PathBuf, source: io::Error },
     #[error("persistentvolumeclaim {0:?} is not there or not bound")]
     Claim(String),
-    /// `phalanx why` knows these words.
+    /// `phalanx why` matches this message.
     #[error(
         "the data of the claim {claim} is not on this machine: there is no {}. What would help: mount the disk that has it, or delete the claim and the pod to begin with an empty volume",
         .path.display()
@@ -109,7 +114,7 @@ pub enum Cause {
     NotHere { claim: String, path: PathBuf },
     #[error("{0}")]
     Invalid(String),
-    #[error("this node has no volumes of the kind {0}")]
+    #[error("this node does not support the volume type {0}")]
     Unsupported(&'static str),
     #[error("CSI driver {driver}: {why}")]
     Driver { driver: String, why: String },
@@ -128,7 +133,8 @@ impl Cause {
     }
 }
 
-/// Texts of files that every container of a pod has, unless it mounts something there itself. `None`: the image's own stays.
+/// The content of the files that every container of a pod gets, unless it mounts something at their path. `None` keeps
+/// the image's file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodFiles {
     /// `/etc/hosts`.
@@ -139,38 +145,38 @@ pub struct PodFiles {
     pub resolv_conf: Option<String>,
 }
 
-/// Makes and removes the volumes of an agent's pods.
+/// Creates and removes the volumes of an agent's pods.
 pub struct Volumes {
     places: Arc<Places>,
     pub(crate) drivers: Arc<csi::Drivers>,
     control: Arc<dyn ControlPlane>,
-    /// Since when the control plane has not answered.
+    /// When the control plane became unreachable.
     silent_since: Mutex<Option<Instant>>,
-    /// What new tokens of service accounts begin with, as last heard.
+    /// The last known prefix of new service account tokens, which identifies the signing key.
     beginning: Mutex<Option<String>>,
-    /// Somebody wants the files of all pods to be looked at now.
+    /// Notified to refresh the files of all pods now.
     wanted: Notify,
 }
 
-/// Directories and devices of claims, by volume: the claim's name, and where it is.
+/// For each claimed volume, by name: the claim's name and the path of its directory or device.
 pub type Claimed = BTreeMap<String, (String, PathBuf)>;
 
-/// What the files of a projection are made of.
+/// The inputs of a projected volume.
 type Inputs = (Sources, BTreeMap<TokenKey, String>);
 
-/// What had to be asked for one volume.
+/// The data that was fetched for one volume.
 enum Asked {
     Nothing,
     Projection(Projection, Result<Inputs, Cause>),
-    /// Its files come when the control plane is back: see [`SILENCE`].
+    /// The files are written once the control plane is back. See [`SILENCE`].
     Later(ControlPlaneError),
     Claim(Result<Box<PersistentVolume>, Cause>),
-    /// A driver has been asked to mount it.
+    /// The result of a CSI mount.
     Driver(Result<csi::Mounted, Cause>),
 }
 
 impl Volumes {
-    /// `agent`: the agent's directory, which exists; `disk`: the place for volumes in it.
+    /// `agent` is the agent's existing directory, and `disk` is the volume directory in it.
     pub fn new(agent: PathBuf, disk: PathBuf, control: Arc<dyn ControlPlane>) -> Self {
         let drivers = Arc::new(csi::Drivers::new(&agent, csi::KUBELET.into(), control.clone()));
         let places = Places { agent, disk, secret: OnceLock::new(), locks: Default::default() };
@@ -178,12 +184,12 @@ impl Volumes {
         Self { places: Arc::new(places), drivers, control, silent_since, beginning, wanted }
     }
 
-    /// Makes a pod's volumes, or finds them as they were; repeatable. Volumes that exist are kept as they are where the control
-    /// plane cannot be asked.
+    /// Creates a pod's volumes, or finds the existing ones. Idempotent. If the control plane is unreachable, existing
+    /// volumes are kept unchanged.
     ///
     /// # Errors
-    /// The first volume that cannot be made, in the words of the kubelet's event `FailedMount`. To be tried again: what is
-    /// missing may come.
+    /// The first volume that fails, with the message of the kubelet's `FailedMount` event. The caller should retry,
+    /// because a missing object may appear.
     pub async fn prepare(&self, pod: &Arc<Pod>, facts: &NodeFacts, files: PodFiles) -> Result<PodVolumes, VolumeError> {
         let (places, uid) = (self.places.clone(), uid_of(pod).to_owned());
         blocking(move || places.begin(&uid))
@@ -202,8 +208,8 @@ impl Volumes {
         Ok(made)
     }
 
-    /// Brings the files of a running pod's ConfigMaps, Secrets, tokens and fields up to date: all files of a volume change at once,
-    /// and none is touched that has not changed. Returns the volumes that stay as they were because something is wrong.
+    /// Updates a running pod's ConfigMap, Secret, token and downward API files. Each volume changes atomically, and
+    /// only if its content changed. Returns the errors of the volumes that could not be updated.
     pub async fn refresh(&self, pod: &Arc<Pod>, facts: &NodeFacts) -> Vec<VolumeError> {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let projections = volumes.filter(|volume| Projection::of(volume).is_some());
@@ -228,35 +234,36 @@ impl Volumes {
         .await
     }
 
-    /// The place of a container for what must not lie on a disk, whether it exists or not. It goes with the pod's volumes.
+    /// A container's directory for data that must not be on disk, whether or not it exists. It is removed with the
+    /// pod's volumes.
     pub fn private_dir(&self, uid: &str, container: &str) -> PathBuf {
         self.places.secret().join(uid).join(CONTAINERS).join(container)
     }
 
-    /// Makes the place above [`Volumes::private_dir`], which nobody else may open.
+    /// Creates the parent of [`Volumes::private_dir`], accessible only to the agent's user.
     ///
     /// # Errors
-    /// It cannot be made, or is somebody else's.
+    /// It cannot be created, or belongs to another user.
     pub fn make_private(&self, uid: &str) -> Result<(), Cause> {
         self.places.secret_home(uid).map(drop)
     }
 
-    /// Whether the pod has volumes here that were made and not removed.
+    /// Whether the pod's volumes exist on this node.
     pub fn is_prepared(&self, uid: &str) -> bool {
         self.places.is_prepared(uid)
     }
 
-    /// Whether a token of the pod is to be replaced, which [`Volumes::refresh`] does.
+    /// Whether a token of the pod is due for rotation, which [`Volumes::refresh`] performs.
     pub fn has_due_token(&self, uid: &str) -> bool {
         Tokens::read(&self.places.tokens(uid)).any_due(Timestamp::now(), self.beginning.lock().as_deref())
     }
 
-    /// Has the files of all pods looked at now: tokens may count no more that they have.
-    pub(crate) fn want_look(&self) {
+    /// Requests an immediate refresh of all pods' files, because their tokens may have become invalid.
+    pub(crate) fn request_refresh(&self) {
         self.wanted.notify_one();
     }
 
-    /// What each `emptyDir` of a pod takes of the disk. Walks their trees: not to be called from async code.
+    /// The disk usage of each `emptyDir` of a pod. Walks their trees, so do not call it from async code.
     pub fn disk_usage(&self, pod: &Pod) -> BTreeMap<String, DiskUse> {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let on_disk = volumes.filter(|volume| volume.empty_dir.as_ref().is_some_and(|of| !in_memory(of)));
@@ -267,7 +274,7 @@ impl Volumes {
         on_disk.filter_map(used).collect()
     }
 
-    /// The directories and devices that a pod has by its claims, as far as the control plane says it soon.
+    /// The directories and devices of a pod's claims. Omits those that the control plane does not return quickly.
     pub async fn claimed(&self, pod: &Pod) -> Claimed {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -282,7 +289,7 @@ impl Volumes {
             let found = self.control.claimed_volume(namespace, &claim).await.ok().flatten()?;
             let made = provisioned::Directory::of(&found).map(|directory| directory.path);
             let spec = found.spec.unwrap_or_default();
-            // Others are mounted in the pod alone, or are no more than a part of the machine's disk.
+            // Other volumes are mounted only in the pod, or are just a part of the machine's disk.
             let own = block::path(&spec).filter(|_| spec.local.is_some() || is_block(spec.volume_mode.as_deref()));
             let path = made.or_else(|| own.map(Path::to_owned))?;
             Some((volume, (claim, path)))
@@ -290,14 +297,14 @@ impl Volumes {
         found.await.into_iter().flatten().collect()
     }
 
-    /// Removes everything of a pod, whatever its containers left there; what a `hostPath` or a claim names stays. Not an error when
-    /// there is nothing; what cannot be removed is logged and tried again by [`Volumes::collect`].
+    /// Removes a pod's volumes and their content. The data of `hostPath` volumes and claims is kept. Failures are
+    /// logged, and retried by [`Volumes::collect`].
     pub fn remove(&self, uid: &str) {
         self.places.remove(uid);
     }
 
-    /// Removes what is left of pods that are none of this agent's any more, and what agents left in memory whose directory is
-    /// gone. For an agent's start; pods may come meanwhile.
+    /// Removes the volumes of pods that are no longer assigned, and the in-memory directories of agents that no longer
+    /// exist. Called when the agent starts; pods may be added concurrently.
     pub fn collect(&self, is_known: impl Fn(&str) -> bool) {
         let places = [&self.places.disk, self.places.secret()];
         for entry in places.into_iter().filter_map(|place| std::fs::read_dir(place).ok()).flatten().flatten() {
@@ -344,20 +351,20 @@ impl Volumes {
         })
     }
 
-    /// Has a driver mount a volume.
+    /// Mounts a volume through its CSI driver.
     async fn drive(&self, pod: &Pod, volume: &Volume) -> Result<csi::Mounted, Cause> {
         if !is_root() {
-            return Err(Cause::Mount("only a node that runs as root has CSI drivers".to_owned()));
+            return Err(Cause::Mount("CSI volumes require a node that runs as root".to_owned()));
         }
         self.drivers.mount(pod, volume).await
     }
 
-    /// Notes that the control plane has just not answered. True when it has not for [`SILENCE`].
+    /// Records a failed call to the control plane, and returns whether it has been unreachable for [`SILENCE`].
     fn is_silent(&self) -> bool {
         self.silent_since.lock().get_or_insert_with(Instant::now).elapsed() >= SILENCE
     }
 
-    /// Notes that it has. Many volumes need nothing of it, and tell nothing of it either.
+    /// Records a successful call. Volumes that need no call record nothing.
     fn has_answered(&self) {
         *self.silent_since.lock() = None;
     }
@@ -372,7 +379,7 @@ impl Volumes {
         Ok((sources.await?.into_iter().collect(), self.tokens(pod, projection.tokens()).await?))
     }
 
-    /// The tokens that a volume holds; new ones where their time has come. One that still holds will do if no other can be had.
+    /// Returns a volume's tokens, and rotates those that are due. If that fails, a token that is still valid is used.
     async fn tokens(&self, pod: &Arc<Pod>, keys: Vec<TokenKey>) -> Result<BTreeMap<TokenKey, String>, Cause> {
         let (uid, now) = (uid_of(pod).to_owned(), Timestamp::now());
         let (kept, beginning) = (Tokens::read(&self.places.tokens(&uid)), self.beginning.lock().clone());
@@ -409,7 +416,7 @@ impl Volumes {
     }
 }
 
-/// Volumes whose directories are made for the first time, as far as anybody knows, each with its claim.
+/// The provisioned volumes that are not yet marked as created, each with its claim.
 fn unmarked(pod: &Pod, asked: &[Asked]) -> Vec<(String, String)> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let unmarked = volumes.zip(asked).filter(|(_, asked)| match asked {
@@ -419,7 +426,7 @@ fn unmarked(pod: &Pod, asked: &[Asked]) -> Vec<(String, String)> {
     unmarked.filter_map(|(volume, _)| Some((volume.name.clone(), claim_of(pod, volume)?))).collect()
 }
 
-/// Whether all of these places are there, as far as anybody can tell.
+/// Whether all these paths exist, as far as that can be determined.
 pub async fn are_there(places: Vec<PathBuf>) -> bool {
     let is_gone = |place: &PathBuf| matches!(place.try_exists(), Ok(false));
     places.is_empty() || !blocking(move || places.iter().any(is_gone)).await
@@ -430,13 +437,13 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
         Ok(done) => done,
         Err(failed) => match failed.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime is being shut down: nobody waits for this any more.
+            // The runtime is shutting down, so the result no longer matters.
             Err(_) => std::future::pending().await,
         },
     }
 }
 
-/// Whether this node may do with the machine what its root may.
+/// Whether this node has root privileges on the host.
 fn is_root() -> bool {
     nix::unistd::geteuid().is_root() && !rootless::is_rootless()
 }
@@ -453,7 +460,7 @@ fn in_memory(of: &EmptyDirVolumeSource) -> bool {
     of.medium.as_deref() == Some("Memory")
 }
 
-/// What is about to be removed; no pod's name.
+/// The prefix of directories that are being removed. No pod UID starts with it.
 const REMOVED: &str = ".removed-";
 
 /// The directories of all pods.
@@ -461,7 +468,8 @@ struct Places {
     agent: PathBuf,
     disk: PathBuf,
     secret: OnceLock<PathBuf>,
-    /// By a hash of the pod's uid: a pod's volumes are written by one at a time, and by nobody who did not see them removed.
+    /// Indexed by a hash of the pod's UID. They serialize writes to a pod's volumes with each other and with their
+    /// removal.
     locks: [Mutex<()>; LOCKS],
 }
 
@@ -483,12 +491,12 @@ impl Places {
         self.disk.join(uid).is_dir()
     }
 
-    /// From here on the pod has something to be removed.
+    /// Creates the pod's directory. From then on, the pod needs cleanup.
     fn begin(&self, uid: &str) -> Result<(), Cause> {
         let _lock = self.lock(uid);
         let home = self.disk.join(uid);
         if !is_name_safe(uid) {
-            return Err(Cause::Invalid(format!("{uid:?} is no uid of a pod")));
+            return Err(Cause::Invalid(format!("{uid:?} is not a valid pod UID")));
         }
         directory(&home, POD_MODE, None).map_err(Cause::io(&home))
     }
@@ -511,7 +519,7 @@ impl Places {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         for (volume, asked) in volumes.zip(asked) {
             if !is_name_safe(&volume.name) {
-                return Err(failed(&volume.name)(Cause::Invalid("its name is no name of a volume".to_owned())));
+                return Err(failed(&volume.name)(Cause::Invalid("invalid volume name".to_owned())));
             }
             let one = self.make_one(pod, facts, volume, asked, &home).map_err(failed(&volume.name))?;
             made.insert(volume.name.clone(), one);
@@ -529,9 +537,9 @@ impl Places {
     ) -> Result<Made, Cause> {
         let host = |path: &str, type_: &str, read_only: bool| {
             host_path::check(Path::new(path), type_)?;
-            // The machine's own links (`/var/run`) are followed here, once.
+            // Resolve the host's own symlinks (`/var/run`) once, here.
             let path = Path::new(path).canonicalize().map_err(Cause::io(Path::new(path)))?;
-            Ok(Made { is_lasting: true, ..Made::at(path, read_only) })
+            Ok(Made { is_persistent: true, ..Made::at(path, read_only) })
         };
         match asked {
             Asked::Projection(projection, inputs) => {
@@ -560,7 +568,7 @@ impl Places {
                     }
                     let is_limited = directory.make(fs_group(pod)).map_err(Cause::io(&directory.path))?;
                     let made = Made::at(directory.path, read_only);
-                    return Ok(Made { is_unlimited: !is_limited, is_lasting: true, ..made });
+                    return Ok(Made { is_unlimited: !is_limited, is_persistent: true, ..made });
                 }
                 if is_block(spec.volume_mode.as_deref()) {
                     return Ok(Made { is_block: true, ..Made::at(block::find(&spec)?, read_only) });
@@ -617,7 +625,7 @@ impl Places {
         }
     }
 
-    /// Writes the files of a volume and says where they are.
+    /// Writes the files of a volume and returns its location.
     fn project(
         &self,
         pod: &Pod,
@@ -633,7 +641,7 @@ impl Places {
         let path = home.join(volume);
         let (sources, tokens) = match inputs {
             Err(Cause::ControlPlane(error)) if atomic::is_written(&path) => {
-                tracing::debug!(%error, volume, pod = uid_of(pod), "a volume stays as it was");
+                tracing::debug!(%error, volume, pod = uid_of(pod), "cannot update a volume; keeping its content");
                 return Ok(path);
             }
             inputs => inputs?,
@@ -676,7 +684,7 @@ impl Places {
         {
             let _lock = self.lock(uid);
             for place in [&self.disk, self.secret()] {
-                // Out of everybody's way first: it may take long.
+                // Rename it first, because the removal may take long.
                 let (from, to) = (place.join(uid), place.join(format!("{REMOVED}{uid}")));
                 discard(&to);
                 match std::fs::rename(&from, &to) {
@@ -692,7 +700,7 @@ impl Places {
     }
 }
 
-/// The place of a directory of an NFS server. The pod's sandbox mounts it: a server that is silent holds up that pod alone.
+/// The mount point of an NFS volume. The pod's sandbox mounts it, so an unresponsive server blocks only that pod.
 fn nfs(
     volume: &Volume,
     of: &NFSVolumeSource,
@@ -722,7 +730,7 @@ fn discard(path: &Path) {
     }
 }
 
-/// Makes a directory; one that exists stays as it is.
+/// Creates a directory. An existing one is left unchanged.
 fn directory(path: &Path, mode: u32, group: Option<u32>) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -734,7 +742,7 @@ fn directory(path: &Path, mode: u32, group: Option<u32>) -> io::Result<()> {
     std::fs::set_permissions(path, PermissionsExt::from_mode(mode))
 }
 
-/// Writes the pod's own files and says which there are: from where to where.
+/// Writes the pod's `/etc` files, and returns their host and container paths.
 fn pod_files(etc: &Path, files: &PodFiles) -> Result<Vec<(PathBuf, &'static str)>, Cause> {
     directory(etc, POD_MODE, None).map_err(Cause::io(etc))?;
     let mut made = Vec::new();
@@ -745,7 +753,7 @@ fn pod_files(etc: &Path, files: &PodFiles) -> Result<Vec<(PathBuf, &'static str)
     ] {
         let Some(text) = text else { continue };
         let path = etc.join(name);
-        // A container may have written it: one that starts now begins anew.
+        // A container may have modified the file. One that starts now gets a fresh copy.
         if std::fs::read(&path).ok().as_deref() != Some(text.as_bytes()) {
             replace(&path, text.as_bytes(), false).map_err(Cause::io(&path))?;
             std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).map_err(Cause::io(&path))?;
@@ -755,7 +763,7 @@ fn pod_files(etc: &Path, files: &PodFiles) -> Result<Vec<(PathBuf, &'static str)
     Ok(made)
 }
 
-/// kubelet: the least of the volume's limit, the pod's and what the node has.
+/// As in the kubelet: the smallest of the volume's limit, the pod's limit and the node's memory.
 fn memory_limit(pod: &Pod, facts: &NodeFacts, of: &EmptyDirVolumeSource) -> Option<u64> {
     let spec = pod.spec.as_ref();
     let limits = |containers: Option<&Vec<k8s_openapi::api::core::v1::Container>>| -> Option<Vec<u64>> {
@@ -773,13 +781,13 @@ fn memory_limit(pod: &Pod, facts: &NodeFacts, of: &EmptyDirVolumeSource) -> Opti
     [of_pod, of_volume, of_node].into_iter().flatten().filter(|bytes| *bytes > 0).min()
 }
 
-/// `fsGroupChangePolicy`: whether files are given to the pod's group though they look as if they had been.
+/// Whether `fsGroupChangePolicy` requires changing ownership even if the volume's root already matches.
 fn gives_always(pod: &Pod) -> bool {
     let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     context.and_then(|context| context.fs_group_change_policy.as_deref()) != Some("OnRootMismatch")
 }
 
-/// The field of a volume that this node can do nothing with.
+/// The field name of an unsupported volume type.
 fn kind(volume: &Volume) -> &'static str {
     let known =
         [(volume.ephemeral.is_some(), "ephemeral"), (volume.iscsi.is_some(), "iscsi"), (volume.fc.is_some(), "fc")];

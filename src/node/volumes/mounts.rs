@@ -1,6 +1,7 @@
-//! What a container mounts of its pod's volumes, in the runtime's terms.
+//! Converts a container's volume mounts to the runtime's mounts.
 //!
-//! Pure: nothing is looked up here. What a `subPath` is, only who mounts it may find out, see [`Mount`].
+//! Pure: it does not access the file system. A `subPath` may be resolved only by the code that mounts it; see
+//! [`Mount`].
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
@@ -10,22 +11,22 @@ use super::{AUTOMATIC, VolumeError, block};
 use crate::env::expand;
 use phalanx_runtime::{BlockVolume, Mount, NfsMount, Propagation, Tmpfs};
 
-/// A volume that exists.
+/// A volume that has been set up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Made {
     pub(super) path: PathBuf,
     pub(super) read_only: bool,
-    /// What the sandbox mounts on `path` in its own view.
+    /// The file system that the sandbox mounts on `path` in its own mount namespace.
     pub(super) inside: Option<Inside>,
     pub(super) is_empty_dir: bool,
-    /// Whose files are mounted instead of `path`.
+    /// The image whose files are mounted instead of `path`.
     pub(super) image: Option<WantedImage>,
-    /// It has a size that nobody enforces.
+    /// Whether the volume has a size that is not enforced.
     pub(super) is_unlimited: bool,
-    /// `path` is a block device, or leads to one.
+    /// Whether `path` is a block device or a symlink to one.
     pub(super) is_block: bool,
-    /// The machine has `path` whatever becomes of the pod. It may go while that runs, with its disk.
-    pub(super) is_lasting: bool,
+    /// Whether `path` exists independently of the pod. It can disappear while the pod runs, if its disk does.
+    pub(super) is_persistent: bool,
 }
 
 impl Made {
@@ -38,12 +39,12 @@ impl Made {
             image: None,
             is_unlimited: false,
             is_block: false,
-            is_lasting: false,
+            is_persistent: false,
         }
     }
 }
 
-/// An image that is mounted as a volume, as the pod says it.
+/// An image volume, as specified in the pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedImage {
     pub name: String,
@@ -58,15 +59,15 @@ pub(super) enum Inside {
     Nfs(NfsMount),
 }
 
-/// The volumes of a pod, made.
+/// The prepared volumes of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodVolumes {
     volumes: BTreeMap<String, Made>,
-    /// The pod's own files, and where containers have them.
+    /// The pod's `/etc` files: their host and container paths.
     files: Vec<(PathBuf, &'static str)>,
 }
 
-/// Whether the control plane has added this mount by itself: the token of the pod's service account.
+/// Whether this is the service account token mount that the control plane adds automatically.
 pub fn is_automatic(mount: &VolumeMount) -> bool {
     mount.name.starts_with(AUTOMATIC) && mount.mount_path == "/var/run/secrets/kubernetes.io/serviceaccount"
 }
@@ -76,38 +77,38 @@ impl PodVolumes {
         Self { volumes, files }
     }
 
-    /// What the pod's sandbox mounts in its own mount namespace before any container starts: file systems in memory ...
+    /// The tmpfs mounts that the sandbox makes in its mount namespace before any container starts.
     pub fn tmpfs(&self) -> Vec<Tmpfs> {
         let inside = self.volumes.values().filter_map(|volume| volume.inside.as_ref());
         inside.filter_map(|inside| if let Inside::Memory(of) = inside { Some(of.clone()) } else { None }).collect()
     }
 
-    /// ... and those of NFS servers.
+    /// The NFS mounts that the sandbox makes in its mount namespace before any container starts.
     pub fn nfs(&self) -> Vec<NfsMount> {
         let inside = self.volumes.values().filter_map(|volume| volume.inside.as_ref());
         inside.filter_map(|inside| if let Inside::Nfs(of) = inside { Some(of.clone()) } else { None }).collect()
     }
 
-    /// The volumes that may become larger than they were asked for, and where they lie.
+    /// The names and paths of the volumes whose size is not enforced.
     pub fn unlimited(&self) -> impl Iterator<Item = (&str, &Path)> {
         let unlimited = self.volumes.iter().filter(|(_, volume)| volume.is_unlimited);
         unlimited.map(|(name, volume)| (name.as_str(), volume.path.as_path()))
     }
 
-    /// Where an `emptyDir` is, and whether only the sandbox sees what is in it.
+    /// The path of an `emptyDir`, and whether its content is visible only in the sandbox.
     pub fn empty_dir(&self, name: &str) -> Option<(PathBuf, bool)> {
         let volume = self.volumes.get(name).filter(|volume| volume.is_empty_dir)?;
         Some((volume.path.clone(), volume.inside.is_some()))
     }
 
-    /// The images that a container mounts, and the sources of these mounts, which say nothing else.
+    /// The image volumes that a container mounts, each with the placeholder path that is its mount's source.
     pub fn images(&self, container: &Container) -> impl Iterator<Item = (&Path, &WantedImage)> {
         self.mounted(container).filter_map(|volume| Some((volume.path.as_path(), volume.image.as_ref()?)))
     }
 
-    /// Where that lies which a container mounts, and which may go while the pod runs.
-    pub fn lasting(&self, container: &Container) -> Vec<PathBuf> {
-        self.mounted(container).filter(|volume| volume.is_lasting).map(|volume| volume.path.clone()).collect()
+    /// The host paths that a container mounts and that can disappear while the pod runs.
+    pub fn persistent_paths(&self, container: &Container) -> Vec<PathBuf> {
+        self.mounted(container).filter(|volume| volume.is_persistent).map(|volume| volume.path.clone()).collect()
     }
 
     fn mounted(&self, container: &Container) -> impl Iterator<Item = &Made> {
@@ -115,8 +116,7 @@ impl PodVolumes {
         self.volumes.iter().filter(move |(name, _)| mounts(name)).map(|(_, volume)| volume)
     }
 
-    /// The mounts of a container, in the order in which they are to be mounted: what lies deeper comes later. `env` is the
-    /// container's, for `subPathExpr`.
+    /// A container's mounts in mount order, parents first. `env` is the container's environment, for `subPathExpr`.
     pub fn mounts(&self, container: &Container, env: &[(String, String)]) -> Result<Vec<Mount>, VolumeError> {
         let mut mounts = Vec::new();
         for wanted in container.volume_mounts.iter().flatten() {
@@ -124,7 +124,7 @@ impl PodVolumes {
         }
         for (source, inside) in &self.files {
             let inside = Path::new(inside);
-            // In a read-only directory of the pod's there is no place to mount it on.
+            // No mount point can be created inside one of the pod's read-only volumes.
             let taken = |mount: &Mount| {
                 mount.destination == inside || (mount.read_only && inside.starts_with(&mount.destination))
             };
@@ -136,7 +136,7 @@ impl PodVolumes {
         Ok(mounts)
     }
 
-    /// The volumes that a container has as block devices.
+    /// The volumes that a container uses as block devices.
     pub fn block_volumes(&self, container: &Container) -> Result<Vec<BlockVolume>, VolumeError> {
         let one = |wanted: &VolumeDevice| -> Result<BlockVolume, String> {
             let volume = self.wanted(container, &wanted.name)?;
@@ -150,10 +150,10 @@ impl PodVolumes {
         wanted.map(|wanted| one(wanted).map_err(|why| refused(container, &wanted.device_path, why))).collect()
     }
 
-    /// The volume that a container calls so, if it wants it as what it is.
+    /// Returns the named volume, if the container uses it in the right mode.
     fn wanted(&self, container: &Container, name: &str) -> Result<&Made, String> {
         let volume = self.volumes.get(name).ok_or_else(|| format!("the pod has no volume {name:?}"))?;
-        // An ephemeral container came after the pod was looked at.
+        // An ephemeral container is added after the pod's volumes were checked.
         let misused = block::misused(std::iter::once(container), name, volume.is_block);
         misused.map_or(Ok(volume), Err)
     }
@@ -180,13 +180,13 @@ impl PodVolumes {
             Some("HostToContainer") => Propagation::HostToContainer,
             Some("Bidirectional") if is_privileged(container) => Propagation::Bidirectional,
             Some("Bidirectional") => return Err("only privileged containers propagate mounts to the host".to_owned()),
-            Some(other) => return Err(format!("{other:?} is no mountPropagation")),
+            Some(other) => return Err(format!("{other:?} is not a valid mountPropagation")),
         };
         Ok(Mount {
             source: volume.path.clone(),
             image: None,
             sub_path: sub_path.map(PathBuf::from),
-            // As a kubelet: also where the pod itself may only read, as in a ConfigMap that is optional and missing.
+            // As with the kubelet, even in a read-only volume such as a missing optional ConfigMap.
             create_sub_path: true,
             destination: destination.components().collect(),
             read_only,
@@ -205,7 +205,7 @@ fn is_privileged(container: &Container) -> bool {
     container.security_context.as_ref().and_then(|context| context.privileged) == Some(true)
 }
 
-/// Expands `$(NAME)`; unlike in a command, all names must be known.
+/// Expands `$(NAME)`. Unlike in a command, an unknown name is an error.
 fn expand_known(text: &str, env: &[(String, String)]) -> Result<String, String> {
     let missing = std::cell::RefCell::new(Vec::new());
     let expanded = expand(text, |name| {

@@ -1,7 +1,7 @@
-//! What the files of a `configMap`, `secret`, `downwardAPI` or `projected` volume are: a function of the pod and its objects.
+//! Computes the files of a `configMap`, `secret`, `downwardAPI` or `projected` volume.
 //!
-//! All four are one thing, a list of sources that become files; later sources win. Pure: what has to be asked for is named by
-//! [`Projection::references`] and [`Projection::tokens`]. The rules and the words of the errors are the kubelet's.
+//! All four are a list of sources that become files, where later sources win. Pure: [`Projection::references`] and
+//! [`Projection::tokens`] list what the caller must fetch. The rules and error messages are the kubelet's.
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
@@ -15,7 +15,7 @@ use super::token::TokenKey;
 use crate::env::{self, NodeFacts, SourceKind, Sources};
 
 const FILE_MODE: u32 = 0o644;
-/// Of a service account's token in a pod that names a user or group for it.
+/// The mode of a service account token if the pod specifies a user or group for it.
 const TOKEN_MODE: u32 = 0o600;
 
 /// A volume whose files the agent writes.
@@ -26,7 +26,7 @@ pub struct Projection {
 }
 
 impl Projection {
-    /// `None`: the volume is of another kind.
+    /// Returns `None` for other volume types.
     pub fn of(volume: &Volume) -> Option<Self> {
         let one = |source| vec![source];
         let (sources, mode) = if let Some(of) = &volume.config_map {
@@ -47,7 +47,7 @@ impl Projection {
         Some(Self { sources, default_mode: mode_of(mode, FILE_MODE) })
     }
 
-    /// The objects that it is made of.
+    /// The ConfigMaps and Secrets that the volume uses.
     pub fn references(&self) -> Vec<(SourceKind, String)> {
         let of = |source: &VolumeProjection| {
             let map = source.config_map.as_ref().map(|of| (SourceKind::ConfigMap, of.name.clone()));
@@ -59,17 +59,17 @@ impl Projection {
         found
     }
 
-    /// The tokens of the pod's service account that it holds.
+    /// The service account tokens that the volume contains.
     pub fn tokens(&self) -> Vec<TokenKey> {
         self.sources.iter().filter_map(|source| source.service_account_token.as_ref().map(TokenKey::of)).collect()
     }
 
-    /// Whether it must not lie on a disk.
+    /// Whether the volume must not be stored on disk.
     pub fn is_secret(&self) -> bool {
         self.sources.iter().any(|source| source.secret.is_some() || source.service_account_token.is_some())
     }
 
-    /// The files. `sources` and `tokens` must have what was asked for.
+    /// Computes the files. `sources` and `tokens` must contain everything that the volume uses.
     pub fn files(
         &self,
         pod: &Pod,
@@ -93,7 +93,7 @@ impl Projection {
                 }
             } else if let Some(of) = &source.service_account_token {
                 let key = TokenKey::of(of);
-                let token = tokens.get(&key).ok_or_else(|| Cause::Invalid("its token was not asked for".to_owned()))?;
+                let token = tokens.get(&key).ok_or_else(|| Cause::Invalid("its token was not requested".to_owned()))?;
                 let (uid, group) = (only_user(pod), fs_group(pod));
                 let mode = if uid.is_some() || group.is_some() { TOKEN_MODE } else { self.default_mode };
                 files.insert(local(&of.path)?, File { data: token.clone().into_bytes(), mode, uid });
@@ -110,7 +110,7 @@ impl Projection {
             path.match_indices('/').any(|(at, _)| files.contains_key(&path[..at])) // a file cannot be a directory, too
         });
         match below_another {
-            Some(path) => Err(Cause::Invalid(format!("{path:?} lies below another file"))),
+            Some(path) => Err(Cause::Invalid(format!("{path:?} is nested below another file"))),
             None => Ok(files),
         }
     }
@@ -155,13 +155,13 @@ fn downward(pod: &Pod, facts: &NodeFacts, item: &DownwardAPIVolumeFile) -> Resul
     let first = pod.spec.iter().flat_map(|spec| &spec.containers).next();
     match (&item.field_ref, &item.resource_field_ref, first) {
         (Some(field), _, _) => Ok(env::field_value(pod, facts, &field.field_path)?),
-        // In a volume it names its container.
+        // In a volume, a `resourceFieldRef` must name its container.
         (_, Some(resource), Some(container)) => Ok(env::resource_value(pod, container, facts, resource)?),
         _ => Err(Cause::Invalid(format!("{:?} has neither fieldRef nor resourceFieldRef", item.path))),
     }
 }
 
-/// A path that stays in the volume and is none of the names that [`super::atomic`] uses.
+/// Checks that a path stays in the volume and avoids the names that [`super::atomic`] uses.
 fn local(path: &str) -> Result<String, Cause> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let refused = path.starts_with('/')
@@ -170,7 +170,7 @@ fn local(path: &str) -> Result<String, Cause> {
         || parts[0].starts_with("..")
         || path.contains('\0');
     match refused {
-        true => Err(Cause::Invalid(format!("{path:?} is no path in a volume"))),
+        true => Err(Cause::Invalid(format!("{path:?} is not a valid path in a volume"))),
         false => Ok(parts.join("/")),
     }
 }
@@ -255,7 +255,7 @@ mod tests {
                     {"path": "limit", "resourceFieldRef": {"containerName": "c", "resource": "limits.memory", "divisor": "1Mi"}}]}}),
                 vec!["labels=app=\"web\":644", "limit=64:644"],
             ),
-            // What every pod has.
+            // The service account volume that every pod has.
             (
                 json!({"name": "kube-api-access-x", "projected": {"defaultMode": 420, "sources": [
                     {"serviceAccountToken": {"expirationSeconds": 3607, "path": "token"}},
@@ -295,14 +295,14 @@ mod tests {
                 json!({"name": "v", "configMap": {"name": "cm", "items": [{"key": "no", "path": "x"}]}}),
                 "configmap \"cm\" references non-existent key: no",
             ),
-            (path("../x"), "\"../x\" is no path in a volume"),
-            (path("..data"), "\"..data\" is no path in a volume"),
-            (path("a/../../x"), "\"a/../../x\" is no path in a volume"),
-            (path("/etc/x"), "\"/etc/x\" is no path in a volume"),
+            (path("../x"), "\"../x\" is not a valid path in a volume"),
+            (path("..data"), "\"..data\" is not a valid path in a volume"),
+            (path("a/../../x"), "\"a/../../x\" is not a valid path in a volume"),
+            (path("/etc/x"), "\"/etc/x\" is not a valid path in a volume"),
             (
                 json!({"name": "v", "projected": {"sources": [{"configMap": {"name": "cm"}},
                        {"secret": {"name": "sec", "items": [{"key": "key", "path": "a/deep/er"}]}}]}}),
-                "\"a/deep/er\" lies below another file",
+                "\"a/deep/er\" is nested below another file",
             ),
         ] {
             assert_eq!(files(volume, json!({})).unwrap_err(), error);

@@ -1,10 +1,11 @@
-//! Directories that were made for claims (StorageClasses of the provisioner `phalanx.dev/local-path`), on the node that the claim's first pod
-//! came to.
+//! The directories of the `phalanx.dev/local-path` provisioner, on the node of each claim's first pod.
 //!
-//! Made when a pod first needs them, held to the claim's size where their file system can do that, also when that grows, and removed, with all that is
-//! in them, once the control plane says that their volume goes. Before a container can write there, the volume is marked as made. Where the directory
-//! of such a volume is missing, its data is elsewhere or lost, and pods wait: an empty one would pass for it. Must never remove a directory that is not
-//! named after its volume.
+//! A directory is created when a pod first needs it, and limited to the claim's current size if the file system
+//! supports quotas. It is removed with its content when the control plane reports that the volume is being deleted.
+//!
+//! The volume is marked as created before a container can write to it. If the directory of a marked volume is missing,
+//! its data is elsewhere or lost, so pods wait instead of getting an empty one. Must never remove a directory that is
+//! not named after its volume.
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,19 +17,19 @@ use crate::{ControlPlane, ControlPlaneError};
 use phalanx_pods::volumes::{is_made, is_provisioned};
 use phalanx_sys::files::sync_directory;
 
-/// In the agent's directory: this node has, or had, such directories.
+/// A file in the agent's directory that exists once this node has provisioned a volume.
 const MARK: &str = "provisioned";
 
 /// The directory of a volume.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
     size_bytes: Option<u64>,
-    /// It is there, or was, and the control plane knows.
+    /// Whether the control plane has marked the directory as created.
     pub(super) is_made: bool,
 }
 
 impl Directory {
-    /// `None`: the volume was not made for a claim by this cluster.
+    /// Returns `None` if this provisioner did not create the volume.
     pub(super) fn of(volume: &PersistentVolume) -> Option<Self> {
         let (spec, name) = (volume.spec.as_ref()?, volume.metadata.name.as_deref()?);
         let path = PathBuf::from(&spec.host_path.as_ref()?.path);
@@ -39,17 +40,17 @@ impl Directory {
         (is_provisioned(volume) && own && plain).then_some(found)
     }
 
-    /// Whether it was made, and is not here.
+    /// Whether the directory was created before and is now missing.
     pub(super) fn is_missing(&self) -> io::Result<bool> {
         Ok(self.is_made && !self.path.try_exists()?)
     }
 
-    /// Makes it, or finds it as it was. False: its size is not enforced.
+    /// Creates the directory if necessary. Returns whether its size is enforced.
     pub(super) fn make(&self, group: Option<u32>) -> io::Result<bool> {
         // Any user of any container may write, as to an `emptyDir`.
         directory(&self.path, EMPTY_DIR_MODE | group.map_or(0, |_| SET_GID), group)?;
         if let Some(above) = self.path.parent().filter(|_| !self.is_made) {
-            // It is about to be called made, which a power cut must not undo.
+            // The volume is about to be marked as created, so the directory must survive a power failure.
             sync_directory(above)?;
         }
         match self.size_bytes {
@@ -59,12 +60,12 @@ impl Directory {
     }
 }
 
-/// From here on the control plane is asked which of them have to go.
+/// Records that this node has provisioned volumes. From then on it polls for those to delete.
 pub(super) fn mark(agent: &Path) -> io::Result<()> {
     std::fs::File::options().append(true).create(true).open(agent.join(MARK)).map(drop)
 }
 
-/// Removes the directories of volumes that are being deleted, and says so. What cannot be removed is tried again at the next look.
+/// Removes the directories of volumes that are being deleted, and reports that. Failures are retried in the next round.
 pub(super) async fn clear(agent: &Path, control: &dyn ControlPlane) -> Result<(), ControlPlaneError> {
     if !agent.join(MARK).exists() {
         return Ok(());
@@ -83,10 +84,11 @@ pub(super) async fn clear(agent: &Path, control: &dyn ControlPlane) -> Result<()
     Ok(())
 }
 
-/// To how many bytes the directory of each volume is held, by the volume's name, as far as an agent knows.
+/// The quota that this agent has applied to each volume, by name.
 pub(super) type Sizes = HashMap<String, u64>;
 
-/// Holds directories to what their volumes have by now, and tells of those that are there and not marked as made: earlier versions marked none.
+/// Updates quotas to the volumes' current sizes. Also marks existing directories as created, which earlier versions did
+/// not do.
 pub(super) async fn resize(
     agent: &Path,
     control: &dyn ControlPlane,
@@ -103,7 +105,7 @@ pub(super) async fn resize(
             let there = path.clone();
             match blocking(move || quota::hold(&there, bytes)).await {
                 Ok(_) => {}
-                // No pod has come for it yet.
+                // No pod has used the volume yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => {
                     tracing::warn!(volume = name, dir = %path.display(), %error, "cannot change the size of a volume");

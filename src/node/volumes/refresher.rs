@@ -1,8 +1,9 @@
-//! Keeps the files of mounted ConfigMaps, Secrets, tokens and fields fresh while their pods run.
+//! Keeps the files of mounted ConfigMaps, Secrets, tokens and downward API fields up to date.
 //!
-//! Every [`LOOK_MS`], and when somebody wants it, one question: which versions do the objects have that are mounted here, and does another key sign
-//! tokens? Only a pod of which something changed is then written anew. A control plane that is silent changes nothing. So are the directories of
-//! deleted volumes removed, and others held to new sizes. A child of the agent's supervisor; it holds nothing that a successor would miss.
+//! Every [`POLL_MS`], and on request, one call fetches the versions of all mounted objects and the current token
+//! prefix. Only pods whose inputs changed are rewritten. An unreachable control plane changes nothing. The same loop
+//! removes the directories of deleted volumes and applies new sizes. The actor loses nothing important when it
+//! restarts.
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +20,15 @@ use crate::node_info::NodeInfo;
 use crate::report::Recorder;
 use crate::{ControlPlane, ControlPlaneError, EventType};
 
-/// The time between looks: a change is in its files within it and little more.
-const LOOK_MS: u64 = 10_000;
-/// The sizes of volumes are asked for with one look in so many: they seldom change.
-const LOOKS_FOR_SIZES: u64 = 3;
+/// The polling interval, which roughly bounds how long a change takes to reach the files.
+const POLL_MS: u64 = 10_000;
+/// Volume sizes rarely change, so they are fetched only once in this many rounds.
+const ROUNDS_PER_RESIZE: u64 = 3;
 
 type Labels = Option<BTreeMap<String, String>>;
 type Reference = (SourceKind, String, String);
 
-/// What the files of each pod were made of, by uid.
+/// The input versions from which each pod's files were written, by UID.
 pub(super) type Stamps = HashMap<String, Stamp>;
 
 #[derive(PartialEq)]
@@ -38,7 +39,7 @@ pub(super) struct Stamp {
     versions: Vec<Option<String>>,
 }
 
-/// The actor. See the module.
+/// The `volumes` actor, which refreshes the files of mounted objects.
 #[derive(Clone)]
 pub struct Refresher {
     pub(crate) volumes: Arc<Volumes>,
@@ -58,19 +59,19 @@ impl Actor for Refresher {
             let (mut stamps, mut sizes) = (Stamps::new(), provisioned::Sizes::new());
             for look in 1_u64.. {
                 tokio::select! {
-                    () = tokio::time::sleep(Duration::from_millis(LOOK_MS)) => {}
+                    () = tokio::time::sleep(Duration::from_millis(POLL_MS)) => {}
                     () = this.volumes.wanted.notified() => {}
                 }
                 if let Err(error) = this.look(&mut stamps).await {
-                    tracing::debug!(%error, "cannot ask for the versions of mounted objects");
+                    tracing::debug!(%error, "cannot fetch the versions of mounted objects");
                 }
                 if let Err(error) = provisioned::clear(this.assignments.layout().root(), &*this.control).await {
-                    tracing::debug!(%error, "cannot ask for the volumes that are to be removed");
+                    tracing::debug!(%error, "cannot fetch the volumes to remove");
                 }
-                if look.is_multiple_of(LOOKS_FOR_SIZES) {
+                if look.is_multiple_of(ROUNDS_PER_RESIZE) {
                     let root = this.assignments.layout().root();
                     if let Err(error) = provisioned::resize(root, &*this.control, &mut sizes).await {
-                        tracing::debug!(%error, "cannot ask for the sizes of volumes");
+                        tracing::debug!(%error, "cannot fetch the sizes of volumes");
                     }
                 }
             }
@@ -80,7 +81,7 @@ impl Actor for Refresher {
 }
 
 impl Refresher {
-    /// Writes anew what has changed since the last look.
+    /// Rewrites the volumes whose inputs have changed since the last round.
     pub(super) async fn look(&self, stamps: &mut Stamps) -> Result<(), ControlPlaneError> {
         let running = self.assignments.all().into_iter().filter(|known| known.stop.is_none());
         let pods: Vec<_> = running
@@ -94,7 +95,8 @@ impl Refresher {
             true => Default::default(),
             false => self.control.versions_and_tokens(&asked).await?,
         };
-        // A leader of an earlier version does not say, and its tokens begin otherwise: by the word of another they would be replaced at each look.
+        // An older leader reports no prefix and issues tokens with a different one. Keeping the previous leader's
+        // prefix would rotate them in every round.
         *self.volumes.beginning.lock() = beginning;
         let versions: HashMap<_, _> = asked.iter().zip(versions).collect();
         for (references, known) in &pods {
@@ -112,7 +114,7 @@ impl Refresher {
             for error in &wrong {
                 self.recorder.pod(&known.pod, None, EventType::Warning, "FailedMount", error.to_string());
             }
-            // What failed is tried again at the next look.
+            // Failures are retried in the next round.
             if wrong.is_empty() {
                 stamps.insert(known.uid().to_owned(), stamp);
             }
@@ -127,7 +129,7 @@ fn has_token(pod: &Pod) -> bool {
     volumes.any(|volume| Projection::of(volume).is_some_and(|projection| !projection.tokens().is_empty()))
 }
 
-/// The objects in a pod's volumes; `None` where no volume has files that the agent writes.
+/// The objects that a pod's volumes use. `None` if the agent writes no files for the pod.
 fn references(pod: &Pod) -> Option<Vec<Reference>> {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());

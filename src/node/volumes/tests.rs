@@ -1,4 +1,4 @@
-//! Volumes of whole pods on temporary directories: made, found again, changed, measured and removed.
+//! Tests that create, adopt, change, measure and remove pod volumes in temporary directories.
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -29,17 +29,17 @@ use phalanx_runtime::{Mount, NfsMount, Runtimes};
 
 type Answer<T> = Result<T, ControlPlaneError>;
 
-/// Knows objects, and nothing of pods.
+/// A fake control plane that serves objects and ignores pods.
 #[derive(Default)]
 pub(crate) struct Objects {
     /// How often a node has registered.
     pub(crate) registered: watch::Sender<u32>,
     silent: Mutex<bool>,
     maps: Mutex<BTreeMap<String, Value>>,
-    /// How often an object, and how often versions were asked for.
+    /// The number of requests for an object, and for versions.
     fetched: Mutex<(u32, u32)>,
     tokens: Mutex<Vec<PodTokenRequest>>,
-    /// What new tokens begin with.
+    /// The prefix of new tokens.
     beginning: Mutex<Option<String>>,
 }
 
@@ -146,7 +146,7 @@ impl ControlPlane for Objects {
     }
 }
 
-/// A node's volumes, with nothing left of them when it is dropped.
+/// A node's volumes, which are removed on drop.
 struct Place {
     dir: tempfile::TempDir,
     control: Arc<Objects>,
@@ -199,7 +199,7 @@ fn pod(uid: &str, volumes: Value) -> Arc<Pod> {
     Arc::new(serde_json::from_value(pod).unwrap())
 }
 
-/// Where that lies which the container has at `/PATH`.
+/// The host path of the container's mount at `/PATH`.
 fn source(volumes: &PodVolumes, pod: &Pod, path: &str) -> PathBuf {
     let mounts = volumes.mounts(&pod.spec.as_ref().unwrap().containers[0], &[]).unwrap();
     let path = Path::new("/").join(path);
@@ -242,7 +242,7 @@ async fn a_pod_has_its_volumes_from_its_start_to_its_end() {
     assert!(node.volumes.refresh(&pod, &facts()).await.is_empty());
     assert_eq!((read(at("conf/greeting")), read(at("scratch/work"))), ("changed".to_owned(), "done".to_owned()));
     assert_eq!(node.control.tokens.lock().len(), 1, "a token that holds is kept");
-    // Somebody deletes what the pod needs: it keeps what it has, and that is said.
+    // A ConfigMap is deleted. The pod keeps its files, and the error is reported.
     node.control.maps.lock().remove("cm");
     let wrong = node.volumes.refresh(&pod, &facts()).await;
     assert_eq!(wrong[0].to_string(), "MountVolume.SetUp failed for volume \"conf\" : configmap \"cm\" not found");
@@ -271,7 +271,7 @@ async fn what_cannot_be_made_is_named_as_the_kubelet_does() {
         ),
         (
             json!({"name": "v", "iscsi": {"iqn": "x", "lun": 0, "targetPortal": "x"}}),
-            "this node has no volumes of the kind iscsi".to_owned(),
+            "this node does not support the volume type iscsi".to_owned(),
         ),
         (
             json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}}),
@@ -288,8 +288,8 @@ async fn what_cannot_be_made_is_named_as_the_kubelet_does() {
     *node.control.silent.lock() = true;
     let said = node.refused(&pod("u1", json!([{"name": "v", "configMap": {"name": "cm"}}]))).await;
     assert!(said.ends_with("the control plane does not answer: no server answers"), "{said}");
-    assert!(node.refused(&pod("../u1", json!([]))).await.contains("no uid of a pod"));
-    assert!(node.refused(&pod("u1", json!([{"name": "../v", "emptyDir": {}}]))).await.contains("no name of a volume"));
+    assert!(node.refused(&pod("../u1", json!([]))).await.contains("not a valid pod UID"));
+    assert!(node.refused(&pod("u1", json!([{"name": "../v", "emptyDir": {}}]))).await.contains("invalid volume name"));
 }
 
 #[tokio::test]
@@ -363,7 +363,7 @@ async fn what_pods_left_that_nobody_knows_is_collected() {
 }
 
 #[tokio::test]
-async fn a_running_pod_is_written_anew_when_something_of_it_changed_and_only_then() {
+async fn a_running_pod_is_rewritten_when_something_of_it_changed_and_only_then() {
     let node = Place::new();
     let map = |version: &str, text: &str| json!({"metadata": {"resourceVersion": version}, "data": {"greeting": text}});
     node.control.put("cm", map("1", "hello"));
@@ -410,7 +410,7 @@ async fn a_running_pod_is_written_anew_when_something_of_it_changed_and_only_the
         assert_eq!(at("access/token"), token);
     }
     assert_eq!(node.control.tokens.lock().len(), 2);
-    // The next one comes from a leader of an earlier version, which does not say how its tokens begin.
+    // The next token comes from an older leader, which reports no prefix.
     for beginning in [Some("of a later version".to_owned()), None, None] {
         *node.control.beginning.lock() = beginning;
         refresher.look(&mut stamps).await.unwrap();
@@ -488,7 +488,7 @@ async fn only_who_mounts_what_has_gone_with_its_disk_misses_it() {
     let has_all = async |names: &[&str]| {
         let mounts: Vec<_> = names.iter().map(|name| json!({"name": name, "mountPath": "/in"})).collect();
         let container = serde_json::from_value(json!({"name": "c", "volumeMounts": mounts})).unwrap();
-        are_there(made.lasting(&container)).await
+        are_there(made.persistent_paths(&container)).await
     };
     assert!(has_all(&["db", "host", "scratch"]).await);
     fs::remove_dir(&claimed).unwrap();
@@ -518,7 +518,7 @@ async fn a_directory_made_for_a_claim_is_open_to_all_and_goes_with_its_volume() 
     node.volumes.remove("u1");
     provisioned::clear(node.dir.path(), &*node.control).await.unwrap();
     assert_eq!(read(path.join("row")), "1", "nobody said that it goes");
-    // Not a directory that was made for the volume, whatever is said of it.
+    // A directory that is not named after the volume is never removed.
     node.control.put("doomed", volume("pvc-2", &path));
     provisioned::clear(node.dir.path(), &*node.control).await.unwrap();
     assert!(path.exists() && node.control.maps.lock().contains_key("doomed"));

@@ -1,7 +1,8 @@
-//! Tokens of service accounts in volumes: asked for once, kept beside the volumes, replaced in time, and when another key signs them.
+//! Service account tokens for volumes. They are stored next to the volumes, and rotated before they expire or when the
+//! signing key changes.
 //!
-//! [`Tokens::current`] and [`Tokens::is_due`] are functions of what is kept, the time, and what new tokens begin with, as far as that is known: it is
-//! another beginning with each key. Must never write a token to a log.
+//! [`Tokens::current`] and [`Tokens::is_due`] are pure functions of the stored tokens, the time, and the prefix of new
+//! tokens (`beginning`), which differs for each key. Must never log a token.
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -13,11 +14,11 @@ use crate::control_plane::IssuedToken;
 
 /// Kubernetes' default for `expirationSeconds`.
 const EXPIRATION_SECONDS: i64 = 3600;
-/// kubelet: a token is replaced when so much of its life is over, and at the latest after a day.
+/// Like the kubelet, rotate a token after this share of its lifetime, and after a day at the latest.
 const ROTATE_AT_PERCENT: i64 = 80;
 const ROTATE_AFTER_SECONDS: i64 = 24 * 3600;
 
-/// Which of the tokens that a pod may ask for.
+/// Identifies one of the tokens that a pod can request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TokenKey {
     /// `None`: the API server.
@@ -49,23 +50,23 @@ struct Kept {
 pub struct Tokens(Vec<Kept>);
 
 impl Tokens {
-    /// Those that an earlier agent was given, too.
+    /// Reads the stored tokens, including those of an earlier agent.
     pub fn read(path: &Path) -> Self {
         std::fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
     }
 
-    /// Whether any is to be replaced.
+    /// Whether any token is due for rotation.
     pub fn any_due(&self, now: Timestamp, beginning: Option<&str>) -> bool {
         self.0.iter().any(|kept| self.is_due(&kept.key, now, beginning))
     }
 
-    /// Whether it must be asked for.
+    /// Whether a new token must be requested.
     pub fn is_due(&self, key: &TokenKey, now: Timestamp, beginning: Option<&str>) -> bool {
         self.0.iter().find(|kept| kept.key == *key).is_none_or(|kept| {
             let (issued, age) = (kept.issued_at.as_second(), now.as_second() - kept.issued_at.as_second());
             let life = kept.expires_at.as_second() - issued;
             let is_of_key = beginning.is_none_or(|beginning| kept.token.starts_with(beginning));
-            // Given while the clock was ahead: servers believe it only from then on.
+            // The token was issued while the clock was ahead, and servers reject it until its issue time.
             let is_early = age < 0;
             !is_of_key || is_early || age * 100 >= life * ROTATE_AT_PERCENT || age >= ROTATE_AFTER_SECONDS
         })
@@ -76,7 +77,7 @@ impl Tokens {
         self.0.push(Kept { key, token: issued.token, issued_at: now, expires_at: issued.expires_at });
     }
 
-    /// Those that still hold.
+    /// The tokens that are still valid.
     pub fn current(&self, now: Timestamp) -> BTreeMap<TokenKey, String> {
         let holds = self.0.iter().filter(|kept| now < kept.expires_at);
         holds.map(|kept| (kept.key.clone(), kept.token.clone())).collect()
@@ -96,7 +97,7 @@ mod tests {
         tokens.put(key(3600), IssuedToken { token: "one".into(), expires_at: at(3600) }, at(0));
         tokens.put(key(90 * 24 * 3600), IssuedToken { token: "long".into(), expires_at: at(90 * 24 * 3600) }, at(0));
         assert!(!tokens.any_due(at(2879), None) && tokens.any_due(at(2880), None));
-        // Another key signs.
+        // The signing key changes.
         assert!(!tokens.is_due(&key(3600), at(1), Some("on")) && tokens.is_due(&key(3600), at(1), Some("tw")));
         assert_eq!(tokens.current(at(3599)).len(), 2);
         assert_eq!(tokens.current(at(3600)).into_values().collect::<Vec<_>>(), ["long"]);

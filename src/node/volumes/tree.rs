@@ -1,7 +1,7 @@
-//! Removes and measures directory trees that containers have written: of any depth, with any permissions, full of links.
+//! Removes and measures untrusted directory trees, with any depth, permissions and symlinks.
 //!
-//! Everything goes by descriptor and name, and no link is ever followed. Must never cross into another mount: what a pod has
-//! mounted there is the host's. Called with paths of the agent's own.
+//! All access is relative to a directory descriptor, and symlinks are never followed. Must never cross into another
+//! mount, because what a pod has mounted there belongs to the host. The starting paths are the agent's own.
 use std::collections::HashSet;
 use std::ffi::CString;
 use std::fs::File;
@@ -15,19 +15,19 @@ use nix::fcntl::{AtFlags, OFlag, open, openat, renameat};
 use nix::sys::stat::{FchmodatFlags, FileStat, Mode, SFlag, fchmod, fchmodat, fstat, fstatat};
 use nix::unistd::{Gid, UnlinkatFlags, fchown, fchownat, unlinkat};
 
-/// So many names of a directory are held in memory at a time.
+/// The number of directory entries that are held in memory at a time.
 const NAMES_AT_ONCE: usize = 4096;
-/// Nothing honest nests directories deeper.
+/// The maximum depth. No legitimate tree is deeper.
 const LEVELS_MAX: usize = 512;
-/// What a volume's group may do with its files and directories; kubelet's.
+/// The kubelet's group permissions for files and directories.
 const GROUP_FILE: Mode = Mode::S_IRGRP.union(Mode::S_IWGRP);
 const GROUP_DIRECTORY: Mode = Mode::S_IRWXG.union(Mode::S_ISGID);
-/// `st_blocks` counts in these.
+/// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
-/// Removes a tree, or a file or link. Not an error when there is none.
+/// Removes a tree, a file or a symlink. Succeeds if it does not exist.
 ///
-/// Subdirectories are moved up to the top before they are emptied, so that depth costs neither stack nor descriptors.
+/// Subdirectories are moved to the top before they are emptied, so that depth costs neither stack nor descriptors.
 pub fn remove(path: &Path) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
@@ -56,7 +56,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
     Ok(unlinkat(&parent, name.as_c_str(), UnlinkatFlags::RemoveDir)?)
 }
 
-/// Removes a directory whose own directories become siblings of it.
+/// Removes a directory after moving its subdirectories up to `top`.
 fn raise(top: &OwnedFd, name: &CString) -> io::Result<()> {
     let directory = enter(top, name)?;
     loop {
@@ -68,22 +68,22 @@ fn raise(top: &OwnedFd, name: &CString) -> io::Result<()> {
             if unlink(&directory, &name)? {
                 continue;
             }
-            // Its `..` changes, for which it must be writable.
+            // Moving a directory changes its `..`, which requires write permission.
             drop(enter(&directory, &name)?);
             renameat(&directory, name.as_c_str(), top, format!(".removed-{:032x}", rand::random::<u128>()).as_str())?;
         }
     }
-    // The last who has it open pays for its end.
+    // Close it first: the last process that has it open pays for freeing it.
     drop(directory);
     Ok(unlinkat(top, name.as_c_str(), UnlinkatFlags::RemoveDir)?)
 }
 
-/// False: it is a directory.
+/// Unlinks a file. Returns `false` if it is a directory.
 fn unlink(at: &OwnedFd, name: &CString) -> io::Result<bool> {
     match unlinkat(at, name.as_c_str(), UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => Ok(true),
         Err(Errno::EISDIR) => Ok(false),
-        // POSIX' word for a directory, and Linux' for what may not be removed at all.
+        // POSIX returns `EPERM` for a directory; Linux returns it for a file that may not be removed.
         Err(Errno::EPERM) if is_dir(at, name)? => Ok(false),
         Err(errno) => Err(errno.into()),
     }
@@ -94,11 +94,11 @@ fn is_dir(at: &OwnedFd, name: &CString) -> nix::Result<bool> {
     Ok(type_of(&stat) == SFlag::S_IFDIR)
 }
 
-/// Opens a directory in which this process may then do anything.
+/// Opens a directory and gives its owner full access.
 fn enter(at: &OwnedFd, name: &CString) -> io::Result<OwnedFd> {
     let stat = fstatat(at, name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
     if !Mode::from_bits_truncate(stat.st_mode).contains(Mode::S_IRWXU) {
-        // Root does not need it; who does, and may not, is told so by what follows.
+        // Root does not need this. If it fails for another user, the next call reports the error.
         let _ = fchmodat(at, name.as_c_str(), Mode::S_IRWXU, FchmodatFlags::NoFollowSymlink);
     }
     descend(at, name).map_err(|errno| match errno {
@@ -111,7 +111,7 @@ fn directory() -> OFlag {
     OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC
 }
 
-/// Opens a directory that is no link and no mount of its own (`EXDEV`).
+/// Opens a directory, but not a symlink or a mount point (`EXDEV`).
 #[cfg(target_os = "linux")]
 fn descend(at: &OwnedFd, name: &CString) -> nix::Result<OwnedFd> {
     use nix::fcntl::{OpenHow, ResolveFlag, openat2};
@@ -124,7 +124,7 @@ fn descend(at: &OwnedFd, name: &CString) -> nix::Result<OwnedFd> {
     openat(at, name.as_c_str(), directory(), Mode::empty())
 }
 
-/// Up to `max` names in a directory, from its beginning.
+/// The first `max` names in a directory.
 fn names(of: &impl AsFd, max: usize) -> nix::Result<Vec<CString>> {
     let mut listed = Dir::openat(of, ".", directory(), Mode::empty())?;
     let names = listed.iter().filter(|entry| !entry.as_ref().is_ok_and(|entry| is_self(entry.file_name().to_bytes())));
@@ -135,10 +135,11 @@ fn is_self(name: &[u8]) -> bool {
     matches!(name, b"." | b"..")
 }
 
-/// Calls `visit` with each entry below an open directory, and the directory that it is in. What is gone meanwhile, or may not be
-/// read, is left out. False: directories are nested deeper than [`LEVELS_MAX`], and not all was seen.
+/// Calls `visit` with each entry below an open directory and with the entry's parent. Skips entries that have
+/// disappeared or are unreadable. Returns `false` if the tree is deeper than [`LEVELS_MAX`], so that the walk is
+/// incomplete.
 fn walk(top: OwnedFd, mut visit: impl FnMut(&OwnedFd, &CString, &FileStat) -> nix::Result<()>) -> nix::Result<bool> {
-    // Held open from the top down: a directory that is moved stays what it was.
+    // Keep every level open, so that a concurrent rename cannot redirect the walk.
     let mut levels = vec![(names(&top, usize::MAX)?, top)];
     while let Some((left, at)) = levels.last_mut() {
         let Some(name) = left.pop() else {
@@ -164,7 +165,7 @@ fn type_of(stat: &FileStat) -> SFlag {
     SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT
 }
 
-/// Opens each file and directory below a directory and shows it to `visit`.
+/// Opens each file and directory below `path` and passes it to `visit`.
 pub fn each_file(path: &Path, mut visit: impl FnMut(&File) -> io::Result<()>) -> io::Result<()> {
     let whole = walk(open(path, directory(), Mode::empty())?, |at, name, stat| {
         if !matches!(type_of(stat), SFlag::S_IFREG | SFlag::S_IFDIR) {
@@ -184,7 +185,7 @@ fn too_deep() -> io::Error {
     io::Error::other(format!("directories are nested deeper than {LEVELS_MAX} levels"))
 }
 
-/// What something takes of a disk.
+/// Disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUse {
     /// [`u64::MAX`] where directories are nested too deep to be measured.
@@ -199,10 +200,10 @@ impl std::ops::AddAssign for DiskUse {
     }
 }
 
-/// What a tree takes of its disk, each file counted once. More than there is where it is nested deeper than [`LEVELS_MAX`]
-/// levels, so that nobody hides anything there.
+/// The disk usage of a tree, counting each file once. A tree deeper than [`LEVELS_MAX`] counts as the maximum, so that
+/// data cannot be hidden there.
 ///
-/// Containers may change it meanwhile; what is gone or may not be read counts nothing.
+/// Containers may change the tree meanwhile. Entries that have disappeared or are unreadable do not count.
 pub fn usage(path: &Path) -> io::Result<DiskUse> {
     let mut used = DiskUse::default();
     let mut linked = HashSet::new();
@@ -220,8 +221,8 @@ pub fn usage(path: &Path) -> io::Result<DiskUse> {
     Ok(used)
 }
 
-/// Gives a tree to a group, which may then read and write all of it, and whose new files are the group's, too (`fsGroup`). `always`:
-/// also where its top looks as if that had been done (`fsGroupChangePolicy`).
+/// Applies `fsGroup` to a tree: the group gets read and write access, and new files inherit it. Unless `always` is set,
+/// does nothing if the root already matches (`fsGroupChangePolicy`).
 pub fn give(path: &Path, group: u32, always: bool) -> io::Result<()> {
     let top = open(path, directory(), Mode::empty())?;
     let found = fstat(&top)?;
@@ -244,7 +245,7 @@ pub fn give(path: &Path, group: u32, always: bool) -> io::Result<()> {
     if !whole {
         return Err(too_deep());
     }
-    // The top comes last: it says that all is done.
+    // Change the root last, so that it marks the work as complete.
     fchown(&top, None, gid)?;
     Ok(fchmod(&top, wanted)?)
 }
@@ -255,7 +256,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
-    /// Directories in directories, deeper than any path is long.
+    /// Creates nested directories, deeper than `PATH_MAX` allows.
     fn nest(top: &Path, levels: usize) {
         let mut at = open(top, directory(), Mode::empty()).unwrap();
         for _ in 0..levels {
@@ -316,9 +317,9 @@ mod tests {
         symlink(&outside, tree.join("link")).unwrap();
         fs::write(tree.join("a/b/file"), &mebibyte).unwrap();
         fs::hard_link(tree.join("a/b/file"), tree.join("again")).unwrap();
-        // A hole takes no room.
+        // A sparse file uses no space.
         fs::File::create(tree.join("sparse")).unwrap().set_len(1 << 40).unwrap();
-        // Some file systems give blocks only as they write them out.
+        // Some file systems allocate blocks only on writeback.
         fs::File::open(tree.join("again")).unwrap().sync_all().unwrap();
         let full = usage(&tree).unwrap();
         let grown = full.bytes - empty.bytes;
@@ -345,7 +346,7 @@ mod tests {
         give(&tree, 2000, false).unwrap();
         assert_eq!([of(&tree), of(&tree.join("a"))], [(2000, 0o2775); 2]);
         assert_eq!((of(&tree.join("a/file")), of(&tree.join("a/link")).0, of(&outside)), ((2000, 0o660), 2000, before));
-        // Its top says that this was done.
+        // The root already matches, so nothing changes.
         fs::write(tree.join("later"), "").unwrap();
         std::os::unix::fs::chown(tree.join("later"), None, Some(7)).unwrap();
         give(&tree, 2000, false).unwrap();

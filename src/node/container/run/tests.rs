@@ -22,12 +22,12 @@ fn restarts(part: Part, pod: RestartPolicy) -> Restarts {
     Restarts::of(part, &Container::default(), pod)
 }
 
-/// Its containers are the numbers of their runs.
+/// The container handles are the run numbers.
 fn new(part: Part, policy: RestartPolicy) -> Run<u32> {
     Run::found(part, restarts(part, policy), ContainerView::initial("ContainerCreating"), None, at(0))
 }
 
-/// As a later agent finds it.
+/// The state as a later agent restores it.
 fn again(part: Part, policy: RestartPolicy, status: serde_json::Value, on_disk: Option<u32>) -> Run<u32> {
     let mut known = json!({"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0});
     known.as_object_mut().unwrap().extend(status.as_object().unwrap().clone());
@@ -96,7 +96,7 @@ fn nothing_is_started_again_that_is_over() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     for _ in 0..3 {
         runs(&mut run);
-        let after = After { follows: Follows::Nothing, pause: None, told_for: None };
+        let after = After { follows: Follows::Nothing, pause: None, shown_for: None };
         assert_eq!(run.ended(how(&run, 1), true, SHORT, TIMES, "c"), after, "its pod is to stop");
         assert_eq!(reason(&run), "ended");
     }
@@ -107,7 +107,7 @@ fn one_that_does_not_start_says_why_before_it_backs_off() {
     let fails = |run: &mut Run<u32>| {
         run.begin(ResourceRequirements::default(), None);
         run.fails_to_start("RunContainerError", "exec: \"nope\": executable file not found in $PATH".into());
-        run.ended(how(run, 128), false, SHORT, TIMES, "container=c").told_for.map(|of| of.as_secs())
+        run.ended(how(run, 128), false, SHORT, TIMES, "container=c").shown_for.map(|of| of.as_secs())
     };
     let mut run = new(Part::Main, RestartPolicy::Always);
     assert_eq!((fails(&mut run), reason(&run)), (None, "RunContainerError"), "it is restarted at once");
@@ -185,7 +185,7 @@ fn one_that_has_ended_does_not_run_again_when_its_post_start_hook_is_done() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     run.begin(ResourceRequirements::default(), None);
     run.started(0, id(0), None);
-    // Its pod is to stop, so that its actor stays.
+    // The pod must stop, so the actor stays alive.
     run.ended(how(&run, 137), true, SHORT, TIMES, "c");
     assert!(!run.up(at(0), false, false), "nobody probes it");
     assert_eq!((reason(&run), run.view().started, run.view().ready), ("ended", false, false));
@@ -206,7 +206,7 @@ fn one_whose_pod_is_deleted_is_ready_for_as_long_as_it_answers() {
 }
 
 #[test]
-fn one_that_is_replaced_begins_anew_whatever_it_says_at_its_end() {
+fn a_replaced_container_restarts_whatever_its_exit_code() {
     let exit = |run: &Run<u32>| run.counted(ExitStatus::exited(0)).code;
     let mut run = new(Part::Main, RestartPolicy::OnFailure);
     runs(&mut run);
@@ -231,7 +231,7 @@ fn probes_decide_when_it_has_started_and_is_ready() {
     assert_eq!(is(&run), (true, false));
     run.set_ready(true);
     assert_eq!(is(&run), (true, true));
-    // Its actor fails: the next one looks after the same container, and nothing is taken back.
+    // The actor fails. The next incarnation watches the same container, and no state is lost.
     assert_eq!(run.next(), Next::Watch(0));
     run.started(0, id(0), None);
     told.push(run.up(at(0), true, true));
@@ -254,11 +254,11 @@ fn a_later_agent_asks_the_runtime_what_became_of_a_run() {
     run.up(at(0), true, true);
     assert_eq!((run.view().restart_count, run.view().started, run.view().ready), (2, true, true));
 
-    // The status tells of the run before: nobody knows whether this one began.
+    // The status describes the previous run, so it is unknown whether this one started.
     let mut run = again(Part::Main, RestartPolicy::Always, status, Some(3));
     assert_eq!(run.next(), Next::Adopt { attempt: 3, ran: false });
     assert_eq!((run.view().resources.is_none(), run.view().ready), (true, false));
-    // It did not, and its pod is to stop meanwhile.
+    // It did not start, and meanwhile the pod must stop.
     run.stays_idle();
     assert_eq!((run.is_idle(), run.next(), run.attempt()), (true, Next::Begin, 3));
 }
@@ -267,15 +267,15 @@ fn a_later_agent_asks_the_runtime_what_became_of_a_run() {
 fn what_was_told_of_an_end_counts_for_that_run_alone() {
     let status = json!({"containerID": id(2), "restartCount": 2,
         "state": {"terminated": {"exitCode": 0, "containerID": id(2)}}});
-    let told = |on_disk| again(Part::Main, RestartPolicy::OnFailure, status.clone(), Some(on_disk)).told_end();
+    let told = |on_disk| again(Part::Main, RestartPolicy::OnFailure, status.clone(), Some(on_disk)).reported_end();
     assert_eq!(told(2).map(|how| how.exit_code), Some(0));
     assert_eq!(told(3), None, "nobody has told of the run after it");
     let mut run = new(Part::Main, RestartPolicy::Always);
     runs(&mut run);
-    assert_eq!(run.told_end(), None);
+    assert_eq!(run.reported_end(), None);
     ends(&mut run, 1);
     runs(&mut run);
-    assert_eq!(run.told_end(), None);
+    assert_eq!(run.reported_end(), None);
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn what_left_nothing_on_disk_ended_with_its_agent() {
 }
 
 #[test]
-fn all_containers_begin_anew_where_one_ends_so() {
+fn all_containers_restart_when_an_exit_requires_it() {
     let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [88]}}]);
     let own = json!({"name": "c", "restartPolicy": "Never", "restartPolicyRules": rules});
     let own: Container = serde_json::from_value(own).unwrap();
@@ -309,14 +309,14 @@ fn all_containers_begin_anew_where_one_ends_so() {
     runs(&mut caller);
     assert_eq!((ends(&mut caller, 88), caller.calls_all()), (None, Some(Duration::ZERO)));
     assert!(!caller.wants_actor() && caller.view().again, "its pod has not failed");
-    // Another one is ended for it, though nothing of it would be started again.
+    // Another container is stopped for the restart, although its own policy is Never.
     let mut other = new(Part::Main, RestartPolicy::Never);
     runs(&mut other);
     other.hold();
     other.ended(how(&other, 137), true, SHORT, TIMES, "c");
     assert!(other.view().again && other.is_idle() && other.is_held());
     for run in [&mut caller, &mut other] {
-        run.begin_anew("ContainerCreating");
+        run.reset("ContainerCreating");
         assert_eq!((reason(run), run.attempt(), run.wants_actor()), ("ContainerCreating", 1, true));
         assert_eq!((run.calls_all(), run.is_held()), (None, false));
         assert_eq!(run.view().last.as_ref().unwrap().container_id, Some(id(0)));

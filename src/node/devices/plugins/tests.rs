@@ -12,7 +12,7 @@ use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 
-use super::super::driver::call;
+use super::super::registration::tests::register;
 use super::*;
 use crate::disk::Layout;
 use phalanx_api::write_part;
@@ -37,7 +37,7 @@ fn list(devices: &[(&str, &str)]) -> Vec<u8> {
     list
 }
 
-/// A device plugin that tells what it was asked. It prefers the device `b`, and gives an environment.
+/// A device plugin that records its calls. It prefers device `b` and returns an environment variable.
 async fn answer(
     request: Request<Incoming>,
     lists: watch::Receiver<Vec<u8>>,
@@ -89,19 +89,15 @@ async fn a_container_has_its_devices_from_a_plugin_until_its_pod_is_over() {
         let plugins = plugins.clone();
         async move { plugins.keep(ROUND).await }
     });
-    let door = dir.path().join("kubelet.sock");
-    while !door.exists() {
+    let socket = dir.path().join("kubelet.sock");
+    while !socket.exists() {
         tokio::task::yield_now().await;
     }
 
     let (lists, followed) = watch::channel(list(&[("a", "Healthy"), ("b", "Healthy"), ("c", "Unhealthy")]));
     let (sender, mut asked) = mpsc::unbounded_channel();
     let plugin = tokio::spawn(serve(UnixListener::bind(dir.path().join("gpu.sock")).unwrap(), followed, sender));
-    let mut register = Vec::new();
-    for (number, text) in [(1, "v1beta1"), (2, "gpu.sock"), (3, GPU)] {
-        write_part(number, text.as_bytes(), &mut register);
-    }
-    call(&door, "v1beta1.Registration/Register", &register).await.unwrap();
+    register(&socket, "v1beta1", "gpu.sock", GPU).await.unwrap();
     let until = async |amount| {
         while plugins.amounts().get(GPU) != Some(&amount) {
             plugins.changed().await;
@@ -131,12 +127,12 @@ async fn a_container_has_its_devices_from_a_plugin_until_its_pod_is_over() {
     }
     assert_eq!(plugins.pool.lock().held("p", "c", GPU).unwrap().devices, ["b"]);
 
-    // The other device fails, and nobody gets it.
+    // The other device fails and cannot be allocated.
     lists.send(list(&[("a", "Unhealthy"), ("b", "Healthy")])).unwrap();
     until((2, 1)).await;
     assert!(start(&plugins, "q").await.unwrap_err().contains("Requested: 1, Available: 0"));
 
-    // The plugin goes, and so does the agent. The next one knows what the container has.
+    // The plugin and the agent exit. The next agent still knows the container's devices.
     plugin.abort();
     drop(lists);
     until((2, 0)).await;

@@ -1,215 +1,214 @@
-//! What a driver of volumes is asked on its node: the service `Node` of the Container Storage Interface, version 1.
-//!
-//! Each call can be repeated. Pure but for the calls themselves, which go the way of those to drivers of devices.
+//! Client for the `Node` service of the Container Storage Interface, version 1. Every call is idempotent.
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::devices::driver::{call, fields, number_in, text};
+use crate::grpc::call;
+use crate::grpc::generated::csi::node_client::NodeClient;
+use crate::grpc::generated::csi::volume_capability::AccessType;
+use crate::grpc::generated::csi::{
+    AccessMode, CapacityRange, Empty, ExpandRequest, Mode, MountVolume, NodeCapabilities, NodeInfo, PublishRequest,
+    RpcType, StageRequest, UnmountRequest, VolumeCapability,
+};
 use phalanx_agent_api::storage::StorageDriver;
-use phalanx_api::{write_number, write_part};
 
-const SERVICE: &str = "csi.v1.Node";
+/// The type of volume contexts and secrets.
+pub type StringMap = BTreeMap<String, String>;
 
-/// Texts by name, as volumes and secrets have them.
-pub type Texts = BTreeMap<String, String>;
-
-/// What a driver can do on a node.
+/// The node capabilities of a driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Able {
-    /// A volume is mounted for the node first, and from there for its pods.
+pub struct Capabilities {
+    /// A volume is first mounted once for the node, and from there for each pod.
     pub stages: bool,
     pub expands: bool,
-    /// It tells apart whether one pod of the node writes, or several.
+    /// The driver distinguishes a single writer on the node from several.
     pub counts_writers: bool,
-    /// It gives files to a group itself.
-    pub gives_group: bool,
+    /// The driver applies the pod's `fsGroup` itself.
+    pub applies_group: bool,
 }
 
-impl Able {
-    fn of(answer: &[u8]) -> Result<Able, String> {
-        let mut able = Able::default();
-        for (_, capability) in fields(answer)?.into_iter().filter(|(number, _)| *number == 1) {
-            for (_, rpc) in fields(capability)?.into_iter().filter(|(number, _)| *number == 1) {
-                match number_in(rpc, 1)? {
-                    1 => able.stages = true,
-                    3 => able.expands = true,
-                    5 => able.counts_writers = true,
-                    6 => able.gives_group = true,
-                    _ => {}
-                }
-            }
+impl Capabilities {
+    fn of(response: &NodeCapabilities) -> Self {
+        let has = |wanted| response.capabilities.iter().filter_map(|one| one.rpc).any(|rpc| rpc.r#type() == wanted);
+        Self {
+            stages: has(RpcType::StageUnstageVolume),
+            expands: has(RpcType::ExpandVolume),
+            counts_writers: has(RpcType::SingleNodeMultiWriter),
+            applies_group: has(RpcType::VolumeMountGroup),
         }
-        Ok(able)
     }
 }
 
-/// What a driver is told of a volume whenever it does something with it.
+/// The parameters that the calls for one volume share.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Told {
+pub struct VolumeParams {
     pub handle: String,
-    /// How it will be used.
-    pub capability: Vec<u8>,
-    pub publish_context: Texts,
-    pub context: Texts,
+    pub capability: VolumeCapability,
+    pub publish_context: StringMap,
+    pub context: StringMap,
 }
 
-/// How a volume will be used. `mode`: a number of the interface's, see [`access_mode`].
-pub fn capability(fs_type: &str, options: &[String], group: Option<u32>, mode: u64) -> Vec<u8> {
-    let (mut mount, mut access, mut message) = (Vec::new(), Vec::new(), Vec::new());
-    write_part(1, fs_type.as_bytes(), &mut mount);
-    options.iter().for_each(|option| write_part(2, option.as_bytes(), &mut mount));
-    if let Some(group) = group {
-        write_part(3, group.to_string().as_bytes(), &mut mount);
-    }
-    write_number(1, mode, &mut access);
-    write_part(2, &mount, &mut message);
-    write_part(3, &access, &mut message);
-    message
-}
-
-/// The same of a volume that is a block device.
-pub fn capability_of_device(mode: u64) -> Vec<u8> {
-    let (mut access, mut message) = (Vec::new(), Vec::new());
-    write_number(1, mode, &mut access);
-    write_part(1, &[], &mut message);
-    write_part(3, &access, &mut message);
-    message
-}
-
-/// The number of an access mode of Kubernetes.
-pub fn access_mode(mode: &str, able: Able) -> u64 {
-    match (mode, able.counts_writers) {
-        ("ReadOnlyMany", _) => 3,
-        ("ReadWriteMany", _) => 5,
-        ("ReadWriteOncePod", true) => 6,
-        (_, true) => 7,
-        (_, false) => 1,
+/// The capability of a volume that is mounted as a file system.
+pub fn mount_capability(fs_type: &str, options: &[String], group: Option<u32>, mode: Mode) -> VolumeCapability {
+    let mount = MountVolume {
+        fs_type: fs_type.to_owned(),
+        mount_flags: options.to_vec(),
+        volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
+    };
+    VolumeCapability {
+        access_type: Some(AccessType::Mount(mount)),
+        access_mode: Some(AccessMode { mode: mode.into() }),
     }
 }
 
-fn put_texts(number: u32, texts: &Texts, message: &mut Vec<u8>) {
-    for (key, value) in texts {
-        let mut entry = Vec::new();
-        write_part(1, key.as_bytes(), &mut entry);
-        write_part(2, value.as_bytes(), &mut entry);
-        write_part(number, &entry, message);
+/// The capability of a raw block volume.
+pub fn block_capability(mode: Mode) -> VolumeCapability {
+    VolumeCapability {
+        access_type: Some(AccessType::Block(Empty {})),
+        access_mode: Some(AccessMode { mode: mode.into() }),
     }
 }
 
-fn put_path(number: u32, path: &Path, message: &mut Vec<u8>) {
-    write_part(number, path.as_os_str().as_encoded_bytes(), message);
+/// Maps a Kubernetes access mode to the CSI mode that the driver supports.
+pub fn access_mode(mode: &str, capabilities: Capabilities) -> Mode {
+    match (mode, capabilities.counts_writers) {
+        ("ReadOnlyMany", _) => Mode::MultiNodeReaderOnly,
+        ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
+        ("ReadWriteOncePod", true) => Mode::SingleNodeSingleWriter,
+        (_, true) => Mode::SingleNodeMultiWriter,
+        (_, false) => Mode::SingleNodeWriter,
+    }
 }
 
-async fn ask(socket: &Path, method: &str, message: &[u8]) -> Result<Vec<u8>, String> {
-    call(socket, &format!("{SERVICE}/{method}"), message).await
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
 }
 
-/// What a driver says of this node.
+/// Returns the driver's ID, volume limit and topology for this node.
 pub async fn info(socket: &Path, name: &str) -> Result<StorageDriver, String> {
-    node_info(&ask(socket, "NodeGetInfo", &[]).await?, name)
+    node_info(
+        call(socket, |channel| async move { NodeClient::new(channel).node_get_info(Empty {}).await }).await?,
+        name,
+    )
 }
 
-fn node_info(answer: &[u8], name: &str) -> Result<StorageDriver, String> {
-    let volumes_max = i32::try_from(number_in(answer, 2)?).unwrap_or(0);
-    let mut driver = StorageDriver { name: name.to_owned(), volumes_max, ..StorageDriver::default() };
-    for (number, value) in fields(answer)? {
-        match number {
-            1 => driver.node_id = text(value)?,
-            3 => {
-                for (_, segment) in fields(value)?.into_iter().filter(|(number, _)| *number == 1) {
-                    let entry = fields(segment)?;
-                    let part = |wanted: u32| entry.iter().find(|(number, _)| *number == wanted).map(|(_, part)| *part);
-                    driver.topology.insert(text(part(1).unwrap_or_default())?, text(part(2).unwrap_or_default())?);
-                }
-            }
-            _ => {}
-        }
+fn node_info(info: NodeInfo, name: &str) -> Result<StorageDriver, String> {
+    if info.node_id.is_empty() {
+        return Err("the driver returned an empty node ID".to_owned());
     }
-    match driver.node_id.is_empty() {
-        true => Err("it has no name for this node".to_owned()),
-        false => Ok(driver),
-    }
+    Ok(StorageDriver {
+        name: name.to_owned(),
+        node_id: info.node_id,
+        volumes_max: i32::try_from(info.max_volumes_per_node.max(0)).unwrap_or(0),
+        topology: info.accessible_topology.unwrap_or_default().segments,
+    })
 }
 
-pub async fn able(socket: &Path) -> Result<Able, String> {
-    Able::of(&ask(socket, "NodeGetCapabilities", &[]).await?)
+pub async fn capabilities(socket: &Path) -> Result<Capabilities, String> {
+    let rpc = |channel| async move { NodeClient::new(channel).node_get_capabilities(Empty {}).await };
+    Ok(Capabilities::of(&call(socket, rpc).await?))
 }
 
-/// Has a volume mounted for the node.
-pub async fn stage(socket: &Path, told: &Told, staging: &Path, secrets: &Texts) -> Result<(), String> {
-    let mut message = Vec::new();
-    write_part(1, told.handle.as_bytes(), &mut message);
-    put_texts(2, &told.publish_context, &mut message);
-    put_path(3, staging, &mut message);
-    write_part(4, &told.capability, &mut message);
-    put_texts(5, secrets, &mut message);
-    put_texts(6, &told.context, &mut message);
-    ask(socket, "NodeStageVolume", &message).await.map(drop)
+/// Mounts a volume once for the node.
+pub async fn stage(socket: &Path, volume: &VolumeParams, staging: &Path, secrets: &StringMap) -> Result<(), String> {
+    let request = StageRequest {
+        volume_id: volume.handle.clone(),
+        publish_context: volume.publish_context.clone(),
+        staging_target_path: text(staging),
+        volume_capability: Some(volume.capability.clone()),
+        secrets: secrets.clone(),
+        volume_context: volume.context.clone(),
+    };
+    call(socket, |channel| async move { NodeClient::new(channel).node_stage_volume(request).await }).await.map(drop)
 }
 
-/// Has a volume mounted for a pod. `staging`: where it is mounted for the node, if it is.
+/// Mounts a volume for a pod. `staging` is set if the volume is staged.
 pub async fn publish(
     socket: &Path,
-    told: &Told,
+    volume: &VolumeParams,
     staging: Option<&Path>,
     target: &Path,
     read_only: bool,
-    secrets: &Texts,
+    secrets: &StringMap,
 ) -> Result<(), String> {
-    let mut message = Vec::new();
-    write_part(1, told.handle.as_bytes(), &mut message);
-    put_texts(2, &told.publish_context, &mut message);
-    if let Some(staging) = staging {
-        put_path(3, staging, &mut message);
-    }
-    put_path(4, target, &mut message);
-    write_part(5, &told.capability, &mut message);
-    write_number(6, read_only.into(), &mut message);
-    put_texts(7, secrets, &mut message);
-    put_texts(8, &told.context, &mut message);
-    ask(socket, "NodePublishVolume", &message).await.map(drop)
+    let request = PublishRequest {
+        volume_id: volume.handle.clone(),
+        publish_context: volume.publish_context.clone(),
+        staging_target_path: staging.map(text).unwrap_or_default(),
+        target_path: text(target),
+        volume_capability: Some(volume.capability.clone()),
+        readonly: read_only,
+        secrets: secrets.clone(),
+        volume_context: volume.context.clone(),
+    };
+    call(socket, |channel| async move { NodeClient::new(channel).node_publish_volume(request).await }).await.map(drop)
 }
 
-/// Has the file system of a mounted volume grow.
+/// Grows the file system of a mounted volume to `bytes`.
 pub async fn expand(
     socket: &Path,
-    told: &Told,
+    volume: &VolumeParams,
     staging: Option<&Path>,
     target: &Path,
     bytes: u64,
-    secrets: &Texts,
+    secrets: &StringMap,
 ) -> Result<(), String> {
-    let (mut range, mut message) = (Vec::new(), Vec::new());
-    write_number(1, bytes, &mut range);
-    write_part(1, told.handle.as_bytes(), &mut message);
-    put_path(2, target, &mut message);
-    write_part(3, &range, &mut message);
-    if let Some(staging) = staging {
-        put_path(4, staging, &mut message);
-    }
-    write_part(5, &told.capability, &mut message);
-    put_texts(6, secrets, &mut message);
-    ask(socket, "NodeExpandVolume", &message).await.map(drop)
+    let request = ExpandRequest {
+        volume_id: volume.handle.clone(),
+        volume_path: text(target),
+        capacity_range: Some(CapacityRange { required_bytes: i64::try_from(bytes).unwrap_or(i64::MAX) }),
+        staging_target_path: staging.map(text).unwrap_or_default(),
+        volume_capability: Some(volume.capability.clone()),
+        secrets: secrets.clone(),
+    };
+    call(socket, |channel| async move { NodeClient::new(channel).node_expand_volume(request).await }).await.map(drop)
 }
 
 pub async fn unpublish(socket: &Path, handle: &str, target: &Path) -> Result<(), String> {
-    undo(socket, "NodeUnpublishVolume", handle, target).await
+    let request = UnmountRequest { volume_id: handle.to_owned(), path: text(target) };
+    call(socket, |channel| async move { NodeClient::new(channel).node_unpublish_volume(request).await }).await.map(drop)
 }
 
 pub async fn unstage(socket: &Path, handle: &str, staging: &Path) -> Result<(), String> {
-    undo(socket, "NodeUnstageVolume", handle, staging).await
-}
-
-async fn undo(socket: &Path, method: &str, handle: &str, path: &Path) -> Result<(), String> {
-    let mut message = Vec::new();
-    write_part(1, handle.as_bytes(), &mut message);
-    put_path(2, path, &mut message);
-    ask(socket, method, &message).await.map(drop)
+    let request = UnmountRequest { volume_id: handle.to_owned(), path: text(staging) };
+    call(socket, |channel| async move { NodeClient::new(channel).node_unstage_volume(request).await }).await.map(drop)
 }
 
 #[cfg(test)]
 mod tests {
+    use phalanx_api::{write_number, write_part};
+    use prost::Message;
+
     use super::*;
+    use crate::grpc::tests::{OK, exchange, message};
+
+    #[tokio::test]
+    async fn requests_use_the_field_numbers_of_the_specification() {
+        let map = |key: &str| StringMap::from([(key.to_owned(), "v".to_owned())]);
+        let entry = |key: &str| message(&[(1, key.as_bytes()), (2, b"v")]);
+        let capability = mount_capability("ext4", &["noatime".to_owned()], Some(7), Mode::MultiNodeMultiWriter);
+        let volume = VolumeParams { handle: "h".into(), capability, publish_context: map("p"), context: map("c") };
+        let capability = message(&[(2, &message(&[(1, b"ext4"), (2, b"noatime"), (3, b"7")])), (3, &[0x08, 5])]);
+        let (staging, target, secrets) = (Path::new("/s"), Path::new("/t"), map("s"));
+
+        let (result, path, request) = exchange(&[], OK, async |at| stage(at, &volume, staging, &secrets).await).await;
+        assert_eq!((result, &*path), (Ok(()), "/csi.v1.Node/NodeStageVolume"));
+        let tail = message(&[(4, &capability), (5, &entry("s")), (6, &entry("c"))]);
+        assert_eq!(request, [message(&[(1, b"h"), (2, &entry("p")), (3, b"/s")]), tail].concat());
+
+        let client = async |at: &Path| publish(at, &volume, Some(staging), target, true, &secrets).await;
+        let mut expected = message(&[(1, b"h"), (2, &entry("p")), (3, b"/s"), (4, b"/t"), (5, &capability)]);
+        write_number(6, 1, &mut expected);
+        expected.extend(message(&[(7, &entry("s")), (8, &entry("c"))]));
+        assert_eq!(exchange(&[], OK, client).await.2, expected);
+
+        let client = async |at: &Path| expand(at, &volume, Some(staging), target, 9, &secrets).await;
+        let expected =
+            message(&[(1, b"h"), (2, b"/t"), (3, &[0x08, 9]), (4, b"/s"), (5, &capability), (6, &entry("s"))]);
+        assert_eq!(exchange(&[], OK, client).await.2, expected);
+
+        let request = exchange(&[], OK, async |at| unstage(at, "h", staging).await).await.2;
+        assert_eq!(request, message(&[(1, b"h"), (2, b"/s")]));
+    }
 
     #[test]
     fn what_a_driver_says_of_the_node_is_read() {
@@ -220,9 +219,9 @@ mod tests {
         write_part(1, b"i-1", &mut answer);
         write_number(2, 25, &mut answer);
         write_part(3, &topology, &mut answer);
-        let found = node_info(&answer, "disks.example.com").unwrap();
+        let found = node_info(NodeInfo::decode(&*answer).unwrap(), "disks.example.com").unwrap();
         assert_eq!((&*found.node_id, found.volumes_max, &*found.topology["zone"]), ("i-1", 25, "a"));
-        assert!(node_info(&[], "disks.example.com").is_err());
+        assert!(node_info(NodeInfo::default(), "disks.example.com").is_err());
     }
 
     #[test]
@@ -231,10 +230,10 @@ mod tests {
         write_number(1, 5, &mut rpc);
         write_part(1, &rpc, &mut capability);
         write_part(1, &capability, &mut answer);
-        let able = Able::of(&answer).unwrap();
-        assert_eq!(able, Able { counts_writers: true, ..Able::default() });
+        let capabilities = Capabilities::of(&NodeCapabilities::decode(&*answer).unwrap());
+        assert_eq!(capabilities, Capabilities { counts_writers: true, ..Capabilities::default() });
         let modes = ["ReadWriteOnce", "ReadOnlyMany", "ReadWriteMany", "ReadWriteOncePod"];
-        assert_eq!(modes.map(|mode| access_mode(mode, Able::default())), [1, 3, 5, 1]);
-        assert_eq!(modes.map(|mode| access_mode(mode, able)), [7, 3, 5, 6]);
+        assert_eq!(modes.map(|mode| access_mode(mode, Capabilities::default()) as i32), [1, 3, 5, 1]);
+        assert_eq!(modes.map(|mode| access_mode(mode, capabilities) as i32), [7, 3, 5, 6]);
     }
 }

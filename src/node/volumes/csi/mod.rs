@@ -1,15 +1,17 @@
-//! Volumes that drivers mount: programs of others that speak the Container Storage Interface, mostly a DaemonSet with `node-driver-registrar`.
+//! Mounts volumes through Container Storage Interface (CSI) drivers, usually DaemonSets with `node-driver-registrar`.
 //!
 //! ```text
 //!   socket in `plugins_registry` ──▶ NodeGetInfo ──▶ the node's CSINode, labels and annotation      (`follow`, every ten seconds)
 //!   pod ──▶ attached? ──▶ NodeStageVolume, once for the node ──▶ NodePublishVolume ──▶ containers    (`mount`)
-//!   nothing of the pod runs any more ──▶ NodeUnpublishVolume ──▶ after the last pod NodeUnstageVolume  (`release`)
+//!   the pod has stopped ──▶ NodeUnpublishVolume ──▶ after the last pod NodeUnstageVolume  (`release`)
 //! ```
-//! For a volume that is a block device, what a driver publishes is the device's node, or a file that it is mounted on.
-//! What is mounted is written down below the agent's directory (`storage/POD/VOLUME`) before a driver is asked, so that a later agent has it undone.
-//! Drivers see the paths of a kubelet, for their manifests name these: so a machine where several nodes run has drivers for one of them at most. A
-//! driver's container shares its mounts with the machine (`Bidirectional`), and a pod's sandbox hears of the machine's. Must never remove a
-//! directory that has something in it: it may be a volume.
+//! For a block volume, the driver publishes a device node, or a file with the device mounted on it. Each mount is
+//! recorded in the agent's directory (`storage/POD/VOLUME`) before the driver is called, so that a later agent can undo
+//! it.
+//!
+//! Drivers use the kubelet's paths, which their manifests hard-code, so only one node per machine can use drivers. A
+//! driver's mounts propagate to the host (`Bidirectional`), and from there to pod sandboxes. Must never remove a
+//! non-empty directory, because it may be a volume.
 mod calls;
 mod order;
 #[cfg(test)]
@@ -27,7 +29,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 
-use self::calls::Able;
+use self::calls::Capabilities;
 use self::order::{Order, hash, order};
 use super::Cause;
 use crate::ControlPlane;
@@ -36,30 +38,30 @@ use crate::disk::{Assignments, is_name_safe, replace};
 use phalanx_agent_api::storage::{DrivenVolume, StorageDriver, VolumeOf, volume_name};
 use phalanx_pods::volumes::{capacity, claim_of};
 
-/// Where kubelets have their files. Drivers know these paths.
+/// The kubelet's root directory, which drivers expect.
 pub const KUBELET: &str = "/var/lib/kubelet";
-/// Where drivers say that they are there, below that.
+/// The plugin registration directory, relative to [`KUBELET`].
 const REGISTRY: &str = "plugins_registry";
-/// Where a kubelet has volumes of drivers, below that, but for the files of single pods.
+/// The directory of staged volumes and block devices, relative to [`KUBELET`].
 const PLUGIN: &str = "plugins/kubernetes.io/csi";
-/// Below the agent's directory: a directory for each pod, with a file for each volume.
+/// The directory of mount records in the agent's directory: one directory per pod, one file per volume.
 const STORAGE: &str = "storage";
-/// What drivers of volumes call themselves where they register.
+/// The plugin type of CSI drivers.
 const KIND: &str = "CSIPlugin";
-/// Beside each mount: what it is, for drivers and people.
+/// The file next to each mount that describes it, for drivers and administrators.
 const ABOUT: &str = "vol_data.json";
 const DIRECTORY_MODE: u32 = 0o750;
-/// Volumes that share one wait for each other's calls.
+/// The number of locks. Calls for volumes that share a lock are serialized.
 const TURNS: usize = 16;
-/// A pod that comes before its volume is attached waits for so long before that is told, and looks this often.
-const ATTACHED_WITHIN: Duration = Duration::from_secs(20);
-const ATTACHED_LOOK: Duration = Duration::from_millis(500);
-/// Whoever stops a node waits for it.
-const STOPS_WITHIN: Duration = Duration::from_secs(5);
-/// Looks after drivers between two looks at volumes that grow, or are to be mounted again.
-const LOOKS_FOR_VOLUMES: u64 = 6;
+/// How long to wait for a volume to be attached before reporting an error, and the polling interval.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
+const ATTACH_POLL: Duration = Duration::from_millis(500);
+/// How long a stopping node waits for a pod's volumes to be released.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Volumes are checked for expansion and republishing once in this many rounds.
+const ROUNDS_PER_REFRESH: u64 = 6;
 
-/// What a volume of a pod is to a driver.
+/// The persisted record of a pod's CSI volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 struct Kept {
@@ -69,21 +71,21 @@ struct Kept {
     /// See [`Order::name`].
     name: String,
     is_claimed: bool,
-    /// It is a block device, and has no file system.
+    /// Whether it is a raw block volume.
     is_block: bool,
     is_staged: bool,
     /// False while it is being mounted.
     is_mounted: bool,
-    /// The driver wants to be asked again from time to time.
+    /// Whether the driver sets `requiresRepublish`.
     republish: bool,
     /// See [`Mounted::group`].
     group: Option<u32>,
-    /// What the volume held when its driver, or its file system, last knew of all of it.
+    /// The volume's capacity at the last mount or successful expansion.
     bytes: i64,
 }
 
 impl Kept {
-    /// Where a volume is for the node: a directory, also for a device.
+    /// The staging path. It is a directory, even for a block volume.
     fn staging(&self, kubelet: &Path) -> PathBuf {
         let plugin = kubelet.join(PLUGIN);
         match self.is_block {
@@ -92,7 +94,7 @@ impl Kept {
         }
     }
 
-    /// Where it is for its pod: a directory, or the device itself.
+    /// The publish path: a directory, or the device itself.
     fn target(&self, kubelet: &Path) -> PathBuf {
         let (uid, name) = (&self.of.uid, &self.name);
         match self.is_block {
@@ -102,7 +104,7 @@ impl Kept {
     }
 }
 
-/// What drivers have mounted or are mounting, by the pod's uid, and there by the volume's name.
+/// The mount records by pod UID and volume name.
 type AllKept = BTreeMap<String, BTreeMap<String, Kept>>;
 
 /// A volume that a driver has mounted on this machine.
@@ -112,23 +114,23 @@ pub(super) struct Mounted {
     pub read_only: bool,
     /// See [`Kept::is_block`].
     pub is_block: bool,
-    /// Whom its files are to be given to.
+    /// The `fsGroup` that the agent must apply to the files.
     pub group: Option<u32>,
 }
 
-/// The drivers of this node, and what they have mounted.
+/// The CSI drivers of this node and their mounts.
 pub struct Drivers {
     dir: PathBuf,
     kubelet: PathBuf,
     control: Arc<dyn ControlPlane>,
-    /// The same as on disk: most pods have no such volume, and nobody looks there for them.
+    /// A copy of the records on disk, so that pods without CSI volumes cause no disk reads.
     kept: parking_lot::Mutex<AllKept>,
     released: Notify,
-    /// By a hash of the volume's handle.
+    /// Locks, indexed by a hash of the volume handle.
     turns: [Mutex<()>; TURNS],
 }
 
-/// What a socket is: when it was made, and the driver that has registered there, if it is one of volumes.
+/// For each registration socket: its modification time, and its driver if it is a CSI driver.
 type Registered = HashMap<PathBuf, (Option<SystemTime>, Option<StorageDriver>)>;
 
 impl Drivers {
@@ -148,7 +150,7 @@ impl Drivers {
         sockets_in(&self.kubelet.join(REGISTRY))
     }
 
-    /// Where a driver takes calls.
+    /// Returns the socket of a driver's CSI service.
     async fn endpoint(&self, name: &str) -> Result<PathBuf, String> {
         let found = driver::find(self.sockets(), KIND, name).await;
         let endpoint = found.map(|(socket, plugin)| endpoint_of(&plugin, &socket));
@@ -172,7 +174,7 @@ impl Drivers {
         self.kept.lock().values().flat_map(BTreeMap::values).cloned().collect()
     }
 
-    /// The volumes that drivers have mounted on this node, as its status names them: nobody may detach these.
+    /// The value of the node's `volumesInUse`. These volumes must not be detached.
     pub fn in_use(&self) -> Option<Vec<String>> {
         let all = self.kept.lock();
         let claimed = all.values().flat_map(BTreeMap::values).filter(|kept| kept.is_claimed);
@@ -180,7 +182,7 @@ impl Drivers {
         (!used.is_empty()).then(|| used.into_iter().collect())
     }
 
-    /// Whether a pod brings drivers while volumes are mounted: without it nobody could take them back.
+    /// Whether a pod provides a driver while volumes are mounted, so that it is needed to unmount them.
     pub fn need(&self, pod: &Pod) -> bool {
         let registry = self.kubelet.join(REGISTRY);
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -188,12 +190,12 @@ impl Drivers {
         paths.any(|path| path == registry) && !self.kept.lock().is_empty()
     }
 
-    /// Returns when a pod has let go of its volumes: another node may wait for one.
+    /// Resolves when a pod has released its volumes, which another node may be waiting for.
     pub async fn released(&self) {
         self.released.notified().await;
     }
 
-    /// A volume that an earlier agent had mounted, and that still is: nobody has to be asked.
+    /// Returns a volume that an earlier agent mounted and that is still mounted. Calls no driver.
     pub(super) fn found(&self, pod: &Pod, volume: &Volume) -> Option<Mounted> {
         let kept = self.kept(pod.metadata.uid.as_deref()?, &volume.name)?;
         let path = kept.target(&self.kubelet);
@@ -204,13 +206,13 @@ impl Drivers {
         is_there.then_some(Mounted { path, read_only, is_block, group: kept.group })
     }
 
-    /// Has a driver mount a volume of a pod, once it is attached. Can be repeated.
+    /// Waits until a pod's volume is attached, and mounts it. Idempotent.
     pub(super) async fn mount(&self, pod: &Pod, volume: &Volume) -> Result<Mounted, Cause> {
         let text = |of: &Option<String>| of.clone().unwrap_or_default();
         let meta = &pod.metadata;
         let (uid, volume_in_pod) = (text(&meta.uid), volume.name.clone());
         if !is_name_safe(&uid) || !is_name_safe(&volume_in_pod) {
-            return Err(Cause::Invalid("its name is no name of a volume".to_owned()));
+            return Err(Cause::Invalid("invalid volume name".to_owned()));
         }
         let of = VolumeOf { namespace: text(&meta.namespace), pod: text(&meta.name), uid, volume: volume_in_pod };
         let found = self.attached(&of).await?;
@@ -224,8 +226,8 @@ impl Drivers {
             let found = self.control.driven_volume(of).await.map_err(|error| Cause::Invalid(error.to_string()))?;
             match &found.waits {
                 None => return Ok(found),
-                Some(why) if asked.elapsed() >= ATTACHED_WITHIN => return Err(Cause::Invalid(why.clone())),
-                Some(_) => tokio::time::sleep(ATTACHED_LOOK).await,
+                Some(why) if asked.elapsed() >= ATTACH_TIMEOUT => return Err(Cause::Invalid(why.clone())),
+                Some(_) => tokio::time::sleep(ATTACH_POLL).await,
             }
         }
     }
@@ -238,10 +240,10 @@ impl Drivers {
         found: &DrivenVolume,
     ) -> Result<Mounted, String> {
         let socket = self.endpoint(&found.driver).await?;
-        let able = calls::able(&socket).await?;
-        let order = order(pod, volume, found, able)?;
+        let capabilities = calls::capabilities(&socket).await?;
+        let order = order(pod, volume, found, capabilities)?;
         if !is_name_safe(&order.driver) || !is_name_safe(&order.name) {
-            return Err(format!("{:?} is no name of a volume", order.name));
+            return Err(format!("{:?} is not a valid volume name", order.name));
         }
         let _turn = self.turn(&order.for_pod.handle).await;
         let mut kept = Kept {
@@ -251,16 +253,16 @@ impl Drivers {
             name: order.name.clone(),
             is_claimed: order.is_claimed,
             is_block: order.is_block,
-            is_staged: order.is_claimed && able.stages,
+            is_staged: order.is_claimed && capabilities.stages,
             is_mounted: false,
             republish: found.about.as_ref().is_some_and(|about| about.requires_republish == Some(true)),
             group: order.group,
             bytes: 0,
         };
-        // Before anything is mounted: who dies now has it undone all the same.
+        // Record the mount first, so that it is undone even if the agent crashes now.
         self.keep(&kept).map_err(|error| error.to_string())?;
         let path = self.publish(&socket, &order, &kept, found).await?;
-        self.expand(&socket, &order, &mut kept, found, able).await;
+        self.expand(&socket, &order, &mut kept, found, capabilities).await;
         kept.is_mounted = true;
         self.keep(&kept).map_err(|error| error.to_string())?;
         Ok(Mounted { path, read_only: order.read_only, is_block: order.is_block, group: order.group })
@@ -278,7 +280,7 @@ impl Drivers {
             make(&staging).and_then(|()| tell(&staging, kept)).map_err(|error| error.to_string())?;
             calls::stage(socket, &order.for_node, &staging, &found.stage_secrets).await?;
         }
-        // The driver makes the last directory, or the device.
+        // The driver creates the last path component.
         let parent = target.parent().unwrap_or(&target);
         make(parent).and_then(|()| tell(&target, kept)).map_err(|error| error.to_string())?;
         let staging = kept.is_staged.then_some(&*staging);
@@ -286,11 +288,18 @@ impl Drivers {
         Ok(target)
     }
 
-    /// Tells a driver how much room a volume has by now, for its file system to take it. What fails is tried again later: the volume can be used as it
-    /// is.
-    async fn expand(&self, socket: &Path, order: &Order, kept: &mut Kept, found: &DrivenVolume, able: Able) {
+    /// Asks the driver to grow the file system to the volume's current size. A failure is retried later, and the volume
+    /// stays usable.
+    async fn expand(
+        &self,
+        socket: &Path,
+        order: &Order,
+        kept: &mut Kept,
+        found: &DrivenVolume,
+        capabilities: Capabilities,
+    ) {
         let held = found.volume.as_ref().map_or(0, capacity);
-        // Another node that has it, too, may have been quicker to say so.
+        // Another node that mounts the volume may have reported the expansion first.
         let more = u64::try_from(held).ok().filter(|_| kept.bytes > 0 && held > kept.bytes);
         let Some(bytes) = found.grown_bytes.or(more).filter(|_| kept.is_claimed) else {
             kept.bytes = held;
@@ -298,7 +307,7 @@ impl Drivers {
         };
         let (target, staging) = (kept.target(&self.kubelet), kept.staging(&self.kubelet));
         let staging = kept.is_staged.then_some(&*staging);
-        let expanded = match able.expands {
+        let expanded = match capabilities.expands {
             true => calls::expand(socket, &order.for_node, staging, &target, bytes, &found.expand_secrets).await,
             false => Ok(()),
         };
@@ -309,23 +318,23 @@ impl Drivers {
         match told {
             Ok(()) => kept.bytes = held,
             Err(why) => {
-                tracing::warn!(volume = kept.name, driver = kept.driver, %why, "a volume does not grow yet; trying again")
+                tracing::warn!(volume = kept.name, driver = kept.driver, %why, "cannot expand a volume; retrying")
             }
         }
     }
 
-    /// Has drivers take back what they mounted for a pod of which nothing runs any more.
+    /// Unmounts the volumes of a stopped pod.
     ///
     /// # Errors
-    /// A driver does not undo it, or is not there: to be tried again.
+    /// A driver failed or is unavailable. The caller should retry.
     pub async fn release(&self, uid: &str) -> Result<(), String> {
         let Some(volumes) = self.kept.lock().get(uid).cloned() else { return Ok(()) };
         let dir = self.dir.join(uid);
         for (volume, kept) in volumes {
-            // Held until it is forgotten: of two pods that end together, one is the last.
+            // Hold the lock until the record is removed, so that one of two concurrent pods sees that it is the last.
             let _turn = self.turn(&kept.handle).await;
             if self.kept(uid, &volume).is_none() {
-                // Done by somebody else meanwhile.
+                // Another task released it meanwhile.
                 continue;
             }
             if !kept.driver.is_empty() {
@@ -349,15 +358,15 @@ impl Drivers {
         Ok(())
     }
 
-    /// The same for all pods, of which none runs any more, for the node stops: another one may need their volumes. What a driver does not undo
-    /// within [`STOPS_WITHIN`] is left to the next agent.
+    /// Unmounts the volumes of all pods when the node stops, because another node may need them. Volumes that take
+    /// longer than [`RELEASE_TIMEOUT`] are left to the next agent.
     pub async fn release_all(&self) {
         let pods: Vec<String> = self.kept.lock().keys().cloned().collect();
         let each = pods.iter().map(|uid| async move {
-            let released = tokio::time::timeout(STOPS_WITHIN, self.release(uid)).await;
-            let why = released.unwrap_or_else(|_| Err("its driver takes too long".to_owned())).err();
+            let released = tokio::time::timeout(RELEASE_TIMEOUT, self.release(uid)).await;
+            let why = released.unwrap_or_else(|_| Err("the driver timed out".to_owned())).err();
             if let Some(why) = why {
-                tracing::warn!(pod = &**uid, %why, "the volumes of a pod stay mounted until this node begins again");
+                tracing::warn!(pod = &**uid, %why, "the volumes of a pod stay mounted until this node starts again");
             }
         });
         join_all(each).await;
@@ -377,8 +386,8 @@ impl Drivers {
         Ok(())
     }
 
-    /// Tells the control plane which drivers there are, and then drivers that are new that they are known.
-    async fn greet(&self, known: &mut Registered, told: &mut Option<BTreeSet<StorageDriver>>) {
+    /// Reports the drivers to the control plane, and then notifies new drivers that they are registered.
+    async fn register_drivers(&self, known: &mut Registered, told: &mut Option<BTreeSet<StorageDriver>>) {
         let there = self.sockets();
         known.retain(|socket, _| there.contains(socket));
         let mut new = Vec::new();
@@ -398,30 +407,30 @@ impl Drivers {
                     new.push(socket);
                 }
                 Err(why) => {
-                    tracing::warn!(driver = plugin.name, %why, "a CSI driver says nothing of this node; trying again");
-                    driver::refuse(&socket, &format!("NodeGetInfo: {why}")).await;
+                    tracing::warn!(driver = plugin.name, %why, "NodeGetInfo of a CSI driver failed; retrying");
+                    driver::reject(&socket, &format!("NodeGetInfo: {why}")).await;
                 }
             }
         }
         let drivers: BTreeSet<StorageDriver> = known.values().filter_map(|(_, driver)| driver.clone()).collect();
         if told.as_ref() != Some(&drivers) {
             if let Err(error) = self.control.storage_drivers(drivers.iter().cloned().collect()).await {
-                // So it is while the node is not known itself.
-                tracing::debug!(%error, "cannot tell the CSI drivers of this node; trying again");
+                // This is expected until the node has registered.
+                tracing::debug!(%error, "cannot report the CSI drivers of this node; retrying");
                 new.iter().for_each(|socket| drop(known.remove(socket)));
                 return;
             }
             *told = Some(drivers);
         }
         for socket in new {
-            if driver::welcome(&socket).await.is_err() {
+            if driver::accept(&socket).await.is_err() {
                 known.remove(&socket);
             }
         }
     }
 
-    /// Volumes that have grown, and those whose driver wants to be asked again: for new tokens, for one.
-    async fn look_after(&self, assignments: &Assignments) {
+    /// Expands volumes that have grown, and republishes those whose driver requires it (for new tokens, for example).
+    async fn maintain(&self, assignments: &Assignments) {
         for kept in self.all().into_iter().filter(|kept| kept.is_mounted && (kept.is_claimed || kept.republish)) {
             let Some(known) = assignments.find(&kept.of.uid) else { continue };
             let mut volumes = known.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -431,12 +440,12 @@ impl Drivers {
             }
             let Ok(found) = self.control.driven_volume(&kept.of).await else { continue };
             if let Err(why) = self.renew(&known.pod, volume, &kept, &found).await {
-                tracing::warn!(volume = kept.name, driver = kept.driver, %why, "a mounted volume is not brought up to date");
+                tracing::warn!(volume = kept.name, driver = kept.driver, %why, "cannot expand or republish a mounted volume");
             }
         }
     }
 
-    /// Whether a volume holds more than its file system has taken. Asked for each volume, so without its secrets.
+    /// Whether a volume is larger than its file system. This runs for every volume, so it fetches no secrets.
     async fn has_grown(&self, pod: &Pod, volume: &Volume, kept: &Kept) -> bool {
         let Some(claim) = claim_of(pod, volume) else { return false };
         let found = self.control.claimed_volume(&kept.of.namespace, &claim).await;
@@ -445,8 +454,8 @@ impl Drivers {
 
     async fn renew(&self, pod: &Pod, volume: &Volume, kept: &Kept, found: &DrivenVolume) -> Result<(), String> {
         let socket = self.endpoint(&kept.driver).await?;
-        let able = calls::able(&socket).await?;
-        let order = order(pod, volume, found, able)?;
+        let capabilities = calls::capabilities(&socket).await?;
+        let order = order(pod, volume, found, capabilities)?;
         let _turn = self.turn(&kept.handle).await;
         if self.kept(&kept.of.uid, &kept.of.volume).as_ref() != Some(kept) {
             // The pod has ended meanwhile.
@@ -458,21 +467,21 @@ impl Drivers {
             calls::publish(&socket, &order.for_pod, staging, &target, order.read_only, &order.secrets).await?;
         }
         let mut now = kept.clone();
-        self.expand(&socket, &order, &mut now, found, able).await;
+        self.expand(&socket, &order, &mut now, found, capabilities).await;
         if now != *kept {
             self.keep(&now).map_err(|error| error.to_string())?;
         }
         Ok(())
     }
 
-    /// Whether there is nothing to look after: no plugin at all, and nothing mounted.
+    /// Whether there are no plugins and no mounts.
     fn is_idle(&self, told: Option<&BTreeSet<StorageDriver>>) -> bool {
         told.is_some_and(BTreeSet::is_empty) && self.kept.lock().is_empty() && self.sockets().is_empty()
     }
 }
 
-/// Greets drivers, takes back what pods have no more, and brings volumes up to date. `some_plugin`: whether there may be drivers; while there are
-/// none, it waits for that.
+/// Registers drivers, releases the volumes of ended pods, and refreshes mounted volumes. When idle, it sleeps until
+/// `some_plugin` reports a plugin socket.
 pub async fn follow(
     drivers: &Drivers,
     assignments: &Assignments,
@@ -481,16 +490,16 @@ pub async fn follow(
 ) {
     let (mut known, mut told) = (Registered::new(), None);
     for look in 1_u64.. {
-        drivers.greet(&mut known, &mut told).await;
+        drivers.register_drivers(&mut known, &mut told).await;
         let pods: Vec<String> = drivers.kept.lock().keys().cloned().collect();
         for uid in pods.into_iter().filter(|uid| assignments.is_over(uid)) {
             if let Err(why) = drivers.release(&uid).await {
-                tracing::debug!(pod = &*uid, %why, "the volumes of a pod that is over are still mounted; trying again");
+                tracing::debug!(pod = &*uid, %why, "cannot unmount the volumes of a pod that has ended; retrying");
             }
         }
-        if look.is_multiple_of(LOOKS_FOR_VOLUMES) {
-            drivers.look_after(assignments).await;
-            // Somebody may have deleted the node's object while it lives, and what was said of it went along.
+        if look.is_multiple_of(ROUNDS_PER_REFRESH) {
+            drivers.maintain(assignments).await;
+            // Report the drivers again, in case the Node was deleted and recreated without them.
             told = told.filter(BTreeSet::is_empty);
         }
         tokio::time::sleep(round).await;
@@ -500,7 +509,7 @@ pub async fn follow(
     }
 }
 
-/// Where drivers have volumes for the pods of an agent and for its node, as it has noted before they were mounted.
+/// The staging and publish paths in an agent's mount records.
 pub(super) fn places(agent: &Path, kubelet: &Path) -> Vec<PathBuf> {
     let all = read(&agent.join(STORAGE));
     let driven = all.values().flat_map(BTreeMap::values).filter(|kept| !kept.driver.is_empty());
@@ -512,7 +521,7 @@ pub(super) fn places(agent: &Path, kubelet: &Path) -> Vec<PathBuf> {
     places
 }
 
-/// What an earlier agent has noted. What cannot be read is forgotten when its pod is over.
+/// Reads the records of an earlier agent. An unreadable one is dropped when its pod ends.
 fn read(dir: &Path) -> AllKept {
     let kept = |file: &Path| -> Option<Kept> { serde_json::from_slice(&std::fs::read(file).ok()?).ok() };
     let of_pod = |uid: &String| -> BTreeMap<String, Kept> {
@@ -536,7 +545,8 @@ fn make(dir: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(dir)
 }
 
-/// Writes beside a mount what it is. Beside a device are those of other pods, and nobody looks there.
+/// Writes `vol_data.json` next to a mount. Block volumes have none: their directory is shared with other pods, and
+/// nothing reads it there.
 fn tell(mount: &Path, kept: &Kept) -> io::Result<()> {
     if kept.is_block {
         return Ok(());
@@ -548,7 +558,8 @@ fn tell(mount: &Path, kept: &Kept) -> io::Result<()> {
     replace(&mount.with_file_name(ABOUT), about.to_string().as_bytes(), false)
 }
 
-/// Removes what is left of a mount. Only empty directories go, and what a driver has left in the place of a device.
+/// Cleans up after an unmount. Removes only empty directories, and the empty file that a driver leaves in place of a
+/// device.
 fn clear(mount: &Path) {
     if is_mount(mount) {
         return;
@@ -558,7 +569,7 @@ fn clear(mount: &Path) {
         _ => std::fs::remove_dir(mount),
     };
     let _ = std::fs::remove_file(mount.with_file_name(ABOUT));
-    // The volume's, and above it those of the pod, as far as nothing else is there.
+    // Remove the volume's and the pod's directories as far as they are empty.
     for dir in mount.ancestors().skip(1).take(4) {
         if std::fs::remove_dir(dir).is_err() {
             return;
@@ -567,7 +578,7 @@ fn clear(mount: &Path) {
 }
 
 fn is_mount(path: &Path) -> bool {
-    // A server behind it that is silent is not waited for.
+    // Do not wait for an unresponsive file server.
     let how = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
     let about = statx(CWD, path, how, StatxFlags::empty());
     about.is_ok_and(|about| about.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))

@@ -1,41 +1,41 @@
-//! What is asked of a driver for one volume of a pod. Pure; rules and words are a kubelet's.
+//! Computes the parameters of the CSI calls for one volume of a pod. Pure; the rules and messages are the kubelet's.
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
-use super::calls::{Able, Texts, Told, access_mode, capability, capability_of_device};
+use super::calls::{Capabilities, StringMap, VolumeParams, access_mode, block_capability, mount_capability};
 use crate::volumes::projection::fs_group;
 use phalanx_agent_api::storage::DrivenVolume;
 use phalanx_pods::volumes::is_block;
 
-/// What drivers are told of pods, and by which names.
+/// The prefix of the pod information keys in the volume context.
 const POD_INFO: &str = "csi.storage.k8s.io";
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Order {
     pub driver: String,
-    /// The PersistentVolume's name, or that of the pod's own volume.
+    /// The name of the PersistentVolume, or of the pod's inline volume.
     pub name: String,
-    /// It has a claim, and is mounted for the node first where the driver does that.
+    /// Whether the volume has a claim. Only such volumes are staged.
     pub is_claimed: bool,
-    /// It is a block device: there are no files to be given to anybody.
+    /// Whether it is a raw block volume, to which `fsGroup` does not apply.
     pub is_block: bool,
-    pub for_node: Told,
-    pub for_pod: Told,
+    pub for_node: VolumeParams,
+    pub for_pod: VolumeParams,
     pub read_only: bool,
-    /// To whom the agent gives the files; the driver does not.
+    /// The `fsGroup`, if the agent must apply it because the driver does not.
     pub group: Option<u32>,
-    /// Secrets for mounting it in the pod.
-    pub secrets: Texts,
+    /// The secrets for `NodePublishVolume`.
+    pub secrets: StringMap,
 }
 
-/// By which kubelets name handles and directories.
+/// The hex SHA-256 that the kubelet uses in handles and directory names.
 pub fn hash(text: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// # Errors
-/// In words for the pod's owner.
-pub fn order(pod: &Pod, volume: &Volume, found: &DrivenVolume, able: Able) -> Result<Order, String> {
+/// A user-facing message.
+pub fn order(pod: &Pod, volume: &Volume, found: &DrivenVolume, capabilities: Capabilities) -> Result<Order, String> {
     let about = found.about.clone().unwrap_or_default();
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let mut order = Order { driver: found.driver.clone(), secrets: found.publish_secrets.clone(), ..Order::default() };
@@ -68,13 +68,13 @@ pub fn order(pod: &Pod, volume: &Volume, found: &DrivenVolume, able: Able) -> Re
         _ => !fs_type.is_empty() && modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod"),
     };
     let group = fs_group(pod);
-    order.group = group.filter(|_| may_give && !able.gives_group && !order.read_only && !order.is_block);
-    let mode = access_mode(modes.first().map_or("ReadWriteOnce", String::as_str), able);
-    order.for_node = Told {
+    order.group = group.filter(|_| may_give && !capabilities.applies_group && !order.read_only && !order.is_block);
+    let mode = access_mode(modes.first().map_or("ReadWriteOnce", String::as_str), capabilities);
+    order.for_node = VolumeParams {
         handle,
         capability: match order.is_block {
-            true => capability_of_device(mode),
-            false => capability(&fs_type, &options, group.filter(|_| able.gives_group), mode),
+            true => block_capability(mode),
+            false => mount_capability(&fs_type, &options, group.filter(|_| capabilities.applies_group), mode),
         },
         publish_context: found.publish_context.clone(),
         context: attributes.unwrap_or_default(),
@@ -124,11 +124,12 @@ mod tests {
     #[test]
     fn a_driver_is_told_of_the_pod_what_it_wants_to_know() {
         let claimed = volume(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
-        let plain = order(&pod(), &claimed, &found(json!({}), json!(["ReadWriteOnce"])), Able::default()).unwrap();
+        let plain =
+            order(&pod(), &claimed, &found(json!({}), json!(["ReadWriteOnce"])), Capabilities::default()).unwrap();
         assert_eq!((&*plain.name, &*plain.for_pod.handle, plain.group), ("pv", "h", Some(7)));
         assert_eq!(plain.for_node.context.len(), 1);
         let asking = found(json!({"podInfoOnMount": true, "serviceAccountTokenInSecrets": true}), json!([]));
-        let asking = order(&pod(), &claimed, &asking, Able::default()).unwrap();
+        let asking = order(&pod(), &claimed, &asking, Capabilities::default()).unwrap();
         let context = &asking.for_pod.context;
         assert_eq!(
             (&*context["csi.storage.k8s.io/pod.uid"], &*context["csi.storage.k8s.io/ephemeral"]),
@@ -141,15 +142,15 @@ mod tests {
     #[test]
     fn files_are_given_to_the_group_as_the_driver_says() {
         let claimed = volume(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
-        let group = |policy: Value, modes: Value, able: Able| {
-            order(&pod(), &claimed, &found(json!({"fsGroupPolicy": policy}), modes), able).unwrap().group
+        let group = |policy: Value, modes: Value, capabilities: Capabilities| {
+            order(&pod(), &claimed, &found(json!({"fsGroupPolicy": policy}), modes), capabilities).unwrap().group
         };
         let shared = json!(["ReadWriteMany"]);
-        assert_eq!(group(Value::Null, shared.clone(), Able::default()), None);
-        assert_eq!(group("File".into(), shared.clone(), Able::default()), Some(7));
-        assert_eq!(group("None".into(), json!(["ReadWriteOnce"]), Able::default()), None);
-        assert_eq!(group(Value::Null, json!(["ReadWriteOncePod"]), Able::default()), Some(7));
-        assert_eq!(group("File".into(), shared, Able { gives_group: true, ..Able::default() }), None);
+        assert_eq!(group(Value::Null, shared.clone(), Capabilities::default()), None);
+        assert_eq!(group("File".into(), shared.clone(), Capabilities::default()), Some(7));
+        assert_eq!(group("None".into(), json!(["ReadWriteOnce"]), Capabilities::default()), None);
+        assert_eq!(group(Value::Null, json!(["ReadWriteOncePod"]), Capabilities::default()), Some(7));
+        assert_eq!(group("File".into(), shared, Capabilities { applies_group: true, ..Capabilities::default() }), None);
     }
 
     #[test]
@@ -157,20 +158,20 @@ mod tests {
         let claimed = volume(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
         let mut found = found(json!({"fsGroupPolicy": "File"}), json!(["ReadWriteOnce"]));
         found.volume.as_mut().unwrap().spec.as_mut().unwrap().volume_mode = Some("Block".to_owned());
-        let order = order(&pod(), &claimed, &found, Able::default()).unwrap();
+        let order = order(&pod(), &claimed, &found, Capabilities::default()).unwrap();
         assert!(order.is_block && order.group.is_none());
         // `block: {}` and `access_mode: {mode: SINGLE_NODE_WRITER}`.
-        assert_eq!(order.for_pod.capability, [0x0a, 0, 0x1a, 2, 0x08, 1]);
+        assert_eq!(prost::Message::encode_to_vec(&order.for_pod.capability), [0x0a, 0, 0x1a, 2, 0x08, 1]);
     }
 
     #[test]
     fn a_volume_of_the_pod_itself_needs_a_driver_that_has_such() {
         let inline = volume(json!({"name": "v", "csi": {"driver": "d", "readOnly": true}}));
-        let able = |modes: Value| {
-            order(&pod(), &inline, &found(json!({"volumeLifecycleModes": modes}), json!([])), Able::default())
+        let with_modes = |modes: Value| {
+            order(&pod(), &inline, &found(json!({"volumeLifecycleModes": modes}), json!([])), Capabilities::default())
         };
-        assert!(able(json!(["Persistent"])).unwrap_err().contains("not supported by driver d"));
-        let order = able(json!(["Ephemeral"])).unwrap();
+        assert!(with_modes(json!(["Persistent"])).unwrap_err().contains("not supported by driver d"));
+        let order = with_modes(json!(["Ephemeral"])).unwrap();
         assert_eq!((&*order.name, order.read_only, order.is_claimed), ("v", true, false));
         assert!(order.for_pod.handle.starts_with("csi-") && order.for_pod.handle.len() == 68);
     }

@@ -1,4 +1,4 @@
-//! Volumes of pods with a driver that only notes what it is asked, on a socket in a temporary directory.
+//! Tests of pod volumes with a fake driver that records its calls, on a socket in a temporary directory.
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,22 +16,21 @@ use serde_json::json;
 use tokio::net::UnixListener;
 
 use super::{Drivers, Registered};
-use crate::devices::driver::{fields, text};
 use crate::disk::{Assignments, Layout};
 use crate::pod_setup::Base;
 use crate::volumes::tests::Objects;
 use crate::{Agent, AgentConfig, ControlPlane};
-use phalanx_api::{write_number, write_part};
+use phalanx_api::{read_parts, write_number, write_part};
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::sim::SimRuntime;
 
 type Asked = Arc<parking_lot::Mutex<Vec<String>>>;
 
-/// What the driver `d` answers. It makes and removes the directories that it would mount on.
+/// The response of driver `d`. It creates and removes the directories that it would mount on.
 fn answer(method: &str, asked: &[u8]) -> Vec<u8> {
     let path = |wanted: u32| {
-        let path = fields(asked).unwrap().into_iter().find(|(number, _)| *number == wanted).map(|(_, path)| path);
-        PathBuf::from(text(path.unwrap()).unwrap())
+        let path = read_parts(asked).unwrap().into_iter().find(|(number, _)| *number == wanted).map(|(_, path)| path);
+        PathBuf::from(str::from_utf8(path.unwrap()).unwrap())
     };
     let mut message = Vec::new();
     match method {
@@ -50,8 +49,8 @@ fn answer(method: &str, asked: &[u8]) -> Vec<u8> {
         }
         "NodeStageVolume" => assert!(path(3).is_dir()),
         "NodePublishVolume" => {
-            let capability = fields(asked).unwrap().into_iter().find(|(number, _)| *number == 5).unwrap().1;
-            match fields(capability).unwrap()[0].0 {
+            let capability = read_parts(asked).unwrap().into_iter().find(|(number, _)| *number == 5).unwrap().1;
+            match read_parts(capability).unwrap()[0].0 {
                 1 => std::fs::File::create_new(path(4)).map(drop).unwrap(),
                 _ => std::fs::create_dir(path(4)).unwrap(),
             }
@@ -98,7 +97,7 @@ fn pod(uid: &str) -> Pod {
     serde_json::from_value(json!({"metadata": {"name": uid, "namespace": "n", "uid": uid}})).unwrap()
 }
 
-/// What the driver was asked about volumes since the last look.
+/// Takes the volume calls that the driver has received so far.
 fn calls(asked: &Asked) -> Vec<String> {
     let mut calls = std::mem::take(&mut *asked.lock());
     calls.retain(|method| method.ends_with("Volume"));
@@ -185,7 +184,7 @@ async fn a_node_that_stops_with_its_pods_lets_go_of_all_volumes() {
 #[tokio::test]
 async fn the_end_of_a_pod_waits_until_its_volumes_are_taken_back() {
     let dir = tempfile::tempdir().unwrap();
-    // As an earlier agent has noted it, but for the directory, which cannot be removed as a file.
+    // A record of an earlier agent, except that it is a directory, so removing it as a file fails.
     let volume = dir.path().join("storage/a/v");
     std::fs::create_dir_all(&volume).unwrap();
     let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
@@ -220,11 +219,11 @@ async fn the_file_system_of_a_mounted_volume_grows_with_it_and_once() {
     let pod = assignments.find("a").unwrap().pod;
     let drivers = Drivers::new(root, kubelet, control.clone());
     drivers.mount(&pod, &pod.spec.as_ref().unwrap().volumes.as_ref().unwrap()[0]).await.unwrap();
-    drivers.look_after(&assignments).await;
+    drivers.maintain(&assignments).await;
     assert_eq!(calls(&asked), ["NodeStageVolume", "NodePublishVolume"]);
     for grown in [Some(2048), None] {
         hold("2Ki", grown);
-        drivers.look_after(&assignments).await;
+        drivers.maintain(&assignments).await;
     }
     assert_eq!(calls(&asked), ["NodeExpandVolume"]);
 }
@@ -236,8 +235,8 @@ async fn a_driver_is_made_known_and_hears_of_it() {
     let (kubelet, asked) = install(dir.path());
     let drivers = Drivers::new(dir.path(), kubelet, control.clone());
     let (mut known, mut told) = (Registered::new(), None);
-    drivers.greet(&mut known, &mut told).await;
-    drivers.greet(&mut known, &mut told).await;
+    drivers.register_drivers(&mut known, &mut told).await;
+    drivers.register_drivers(&mut known, &mut told).await;
     let node = control.config_map("", "driver d").await.unwrap().unwrap();
     assert_eq!(node.metadata.name.as_deref(), Some("i-1"));
     assert_eq!(*asked.lock(), ["GetInfo", "NodeGetInfo", "NotifyRegistrationStatus"]);

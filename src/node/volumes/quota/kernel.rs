@@ -1,7 +1,8 @@
-//! What the kernel knows of projects and their quotas: calls that no library offers.
+//! The system calls for project quotas, which no library wraps.
 //!
-//! Unsafe, for the kernel reads and writes what a pointer leads to. Each call gives it one structure of the size that the call is
-//! defined for, which lives until the call is over, and an open file. Must never hold anything else. Called by `quota` alone.
+//! They are unsafe because the kernel reads and writes through a pointer. Each call passes an open file and one
+//! structure of the size defined for that call, which outlives the call. This module must contain nothing else. Called
+//! only by `quota`.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -12,15 +13,15 @@ use nix::libc;
 
 /// The kind of quota (`PRJQUOTA`).
 const PROJECT: libc::c_int = 2;
-/// Which quotas a file system has (`Q_XGETQSTATV`), whatever its type.
+/// The command that returns the quota state of any file system (`Q_XGETQSTATV`).
 const GET_STATE: libc::c_int = 0x5808;
 /// The version of [`State`].
 const STATE_VERSION: i8 = 1;
 /// Limits of projects are enforced (`FS_QUOTA_PDQ_ENFD`).
 const ENFORCED: u16 = 1 << 5;
-/// What is made in a directory is of its project (`FS_XFLAG_PROJINHERIT`).
+/// New files in a directory inherit its project (`FS_XFLAG_PROJINHERIT`).
 const INHERIT: u32 = 0x200;
-/// Limits are counted in these.
+/// The unit of limits.
 const BLOCK_BYTES: u64 = 1024;
 
 /// `struct fs_quota_statv`.
@@ -44,33 +45,33 @@ struct Attributes {
     pad: [u8; 8],
 }
 
-/// What a project takes.
+/// A project's usage and limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Used {
     pub bytes: u64,
     pub files: u64,
-    /// 0: none.
+    /// 0 means unlimited.
     pub limit_bytes: u64,
 }
 
 fn quota<T>(on: &File, what: libc::c_int, project: u32, data: &mut T) -> io::Result<()> {
     let command = what << 8 | PROJECT;
     let data: *mut T = data;
-    // SAFETY: `data` is a structure of the command's own, which nobody else uses during the call.
+    // SAFETY: `data` is the structure that the command expects, and is exclusively borrowed for the call.
     match unsafe { libc::syscall(libc::SYS_quotactl_fd, on.as_raw_fd(), command, project, data) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Whether the file system holds projects to their limits.
+/// Whether the file system enforces project quotas.
 pub fn is_enforced(on: &File) -> bool {
     let mut state = State { version: STATE_VERSION, pad: 0, flags: 0, rest: [0; 39] };
     quota(on, GET_STATE, 0, &mut state).is_ok() && state.flags & ENFORCED != 0
 }
 
 pub fn used(on: &File, project: u32) -> io::Result<Used> {
-    // SAFETY: it is made of numbers alone.
+    // SAFETY: the structure contains only integers.
     let mut found: libc::dqblk = unsafe { std::mem::zeroed() };
     match quota(on, libc::Q_GETQUOTA, project, &mut found) {
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(Used::default()),
@@ -83,7 +84,7 @@ pub fn used(on: &File, project: u32) -> io::Result<Used> {
     }
 }
 
-/// Limits what a project takes; 0: not at all.
+/// Sets a project's limit. 0 removes it.
 pub fn limit(on: &File, project: u32, bytes: u64) -> io::Result<()> {
     // SAFETY: as above.
     let mut wanted: libc::dqblk = unsafe { std::mem::zeroed() };
@@ -102,12 +103,12 @@ fn attributes(of: &File) -> io::Result<Attributes> {
     }
 }
 
-/// The project of a file or directory; 0: none.
+/// The project of a file or directory, or 0 if it has none.
 pub fn project(of: &File) -> io::Result<u32> {
     Ok(attributes(of)?.project)
 }
 
-/// Gives a file, or a directory and what will be made in it, to a project.
+/// Assigns a file to a project. For a directory, files created in it later inherit the project.
 pub fn give(file: &File, project: u32) -> io::Result<()> {
     let mut wanted = attributes(file)?;
     wanted.project = project;

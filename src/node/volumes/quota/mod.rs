@@ -1,12 +1,12 @@
-//! Directories with a limit that the file system itself enforces (project quotas, of ext4 and xfs): a container that fills one gets an error,
-//! and no other notices.
+//! Limits the size of directories with project quotas (ext4 and XFS). A container that fills one gets an error, without
+//! affecting others.
 //!
 //! ```text
 //! directory ── its inode's number ──▶ project ──▶ limit
 //! ```
-//! A directory's project is written on the directory, and its number follows from the directory's own, which no other has as long as it is there:
-//! no file keeps a list that a crash could leave wrong. A project without files is nobody's. ext4 exempts processes with `CAP_SYS_RESOURCE`, which
-//! containers have only when they ask for it. Must never touch projects of others.
+//! The project ID is stored on the directory and derived from its inode number, which is unique while it exists, so
+//! there is no list that a crash could corrupt. A project without files is free. ext4 exempts processes with
+//! `CAP_SYS_RESOURCE`, which containers have only on request. Must never touch other programs' projects.
 mod kernel;
 
 use std::fs::File;
@@ -16,14 +16,14 @@ use std::path::Path;
 
 use super::tree;
 
-/// Numbers of projects from here on are Phalanx's; people and other programs count from the other end.
+/// The first project ID that Phalanx uses. Administrators and other programs count up from zero.
 const OURS: u32 = 1 << 31;
-/// So many numbers are tried. More than one only on a file system whose inodes have numbers of more than 31 bits.
+/// The number of IDs to try. More than one is needed only if inode numbers exceed 31 bits.
 const TRIES: u32 = 64;
 
-/// Holds a directory, with all that is in it, to a size. False: its file system has no such quotas, and nothing is limited.
+/// Limits a directory tree to a size. Returns `false` if its file system has no project quotas.
 ///
-/// Repeatable; the last size counts. What is in the directory already may be more.
+/// Can be called again to change the size. The existing content may already exceed it.
 pub fn hold(path: &Path, bytes: u64) -> io::Result<bool> {
     let directory = File::open(path)?;
     if !kernel::is_enforced(&directory) {
@@ -36,7 +36,7 @@ pub fn hold(path: &Path, bytes: u64) -> io::Result<bool> {
             let mut free =
                 projects(number).filter(|project| kernel::used(&directory, *project).is_ok_and(|used| used.files == 0));
             let project = free.next().ok_or_else(|| io::Error::other("no project is free for a quota"))?;
-            // The directory itself comes last, and says that all is done.
+            // Assign the directory itself last, so that it marks the work as complete.
             tree::each_file(path, |file| kernel::give(file, project))?;
             kernel::give(&directory, project)?;
             project
@@ -46,7 +46,7 @@ pub fn hold(path: &Path, bytes: u64) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Removes a directory, whether it had a limit or not, and forgets the limit. Not an error when it is gone.
+/// Removes a directory and its limit, if any. Succeeds if it does not exist.
 pub fn remove(path: &Path) -> io::Result<()> {
     let project = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -59,19 +59,19 @@ pub fn remove(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The project that a directory was given by [`hold`], and does not have from the one above it.
+/// The project that [`hold`] gave to a directory, as opposed to an inherited one.
 fn own_project(directory: &File, path: &Path) -> io::Result<Option<u32>> {
-    // Some file systems know no projects.
+    // Some file systems do not support projects.
     let Ok(project) = kernel::project(directory) else { return Ok(None) };
     let above = path.parent().map(File::open).transpose()?;
     let inherited = above.is_some_and(|above| kernel::project(&above).is_ok_and(|above| above == project));
     Ok((project & OURS != 0 && !inherited).then_some(project))
 }
 
-/// The numbers that a directory's project may have, by the directory's own.
+/// The candidate project IDs for a directory's inode number.
 fn projects(inode: u64) -> impl Iterator<Item = u32> {
     let folded = inode ^ (inode >> 31) ^ (inode >> 62);
-    // The very last number is nobody's.
+    // `u32::MAX` is not a valid project ID.
     (0..u64::from(TRIES)).map(move |more| OURS | (((folded & u64::from(OURS - 1)) + more) % u64::from(OURS - 1)) as u32)
 }
 
@@ -93,7 +93,7 @@ mod tests {
         }
     }
 
-    /// Not on every kernel, nor on every disk: `tests/vm/run` has one.
+    /// Needs a kernel and a file system with project quotas. `tests/vm/run` provides them.
     #[test]
     fn who_fills_a_directory_is_refused_more_and_its_neighbour_is_not() {
         let dir = tempfile::tempdir().unwrap();
@@ -103,7 +103,7 @@ mod tests {
             return eprintln!("SKIPPED: {} has no project quotas", dir.path().display());
         }
         let [small, large] = ["small", "large"].map(|name| dir.path().join(name));
-        // As a container, without the right to take more than there is. Empty: it was not refused.
+        // Write like a container, without `CAP_SYS_RESOURCE`. An empty result means that the write succeeded.
         let fill = |path: &Path| {
             let file = format!("of={}", path.join("file").display());
             let mut command = std::process::Command::new("setpriv");
@@ -112,7 +112,7 @@ mod tests {
         };
         std::fs::create_dir_all(small.join("deep")).unwrap();
         std::fs::create_dir(&large).unwrap();
-        // What was there before counts, too.
+        // Existing content counts too.
         std::fs::write(small.join("deep/old"), vec![1; 1 << 20]).unwrap();
         for _ in 0..2 {
             assert!(hold(&small, 2 << 20).unwrap() && hold(&large, 8 << 20).unwrap());
@@ -126,7 +126,7 @@ mod tests {
         // A claim may grow.
         hold(&small, 8 << 20).unwrap();
         assert_eq!(fill(&small.join("deep")), "");
-        // One inside another has a project of its own.
+        // A nested directory gets its own project.
         assert!(hold(&small.join("deep"), 16 << 20).unwrap());
         assert_ne!(kernel::project(&File::open(small.join("deep")).unwrap()).unwrap(), first);
         for path in [&small, &large] {
