@@ -592,7 +592,7 @@ async fn an_ingress_says_once_what_is_wrong_with_it() {
     // The resolution is reported too.
     let key = json!({"tls.key": one.signing_key.serialize_pem()});
     cluster.patch::<Secret>("web-tls", json!({"stringData": key})).await;
-    cluster.event("GoodCertificate", "its key is not that of its certificate").await;
+    cluster.event("GoodCertificate", "its key does not match its certificate").await;
     cluster.stop().await;
 }
 

@@ -1,8 +1,9 @@
-//! TLS to a pod that is probed, that somebody asks through the API, or whose Ingress says that it speaks TLS: any certificate will do, as for the
-//! kubelet, kube-apiserver and ingress-nginx.
+//! TLS to pods without certificate verification, for probes, API proxying and Ingress backends. The kubelet,
+//! kube-apiserver and ingress-nginx do the same.
 //!
-//! A pod is reached by its address, which no certificate names, and over a way that leads to this pod alone; no secret of the cluster is sent.
-//! So nothing of a certificate is read, and it may be expired, of X.509's first version, or odd in any other way. Must be used for nothing else.
+//! A pod is reached by its IP address, which no certificate names, over a path that leads only to that pod, and no
+//! cluster secret is sent. The certificate is not even parsed, so it may be expired, X.509 v1 or otherwise unusual.
+//! Must not be used for anything else.
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
 
@@ -12,10 +13,10 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::TlsConnector;
 
-/// HTTP/2 in a handshake (RFC 9113).
+/// The ALPN identifier of HTTP/2 (RFC 9113).
 pub const HTTP2: &[u8] = b"h2";
 
-/// What servers may sign a handshake with: whatever they like, as nobody checks it.
+/// All signature schemes, because the signature is not verified.
 const SCHEMES: [SignatureScheme; 13] = [
     SignatureScheme::ECDSA_NISTP256_SHA256,
     SignatureScheme::ED25519,
@@ -32,25 +33,25 @@ const SCHEMES: [SignatureScheme; 13] = [
     SignatureScheme::ECDSA_SHA1_Legacy,
 ];
 
-/// For who speaks HTTP/2 where the server does, and else HTTP/1.1.
+/// A connector that offers HTTP/2 and HTTP/1.1.
 ///
 /// # Errors
-/// When the crypto of this program has no version of TLS, which none is built with.
+/// The crypto provider supports no TLS version, which does not happen in any build.
 pub fn connector() -> Result<TlsConnector, Error> {
     static CONFIG: OnceLock<Result<Arc<ClientConfig>, Error>> = OnceLock::new();
     CONFIG.get_or_init(|| config(&[HTTP2, b"http/1.1"])).clone().map(TlsConnector::from)
 }
 
-/// For who speaks HTTP/1.1 alone, and so may leave it for another protocol.
+/// A connector that offers only HTTP/1.1, so that the connection can be upgraded.
 ///
 /// # Errors
-/// As [`connector`].
+/// See [`connector`].
 pub fn http1_connector() -> Result<TlsConnector, Error> {
     static CONFIG: OnceLock<Result<Arc<ClientConfig>, Error>> = OnceLock::new();
     CONFIG.get_or_init(|| config(&[])).clone().map(TlsConnector::from)
 }
 
-/// What takes any certificate, for who has more to say in a handshake.
+/// The verifier that accepts any certificate, for callers that build their own TLS configuration.
 pub fn verifier() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Any)
 }
@@ -64,7 +65,7 @@ fn config(protocols: &[&[u8]]) -> Result<Arc<ClientConfig>, Error> {
     Ok(Arc::new(config))
 }
 
-/// Whom the handshake names: nobody, where that is an address or no name that TLS has.
+/// The server name for the handshake. No SNI is sent if `host` is an IP address or not a valid DNS name.
 pub fn name(host: &str) -> ServerName<'static> {
     ServerName::try_from(host.to_owned()).unwrap_or_else(|_| IpAddr::V4(Ipv4Addr::UNSPECIFIED).into())
 }

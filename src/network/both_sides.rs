@@ -1,13 +1,13 @@
-//! Services on nodes whose pods have a network apart from the machine's (of ordinary users, see `rootless`): by the packet filter for pods, and by
-//! the userspace proxy for everybody else on the machine and for those who come to a node port.
+//! Services on rootless nodes, whose pods have a network separate from the host's. The packet filter serves the pods,
+//! and the userspace proxy serves the host and node ports.
 //!
-//! Must never decide anything about a service: each side is told the same. Called by the agent's actor of services.
+//! Makes no decisions: both sides get the same updates. Called by the agent's `services` actor.
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::pods::WayOut;
+use super::pods::EgressProxy;
 use super::proxy::Proxy;
 use super::services::ServiceFilter;
 use super::{ServicePort, ServiceTable, ServiceTableError};
@@ -17,18 +17,18 @@ use super::{ServicePort, ServiceTable, ServiceTableError};
 pub struct BothSides {
     pods: ServiceFilter,
     machine: Proxy,
-    way_out: Arc<WayOut>,
+    egress: Arc<EgressProxy>,
 }
 
 impl BothSides {
-    pub fn new(pods: ServiceFilter, machine: Proxy, way_out: Arc<WayOut>) -> Self {
-        Self { pods, machine, way_out }
+    pub fn new(pods: ServiceFilter, machine: Proxy, egress: Arc<EgressProxy>) -> Self {
+        Self { pods, machine, egress }
     }
 
     fn for_pods(&self, mut ports: Vec<ServicePort>) -> Vec<ServicePort> {
         for port in &mut ports {
             for endpoints in [&mut port.endpoints, &mut port.local_endpoints] {
-                endpoints.iter_mut().for_each(|endpoint| *endpoint = self.way_out.for_pods(*endpoint));
+                endpoints.iter_mut().for_each(|endpoint| *endpoint = self.egress.for_pods(*endpoint));
                 endpoints.sort();
             }
         }
@@ -36,7 +36,7 @@ impl BothSides {
     }
 }
 
-/// The machine has no way to the services' own addresses, and somebody else may have one to the same.
+/// Removes the cluster IPs. The host has no route to them, and the same addresses may be in use on its network.
 fn for_machine(mut ports: Vec<ServicePort>) -> Vec<ServicePort> {
     ports.iter_mut().for_each(|port| port.cluster_ips.clear());
     ports

@@ -1,7 +1,7 @@
-//! A node's copy of the objects that its network goes by, put together by service.
+//! A node's copy of the API objects that determine its networking, indexed by Service.
 //!
-//! Pure. What is made from it (`ports` for the data plane, `dns::zone` for names) is told which services a change touched, and
-//! looks at no others, so that a change costs the same in a cluster of ten services and of ten thousand.
+//! Pure. Each change reports which Services it touched, and the consumers (`ports` for the data plane, `dns::zone` for
+//! names) recompute only those. A change therefore costs the same with ten Services as with ten thousand.
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -26,35 +26,35 @@ impl ServiceKey {
     }
 }
 
-/// What a change touched.
+/// What a change affected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
     pub services: BTreeSet<ServiceKey>,
     /// A policy, a namespace's labels or a pod that policies may select.
     pub policies: bool,
-    /// A node's taints or range, or whether there is one.
+    /// A node was added or removed, or its taints or pod range changed.
     pub nodes: bool,
-    /// An Ingress, or the class of some.
+    /// An Ingress or an IngressClass.
     pub ingresses: bool,
 }
 
-/// The copy.
+/// A node's copy of Services, EndpointSlices, policies, Ingresses and related objects.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     services: BTreeMap<ServiceKey, Arc<Service>>,
-    /// By service, then by their own names.
+    /// By Service, then by slice name.
     slices: HashMap<ServiceKey, BTreeMap<String, Arc<EndpointSlice>>>,
     /// The service of each slice, by the slice's namespace and name.
     owners: HashMap<(String, String), ServiceKey>,
-    /// How many endpoints a pod has, by its uid.
+    /// The number of endpoints of each pod, by UID.
     backends: HashMap<String, usize>,
     pub namespaces: BTreeMap<String, Arc<Namespace>>,
     pub nodes: BTreeMap<String, Arc<Node>>,
     pub policies: BTreeMap<(String, String), Arc<NetworkPolicy>>,
     pub ingresses: BTreeMap<(String, String), Arc<Ingress>>,
-    /// Known only while there are Ingresses.
+    /// Filled only while Ingresses exist.
     pub ingress_classes: BTreeMap<String, Arc<IngressClass>>,
-    /// Known only while there are policies.
+    /// Filled only while NetworkPolicies exist.
     pub pods: BTreeMap<(String, String), Arc<Pod>>,
     /// See [`Catalog::set_unreachable`].
     pub(crate) unreachable: BTreeSet<IpNet>,
@@ -72,7 +72,7 @@ impl Catalog {
         touched
     }
 
-    /// Everything there is: what is missing in it is gone.
+    /// Replaces the whole content. Objects that are not in the list are removed.
     pub fn replace(&mut self, objects: Vec<(ObjectKey, Object)>) -> Touched {
         let before = std::mem::take(self);
         self.unreachable = before.unreachable;
@@ -178,7 +178,7 @@ impl Catalog {
         touched.services.insert(of);
     }
 
-    /// Everything, as [`Catalog::replace`] takes it.
+    /// All objects, in the form that [`Catalog::replace`] takes.
     pub fn objects(&self) -> Vec<(ObjectKey, Object)> {
         let key = |kind: &str, namespace: &str, name: &str| ObjectKey {
             kind: kind.to_owned(),
@@ -223,13 +223,13 @@ impl Catalog {
         self.shared_slices(key).map(|slice| &**slice)
     }
 
-    /// The same, for who keeps them.
+    /// Like [`Catalog::slices`], for callers that keep the slices.
     pub fn shared_slices(&self, key: &ServiceKey) -> impl Iterator<Item = &Arc<EndpointSlice>> {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// The ranges of the pods of nodes that are silent and proven dead. Connections to a node that is only silent may recover, and a reset cannot
-    /// be undone.
+    /// The pod ranges of nodes that are proven dead. Nodes that are merely unreachable are excluded: their connections
+    /// may recover, and a reset cannot be undone.
     pub fn lost_ranges(&self) -> BTreeSet<IpNet> {
         let specs = self.nodes.values().filter_map(|node| node.spec.as_ref());
         let is_dead = |spec: &&NodeSpec| {
@@ -255,7 +255,7 @@ fn pod_uid(endpoint: &Endpoint) -> Option<&str> {
     endpoint.target_ref.as_ref()?.uid.as_deref()
 }
 
-/// What the tests of this folder make objects from.
+/// Builders of API objects for this crate's tests.
 #[cfg(test)]
 pub(crate) mod testing {
     use super::*;

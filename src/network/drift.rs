@@ -1,17 +1,18 @@
-//! What a node has in the kernel stays there: tables of the packet filter, routes, links, addresses, settings. Other programs remove them without
-//! meaning to: `nft flush ruleset` begins the usual `/etc/nftables.conf`, and `systemd-networkd` drops routes that it does not know.
+//! Restores the node's kernel state when other programs remove it: nftables tables, routes, links, addresses and
+//! settings. For example, the usual `/etc/nftables.conf` starts with `flush ruleset`, and `systemd-networkd` drops
+//! routes that it does not know.
 //!
 //! ```text
-//! the kernel's notices ─┐
-//! a look now and then ──┴▶ Found ──▶ policies, pods, services: each compares with what it knows, and makes anew what is gone
+//! kernel notifications ─┐
+//! periodic checks ──────┴▶ Found ──▶ policies, pods, services: each compares with its own state and repairs
 //! ```
-//! Each looks by itself which tables there are, and lets nobody change its own meanwhile: in a list from before, a table would be missing that was only
-//! made since.
+//! Each component lists the tables itself while it holds its lock, because an earlier list would miss a table created
+//! since.
 //!
-//! Who removes things all the time is not fought with all of a processor: after each repair there is a pause that follows from what it took, at most
-//! [`PAUSE_MS_MAX`]. Policies come first: until then packets pass that they forbid.
+//! A program that keeps removing things must not cost a whole CPU, so each repair is followed by a pause proportional
+//! to its duration, up to half a second. Policies are repaired first, because forbidden packets pass until then.
 //!
-//! Must never touch what is not this node's. Started by `cluster` with its agent.
+//! Must never touch state that is not this node's. Started by `cluster` together with the agent.
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
@@ -27,58 +28,60 @@ use super::pods::PodInterfaces;
 use super::policies::PolicyFilter;
 use super::services::ServiceFilter;
 
-/// How often is looked without a notice, in milliseconds: some changes have none.
-const LOOK_MS: u64 = 2_000;
-/// A repair is followed by a pause of so many times what it took: it has at most a tenth of a processor.
+/// The interval of periodic checks. Some changes cause no notification.
+const POLL_MS: u64 = 2_000;
+/// The pause after a repair as a multiple of its duration, which limits repairs to 10% of a CPU.
 const PAUSE_FACTOR: u32 = 9;
-/// The longest pause, in milliseconds. Things are whole again within a second, whoever removes them however often.
+/// The longest pause. It ensures that damage is repaired within a second, however often it recurs.
 const PAUSE_MS_MAX: u64 = 500;
-/// How often people are told that something was restored, in milliseconds.
-const TELL_MS: u64 = 10_000;
-/// The pause after a notice, in milliseconds: who changes something changes more.
+/// The minimum interval between log messages about repairs.
+const LOG_INTERVAL_MS: u64 = 10_000;
+/// The delay after a notification, because changes come in bursts.
 const SETTLE_MS: u64 = 5;
 
-/// Groups of notices: `NFNLGRP_NFTABLES` of the kernel's `nfnetlink.h`.
+/// The notification group `NFNLGRP_NFTABLES` from the kernel's `nfnetlink.h`.
 const TABLES: [u32; 1] = [7];
-/// `RTNLGRP_*` of `rtnetlink.h`: links, addresses, routes and settings of IPv4, then of IPv6.
-const WAYS: [u32; 7] = [1, 5, 7, 24, 9, 11, 25];
+/// The groups `RTNLGRP_*` from `rtnetlink.h`: links, then addresses, routes and settings of IPv4 and of IPv6.
+const ROUTE_GROUPS: [u32; 7] = [1, 5, 7, 24, 9, 11, 25];
 
-/// What notices said of the packet filter.
+/// The damage to the packet filter that notifications have reported.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Found {
-    /// Others have deleted something in them.
+    /// The tables in which another program has deleted something.
     damaged: BTreeSet<Table>,
-    /// There were notices that nobody could read: any table may be damaged.
+    /// Whether notifications were lost, so that any table may be damaged.
     missed: bool,
 }
 
 impl Found {
-    /// Looks which tables there are. For who keeps others from making or deleting his own until he has compared.
+    /// Lists the current tables. The caller must keep its own tables from being created or deleted until it has
+    /// compared them.
     pub fn now(&self, socket: &mut Socket) -> Result<Seen<'_>, NftError> {
         Ok(Seen { there: socket.tables()?, found: self })
     }
 }
 
-/// The packet filter at this moment.
+/// The current tables, combined with the reported damage.
 pub(crate) struct Seen<'f> {
     there: Vec<Table>,
     found: &'f Found,
 }
 
 impl Seen<'_> {
-    /// Whether a table is there as it was made.
+    /// Whether a table exists and is undamaged.
     pub fn is_whole(&self, table: &Table) -> bool {
         self.may_be_whole(table) == Some(true)
     }
 
-    /// The same; `None`: nobody knows, and who has much in it looks first.
+    /// Like `is_whole`, but returns `None` if that is unknown, so that the owner of a large table can check before
+    /// rebuilding it.
     pub fn may_be_whole(&self, table: &Table) -> Option<bool> {
         let is_whole = self.there.contains(table) && !self.found.damaged.contains(table);
         (!is_whole || !self.found.missed).then_some(is_whole)
     }
 }
 
-/// Keeps things whole until it is dropped.
+/// Repairs a node's network state until it is dropped.
 #[derive(Debug)]
 pub struct Keeper {
     /// Cancelled to stop the thread, and by the thread when it ends.
@@ -87,10 +90,10 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// For one node. Runs on a thread of its own, since the kernel makes who asks it wait.
+    /// Starts the repairs for one node. They run on their own thread, because netlink calls block.
     ///
     /// # Errors
-    /// There is no such thread.
+    /// The thread cannot be started.
     pub fn start(interfaces: PodInterfaces, services: ServiceFilter, policies: PolicyFilter) -> io::Result<Self> {
         let end = CancellationToken::new();
         let ended = end.clone();
@@ -98,7 +101,7 @@ impl Keeper {
         std::thread::Builder::new().name("network-keeper".into()).spawn(move || {
             let _ended = ended.clone().drop_guard();
             if let Err(error) = interfaces.enter() {
-                tracing::warn!(%error, "what others remove of the pods' network is not restored");
+                tracing::warn!(%error, "cannot enter the pod network; changes by other programs will not be repaired");
                 return;
             }
             let watched = Watched { interfaces, services, policies, complained: false, told: None };
@@ -119,9 +122,9 @@ struct Watched {
     interfaces: PodInterfaces,
     services: ServiceFilter,
     policies: PolicyFilter,
-    /// The last repair failed, and somebody was told.
+    /// Whether the last repair failed and that was logged.
     complained: bool,
-    /// When somebody was told of a repair.
+    /// When a repair was last logged.
     told: Option<Instant>,
 }
 
@@ -129,14 +132,15 @@ impl Watched {
     async fn keep(mut self) {
         let join = |protocol, groups: &[u32]| {
             let joined = Notices::of(protocol, groups);
-            joined
-                .inspect_err(|error| tracing::warn!(%error, "the kernel says nothing of changes: they are looked for"))
+            joined.inspect_err(
+                |error| tracing::warn!(%error, "cannot subscribe to kernel notifications; falling back to polling"),
+            )
         };
         let mut tables = join(SockProtocol::NetlinkNetFilter, &TABLES).ok();
-        let mut ways = join(SockProtocol::NetlinkRoute, &WAYS).ok();
-        // What is to be repaired is known until it is.
+        let mut links = join(SockProtocol::NetlinkRoute, &ROUTE_GROUPS).ok();
+        // Damage is remembered until it has been repaired.
         let (mut found, mut deletions) = (Found::default(), Deletions::default());
-        let mut look_at = Instant::now();
+        let mut check_at = Instant::now();
         loop {
             let mut damaged = BTreeSet::new();
             let heard = async {
@@ -146,15 +150,15 @@ impl Watched {
                 }
             };
             let moved = async {
-                match &mut ways {
-                    Some(ways) => ways.heard(|_| {}).await,
+                match &mut links {
+                    Some(links) => links.heard(|_| {}).await,
                     None => std::future::pending().await,
                 }
             };
             let (whole, is_of_tables) = tokio::select! {
                 whole = heard => (whole.unwrap_or_default(), true),
                 _ = moved => (true, false),
-                () = sleep_until(look_at) => (true, false),
+                () = sleep_until(check_at) => (true, false),
             };
             if is_of_tables && whole && damaged.is_empty() {
                 // Most changes are this program's own.
@@ -164,14 +168,14 @@ impl Watched {
             found.damaged.extend(damaged);
             sleep(Duration::from_millis(SETTLE_MS)).await;
             let began = Instant::now();
-            let mended = self.mend(&found).await;
+            let repaired = self.repair(&found).await;
             sleep((began.elapsed() * PAUSE_FACTOR).min(Duration::from_millis(PAUSE_MS_MAX))).await;
-            let look_ms = if mended.is_ok() { LOOK_MS } else { PAUSE_MS_MAX };
-            look_at = Instant::now() + Duration::from_millis(look_ms);
-            match mended {
+            let poll_ms = if repaired.is_ok() { POLL_MS } else { PAUSE_MS_MAX };
+            check_at = Instant::now() + Duration::from_millis(poll_ms);
+            match repaired {
                 Ok(()) => (found, self.complained) = (Found::default(), false),
                 Err(error) if !self.complained => {
-                    tracing::warn!(%error, "something of the pods' network is gone and cannot be restored yet; trying again");
+                    tracing::warn!(%error, "cannot repair the pod network; retrying");
                     self.complained = true;
                 }
                 Err(_) => {}
@@ -179,24 +183,24 @@ impl Watched {
         }
     }
 
-    /// Looks at everything, and goes on where something fails. The first error, in one line.
-    async fn mend(&mut self, found: &Found) -> Result<(), String> {
-        let policies = self.policies.mend(found).map_err(|error| in_one_line(&error));
-        let ways = self.interfaces.mend(found.clone()).await.map_err(|error| in_one_line(&error));
-        let services = self.services.mend(found.clone()).await.map_err(|error| in_one_line(&error));
-        let results = [("network policies", &policies), ("pods' interfaces", &ways), ("services", &services)];
+    /// Checks and repairs everything, continuing after failures. Returns the first error in one line.
+    async fn repair(&mut self, found: &Found) -> Result<(), String> {
+        let policies = self.policies.repair(found).map_err(|error| in_one_line(&error));
+        let links = self.interfaces.repair(found.clone()).await.map_err(|error| in_one_line(&error));
+        let services = self.services.repair(found.clone()).await.map_err(|error| in_one_line(&error));
+        let results = [("network policies", &policies), ("pods' interfaces", &links), ("services", &services)];
         let restored: Vec<&str> =
             results.into_iter().filter(|(_, of)| **of == Ok(true)).map(|(what, _)| what).collect();
-        let is_news = self.told.is_none_or(|told| told.elapsed() >= Duration::from_millis(TELL_MS));
+        let is_news = self.told.is_none_or(|told| told.elapsed() >= Duration::from_millis(LOG_INTERVAL_MS));
         if !restored.is_empty() && is_news {
             let what = restored.join(", ");
             tracing::warn!(
                 what,
-                "another program removed something of this node from the kernel, or held up its pods: that is undone"
+                "repaired the node's network after another program removed part of it or blocked pod traffic"
             );
             self.told = Some(Instant::now());
         }
-        policies.and(ways).and(services).map(drop)
+        policies.and(links).and(services).map(drop)
     }
 }
 

@@ -1,13 +1,14 @@
-//! What load balancers outside of the cluster ask a node before they send it connections.
+//! The health check endpoints for external load balancers.
 //!
 //! ```text
 //! healthCheckNodePort   any path             200 while the service has ready endpoints on this node, else 503, with their number
-//! 10256                 /healthz, /livez     200 while the node's services are as they should be; `/healthz` also asks whether it stays
+//! 10256                 /healthz, /livez     200 while the node's services are in sync; `/healthz` also fails on a node being removed
 //! ```
-//! Paths, headers and fields are those of kube-proxy. The second port is open only while there is a service of type LoadBalancer. Of the nodes that
-//! share a machine one has a port, and the others try again and again.
+//! Paths, headers and fields are those of kube-proxy. The second port is open only while a LoadBalancer Service exists.
+//! If several nodes share a machine, one binds each port and the others keep retrying.
 //!
-//! Must never say anything else about the cluster: everybody may ask. Told by the agent's actor `services`.
+//! The endpoints are unauthenticated, so they must never reveal anything else about the cluster. Updated by the agent's
+//! `services` actor.
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -32,22 +33,22 @@ use tokio::time::{sleep, timeout};
 use super::catalog::{Catalog, ServiceKey, endpoints};
 use super::ports::is_ready;
 
-/// Where kube-proxy answers for the whole node.
+/// kube-proxy's health port for the whole node.
 const NODE_PORT: u16 = 10_256;
-/// Those who ask one port at a time. More wait in the kernel.
+/// The limit of concurrent clients per port. Further ones wait in the listen queue.
 const CLIENTS_MAX: usize = 64;
-/// How long one of them may take, in milliseconds.
+/// The timeout of one client connection.
 const ANSWER_MS: u64 = 5_000;
-/// The pause before a port is tried again that somebody else has, in milliseconds.
+/// The retry interval for a port that is in use.
 const TAKEN_MS: u64 = 250;
 /// The taint of a node that is about to be removed.
 const LEAVES: &str = "ToBeDeletedByClusterAutoscaler";
 const WEIGHT: HeaderName = HeaderName::from_static("x-load-balancing-endpoint-weight");
 
-/// What is said at the ports of one node.
+/// The health check servers of one node.
 pub struct Health {
     node: String,
-    /// All nodes of the cluster are on this machine, and have its ports together.
+    /// Whether all nodes of the cluster are on this machine and share its ports.
     is_everywhere: bool,
     runtime: Handle,
     state: Arc<RwLock<State>>,
@@ -56,16 +57,16 @@ pub struct Health {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By their ports.
+    /// The Service and its number of local endpoints, by health check port.
     services: BTreeMap<u16, (ServiceKey, usize)>,
-    /// Those of type LoadBalancer.
+    /// The Services of type LoadBalancer.
     balanced: std::collections::BTreeSet<ServiceKey>,
     is_healthy: bool,
     stays: bool,
     updated: jiff::Timestamp,
 }
 
-/// Answers until it is dropped.
+/// Serves a port until it is dropped.
 struct Listener(JoinHandle<()>);
 
 impl Drop for Listener {
@@ -75,12 +76,12 @@ impl Drop for Listener {
 }
 
 impl Health {
-    /// For the node of this name and address. Connections run on `runtime`.
+    /// Creates the servers for the node with this name and address. Connections run on `runtime`.
     pub fn new(node: String, address: IpAddr, runtime: Handle) -> Self {
         Self { node, is_everywhere: address.is_loopback(), runtime, state: Arc::default(), ports: Default::default() }
     }
 
-    /// Looks at these services anew, and has the ports open that they need. `is_healthy`: new connections go by what is known.
+    /// Updates these Services and opens the ports that they need. `is_healthy` is whether the data plane is up to date.
     pub fn update<'a>(&self, catalog: &Catalog, touched: impl IntoIterator<Item = &'a ServiceKey>, is_healthy: bool) {
         let mut state = self.state.write();
         for key in touched {
@@ -112,7 +113,7 @@ impl Health {
         }
     }
 
-    /// The ready endpoints of a service on this node. One with several ports counts once.
+    /// Counts the ready endpoints of a Service on this node. An endpoint with several ports counts once.
     fn count(&self, catalog: &Catalog, key: &ServiceKey) -> usize {
         let all = catalog.slices(key).flat_map(endpoints).filter(|endpoint| is_ready(endpoint));
         let here = all.filter(|endpoint| self.is_everywhere || endpoint.node_name.as_deref() == Some(&self.node));
@@ -127,21 +128,21 @@ fn stays(node: &Node) -> bool {
 
 async fn listen(port: u16, state: Arc<RwLock<State>>) {
     let places = Arc::new(Semaphore::new(CLIENTS_MAX));
-    let mut has_told = false;
+    let mut has_logged = false;
     let listener = loop {
         match TcpListener::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))).await {
             Ok(listener) => break listener,
             Err(error) => {
-                // Usual on a machine of several nodes.
-                if !std::mem::replace(&mut has_told, true) {
-                    tracing::debug!(port, %error, "load balancers cannot ask this node there; trying again");
+                // This is normal on a machine with several nodes.
+                if !std::mem::replace(&mut has_logged, true) {
+                    tracing::debug!(port, %error, "cannot bind a health check port; retrying");
                 }
                 sleep(Duration::from_millis(TAKEN_MS)).await;
             }
         }
     };
     loop {
-        // It is never closed.
+        // The semaphore is never closed.
         let Ok(place) = places.clone().acquire_owned().await else { return };
         let Ok((client, _)) = listener.accept().await else {
             sleep(Duration::from_millis(TAKEN_MS)).await;
@@ -150,7 +151,7 @@ async fn listen(port: u16, state: Arc<RwLock<State>>) {
         let state = state.clone();
         tokio::spawn(async move {
             let _place = place;
-            // Who says nothing is of no interest.
+            // Drop a client that sends nothing.
             let _ = timeout(Duration::from_millis(ANSWER_MS), talk(client, port, state)).await;
         });
     }
@@ -174,12 +175,12 @@ async fn talk(client: TcpStream, port: u16, state: Arc<RwLock<State>>) {
     let served =
         server.timer(TokioTimer::new()).keep_alive(false).serve_connection(TokioIo::new(client), service).await;
     if let Err(error) = served {
-        tracing::debug!(%error, "somebody asked for the node's health, and went");
+        tracing::debug!(%error, "a health check connection failed");
     }
 }
 
 impl State {
-    /// The status, how many endpoints there are, and what is said, for who asks a port for a path.
+    /// The status, endpoint count and body for a request to this port and path.
     fn answer(&self, port: u16, path: &str) -> (StatusCode, Option<usize>, Option<Value>) {
         let status = |is_well: bool| if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         if let Some((service, count)) = self.services.get(&port) {
@@ -191,7 +192,7 @@ impl State {
             return (status(*count > 0 && self.is_healthy), Some(*count), Some(body));
         }
         let now = jiff::Timestamp::now();
-        // Who is well is up to date.
+        // A healthy data plane is up to date as of now.
         let updated = if self.is_healthy { now } else { self.updated };
         let mut body = json!({"lastUpdated": updated, "currentTime": now, "healthy": self.is_healthy});
         match path {
@@ -244,7 +245,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_port_is_open_as_long_as_there_is_the_service() {
-        // Free a moment ago; whoever has taken it since gives it back.
+        // The port was free a moment ago. If another test has taken it since, it will release it.
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let mut catalog = Catalog::default();
         let touched = catalog.apply([service("web", spec(port)), slice("s", "web", json!([ready("10.0.0.1")]))]);

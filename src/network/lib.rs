@@ -1,21 +1,22 @@
-//! The pod network: which addresses there are, how a pod gets one, how services and names lead to pods.
+//! The pod network: address allocation, pod interfaces, Services, Ingress, network policies and DNS.
 //!
 //! ```text
-//! plan      whose addresses are whose: one range for pods, a part of it for each node, one range for services
-//! pods      each pod's interface, and the ways between pods, on one machine or many; `cni`: interfaces by others' plugins instead
-//! paths     probes the pod path to other machines: routes or VXLAN, the path MTU, and which nodes are unreachable
-//! objects   what nodes know of Services, EndpointSlices, policies; `catalog` puts it together by service
-//! service   what one port of a service is and where it leads; `ports` makes them from the catalog
-//! table     who makes them true: `services`, the kernel's packet filter, `proxy` where nothing is privileged, or `both_sides`
-//! health    what load balancers outside of the cluster ask a node
-//! ingress   requests of the outside, by host and path, to the pods behind services
-//! load_balancer   addresses for services on the local network, and who answers for each
-//! policies  who may talk to whom, made true by the packet filter, to which `nft` is the way
-//! keeper    restores what other programs remove of all that from the kernel, told by its `notices`
-//! dns       names of services and pods, and everybody else's names
-//! any_certificate   TLS to pods, which no certificate names
+//! plan             the address ranges of pods, of each node and of Services
+//! pods             each pod's interface and the routes between pods; `cni` uses CNI plugins instead
+//! paths            probes the pod path to other machines: routes or VXLAN, the path MTU, unreachable nodes
+//! objects          the API objects that nodes receive; `catalog` indexes them by Service
+//! service          one Service port and its endpoints; `ports` derives them from the catalog
+//! table            the data plane interface: `services` (nftables), `proxy` (userspace) or `both_sides`
+//! health           health checks for external load balancers
+//! ingress          routes external HTTP requests to pods by host and path
+//! load_balancer    assigns and announces LoadBalancer addresses on the local network
+//! policies         enforces NetworkPolicies; `nft` is the nftables client
+//! drift            repairs kernel state that other programs remove, driven by `notifications`
+//! dns              the cluster's DNS server
+//! any_certificate  TLS to pods without certificate verification
 //! ```
-//! Must never talk to the control plane: what it makes true is handed to it. Called by `node` and, for the plan, by `controllers`.
+//! Must never contact the control plane: callers provide the desired state. Called by `node`, and by `controllers` for
+//! the plan.
 #![forbid(unsafe_code)]
 
 pub mod any_certificate;

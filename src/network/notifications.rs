@@ -1,6 +1,6 @@
-//! What the kernel says by itself when links, addresses, routes or tables of the packet filter change, whoever changed them.
+//! Receives the kernel's notifications about changes to links, addresses, routes and nftables tables.
 //!
-//! Must never decide what a change means. Used by `keeper`.
+//! Does not interpret them. Used by `drift`.
 use std::io;
 use std::os::fd::OwnedFd;
 
@@ -11,36 +11,36 @@ use nix::sys::socket::{
 use rustix::net::{RecvFlags, recv};
 use tokio::io::unix::AsyncFd;
 
-/// Room for notices that nobody has read yet, in bytes. What does not fit is lost, and the reader hears that something was.
+/// The receive buffer. On overflow, notifications are lost and the reader is informed.
 const UNREAD_BYTES_MAX: usize = 1024 * 1024;
-/// What the kernel sends at once at most, in bytes.
+/// The largest datagram that the kernel sends.
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 
-/// Notices about the network namespace in which it was opened.
+/// A subscription to notifications in the network namespace where it was opened.
 pub(crate) struct Notices {
     socket: AsyncFd<OwnedFd>,
     buffer: Vec<u8>,
 }
 
 impl Notices {
-    /// Hears these groups of a protocol, by their numbers from 1 to 32.
+    /// Subscribes to these multicast groups (1 to 32) of a protocol.
     ///
     /// # Errors
-    /// This process may not hear them.
+    /// This process may not subscribe to them.
     pub fn of(protocol: SockProtocol, groups: &[u32]) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
-        // Without the right to this there is less room.
+        // Without the privilege for this, the default buffer is used.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &UNREAD_BYTES_MAX);
         let groups = groups.iter().fold(0, |all, group| all | 1 << (group - 1));
         bind(std::os::fd::AsRawFd::as_raw_fd(&fd), &NetlinkAddr::new(0, groups))?;
         Ok(Self { socket: readable(fd)?, buffer: vec![0; DATAGRAM_BYTES_MAX] })
     }
 
-    /// Waits for notices and hands over all that are there. `false`: some were lost.
+    /// Waits for notifications and passes on all that are pending. Returns `false` if some were lost.
     ///
     /// # Errors
-    /// None that goes away by itself.
+    /// Only permanent socket errors.
     pub async fn heard(&mut self, mut of: impl FnMut(&[u8])) -> io::Result<bool> {
         let (mut whole, mut any) = (true, false);
         loop {
@@ -67,7 +67,7 @@ impl Notices {
     }
 }
 
-/// The replacement is unsafe only for who could close the descriptor behind its back, and this one is owned.
+/// The non-deprecated function is unsafe only if the descriptor can be closed elsewhere, and this one is owned.
 #[expect(deprecated, reason = "the replacement is unsafe")]
 fn readable(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(socket)

@@ -1,7 +1,8 @@
-//! The Kubernetes objects that a node's network goes by, and changes of them.
+//! The Kubernetes objects that determine a node's networking, and changes to them.
 //!
-//! They come from the control plane's feed (`control::feed`), cut down to what is used here; [`FOLLOWED`] says which and what of
-//! them. A new kind is a line there and a variant of [`Object`]. Data only; used by `control`, `node` and the rest of this folder.
+//! They come from the control plane's feed, reduced to the fields used here; [`FOLLOWED`] lists the kinds and fields.
+//! To add a kind, add an entry there and a variant of [`Object`]. Data only; used by `sessions`, `node` and the rest of
+//! this crate.
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
@@ -11,26 +12,28 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The service that an EndpointSlice belongs to.
+/// The label that names an EndpointSlice's Service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// The taint of a node on which nothing runs, by somebody's word.
+/// The taint that declares that nothing runs on a node.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-/// The taint of a node that is lost, or away.
+/// The taint of an unreachable node.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-/// A kind that nodes follow.
+/// A kind that nodes watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Followed {
     pub group: &'static str,
     pub version: &'static str,
     pub kind: &'static str,
-    /// What of the objects is sent, beside their names, labels and age. A dotted path leads into objects and through lists.
+    /// The fields that are sent in addition to name, labels and creation time. A dotted path descends into objects and
+    /// through lists.
     fields: &'static [&'static str],
-    /// Followed only once there is an object of this kind: nobody else asks for them, and there may be many.
+    /// If set, this kind is watched only while an object of the named kind exists. Otherwise it is not needed, and it
+    /// may have many objects.
     pub only_with: Option<&'static str>,
 }
 
-/// Everything that nodes follow.
+/// All kinds that nodes watch.
 pub const FOLLOWED: &[Followed] = &[
     Followed { group: "", version: "v1", kind: "Namespace", fields: &[], only_with: None },
     Followed {
@@ -90,7 +93,7 @@ pub const FOLLOWED: &[Followed] = &[
 ];
 
 impl Followed {
-    /// The part of an object that nodes need. Changes of the rest are not worth a message.
+    /// Reduces an object to the fields that nodes need. Changes to other fields cause no message.
     pub fn reduce(&self, object: &Value) -> Value {
         let always = ["apiVersion", "kind", "metadata.name", "metadata.namespace", "metadata.uid", "metadata.labels"];
         let mut reduced = Value::Object(Map::new());
@@ -121,7 +124,7 @@ fn copy(from: &Value, path: &str, to: &mut Value) {
     }
 }
 
-/// An object that nodes follow. Written as the object alone; see [`Object::parse`].
+/// An object that nodes watch. It serializes without a tag; see [`Object::parse`].
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(untagged)]
 pub enum Object {
@@ -135,17 +138,17 @@ pub enum Object {
     Pod(Arc<Pod>),
 }
 
-/// Which object.
+/// Identifies an object.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ObjectKey {
     pub kind: String,
-    /// Empty for kinds without one.
+    /// Empty for cluster-scoped kinds.
     pub namespace: String,
     pub name: String,
 }
 
 impl ObjectKey {
-    /// `None` for something without a name.
+    /// Returns `None` if the object has no name.
     pub fn of(kind: &str, object: &Value) -> Option<Self> {
         let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
         let name = text("name");
@@ -154,10 +157,10 @@ impl ObjectKey {
 }
 
 impl Object {
-    /// `None`: of a kind that this build does not know.
+    /// Parses an object. Returns `None` for a kind that this build does not know.
     ///
     /// # Errors
-    /// It does not fit its type.
+    /// The object does not match its type.
     pub fn parse(kind: &str, object: Value) -> serde_json::Result<Option<Self>> {
         Ok(Some(match kind {
             "Namespace" => Self::Namespace(typed(&object)?),
@@ -173,7 +176,8 @@ impl Object {
     }
 }
 
-/// By way of its text, as typed objects are read everywhere (`api::typed`): each further way to read a Pod would be half a megabyte of program.
+/// Deserializes through text, like `api::typed`. Each additional deserializer for a Pod adds half a megabyte to the
+/// binary.
 fn typed<T: DeserializeOwned>(object: &Value) -> serde_json::Result<T> {
     serde_json::from_slice(&serde_json::to_vec(object)?)
 }
@@ -181,7 +185,7 @@ fn typed<T: DeserializeOwned>(object: &Value) -> serde_json::Result<T> {
 /// A change of one object.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// It is new, or as it is now.
+    /// The object was created or updated.
     Applied(ObjectKey, Object),
     Removed(ObjectKey),
 }

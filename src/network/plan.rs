@@ -1,21 +1,21 @@
-//! The plan of a cluster's addresses: a pure function of its settings and of each node's number.
+//! A cluster's address plan: a pure function of its settings and of each node's number.
 //!
-//! A node's number is given by the control plane when it joins, and to another one only after it was removed, so no two nodes can have the same range,
-//! whatever crashed, and a node knows its own without asking anybody.
+//! The control plane assigns a node's number when it joins, and reuses it only after the node was removed. Two nodes
+//! therefore never have the same range, even after a crash, and a node can compute its own.
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
-/// Length of the prefix of one node's part of the pods' range: 254 addresses, more than a node has pods.
+/// The prefix length of one node's pod range: 254 addresses, more than a node has pods.
 const NODE_PREFIX: u8 = 24;
-/// The longest prefix of the pods' range: parts for three nodes, since nobody has the first.
+/// The longest prefix of the cluster's pod range. It fits three nodes, because the first part is unused.
 const PODS_PREFIX_MAX: u8 = 22;
 const SERVICES_PREFIX_MAX: u8 = 28;
 const SERVICES_V6_PREFIX_MAX: u8 = 124;
-/// So many pairs of ranges as large as the default ones have room beside each other.
+/// The number of non-overlapping pairs of default-sized ranges.
 const USUAL: u8 = 7;
-/// What has another meaning wherever it is used: this network, loopback, link-local, and from multicast on all the rest.
+/// Special-purpose ranges: this network, loopback, link-local, and everything from multicast up.
 const RESERVED: [(Ipv4Addr, u8); 4] = [
     (Ipv4Addr::UNSPECIFIED, 8),
     (Ipv4Addr::new(127, 0, 0, 0), 8),
@@ -28,24 +28,24 @@ const RESERVED_V6: [(Ipv6Addr, u8); 3] = [
     (Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0), 8),
 ];
 
-/// The ranges of a cluster. They are chosen when it begins, and stay.
+/// The address ranges of a cluster. They are fixed when it is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterNetwork {
-    /// All pods' addresses.
+    /// The range of all pod addresses.
     pub pods: Ipv4Net,
-    /// Services' virtual addresses.
+    /// The range of cluster IPs.
     pub services: Ipv4Net,
-    /// All pods' IPv6 addresses. With it each pod has two addresses, and one follows from the other: see [`Self::ipv6_of`].
+    /// The IPv6 pod range. With it, each pod has a second address derived from the first; see [`Self::ipv6_of`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pods_v6: Option<Ipv6Net>,
-    /// Services' virtual IPv6 addresses.
+    /// The IPv6 range of cluster IPs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services_v6: Option<Ipv6Net>,
 }
 
 impl Default for ClusterNetwork {
-    /// 1,023 nodes; for services what kubeadm takes.
+    /// A pod range for 1,023 nodes, and kubeadm's Service range.
     fn default() -> Self {
         Self {
             pods: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 14),
@@ -60,12 +60,12 @@ impl Default for ClusterNetwork {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error(
-        "{0:?} is no range of addresses: write an IPv4 one, as 10.244.0.0/14, or one of each kind, as 10.244.0.0/14,fd00:10:244::/64"
+        "{0:?} is not an address range: use an IPv4 range such as 10.244.0.0/14, or one of each family such as 10.244.0.0/14,fd00:10:244::/64"
     )]
     NoRange(String),
     #[error("the pods' range {pods} and the services' range {services} overlap")]
     Overlap { pods: IpNet, services: IpNet },
-    #[error("{0} has addresses that nobody can be given: choose another range, best a private one")]
+    #[error("{0} contains reserved addresses: choose another range, preferably a private one")]
     Reserved(IpNet),
     #[error(
         "the pods' range {0} is too small: each node takes a /{NODE_PREFIX} of it, so choose one with a prefix of at most {PODS_PREFIX_MAX}"
@@ -79,7 +79,7 @@ pub enum PlanError {
     HalfIpv6,
 }
 
-/// An IPv4 range, and after a comma an IPv6 one.
+/// Parses an IPv4 range, optionally followed by a comma and an IPv6 range.
 fn ranges(text: &str) -> Result<(Ipv4Net, Option<Ipv6Net>), PlanError> {
     let bad = || PlanError::NoRange(text.to_owned());
     let (v4, v6) = text.split_once(',').map_or((text, None), |(v4, v6)| (v4, Some(v6)));
@@ -94,7 +94,8 @@ pub(super) fn overlap(one: &IpNet, other: &IpNet) -> bool {
 }
 
 impl ClusterNetwork {
-    /// Of these a new cluster that was told nothing gets the first that is free where it begins. They have nothing in common.
+    /// The default candidates, which do not overlap. A new cluster without explicit ranges takes the first that is free
+    /// on its first machine.
     pub fn usual() -> impl Iterator<Item = Self> {
         (0..USUAL).map(|n| Self {
             pods: Ipv4Net::new_assert(Ipv4Addr::new(10, 244 - 4 * n, 0, 0), 14),
@@ -103,10 +104,11 @@ impl ClusterNetwork {
         })
     }
 
-    /// What an operator asks for: for pods and for services an IPv4 range, or with a comma one of each kind. What is not said is as by default.
+    /// Parses the pod and Service ranges: each an IPv4 range, or one of each family separated by a comma. Omitted ones
+    /// get the default.
     ///
     /// # Errors
-    /// [`PlanError`]: no ranges, or ranges that cannot work together.
+    /// [`PlanError`] if a range is invalid or the ranges conflict.
     pub fn parse(pods: Option<&str>, services: Option<&str>) -> Result<Self, PlanError> {
         let mut plan = Self::default();
         if let Some(pods) = pods {
@@ -172,12 +174,12 @@ impl ClusterNetwork {
         self.pods().chain(self.services())
     }
 
-    /// Whether two clusters cannot be on one machine.
+    /// Whether the ranges of two clusters overlap, so that they cannot share a machine.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.ranges().any(|range| other.ranges().any(|other| overlap(&range, &other)))
     }
 
-    /// The range of the node with this number (`spec.podCIDR`); `None` when the pods' range is used up.
+    /// The range of the node with this number (`spec.podCIDR`), or `None` if the pod range is exhausted.
     pub fn node(&self, number: u32) -> Option<Ipv4Net> {
         let nodes = 1_u64 << NODE_PREFIX.saturating_sub(self.pods.prefix_len());
         let size = 1_u64 << (32 - NODE_PREFIX);
@@ -186,19 +188,20 @@ impl ClusterNetwork {
         Ipv4Net::new(Ipv4Addr::from(first), NODE_PREFIX).ok()
     }
 
-    /// The IPv6 range of the node with this number (the second of `spec.podCIDRs`); `None` without IPv6, or when the pods' range is used up.
+    /// The IPv6 range of the node with this number (the second of `spec.podCIDRs`). `None` without IPv6, or if the pod
+    /// range is exhausted.
     pub fn node_v6(&self, number: u32) -> Option<Ipv6Net> {
         let range = self.node(number)?;
         Ipv6Net::new(self.ipv6_of(range.network())?, 96 + range.prefix_len()).ok()
     }
 
-    /// Both of them, as far as there are any.
+    /// The node's IPv4 and IPv6 ranges, where they exist.
     pub fn parts(&self, number: u32) -> impl Iterator<Item = IpNet> + use<> {
         self.node(number).map(IpNet::V4).into_iter().chain(self.node_v6(number).map(IpNet::V6))
     }
 
-    /// The IPv6 address of the pod with this IPv4 address: at the same place of its range. So there is one address to choose, and one that can
-    /// be taken.
+    /// The IPv6 address of the pod with this IPv4 address. It has the same offset in its range, so only one address
+    /// must be allocated.
     pub fn ipv6_of(&self, pod: Ipv4Addr) -> Option<Ipv6Addr> {
         let place = u32::from(pod).wrapping_sub(u32::from(self.pods.network()));
         Some(Ipv6Addr::from(u128::from(self.pods_v6?.network()) + u128::from(place)))
@@ -209,7 +212,7 @@ impl ClusterNetwork {
         self.service(1)
     }
 
-    /// The address of the cluster's DNS: the tenth of the services' range, as kubeadm has it.
+    /// The address of the cluster DNS: the tenth of the Service range, as with kubeadm.
     pub fn dns_service(&self) -> Ipv4Addr {
         self.service(10)
     }
@@ -218,7 +221,7 @@ impl ClusterNetwork {
         Ipv4Addr::from(u32::from(self.services.network()).wrapping_add(n))
     }
 
-    /// Whether an address is a pod's or a service's.
+    /// Whether an address is in a pod or Service range.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.ranges().any(|range| range.contains(&address))
     }
@@ -257,8 +260,8 @@ mod tests {
     #[test]
     fn ranges_that_cannot_work_are_refused_with_what_to_change() {
         for (pods, services, says) in [
-            ("10.244.0.0", "10.96.0.0/12", "\"10.244.0.0\" is no range of addresses"),
-            ("fd00::/64", "10.96.0.0/12", "\"fd00::/64\" is no range of addresses"),
+            ("10.244.0.0", "10.96.0.0/12", "\"10.244.0.0\" is not an address range"),
+            ("fd00::/64", "10.96.0.0/12", "\"fd00::/64\" is not an address range"),
             (
                 "10.244.0.0/14",
                 "10.244.8.0/24",
@@ -266,8 +269,8 @@ mod tests {
             ),
             ("10.244.0.0/23", "10.96.0.0/12", "10.244.0.0/23 is too small: each node takes a /24 of it"),
             ("10.244.0.0/14", "10.96.0.0/29", "10.96.0.0/29 is too small: it must have a prefix of at most 28"),
-            ("127.4.0.0/16", "10.96.0.0/12", "127.4.0.0/16 has addresses that nobody can be given"),
-            ("0.0.0.0/0", "10.96.0.0/12", "0.0.0.0/0 has addresses that nobody can be given"),
+            ("127.4.0.0/16", "10.96.0.0/12", "127.4.0.0/16 contains reserved addresses"),
+            ("0.0.0.0/0", "10.96.0.0/12", "0.0.0.0/0 contains reserved addresses"),
             ("10.244.0.0/14,fd00::/64", "10.96.0.0/12", "only one of pods and services has an IPv6 range"),
             ("10.244.0.0/14,fd00::/111", "10.96.0.0/12,fd01::/108", "must have a prefix of at most 110"),
             (
@@ -282,7 +285,7 @@ mod tests {
         let plan = ClusterNetwork::parse(Some("10.50.0.0/16, fd00::/64"), Some("10.51.0.0/16,fd01::/108")).unwrap();
         let [pods, services] = plan.texts();
         assert_eq!(ClusterNetwork::parse(Some(&pods), Some(&services)), Ok(plan));
-        // As written by people.
+        // A range with host bits set is accepted.
         assert_eq!(ClusterNetwork::parse(Some("10.50.3.0/16"), None).unwrap().pods.to_string(), "10.50.0.0/16");
     }
 

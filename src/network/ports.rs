@@ -1,11 +1,11 @@
-//! From Services and EndpointSlices to what the data plane needs: which ports there are, where they lead, and what of that changed.
+//! Derives the data plane's Service ports from Services and EndpointSlices, and computes what changed.
 //!
 //! ```text
-//!   Catalog ── a service that was touched ──▶ service_ports ──▶ claims (who has which address) ──▶ TableChange
+//!   Catalog ── a service that was touched ──▶ service_ports ──▶ claims (one port per address) ──▶ TableChange
 //! ```
-//! Pure; the rules are kube-proxy's. Whoever prefers near endpoints (`trafficDistribution`, or hints in a slice) gets them while one of them is ready.
-//! No two ports that come out have an address and port in common, since a packet filter could
-//! not hold both: the older service keeps it. Used by the agent's actor `services`.
+//! Pure; the rules are kube-proxy's. A Service that prefers close endpoints (`trafficDistribution`, or hints in a
+//! slice) gets them while one of them is ready. No two resulting ports share an address and port number, because a
+//! packet filter could not hold both; the older Service keeps it. Used by the agent's `services` actor.
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,15 +18,15 @@ use super::{Protocol, ServicePort};
 
 /// Kubernetes' default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const AFFINITY_SECONDS: u32 = 10_800;
-/// Where a node is.
+/// The label with a node's zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-/// A service with this label is another proxy's business.
+/// A Service with this label is handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
-/// What a data plane has to change.
+/// A change for the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableChange {
-    /// New or different, by name.
+    /// The new or changed ports, sorted by name.
     pub changed: Vec<ServicePort>,
     /// Names of ports that are gone.
     pub removed: Vec<String>,
@@ -38,31 +38,31 @@ impl TableChange {
     }
 }
 
-/// What only one port can have.
+/// An address or node port that only one Service port can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Claim {
     Address(IpAddr, Protocol, u16),
     Node(Protocol, u16),
 }
 
-/// The older service comes first, then the lesser name.
+/// The precedence of a claim: the older Service first, then by name.
 type Rank = (jiff::Timestamp, String);
 
-/// All ports of all services, as they were last told.
+/// All Service ports, as last reported to the data plane.
 #[derive(Debug)]
 pub struct ServicePorts {
     node: String,
-    /// Where it is, as it was last known.
+    /// The node's last known zone.
     zone: Option<String>,
     names: HashMap<ServiceKey, Vec<String>>,
-    /// As their services want them, by name.
+    /// The ports before conflicts are resolved, by name.
     wanted: HashMap<String, (Rank, ServicePort)>,
     claims: HashMap<Claim, BTreeSet<Rank>>,
     told: BTreeMap<String, ServicePort>,
 }
 
 impl ServicePorts {
-    /// For the node of this name.
+    /// Creates an empty set for the node with this name.
     pub fn new(node: impl Into<String>) -> Self {
         Self {
             node: node.into(),
@@ -74,7 +74,7 @@ impl ServicePorts {
         }
     }
 
-    /// Looks at these services anew; says only what is different.
+    /// Recomputes these Services and returns the difference.
     pub fn update<'a>(&mut self, catalog: &Catalog, touched: impl IntoIterator<Item = &'a ServiceKey>) -> TableChange {
         let mut concerned = BTreeSet::new();
         let mut all = BTreeSet::<&ServiceKey>::new();
@@ -126,7 +126,7 @@ impl ServicePorts {
         change
     }
 
-    /// Everything that was told.
+    /// All current ports.
     pub fn all(&self) -> Vec<ServicePort> {
         self.told.values().cloned().collect()
     }
@@ -144,7 +144,7 @@ impl ServicePorts {
         }
     }
 
-    /// A port without what an older one has.
+    /// A port without the addresses that an older Service has claimed.
     fn granted(&self, name: &str) -> Option<ServicePort> {
         let (rank, port) = self.wanted.get(name)?;
         let first = |claim: Claim| self.claims.get(&claim).and_then(BTreeSet::first) == Some(rank);
@@ -163,16 +163,16 @@ fn claims(port: &ServicePort) -> impl Iterator<Item = Claim> + '_ {
     addresses.chain(port.node_port.map(|of| Claim::Node(port.protocol, of)))
 }
 
-/// Where connections begin.
+/// The node on which connections originate.
 #[derive(Clone, Copy, Debug)]
 struct Place<'a> {
     node: &'a str,
     zone: Option<&'a str>,
-    /// The pod ranges that connections from there do not reach.
+    /// The pod ranges that the node cannot reach.
     unreachable: &'a BTreeSet<IpNet>,
 }
 
-/// The ports of one service as a node with this name sees them, in a cluster without zones. None for services without an address of their own
+/// The ports of one Service as the named node sees them, ignoring zones. Empty for Services without a cluster IP
 /// (headless, `ExternalName`) and for those of another proxy.
 pub fn service_ports(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], node: &str) -> Vec<ServicePort> {
     ports_at(key, service, slices, Place { node, zone: None, unreachable: &BTreeSet::new() })
@@ -189,7 +189,7 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     tidy(&mut cluster_ips);
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = balancer.iter().flat_map(|of| of.ingress.iter().flatten());
-    // `Proxy`: the balancer hands connections to the node itself, which must not short-cut it.
+    // With `ipMode: Proxy`, traffic must go through the load balancer, so the node must not intercept it.
     let ingress = ingress.filter(|of| of.ip_mode.as_deref() != Some("Proxy")).filter_map(|of| of.ip.as_ref());
     let mut external_ips = parsed(spec.external_ips.iter().flatten());
     if kind == "LoadBalancer" {
@@ -215,7 +215,7 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
             ..leading
         };
         match near.filter(|_| !port.internal_local) {
-            // As if they were all that this node has: pods of another one on this machine have others near them.
+            // Treat them as this node's local endpoints, because another node on this machine has different close ones.
             Some(near) if !external_local || near == port.local_endpoints => {
                 (port.local_endpoints, port.internal_local) = (near, true);
             }
@@ -227,7 +227,7 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     ports
 }
 
-/// What a port of a service is for whoever goes to its endpoints, and not to an address of its own.
+/// A Service port for clients that connect directly to its endpoints rather than through a cluster IP.
 pub(super) fn endpoints_of(
     key: &ServiceKey,
     spec: &ServiceSpec,
@@ -239,7 +239,7 @@ pub(super) fn endpoints_of(
     leading(key, spec, port, slices, Place { node, zone: None, unreachable }).map(|(port, _)| port)
 }
 
-/// Also those endpoints that are to be preferred by who asks there, if there are others.
+/// Returns the port, and the endpoints that local clients should prefer if those are a subset.
 fn leading(
     key: &ServiceKey,
     spec: &ServiceSpec,
@@ -288,7 +288,7 @@ pub fn is_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|of| of.ready) != Some(false)
 }
 
-/// Whether an endpoint that is going still answers.
+/// Whether a terminating endpoint is still serving.
 fn is_serving_its_last(endpoint: &Endpoint) -> bool {
     let Some(conditions) = &endpoint.conditions else { return false };
     conditions.terminating == Some(true) && conditions.serving != Some(false)
@@ -301,7 +301,7 @@ struct Backend {
     near: Near,
 }
 
-/// Whether an endpoint is meant for those who ask on this node, or in its zone; `None`: nobody has said for whom it is.
+/// Whether an endpoint is meant for clients on this node, and in its zone. `None` if there is no such hint.
 #[derive(Clone, Copy, Default)]
 struct Near {
     node: Option<bool>,
@@ -309,7 +309,7 @@ struct Near {
 }
 
 impl Near {
-    /// By the endpoint's hints, or by what these would be for a service that wants this.
+    /// Uses the endpoint's hints, or derives them from the Service's `trafficDistribution`.
     fn of(endpoint: &Endpoint, at: Place<'_>, wanted: Option<&str>) -> Self {
         if let Some(hints) = &endpoint.hints {
             let (nodes, zones) = (hints.for_nodes.as_deref(), hints.for_zones.as_deref());
@@ -342,7 +342,7 @@ impl Backends {
             for number in numbers.filter_map(|of| of.port).filter_map(number) {
                 for endpoint in endpoints(slice) {
                     let ready = is_ready(endpoint);
-                    // As kube-proxy: the others are the same pod once more.
+                    // Like kube-proxy, use only the first address: the others belong to the same pod.
                     let address = endpoint.addresses.first().and_then(|address| address.parse::<IpAddr>().ok());
                     if let Some(address) = address.filter(|_| ready || is_serving_its_last(endpoint)) {
                         let local = endpoint.node_name.as_deref() == Some(at.node);
@@ -364,7 +364,7 @@ impl Backends {
         self.pick(|_| true, &[])
     }
 
-    /// The near ones, if there are any and each says for whom it is; else all.
+    /// The close endpoints if there are any and all have hints; otherwise all endpoints.
     fn near(&self) -> Vec<SocketAddr> {
         self.pick(|_| true, &[|near| near.node, |near| near.zone])
     }
@@ -373,7 +373,7 @@ impl Backends {
         self.pick(|backend| backend.local, &[])
     }
 
-    /// The ready ones; where none of an address family is, those that are going but still answer.
+    /// The ready endpoints. If an IP family has none, its terminating endpoints that are still serving.
     fn pick(&self, of: impl Fn(&Backend) -> bool, nearest: &[fn(Near) -> Option<bool>]) -> Vec<SocketAddr> {
         let mut picked = Vec::new();
         for v4 in [true, false] {
@@ -406,7 +406,7 @@ fn number(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port > 0)
 }
 
-/// What parses; `None` as the address of a headless service does not.
+/// The values that parse. This skips `None`, the cluster IP of a headless Service.
 fn parsed<'a, T: std::str::FromStr>(texts: impl IntoIterator<Item = &'a String>) -> Vec<T> {
     texts.into_iter().filter_map(|text| text.trim().parse().ok()).collect()
 }

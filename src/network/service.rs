@@ -1,10 +1,10 @@
-//! What the data plane must know of one port of one service. Data only: made from Services and EndpointSlices by whoever follows
-//! them, made true by the packet filter or by the proxy.
+//! The data plane's view of one Service port. Data only: `ports` derives it from Services and EndpointSlices, and the
+//! packet filter or the proxy implements it.
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
-/// Transport protocols that services have.
+/// The transport protocol of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Protocol {
     Tcp,
@@ -12,29 +12,29 @@ pub enum Protocol {
     Sctp,
 }
 
-/// One port of one service and where it leads. Lists are sorted and without repetition, so that equal things compare equal.
+/// One Service port and its endpoints. Lists are sorted and deduplicated, so that equal ports compare equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServicePort {
-    /// `namespace/name:port`, for people.
+    /// `namespace/name:port`.
     pub name: String,
     pub protocol: Protocol,
     pub port: u16,
     pub cluster_ips: Vec<IpAddr>,
     /// `externalIPs` and the addresses of the load balancer.
     pub external_ips: Vec<IpAddr>,
-    /// On all of the node's own addresses.
+    /// The port that is open on all of the node's addresses.
     pub node_port: Option<u16>,
-    /// Where connections go; empty: they are refused.
+    /// The endpoints. If there are none, connections are refused.
     pub endpoints: Vec<SocketAddr>,
-    /// The endpoints on this node. Where none of them is ready, those that are going but still answer, also when `endpoints` has
-    /// better ones elsewhere. Those that are near, of a service that prefers them for who asks from inside.
+    /// The endpoints on this node. If none is ready, its terminating endpoints that are still serving, even if other
+    /// nodes have ready ones. For a Service that prefers close endpoints for internal traffic, the close ones.
     pub local_endpoints: Vec<SocketAddr>,
-    /// `internalTrafficPolicy: Local`: who asks from inside gets `local_endpoints` only.
+    /// `internalTrafficPolicy: Local`: clients in the cluster get only `local_endpoints`.
     pub internal_local: bool,
-    /// `externalTrafficPolicy: Local`: who asks from outside gets `local_endpoints` only, and is seen with its own address.
+    /// `externalTrafficPolicy: Local`: external clients get only `local_endpoints`, and keep their source address.
     pub external_local: bool,
-    /// `sessionAffinity: ClientIP` for so many seconds.
+    /// The timeout of `sessionAffinity: ClientIP`, in seconds.
     pub affinity_s: Option<u32>,
-    /// `loadBalancerSourceRanges`; empty: everybody.
+    /// `loadBalancerSourceRanges`. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
 }

@@ -1,6 +1,6 @@
-//! The variables by which a container finds services: `WEB_SERVICE_HOST`, `WEB_SERVICE_PORT`, and the older ones of Docker's links.
+//! The environment variables for Services: `WEB_SERVICE_HOST`, `WEB_SERVICE_PORT`, and the older Docker link variables.
 //!
-//! Pure; names, order and selection are the kubelet's. Called by `node` when a container's environment is made.
+//! Pure; the names, order and selection are the kubelet's. Called by `node` when it builds a container's environment.
 use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::{Service, ServicePort};
 use super::catalog::{Catalog, ServiceKey};
 use super::ports::port_name;
 
-/// The services that a pod of `namespace` is told of: its neighbours unless `enableServiceLinks` is off, and the API server in any
-/// case. `announced` says where this node's pods reach a port, by its name, when not at the service's own address.
+/// The variables for a pod in `namespace`: the Services of that namespace unless `enableServiceLinks` is off, and
+/// always the API server. `announced` overrides, by port name, where this node's pods reach a port.
 pub fn variables(
     catalog: &Catalog,
     namespace: &str,
@@ -56,7 +56,7 @@ fn of_service(
         if n == 0 {
             set(format!("{prefix}_PORT"), url.clone());
         }
-        // Named by the service's own number: that is what its author knows.
+        // The variable name uses the Service's own port number, which is the one that applications know.
         let link = format!("{prefix}_PORT_{}_{}", port.port, protocol.to_ascii_uppercase());
         set(link.clone(), url);
         set(format!("{link}_PROTO"), protocol.to_ascii_lowercase());

@@ -1,7 +1,7 @@
-//! The seam to the data plane: who makes service ports true on this machine.
+//! The interface to the data plane, which implements Service ports on this machine.
 //!
-//! Implemented by the packet filter where that is allowed and by [`super::proxy`] everywhere else; driven by the agent's actor
-//! `services`, one call at a time.
+//! Implemented by the packet filter where privileges allow, and by [`super::proxy`] otherwise. The agent's `services`
+//! actor makes one call at a time.
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -11,29 +11,31 @@ use ipnet::IpNet;
 
 use super::ServicePort;
 
-/// Why a change could not be made true: one line for people.
+/// Why a change could not be applied, as a one-line message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ServiceTableError(pub String);
 
-/// Makes service ports true. Connections that are open stay open, whatever changes.
+/// Implements Service ports. Established connections stay open across changes.
 #[async_trait]
 pub trait ServiceTable: Debug + Send + Sync + 'static {
-    /// These are all the ports there are: what an earlier process left is replaced. First of all calls, and after an error.
+    /// Replaces all ports, including any that an earlier process left. This is the first call, and the first after an
+    /// error.
     async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError>;
 
-    /// Ports that are new or different, whole, and the names of those that are gone. Returns when new connections go by it:
-    /// the node then says that it has forgotten the endpoints that are in it no more. An address may pass from a port that goes
-    /// to one that comes in the same call.
+    /// Applies new or changed ports, and removes ports by name. Returns once new connections use the new state; the
+    /// node then reports that the removed endpoints are withdrawn. An address may move from a removed port to a new one
+    /// in the same call.
     async fn apply(&self, changed: Vec<ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError>;
 
-    /// Ends connections to these ranges, of machines that are lost, as soon as their clients send anything: nobody there will ever answer. Those that
-    /// begin there go on. Replaces what was said before, and holds for [`ServiceTable::replace`], too.
+    /// Resets connections to these ranges of lost machines as soon as their clients send, because no reply will come.
+    /// Connections from those ranges continue. Replaces the previous ranges, and stays in effect across
+    /// [`ServiceTable::replace`].
     async fn sever(&self, _lost: BTreeSet<IpNet>) -> Result<(), ServiceTableError> {
         Ok(())
     }
 
-    /// Where pods of the machine's own network reach a port; `None`: at the service's own addresses.
+    /// The address at which pods on the host's network reach a port. `None` means the Service's own addresses.
     fn announced(&self, _port: &str) -> Option<SocketAddr> {
         None
     }

@@ -15,7 +15,7 @@ use futures::TryStreamExt;
 use nix::sched::{CloneFlags, setns, unshare};
 use phalanx::network::nft::{Batch, Family, Socket, Table};
 use phalanx::network::pods::{
-    Attachment, HostPort, NetworkError, NodeRoute, Overlay, PodInterfaces, PodNetworkConfig, WayOut, dial,
+    Attachment, EgressProxy, HostPort, NetworkError, NodeRoute, Overlay, PodInterfaces, PodNetworkConfig, dial,
 };
 use phalanx::network::{ClusterNetwork, Protocol};
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkMessage};
@@ -743,7 +743,7 @@ async fn a_range_that_the_machine_uses_already_is_refused() {
 async fn pods_of_a_network_apart_reach_the_world_through_their_node() {
     let Some(apart) = Namespace::new() else { return };
     let pods = apart.open(config(1, "127.0.0.1")).expect("open");
-    let way_out = WayOut::open(&pods).await.expect("a way out");
+    let way_out = EgressProxy::open(&pods).await.expect("a way out");
     let pod = Pod::attached("a", "10.244.1.1", &pods).await;
 
     // Unassigned pod addresses are never sent to the egress, even when the node list changes.

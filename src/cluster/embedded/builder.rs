@@ -374,7 +374,7 @@ mod tests {
     fn a_cluster_keeps_the_range_of_its_services() {
         let dir = tempfile::tempdir().expect("tempdir");
         let builder = |range: &str| ClusterBuilder::default().dir(dir.path()).service_cidr(range);
-        assert!(refused(builder("10.43.0.0")).contains("is no range of addresses"));
+        assert!(refused(builder("10.43.0.0")).contains("is not an address range"));
         assert!(refused(builder("10.244.0.0/16")).contains("overlap"));
         let first = builder("10.43.0.0/16").home().expect("opened");
         assert_eq!(first.file.network.map(|network| network.services.to_string()).as_deref(), Some("10.43.0.0/16"));

@@ -21,7 +21,7 @@ use crate::layout::{NodeDir, NodeFile, images, pod_host};
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
 use phalanx_network::pods::{
-    self, Claim, NetworkError, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide, WayOut,
+    self, Claim, EgressProxy, NetworkError, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide,
 };
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::proxy::Proxy;
@@ -269,7 +269,7 @@ async fn isolate(
     }
     let side = PodSide::new(host.network()?);
     let inside = beside_pods(Some(&side), || open(config, node, node_ip)).await?;
-    let way_out = WayOut::open(inside.isolated.interfaces().await?).await?;
+    let way_out = EgressProxy::open(inside.isolated.interfaces().await?).await?;
     let reach = PodReach::from_inside(side, node.network.pods);
     let kept = Layout::new(config.dir.agent()).service_addresses();
     let proxy = Proxy::new(Handle::current(), kept, reach.clone());

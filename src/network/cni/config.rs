@@ -1,5 +1,5 @@
-//! What plugins are told and what they answer, by the Container Network Interface: from an operator's file to the configuration of each plugin,
-//! and from the last plugin's result to a pod's addresses. Pure.
+//! CNI configuration and results: parses a network configuration file, builds each plugin's input, and extracts a pod's
+//! addresses from the result. Pure.
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -10,53 +10,53 @@ use serde_json::{Map, Value, json};
 use crate::Protocol;
 use crate::pods::HostPort;
 
-/// The versions of the specification that are spoken here, the newest last.
+/// The supported versions of the specification, oldest first.
 const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 const NO_CHECK: [&str; 2] = ["0.3.0", "0.3.1"];
 const PORTS: &str = "portMappings";
 const BANDWIDTH: &str = "bandwidth";
-/// What may be said at once beyond a rate, in bits: as much as the plugin takes, since it wants a number.
+/// The bandwidth burst in bits. The plugin requires a value, so this is the largest that it accepts.
 const BURST_BITS: u32 = i32::MAX.cast_unsigned();
-/// What an operator writes for the node's own range, as Calico's plugin has it.
+/// The placeholder for the node's pod range, as in Calico's plugin.
 const POD_CIDR: &str = "usePodCidr";
 const POD_CIDR_V6: &str = "usePodCidrIPv6";
 
-/// A network: which plugins make it, in their order.
+/// A network configuration: an ordered list of plugins.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Network {
     pub name: String,
     version: String,
-    /// Whether plugins may be asked to look at what they made.
+    /// Whether `CHECK` may be called.
     pub checks: bool,
-    /// Whether plugins may be told to remove what nobody has any more.
+    /// Whether `GC` may be called.
     pub collects: bool,
     pub plugins: Vec<Map<String, Value>>,
 }
 
-/// What a pod wants of a network, by the names of plugins' capabilities.
+/// A pod's runtime configuration, by plugin capability.
 pub type Wants = Map<String, Value>;
 
 impl Network {
-    /// From the text of a `.conflist`, or of a `.conf` with a single plugin. `ranges` are the node's.
+    /// Parses a `.conflist`, or a `.conf` with a single plugin. `ranges` are the node's pod ranges.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The configuration is invalid.
     pub fn parse(text: &str, ranges: &[IpNet]) -> Result<Self, Cause> {
         let file: Value = serde_json::from_str(text)?;
         let name = file["name"].as_str().filter(|name| !name.is_empty()).ok_or("it has no name")?;
         let listed = file["cniVersions"].as_array().into_iter().flatten().chain([&file["cniVersion"]]);
         let version = listed.filter_map(|of| VERSIONS.iter().position(|known| of == known)).max();
-        let version = version.ok_or_else(|| format!("its cniVersion is none of {}", VERSIONS.join(", ")))?;
+        let version = version.ok_or_else(|| format!("its cniVersion is not one of {}", VERSIONS.join(", ")))?;
         let plugins = match &file["plugins"] {
             Value::Null => vec![file.clone()],
             plugins => plugins.as_array().cloned().unwrap_or_default(),
         };
         let mut found = Vec::new();
         for plugin in plugins {
-            let Value::Object(mut plugin) = plugin else { return Err("one of its plugins is no object".into()) };
+            let Value::Object(mut plugin) = plugin else { return Err("one of its plugins is not an object".into()) };
             let kind = plugin.get("type").and_then(Value::as_str).unwrap_or_default();
             if kind.is_empty() || kind.contains('/') || kind.starts_with('.') {
-                return Err(format!("{kind:?} is no type of a plugin").into());
+                return Err(format!("{kind:?} is not a valid plugin type").into());
             }
             if let Some(addresses) = plugin.get_mut("ipam") {
                 give_ranges(addresses, ranges)?;
@@ -75,13 +75,13 @@ impl Network {
         })
     }
 
-    /// What no plugin of this network can do for a pod.
+    /// Returns a capability that the pod needs and no plugin of this network has.
     pub fn missing<'a>(&self, wants: &'a Wants) -> Option<&'a str> {
         let can = |want: &str| self.plugins.iter().any(|plugin| has(plugin, want));
         wants.keys().map(String::as_str).find(|want| !can(want))
     }
 
-    /// What a plugin reads.
+    /// Builds a plugin's standard input.
     pub fn request(&self, plugin: &Map<String, Value>, previous: Option<&Value>, wants: &Wants) -> Map<String, Value> {
         let mut request = plugin.clone();
         let given = wants.iter().filter(|(want, _)| has(plugin, want));
@@ -108,7 +108,7 @@ fn has(plugin: &Map<String, Value>, capability: &str) -> bool {
     plugin.get("capabilities").is_some_and(|all| all[capability] == true)
 }
 
-/// Writes the node's ranges where the operator asks for them.
+/// Replaces the placeholders with the node's ranges.
 fn give_ranges(value: &mut Value, ranges: &[IpNet]) -> Result<(), String> {
     match value {
         Value::String(text) if text == POD_CIDR || text == POD_CIDR_V6 => {
@@ -123,7 +123,7 @@ fn give_ranges(value: &mut Value, ranges: &[IpNet]) -> Result<(), String> {
     }
 }
 
-/// What a pod wants beside addresses. Rates are in bits a second, as the pod sees them.
+/// Builds a pod's runtime configuration. Rates are in bits per second, from the pod's point of view.
 pub fn wants(host_ports: &[HostPort], ingress_bps: Option<u64>, egress_bps: Option<u64>) -> Wants {
     let mut wants = Wants::new();
     if !host_ports.is_empty() {
@@ -151,7 +151,7 @@ pub fn wants(host_ports: &[HostPort], ingress_bps: Option<u64>, egress_bps: Opti
     wants
 }
 
-/// The pod's addresses by a result: of each family the first that is in the pod.
+/// The pod's addresses in a result: the first of each family that is inside the sandbox.
 pub fn addresses(result: &Value) -> Vec<IpAddr> {
     let inside = |ip: &&Value| match ip["interface"].as_u64().and_then(|at| usize::try_from(at).ok()) {
         Some(at) => result["interfaces"][at]["sandbox"].as_str().is_some_and(|sandbox| !sandbox.is_empty()),
@@ -211,9 +211,9 @@ mod tests {
         for (text, says) in [
             ("{", "EOF"),
             (r#"{"cniVersion": "1.0.0", "plugins": []}"#, "it has no name"),
-            (r#"{"cniVersion": "0.1.0", "name": "n", "type": "ptp"}"#, "none of 0.3.0"),
+            (r#"{"cniVersion": "0.1.0", "name": "n", "type": "ptp"}"#, "not one of 0.3.0"),
             (r#"{"cniVersion": "1.0.0", "name": "n", "plugins": []}"#, "no plugins"),
-            (r#"{"cniVersion": "1.0.0", "name": "n", "type": "../sh"}"#, "no type of a plugin"),
+            (r#"{"cniVersion": "1.0.0", "name": "n", "type": "../sh"}"#, "not a valid plugin type"),
             (LIST, "usePodCidr, and this node has no such range"),
         ] {
             let error = Network::parse(text, &[]).unwrap_err().to_string();

@@ -1,11 +1,12 @@
-//! Pods' interfaces by others' plugins, as the Container Network Interface has it (versions 0.3.0 to 1.1.0), instead of `pods`' own.
+//! Sets up pod interfaces with Container Network Interface (CNI) plugins, versions 0.3.0 to 1.1.0, instead of the
+//! built-in `pods` network.
 //!
 //! ```text
 //! 10-pods.conflist ──config──▶ Network ──▶ ADD by the first plugin ──result──▶ ADD by the next ──result──▶ the pod's addresses
-//!                                 └──▶ <records>/<uid>.json: there before the first plugin runs, and until the last has undone its part
+//!                                 └──▶ <records>/<uid>.json: written before the first ADD, removed after the last DEL
 //! ```
-//! What was made is undone by what is on record, whatever the operator has written since, and after whatever crash. Must never run two
-//! plugins for one pod at once: callers see to that. Called by the agent (`node`), and by `cluster` when no agent will run again.
+//! Teardown uses the recorded configuration, so it works after a crash or a configuration change. Callers must never
+//! run two plugins for one pod at once. Called by the agent (`node`), and by `cluster` when no agent will run again.
 mod config;
 mod plugin;
 
@@ -26,10 +27,10 @@ use self::config::{Network, Wants, addresses, kind, wants};
 use self::plugin::{INTERFACE, Target, Verb, run};
 use super::pods::{HostPort, PodSide};
 
-/// How names of files with networks end. The first of them by name is taken.
+/// The extensions of network configuration files. The first file by name is used.
 const ENDINGS: [&str; 3] = ["conflist", "conf", "json"];
 
-/// Why plugins did not do what they were to do.
+/// Why a CNI operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CniError {
     #[error("there is no network configuration (*.conflist) in {}", .0.display())]
@@ -56,62 +57,62 @@ pub enum CniError {
     Record { path: PathBuf, source: std::io::Error },
 }
 
-/// Where everything is.
+/// The directories and ranges that CNI plugins use.
 #[derive(Clone, Debug)]
 pub struct PluginConfig {
-    /// Network configurations.
+    /// The directory of network configurations.
     pub networks: PathBuf,
-    /// The plugins' programs.
+    /// The directory of plugin executables.
     pub plugins: PathBuf,
-    /// What was made for which pod.
+    /// The directory of the per-pod records.
     pub records: PathBuf,
-    /// The node's part of the pods' ranges, for those networks that ask for it.
+    /// The node's pod ranges, for configurations that refer to them.
     pub ranges: Vec<IpNet>,
 }
 
-/// A pod that is to have a network.
+/// A pod to attach to the network.
 #[derive(Clone, Debug)]
 pub struct PluginPod {
     pub uid: String,
     pub namespace: String,
     pub name: String,
     pub host_ports: Vec<HostPort>,
-    /// In bits a second.
+    /// In bits per second.
     pub ingress_bps: Option<u64>,
     pub egress_bps: Option<u64>,
 }
 
-/// What a pod has of a network.
+/// The result of attaching a pod.
 #[derive(Debug)]
 pub struct Attached {
     /// At most one of each family.
     pub ips: Vec<IpAddr>,
-    /// What a plugin finds wrong with a network that was made before.
+    /// The error of a failed `CHECK` on an existing attachment.
     pub complaint: Option<CniError>,
 }
 
-/// What was made, or begun, for a pod.
+/// The record of a complete or partial attachment.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
     network: Network,
     args: String,
     wants: Wants,
-    /// The last plugin's; `None` while they have not all done their part.
+    /// The last plugin's result. `None` until all plugins have succeeded.
     result: Option<Value>,
-    /// Where the plugins' programs were, for who undoes this without an agent.
+    /// The plugin directory, for teardown without an agent.
     #[serde(default = "usual_place")]
     plugins: PathBuf,
 }
 
-/// Where plugins are, unless somebody says otherwise. Earlier versions did not write it down.
+/// The default plugin directory, for records of earlier versions, which lack the field.
 fn usual_place() -> PathBuf {
     "/opt/cni/bin".into()
 }
 
-/// Takes back what plugins made for the pods of an agent that runs no more, all at the same time. Nothing of the pods may run.
+/// Detaches all pods of an agent that no longer runs, concurrently. The pods must have stopped.
 ///
 /// # Errors
-/// What a plugin says. That pod's network is still on record.
+/// A plugin failed. That pod's record is kept.
 pub async fn forget(records: &Path) -> Result<(), CniError> {
     let undone = recorded(records).into_iter().map(|uid| async move {
         let (networks, plugins, records) = (PathBuf::new(), PathBuf::new(), records.to_owned());
@@ -123,21 +124,21 @@ pub async fn forget(records: &Path) -> Result<(), CniError> {
     join_all(undone).await.into_iter().collect()
 }
 
-/// The pods for which something was made, or begun.
+/// The UIDs of the pods that have a record.
 fn recorded(records: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(records).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned())).collect()
 }
 
-/// Whether a namespace has no pod's interface: who made it for a pod that had a network before may have come no further. One that cannot be entered
-/// counts as connected.
+/// Whether a namespace lacks the pod interface, which happens if an agent crashed right after recreating a sandbox. A
+/// namespace that cannot be entered counts as attached.
 async fn is_bare(namespace: &Path) -> bool {
     let Ok(namespace) = File::open(namespace) else { return false };
     let found = PodSide::new(namespace).within(async { if_nametoindex(INTERFACE) }).await;
     matches!(found, Ok(Err(Errno::ENODEV)))
 }
 
-/// Networks by plugins.
+/// Manages pod networks through CNI plugins.
 #[derive(Clone, Debug)]
 pub struct PluginNetworks {
     config: PluginConfig,
@@ -148,11 +149,13 @@ impl PluginNetworks {
         Self { config }
     }
 
-    /// Connects a pod whose network namespace is at `sandbox`. `is_new`: the namespace was made just now, and what was made for the pod before
-    /// is undone first. So it is where nobody has connected the namespace yet. Else a network that the pod has is looked at and kept.
+    /// Attaches a pod whose network namespace is at `sandbox`.
+    ///
+    /// If the namespace was just created (`is_new`) or has no interface, any earlier attachment is removed first.
+    /// Otherwise the existing one is checked and kept.
     ///
     /// # Errors
-    /// What a plugin says, or why there is none. Nothing is left of the attempt, or it is on record.
+    /// A plugin failed or cannot be run. The attempt is rolled back, or else its record is kept.
     pub async fn attach(&self, pod: &PluginPod, sandbox: &Path, is_new: bool) -> Result<Attached, CniError> {
         let is_new = is_new || is_bare(sandbox).await;
         let sandbox = sandbox.to_string_lossy();
@@ -176,7 +179,7 @@ impl PluginNetworks {
         let args = format!(
             "IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_INFRA_CONTAINER_ID={uid};K8S_POD_UID={uid}"
         );
-        // Whoever clears up may stand in another directory.
+        // Teardown may run in another working directory.
         let plugins = std::path::absolute(&self.config.plugins).unwrap_or_else(|_| self.config.plugins.clone());
         let mut record = Record { network, args, wants, result: None, plugins };
         self.keep(uid, &record)?;
@@ -185,33 +188,34 @@ impl PluginNetworks {
         match made {
             Ok(ips) => Ok(Attached { ips, complaint: None }),
             Err(error) => {
-                // What cannot be undone stays on record.
+                // If the rollback fails, the record is kept.
                 if let Err(error) = self.undo(uid, &record, &sandbox).await {
-                    tracing::warn!(pod = uid, %error, "a part of a pod's network is left");
+                    tracing::warn!(pod = uid, %error, "cannot roll back a pod's network");
                 }
                 Err(error)
             }
         }
     }
 
-    /// Takes all of that back. `sandbox`: the pod's network namespace, while there is one. Not an error when nothing was made.
+    /// Detaches a pod. `sandbox` is its network namespace, if that still exists. Succeeds if the pod was never
+    /// attached.
     ///
     /// # Errors
-    /// What a plugin says. It is still on record.
+    /// A plugin failed. The record is kept.
     pub async fn detach(&self, uid: &str, sandbox: Option<&Path>) -> Result<(), CniError> {
         let Some(record) = self.record(uid) else { return Ok(()) };
         let sandbox = sandbox.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default();
         self.undo(uid, &record, &sandbox).await
     }
 
-    /// Takes back what is left of pods that are not known any more, and tells plugins which pods have a network. For an agent's start.
+    /// Detaches unknown pods, and runs the plugins' garbage collection. Called when the agent starts.
     pub async fn collect(&self, is_known: impl Fn(&str) -> bool) {
         remove_unfinished(&self.config.records);
         let (known, gone): (Vec<String>, Vec<String>) =
             recorded(&self.config.records).into_iter().partition(|uid| is_known(uid));
         for uid in gone {
             if let Err(error) = self.detach(&uid, None).await {
-                tracing::warn!(pod = uid, %error, "a part of a former pod's network is left");
+                tracing::warn!(pod = uid, %error, "cannot remove the network of a former pod");
             }
         }
         let Ok(network) = self.network() else { return };
@@ -223,12 +227,12 @@ impl PluginNetworks {
             let mut request = network.request(plugin, None, &Wants::new());
             request.insert("cni.dev/valid-attachments".to_owned(), valid.clone().into());
             if let Err(why) = run(&self.config.plugins, kind(plugin), Verb::Gc, Target::default(), request).await {
-                tracing::warn!(plugin = kind(plugin), %why, "a plugin cannot remove what nobody has any more");
+                tracing::warn!(plugin = kind(plugin), %why, "the garbage collection of a CNI plugin failed");
             }
         }
     }
 
-    /// The network that the operator has configured.
+    /// Loads the configured network.
     fn network(&self) -> Result<Network, CniError> {
         let folder = &self.config.networks;
         let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -243,7 +247,7 @@ impl PluginNetworks {
         let mut result: Option<Value> = None;
         for plugin in &record.network.plugins {
             let answer = self.call(uid, record, sandbox, plugin, Verb::Add, result.as_ref()).await?;
-            // One that only changes what is there may say nothing.
+            // A chained plugin may return no result.
             result = if answer.is_null() { result } else { Some(answer) };
         }
         let ips = result.as_ref().map(addresses).unwrap_or_default();
@@ -251,7 +255,7 @@ impl PluginNetworks {
         if ips.is_empty() { Err(CniError::NoAddress(record.network.name.clone())) } else { Ok(ips) }
     }
 
-    /// Runs all plugins in their order, to look at what they made.
+    /// Runs `CHECK` on all plugins in order.
     async fn each(&self, uid: &str, record: &Record, sandbox: &str, verb: Verb) -> Result<(), CniError> {
         for plugin in &record.network.plugins {
             self.call(uid, record, sandbox, plugin, verb, record.result.as_ref()).await?;
@@ -259,7 +263,7 @@ impl PluginNetworks {
         Ok(())
     }
 
-    /// Runs all plugins backwards. One that fails keeps no other from undoing its part.
+    /// Runs `DEL` on all plugins in reverse order, and continues after a failure.
     async fn undo(&self, uid: &str, record: &Record, sandbox: &str) -> Result<(), CniError> {
         let mut failed = None;
         for plugin in record.network.plugins.iter().rev() {
@@ -303,12 +307,12 @@ impl PluginNetworks {
         let path = self.path(uid);
         let text = std::fs::read(&path).ok()?;
         let record = serde_json::from_slice(&text);
-        record.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "a record cannot be read")).ok()
+        record.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "cannot read a CNI record")).ok()
     }
 
     fn keep(&self, uid: &str, record: &Record) -> Result<(), CniError> {
         let path = self.path(uid);
-        // Whoever undoes what plugins made after a power cut has nothing else to go by.
+        // Use fsync: after a power failure, the record is the only basis for teardown.
         let text = serde_json::to_vec(record).map_err(std::io::Error::from);
         text.and_then(|text| replace(&path, &text, 0o644, Survives::PowerCut).map_err(|error| error.source))
             .map_err(|source| CniError::Record { path: path.clone(), source })

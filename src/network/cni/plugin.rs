@@ -1,4 +1,5 @@
-//! One call of a plugin: a program that reads its configuration, does as its environment says, and answers with an object.
+//! Runs one CNI plugin: a program that takes its command from the environment and its configuration on standard input,
+//! and prints a JSON object.
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -9,14 +10,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A plugin that takes longer is killed.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// No more is read of what a plugin says.
+/// The maximum output that is read from a plugin.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
-/// The pods' end.
+/// The interface name inside the pod.
 pub const INTERFACE: &str = "eth0";
-/// Plugins call programs of the system.
+/// The `PATH` for plugins, which run system programs.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What a plugin is to do.
+/// A CNI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     Add,
@@ -36,19 +37,19 @@ impl Verb {
     }
 }
 
-/// For which pod.
+/// The pod that a call is for.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Target<'a> {
     pub container: &'a str,
-    /// Where its network namespace can be opened; empty when it is gone.
+    /// The path of its network namespace. Empty if that no longer exists.
     pub namespace: &'a str,
     pub args: &'a str,
 }
 
-/// Runs a plugin of this type and returns what it answers; null if that is nothing.
+/// Runs a plugin of this type and returns its output, or null if there is none.
 ///
 /// # Errors
-/// What the plugin says, or why it could not be run.
+/// The plugin's error, or the reason why it could not be run.
 pub async fn run(
     plugins: &Path,
     kind: &str,
@@ -58,7 +59,7 @@ pub async fn run(
 ) -> Result<Value, Cause> {
     let program = plugins.join(kind);
     let mut command = tokio::process::Command::new(&program);
-    // Nothing of our own environment, which may hold a token.
+    // Clear the environment, which may contain a token.
     command.env_clear().env("PATH", SYSTEM_PATH).env("CNI_PATH", plugins).env("CNI_COMMAND", verb.name());
     if verb != Verb::Gc {
         command.env("CNI_CONTAINERID", target.container).env("CNI_NETNS", target.namespace);
@@ -70,7 +71,7 @@ pub async fn run(
     let work = async {
         let write = async {
             if let Some(mut input) = input {
-                // One that has read enough may have ended by now.
+                // The plugin may exit before it has read everything.
                 let _ = input.write_all(Value::Object(request).to_string().as_bytes()).await;
             }
         };
@@ -85,12 +86,12 @@ pub async fn run(
     match answer {
         Some(answer) if status.success() => Ok(answer),
         None if status.success() && output.trim().is_empty() => Ok(Value::Null),
-        None if status.success() => Err(format!("its answer is no object: {output:?}").into()),
+        None if status.success() => Err(format!("its output is not a JSON object: {output:?}").into()),
         answer => Err(complaint(answer.as_ref(), &errors).unwrap_or_else(|| format!("it ended with {status}")).into()),
     }
 }
 
-/// What a plugin that failed says, in one line.
+/// The error message of a failed plugin, in one line.
 fn complaint(answer: Option<&Value>, errors: &str) -> Option<String> {
     let said = |field: &str| answer.and_then(|of| of[field].as_str()).filter(|text| !text.is_empty());
     let text = match (said("msg"), said("details")) {
@@ -105,7 +106,7 @@ fn complaint(answer: Option<&Value>, errors: &str) -> Option<String> {
 async fn text(from: Option<impl tokio::io::AsyncRead + Unpin>) -> String {
     let mut bytes = Vec::new();
     if let Some(from) = from {
-        // What was read until an error will do.
+        // After a read error, use what was read so far.
         let _ = from.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes).await;
     }
     String::from_utf8_lossy(&bytes).into_owned()

@@ -1,29 +1,29 @@
-//! The texts of a pod's `/etc/resolv.conf` and `/etc/hosts`.
+//! Generates a pod's `/etc/resolv.conf` and `/etc/hosts`.
 //!
-//! Pure; rules, limits and layout are the kubelet's. Called by `node` when a pod's sandbox is made.
+//! Pure; the rules, limits and layout are the kubelet's. Called by `node` when it creates a pod's sandbox.
 use std::fmt::Write;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
 
-/// Most name servers that resolvers ask: further ones are left out.
+/// The maximum number of name servers that resolvers use. Further ones are dropped.
 pub const NAMESERVERS_MAX: usize = 3;
-/// Most domains that are searched.
+/// The maximum number of search domains.
 pub const SEARCHES_MAX: usize = 32;
-/// Most characters of all of them with the blanks between.
+/// The maximum length of the search list, including spaces.
 const SEARCH_CHARS_MAX: usize = 2_048;
-/// Longest name that a kernel takes for a host.
+/// The maximum length of a hostname.
 const HOSTNAME_CHARS_MAX: usize = 63;
 /// A name with fewer dots than this is searched for in the cluster's domains first.
 const NDOTS: u32 = 5;
 
-/// What resolvers of this machine read.
+/// The host's resolver configuration.
 const MACHINE: &str = "/etc/resolv.conf";
-/// Where services that answer on the machine's loopback interface, and are all that is named there, say whom they ask: systemd-resolved and
-/// NetworkManager.
+/// Where systemd-resolved and NetworkManager list their upstream servers. Used if the host's configuration names only
+/// loopback servers.
 const UPSTREAMS: [&str; 2] = ["/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf"];
 
-/// What a resolver is told: a `resolv.conf`.
+/// The content of a `resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvConf {
     pub nameservers: Vec<String>,
@@ -32,24 +32,24 @@ pub struct ResolvConf {
     pub options: Vec<String>,
 }
 
-/// The cluster's resolver, as pods are told of it.
+/// The cluster DNS settings for pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDns {
-    /// `cluster.local`
+    /// The cluster domain, such as `cluster.local`.
     pub domain: String,
-    /// Where pods ask: the address of the DNS service.
+    /// The addresses of the DNS Service.
     pub addresses: Vec<IpAddr>,
 }
 
 impl ResolvConf {
-    /// Reads a file; lines that mean nothing here are passed over.
+    /// Parses a file, ignoring lines that are not relevant.
     pub fn parse(text: &str) -> Self {
         let mut conf = Self::default();
         for line in text.lines() {
             let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
             match words.next() {
                 Some("nameserver") => conf.nameservers.extend(words.next().map(str::to_owned)),
-                // The last line counts.
+                // The last line wins.
                 Some("search" | "domain") => {
                     conf.searches = words.filter(|domain| *domain != ".").map(str::to_owned).collect();
                 }
@@ -60,8 +60,8 @@ impl ResolvConf {
         conf
     }
 
-    /// What pods are told of the machine's own servers: those that can be reached from everywhere, if there are any. `read` has the text of a file,
-    /// and nothing for one that is not there.
+    /// The host's configuration for use in pods, preferring servers that are not on loopback. `read` returns a file's
+    /// text, or an empty string if it does not exist.
     pub fn of_machine(read: impl Fn(&str) -> String) -> Self {
         let own = Self::parse(&read(MACHINE));
         if !own.is_near() {
@@ -71,25 +71,25 @@ impl ResolvConf {
         others.find(|other| !other.nameservers.is_empty() && !other.is_near()).unwrap_or(own)
     }
 
-    /// Whether nobody but the machine itself reaches any of its servers.
+    /// Whether all servers are reachable only from the host itself.
     fn is_near(&self) -> bool {
         let is_loopback = |server: &String| server.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         !self.nameservers.is_empty() && self.nameservers.iter().all(is_loopback)
     }
 
-    /// For a pod, by its `dnsPolicy` and `dnsConfig`. `node` is [`Self::of_machine`].
+    /// The configuration of a pod, from its `dnsPolicy` and `dnsConfig`. `node` is [`Self::of_machine`].
     pub fn for_pod(pod: &Pod, node: &Self, cluster: &ClusterDns) -> Self {
         let spec = pod.spec.as_ref();
         let on_host = spec.and_then(|spec| spec.host_network) == Some(true);
         let policy = spec.and_then(|spec| spec.dns_policy.as_deref()).unwrap_or("ClusterFirst");
         let mut conf = match policy {
             "None" => Self::default(),
-            // The cluster's resolver asks the machine's, which the pod cannot.
+            // The pod cannot reach the host's servers, but the cluster DNS forwards to them.
             "Default" if node.is_near() && !on_host => {
                 Self { nameservers: cluster.addresses.iter().map(ToString::to_string).collect(), ..node.clone() }
             }
             "Default" => node.clone(),
-            // A pod of the machine's network is the machine's, unless it says otherwise.
+            // A host-network pod uses the host's DNS unless it asks for `ClusterFirstWithHostNet`.
             "ClusterFirst" if on_host => node.clone(),
             _ => {
                 let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
@@ -155,7 +155,7 @@ impl ResolvConf {
     }
 }
 
-/// The name that a pod has for itself: `spec.hostnameOverride`, `spec.hostname` or its own.
+/// A pod's hostname: `spec.hostnameOverride`, else `spec.hostname`, else its name.
 pub fn hostname(pod: &Pod) -> String {
     let own = pod.spec.as_ref().and_then(|spec| spec.hostname.as_deref()).filter(|name| !name.is_empty());
     let name = hostname_override(pod).or(own).or(pod.metadata.name.as_deref()).unwrap_or_default();
@@ -163,12 +163,12 @@ pub fn hostname(pod: &Pod) -> String {
     short.trim_end_matches(['-', '.']).to_owned()
 }
 
-/// With it a pod is in no domain.
+/// A pod with an override has no domain.
 fn hostname_override(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.hostname_override.as_deref().filter(|name| !name.is_empty())
 }
 
-/// A pod's `/etc/hosts`. `ips` are its own addresses; `node` is the machine's file, which pods of its network get.
+/// A pod's `/etc/hosts`. `ips` are its addresses. `node` is the host's file, which host-network pods get.
 pub fn hosts(pod: &Pod, ips: &[IpAddr], node: &str, domain: &str) -> String {
     let spec = pod.spec.as_ref();
     let mut text = if spec.and_then(|spec| spec.host_network) == Some(true) {

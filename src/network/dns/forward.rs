@@ -1,6 +1,6 @@
-//! Names that are not the cluster's: asked of the machine's own servers, and kept for as long as these allow.
+//! Forwards queries for names outside the cluster to the host's DNS servers, and caches the responses for their TTL.
 //!
-//! Must never ask itself: addresses of the cluster's resolver are left out of the list. Used by `server`.
+//! Must never forward to itself, so the cluster DNS addresses are excluded from the upstream list. Used by `server`.
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,23 +18,23 @@ use tokio::time::Instant;
 
 use super::files::{NAMESERVERS_MAX, ResolvConf};
 
-/// Questions that wait for other servers. Further ones are refused at once (`SERVFAIL`).
+/// The limit of concurrent forwarded queries. Further ones fail at once with `SERVFAIL`.
 const FORWARDED_MAX: usize = 1_024;
-/// Answers that are kept.
+/// The size of the cache.
 const CACHE_ANSWERS_MAX: u64 = 8_192;
-/// How long servers may take, in milliseconds, and how often they are asked once more.
+/// The timeout of one attempt, and the number of retries.
 const ATTEMPT_MS: u64 = 2_000;
 const RETRIES: u64 = 1;
-/// Resolvers ask again after this time (`timeout` of resolv.conf), in milliseconds, and must have heard by then that nobody answers.
+/// The default `timeout` in resolv.conf. Clients must get a failure response before it expires.
 const CLIENT_MS: u64 = 5_000;
 const _: () = assert!((1 + RETRIES) * ATTEMPT_MS < CLIENT_MS);
-/// How often the machine's file is looked at, in milliseconds: a laptop changes its networks.
-const FILE_LOOK_MS: u64 = 5_000;
+/// How often the host's file is checked for changes, as when a laptop changes networks.
+const FILE_POLL_MS: u64 = 5_000;
 
-/// Which servers are asked.
+/// The upstream DNS servers.
 #[derive(Clone, Debug)]
 pub enum Upstreams {
-    /// The `nameserver` lines of this file, as they are at the time.
+    /// The current `nameserver` lines of this file.
     File(PathBuf),
     These(Vec<SocketAddr>),
 }
@@ -45,11 +45,11 @@ impl Default for Upstreams {
     }
 }
 
-/// What other servers said.
+/// An upstream response.
 pub(super) struct Forwarded {
     pub code: ResponseCode,
     pub answers: Vec<Record>,
-    /// Of a "no": whose word it is.
+    /// The authority section of a negative response.
     pub authority: Vec<Record>,
 }
 
@@ -61,7 +61,7 @@ impl Forwarded {
 
 pub(super) struct Forwarder {
     upstreams: Upstreams,
-    /// Our own addresses.
+    /// This server's own addresses.
     never: Vec<IpAddr>,
     present: Mutex<Present>,
     places: Semaphore,
@@ -77,7 +77,7 @@ impl Forwarder {
     pub fn new(upstreams: Upstreams, never: Vec<IpAddr>) -> Self {
         let servers = read(&upstreams, &never);
         let present = Present { resolver: resolver(&servers), servers, looked: Instant::now() };
-        // Each question holds sockets of its own, which must leave descriptors to the node.
+        // Each query holds its own sockets, so leave enough file descriptors for the node.
         let places = usize::try_from(phalanx_sys::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
         Self { upstreams, never, present: Mutex::new(present), places: Semaphore::new(places) }
     }
@@ -95,7 +95,7 @@ impl Forwarder {
                 Forwarded { code: none.response_code, answers: Vec::new(), authority }
             }
             Err(error) => {
-                tracing::debug!(%name, %kind, %error, "other name servers did not answer");
+                tracing::debug!(%name, %kind, %error, "an upstream DNS query failed");
                 Forwarded::failed(ResponseCode::ServFail)
             }
         }
@@ -103,11 +103,11 @@ impl Forwarder {
 
     fn resolver(&self) -> Option<Arc<TokioResolver>> {
         let mut present = self.present.lock();
-        if present.looked.elapsed() >= Duration::from_millis(FILE_LOOK_MS) {
+        if present.looked.elapsed() >= Duration::from_millis(FILE_POLL_MS) {
             present.looked = Instant::now();
             let servers = read(&self.upstreams, &self.never);
             if servers != present.servers {
-                tracing::info!(?servers, "names of the outside are asked of other servers now");
+                tracing::info!(?servers, "the upstream DNS servers changed");
                 present.resolver = resolver(&servers);
                 present.servers = servers;
             }
@@ -146,13 +146,13 @@ fn resolver(servers: &[SocketAddr]) -> Option<Arc<TokioResolver>> {
     options.timeout = Duration::from_millis(ATTEMPT_MS);
     options.attempts = RETRIES as usize;
     options.cache_size = CACHE_ANSWERS_MAX;
-    // The machine's own file of hosts is none of its pods' business.
+    // The host's `/etc/hosts` does not apply to pods.
     options.use_hosts_file = ResolveHosts::Never;
-    // Who asked follows aliases by these.
+    // Clients need the intermediate CNAME records.
     options.preserve_intermediates = true;
     builder
         .build()
         .map(Arc::new)
-        .inspect_err(|error| tracing::warn!(%error, "names of the outside cannot be found"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot create the upstream DNS resolver"))
         .ok()
 }

@@ -1,11 +1,11 @@
-//! Names: the resolver that runs on each node, and the files that tell pods of it.
+//! Cluster DNS: the server that runs on each node, and the files that point pods to it.
 //!
 //! ```text
 //!   pod ── 10.96.0.10:53, redirected by the packet filter ──▶ server ─┬─▶ zone       the cluster's own names, from memory
 //!                                                                    └─▶ forward    all others, cached
 //! ```
-//! `files` has the texts of `/etc/resolv.conf` and `/etc/hosts`. It must never ask the control plane: the zone is handed to it by
-//! the agent's actor `services`, which also starts it.
+//! `files` generates `/etc/resolv.conf` and `/etc/hosts`. This module must never contact the control plane: the agent's
+//! `services` actor starts the server and provides the zone.
 pub mod files;
 mod forward;
 mod server;
@@ -16,5 +16,5 @@ pub use forward::Upstreams;
 pub use server::{DnsError, DnsServer};
 pub use zone::{DomainError, Zone};
 
-/// The cluster's domain, unless another is given.
+/// The default cluster domain.
 pub const CLUSTER_DOMAIN: &str = "cluster.local";

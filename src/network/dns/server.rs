@@ -1,7 +1,7 @@
-//! The resolver itself: UDP and TCP on one address, answers from the zone, everything else forwarded.
+//! The DNS server. It serves UDP and TCP on one address, answers from the zone, and forwards all other queries.
 //!
-//! Must never answer for the cluster's domain by asking others: what is not in the zone is not there. Started by the agent's
-//! actor `services`; ends when it is dropped.
+//! Must never forward a query for the cluster domain: a name that is not in the zone does not exist. Started by the
+//! agent's `services` actor, and stopped when it is dropped.
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,18 +21,18 @@ use tokio::net::{TcpListener, UdpSocket};
 use super::forward::{Forwarder, Upstreams};
 use super::zone::{Answer, Zone};
 
-/// A TCP connection without a question for this long is closed.
+/// The idle timeout of a TCP connection.
 const TCP_IDLE: Duration = Duration::from_secs(10);
-/// Answers that wait for one TCP client that does not read.
+/// The number of responses buffered for a slow TCP client.
 const TCP_ANSWERS_MAX: usize = 32;
-/// Longest answer over UDP, in bytes: what gets through without being cut into pieces. Longer ones are asked for again over TCP.
+/// The largest UDP response that avoids fragmentation. Clients retry longer ones over TCP.
 const UDP_ANSWER_BYTES_MAX: u16 = 1_232;
-/// Aliases that are followed for one question.
+/// The maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
-/// Tries to find a port that is free for both UDP and TCP.
+/// The number of attempts to find a port that is free for both UDP and TCP.
 const PORT_TRIES: usize = 16;
 
-/// The resolver could not be started.
+/// The DNS server could not be started.
 #[derive(Debug, thiserror::Error)]
 #[error("the resolver cannot listen on {addr}: {source}")]
 pub struct DnsError {
@@ -40,18 +40,18 @@ pub struct DnsError {
     source: io::Error,
 }
 
-/// The running resolver.
+/// A running DNS server.
 pub struct DnsServer {
     addr: SocketAddr,
     _server: Server<Handler>,
 }
 
 impl DnsServer {
-    /// Answers on `addr`, with port 0 on one that is free. `never`: addresses that lead back here (the DNS service's), which are never
-    /// asked for names of the outside.
+    /// Listens on `addr`; port 0 picks a free port. `never` lists addresses that lead back to this server (those of the
+    /// DNS Service), which are never used as upstreams.
     ///
     /// # Errors
-    /// The address cannot be had.
+    /// The address cannot be bound.
     pub async fn start(
         addr: SocketAddr,
         zone: Arc<RwLock<Zone>>,
@@ -70,16 +70,16 @@ impl DnsServer {
         Ok(Self { addr, _server: server })
     }
 
-    /// Where it answers, over UDP and TCP.
+    /// The UDP and TCP address of the server.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 }
 
-/// Connections that wait to be accepted.
+/// The TCP listen backlog.
 const BACKLOG: i32 = 128;
 
-/// Also at an address that the machine is yet to get: that of pods' gateways comes with the first pod.
+/// Binds even if the host does not have the address yet: the gateway address appears only with the first pod.
 fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), kind, None)?;
     if addr.is_ipv4() {
@@ -116,7 +116,7 @@ struct Handler {
 
 struct Reply {
     code: ResponseCode,
-    /// The first name was ours.
+    /// Whether the queried name is in the zone.
     ours: bool,
     answers: Vec<Record>,
     authority: Vec<Record>,
@@ -160,12 +160,12 @@ impl Handler {
                 }
             }
         }
-        // Aliases that lead in a circle.
+        // A CNAME loop.
         Reply { code: ResponseCode::ServFail, ours: true, answers: Vec::new(), authority: Vec::new() }
     }
 }
 
-/// Who takes the first address finds another one each time.
+/// Rotates the addresses, so that clients that take the first one are spread out.
 fn turn(answers: &mut [Record]) {
     let many = answers.len() > 1 && answers.iter().all(|record| record.record_type() == answers[0].record_type());
     if many && answers[0].record_type() != RecordType::CNAME {
@@ -202,7 +202,7 @@ impl RequestHandler for Handler {
         match to.send_response(response).await {
             Ok(info) => info,
             Err(error) => {
-                tracing::debug!(%error, to = %request.src(), "an answer could not be sent");
+                tracing::debug!(%error, to = %request.src(), "cannot send a DNS response");
                 refused(metadata)
             }
         }
@@ -213,7 +213,7 @@ fn fault(code: ResponseCode) -> Reply {
     Reply { code, ours: false, answers: Vec::new(), authority: Vec::new() }
 }
 
-/// For the server's own books only; nothing is sent.
+/// A result for the server's own bookkeeping. Nothing is sent.
 fn refused(mut metadata: Metadata) -> ResponseInfo {
     metadata.response_code = ResponseCode::ServFail;
     hickory_proto::op::Header { metadata, counts: hickory_proto::op::HeaderCounts::default() }.into()

@@ -1,4 +1,4 @@
-//! The records of the cluster's own domain, as Kubernetes' DNS specification (version 1.1.0) has them.
+//! The records of the cluster domain, according to Kubernetes' DNS specification 1.1.0.
 //!
 //! ```text
 //! web.shop.svc.cluster.local                  A, AAAA    the service's addresses; of a headless one its endpoints'
@@ -9,10 +9,12 @@
 //! mirror.shop.svc.cluster.local               CNAME      ExternalName
 //! 10-0-0-1.shop.pod.cluster.local             A, AAAA    any address, made from its name
 //! ```
-//! What the specification does not have, such as endpoints' names below a service with an address, is as CoreDNS answers it.
+//! Cases that the specification does not cover, such as endpoint names below a Service with a cluster IP, follow
+//! CoreDNS.
 //!
-//! Pure and in memory: it answers whatever the control plane does. Filled by the agent's actor `services`, asked by `server`. Records are made
-//! from the catalog's own objects when somebody asks: those of ten thousand endpoints would take much room on every node.
+//! Pure and in memory, so it works without a control plane. The agent's `services` actor fills it, and `server` queries
+//! it. Records are built from the catalog's objects per query, because storing those of ten thousand endpoints would
+//! use much memory on every node.
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -26,59 +28,59 @@ use crate::Protocol;
 use crate::catalog::{Catalog, ServiceKey, endpoints};
 use crate::ports::{is_ready, protocol};
 
-/// How long others may keep our answers, in seconds: what CoreDNS has by default.
+/// The TTL of all records, which is CoreDNS's default.
 pub const TTL_S: u32 = 5;
-/// The version of the specification, which `dns-version` tells.
+/// The specification version, which `dns-version` returns.
 const SPECIFICATION: &str = "1.1.0";
 
-/// What the zone knows of a question.
+/// The result of a zone lookup.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
-    /// Records of the name; for aliases their `CNAME`, whose target is still to be found.
+    /// The name's records. For an alias, its `CNAME`, whose target the caller must resolve.
     Records(Vec<Record>),
-    /// The name exists, and has nothing of this type.
+    /// The name exists, but has no records of this type.
     NoData,
     /// There is no such name.
     NoName,
-    /// Not our domain, and no address of ours.
+    /// The name is outside the cluster domain and is not the reverse name of a cluster address.
     Foreign,
 }
 
-/// The records.
+/// The DNS zone of the cluster.
 #[derive(Debug)]
 pub struct Zone {
-    /// Labels of the cluster's domain, lower case, the last first.
+    /// The labels of the cluster domain, in lower case and in reverse order.
     domain: Vec<String>,
     apex: Name,
     services: BTreeMap<Arc<ServiceKey>, Held>,
-    /// Which services have an address, as their own or as an endpoint's.
+    /// The Services that each address belongs to, as a cluster IP or as an endpoint.
     holders: BTreeSet<(IpAddr, Arc<ServiceKey>)>,
 }
 
-/// What is known of a service.
+/// The data of one Service.
 #[derive(Debug)]
 struct Held {
     service: Arc<Service>,
     slices: Vec<Arc<EndpointSlice>>,
-    /// Where this node's pods reach the service itself; a headless one nowhere.
+    /// The addresses at which this node's pods reach the Service. Empty if it is headless.
     own: Vec<IpAddr>,
 }
 
-/// A domain that cannot be one.
+/// An invalid cluster domain.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a domain name: use one like cluster.local")]
 pub struct DomainError(String);
 
 impl Zone {
     /// # Errors
-    /// The domain (`cluster.local`) is none.
+    /// `domain` is not a valid domain name.
     pub fn new(domain: &str) -> Result<Self, DomainError> {
         let bad = || DomainError(domain.to_owned());
         let apex = absolute(domain).filter(|apex| !apex.is_root()).ok_or_else(bad)?;
         Ok(Self { domain: labels(&apex), apex, services: BTreeMap::new(), holders: BTreeSet::new() })
     }
 
-    /// Looks at these services anew. `address` says where this node's pods reach a service, when not at its own addresses.
+    /// Updates these Services from the catalog. `address` overrides where this node's pods reach a Service.
     pub fn update<'a>(
         &mut self,
         catalog: &Catalog,
@@ -98,7 +100,7 @@ impl Zone {
         }
     }
 
-    /// What is known of a name.
+    /// Looks up a name.
     pub fn answer(&self, name: &Name, kind: RecordType) -> Answer {
         let labels = labels(name);
         let Some(inner) = labels.strip_prefix(self.domain.as_slice()) else {
@@ -109,7 +111,7 @@ impl Zone {
         let inner: Vec<&str> = inner.iter().map(String::as_str).collect();
         match inner[..] {
             [] if matches!(kind, RecordType::SOA | RecordType::ANY) => Answer::Records(vec![self.authority()]),
-            // Whatever there is or is not at the moment, these parts of the tree exist.
+            // These names always exist, even if nothing is below them.
             [] | ["svc" | "pod"] => Answer::NoData,
             ["dns-version"] => {
                 let text = TXT::try_new([SPECIFICATION.as_bytes()].into_iter());
@@ -134,7 +136,7 @@ impl Zone {
         }
     }
 
-    /// The record that comes with every "no", so that it can be kept.
+    /// The SOA record for negative responses, which lets clients cache them.
     pub fn authority(&self) -> Record {
         let host = |name: &str| Name::from_ascii(name).and_then(|name| name.append_domain(&self.apex));
         let of = |name: &str| host(name).unwrap_or_else(|_| self.apex.clone());
@@ -142,14 +144,14 @@ impl Zone {
         record(&self.apex, RData::SOA(soa))
     }
 
-    /// The whole name of a service.
+    /// The fully qualified name of a Service.
     fn host(&self, key: &ServiceKey) -> Option<Name> {
         let below = Name::from_ascii(format!("{}.{}.svc", key.name, key.namespace)).ok()?;
         below.append_domain(&self.apex).ok()
     }
 
-    /// What an address leads back to: the service that has it, or else endpoints. A pod behind a headless service is known by its name there, and
-    /// programs that compare names look at one alone: so other services' names for it come only where there is none.
+    /// The PTR records of an address: its Service, or else its endpoints. Names under a headless Service take
+    /// precedence, because they are the pod's identity and programs that compare names use only one.
     fn back(&self, ip: IpAddr) -> Vec<RData> {
         let (mut services, mut headless, mut others) = (Vec::new(), Vec::new(), Vec::new());
         let from = (ip, Arc::new(ServiceKey::new("", "")));
@@ -168,7 +170,7 @@ impl Zone {
 }
 
 impl Held {
-    /// `address`: where this node's pods reach the service, when not at its own addresses.
+    /// `address` overrides where this node's pods reach the Service.
     fn new(catalog: &Catalog, key: &ServiceKey, address: Option<IpAddr>) -> Option<Self> {
         let service = catalog.service(key)?.clone();
         let spec = service.spec.as_ref()?;
@@ -178,7 +180,7 @@ impl Held {
             Some(address) if !own.is_empty() => vec![address],
             _ => own,
         };
-        // An alias may have kept those of what it was before.
+        // An ExternalName Service may have slices left from its previous type.
         let slices = if is_alias(spec) { Vec::new() } else { catalog.shared_slices(key).cloned().collect() };
         Some(Self { service, slices, own })
     }
@@ -198,8 +200,8 @@ impl Held {
         self.own.iter().copied().chain(self.endpoints().map(|(_, _, ip)| ip))
     }
 
-    /// The records at these labels `below` the service's name, which is `host`; `None`: there is no such name. There may be some of other kinds, and
-    /// repetitions.
+    /// The records at the labels `below` the Service's name `host`, or `None` if there is no such name. The result may
+    /// contain other types and duplicates.
     fn records(&self, host: &Name, below: &[&str], kind: RecordType) -> Option<Vec<RData>> {
         let spec = self.service.spec.as_ref()?;
         if is_alias(spec) {
@@ -239,7 +241,7 @@ impl Held {
         if found.is_empty() {
             return None;
         }
-        // `_tcp` has nothing but what is below it.
+        // `_tcp` exists, but has no records of its own.
         if port.len() == 1 {
             found.clear();
         }
@@ -251,7 +253,7 @@ fn is_alias(spec: &ServiceSpec) -> bool {
     spec.type_.as_deref() == Some("ExternalName")
 }
 
-/// What was asked for of all that a name has, each record once: ports may share a number, and slices an endpoint.
+/// Selects the records of the requested type, without duplicates: ports may share a number, and slices an endpoint.
 fn select(name: &Name, data: Vec<RData>, kind: RecordType) -> Answer {
     let mut seen = HashSet::new();
     let wanted = |of: RecordType| kind == RecordType::ANY || of == kind || of == RecordType::CNAME;
@@ -264,7 +266,8 @@ fn record(name: &Name, data: RData) -> Record {
     Record::from_rdata(name.clone(), TTL_S, data)
 }
 
-/// The record of a port, if its labels (`_tcp`, then `_http`) begin with those that are wanted. One without a name has no labels.
+/// The SRV record of a port, if its labels (`_tcp`, then `_http`) start with the wanted ones. An unnamed port has no
+/// labels.
 fn srv((name, protocol, port): (Option<&str>, Option<Protocol>, i32), wanted: &[&str], target: &Name) -> Option<RData> {
     let protocol = match protocol? {
         Protocol::Tcp => "_tcp",
@@ -282,7 +285,7 @@ fn hostname(endpoint: &Endpoint) -> Option<&str> {
     endpoint.hostname.as_deref().filter(|name| !name.is_empty())
 }
 
-/// An endpoint's name below its service's.
+/// An endpoint's name below its Service's name.
 fn endpoint_name(endpoint: &Endpoint, ip: IpAddr, host: &Name) -> Option<Name> {
     let label = match hostname(endpoint) {
         Some(name) => name.to_ascii_lowercase(),
@@ -291,7 +294,7 @@ fn endpoint_name(endpoint: &Endpoint, ip: IpAddr, host: &Name) -> Option<Name> {
     host.prepend_label(label.as_bytes()).ok()
 }
 
-/// Whether an endpoint's name begins with this label, which may stand for an address.
+/// Whether an endpoint's first label is `label`, which may be a dashed address.
 fn is_called(endpoint: &Endpoint, ip: IpAddr, (label, address): (&str, Option<IpAddr>)) -> bool {
     match hostname(endpoint) {
         Some(name) => name.eq_ignore_ascii_case(label),
@@ -299,20 +302,20 @@ fn is_called(endpoint: &Endpoint, ip: IpAddr, (label, address): (&str, Option<Ip
     }
 }
 
-/// The address that a pod or an endpoint is named by.
+/// Parses the dashed address in a pod or endpoint name.
 fn undashed(text: &str) -> Option<IpAddr> {
     let v4 = text.replace('-', ".").parse::<Ipv4Addr>().map(IpAddr::from);
     v4.or_else(|_| text.replace('-', ":").parse::<Ipv6Addr>().map(IpAddr::from)).ok()
 }
 
-/// A name from its text, absolute with or without the last dot.
+/// Parses a name as absolute, with or without the trailing dot.
 pub(super) fn absolute(text: &str) -> Option<Name> {
     let mut name = Name::from_ascii(text).ok()?;
     name.set_fqdn(true);
     Some(name)
 }
 
-/// The labels of a name in lower case, the last first.
+/// The labels of a name, in lower case and in reverse order.
 fn labels(name: &Name) -> Vec<String> {
     let mut labels: Vec<String> =
         name.iter().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();

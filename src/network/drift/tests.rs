@@ -1,4 +1,5 @@
-//! What other programs remove is there again: in namespaces that stand for a node, its pods and a machine outside.
+//! Tests that state removed by other programs is restored. Namespaces simulate a node, its pods and an external
+//! machine.
 use std::io::ErrorKind;
 use std::net::IpAddr;
 
@@ -44,7 +45,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// Whose pod `a` may not ask anybody but by the service, which leads to `b`.
+    /// Pod `a` may connect only through the Service, which leads to `b`.
     async fn new() -> Option<Self> {
         let (host, outside) = (Namespace::new()?, Namespace::new()?);
         host.join(&outside, "uplink", NODE, OUTSIDE);
@@ -149,7 +150,7 @@ async fn whatever_others_remove_is_there_again() {
         ("nft", "flush chain ip filter FORWARD".to_owned()),
     ] {
         machine.host.command(program, &done);
-        // By then nobody has to ask for anything.
+        // The repair must happen without being requested.
         while !machine.is_whole() || routes() != before {
             tokio::task::yield_now().await;
         }
@@ -179,15 +180,15 @@ async fn policies_hold_also_while_their_table_is_gone() {
     assert!(machine.pods[1].ask(&outside).is_ok());
     machine.host.command("nft", "flush ruleset");
     assert_eq!(machine.pods[0].ask_soon(&outside).unwrap_err(), ErrorKind::TimedOut);
-    assert!(machine.policies.mend(&Found::default()).unwrap());
+    assert!(machine.policies.repair(&Found::default()).unwrap());
     assert!(allowed.lives());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_of_policies_is_looked_at_when_notices_were_lost() {
     let Some(machine) = Machine::new().await else { return };
-    let mend = || machine.policies.mend(&Found { missed: true, ..Found::default() }).unwrap();
-    assert!(!mend());
+    let repair = || machine.policies.repair(&Found { missed: true, ..Found::default() }).unwrap();
+    assert!(!repair());
     let table = "ip phalanx-policies-10.244.1.0";
     let pod = PODS[0].1;
     for done in [
@@ -196,15 +197,15 @@ async fn a_table_of_policies_is_looked_at_when_notices_were_lost() {
         format!("flush chain {table} forward"),
     ] {
         machine.host.command("nft", &done);
-        assert!(mend(), "{done}");
-        assert!(!mend());
+        assert!(repair(), "{done}");
+        assert!(!repair());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_came_through_while_policies_were_gone_is_cut_off() {
     let Some(machine) = Machine::new().await else { return };
-    // As on kernels on which anybody may delete any table.
+    // Simulate a kernel without owned tables, where any program may delete any table.
     drop(machine.policies.clone().without_shield());
     let outside = format!("{OUTSIDE}:8080");
     assert!(machine.pods[1].ask(&outside).is_ok());
@@ -213,18 +214,18 @@ async fn what_came_through_while_policies_were_gone_is_cut_off() {
     let mut forbidden = machine.pods[0].connect(&outside).unwrap();
     let mut allowed = machine.pods[0].connect(VIP).unwrap();
     assert!(forbidden.lives());
-    assert!(machine.policies.mend(&Found::default()).unwrap());
+    assert!(machine.policies.repair(&Found::default()).unwrap());
     assert!(forbidden.is_silent());
     assert!(allowed.lives());
     assert_eq!(machine.pods[0].ask_soon(&outside).unwrap_err(), ErrorKind::TimedOut);
-    assert!(!machine.policies.mend(&Found::default()).unwrap());
+    assert!(!machine.policies.repair(&Found::default()).unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_only_made_after_a_notice_was_not_removed() {
     let Some(machine) = Machine::new().await else { return };
     let found = Found::default();
-    // The first address of IPv6 has a table made for it.
+    // The first IPv6 address creates the IPv6 table.
     let endpoints = vec!["[fd00::2]:8080".parse().unwrap()];
     let six = ServicePort {
         name: "default/six".into(),
@@ -235,10 +236,10 @@ async fn what_is_only_made_after_a_notice_was_not_removed() {
     };
     machine.services.apply(vec![six], vec![]).await.unwrap();
     assert!(machine.host.command("nft", "list tables").contains("ip6 phalanx-services-10.244.1.0"));
-    assert!(!machine.services.mend(found.clone()).await.unwrap());
-    assert!(!machine.interfaces.mend(found.clone()).await.unwrap());
+    assert!(!machine.services.repair(found.clone()).await.unwrap());
+    assert!(!machine.interfaces.repair(found.clone()).await.unwrap());
     machine.host.command("nft", "delete table ip6 phalanx-services-10.244.1.0");
-    assert!(machine.services.mend(found).await.unwrap());
+    assert!(machine.services.repair(found).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -282,7 +283,7 @@ async fn what_is_removed_while_no_agent_runs_is_there_again_with_the_next() {
         address: address.parse().unwrap(),
         host_ports: host_ports(name),
     });
-    // One that has ended has no interface.
+    // A pod that has ended has no interface.
     let gone = Adopted { uid: "c".into(), address: "10.244.1.4".parse().unwrap(), host_ports: host_ports("b") };
     next.adopt(adopted.into_iter().chain([gone]).collect()).await.unwrap();
     assert_eq!(routes(), before);

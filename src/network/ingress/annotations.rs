@@ -1,9 +1,9 @@
-//! What an Ingress asks for beside its rules, by the annotations of ingress-nginx: most Ingresses were written for it, and they mean here what they
-//! mean there.
+//! Parses the ingress-nginx annotations of an Ingress. Most Ingresses were written for that controller, and the
+//! annotations mean the same here.
 //!
-//! Pure. Must never let a value say more than it may: none has a character that ends a header or a URL, and nobody is sent to anything but HTTP. One
-//! that cannot be read counts as not there, and `routes::faults_of` says so; where it is to say who may come in, nobody may. Read by `routes`,
-//! and kept to by `forward`.
+//! Pure. Values are untrusted: none may contain a character that ends a header or URL, and redirects go only to
+//! HTTP(S). An invalid annotation is ignored and reported by `routes::faults_of`, except that an invalid allow list
+//! denies all clients. Parsed by `routes` and applied by `forward`.
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,44 +18,45 @@ use regex::bytes::{Regex, RegexBuilder};
 use super::headers::{Host, Speech, in_url};
 
 const PREFIX: &str = "nginx.ingress.kubernetes.io/";
-/// What an address of nginx's may end with: the path and query that the client has asked for.
+/// The nginx variable for the request's path and query. A redirect URL may end with it.
 const REQUEST_URI: &str = "$request_uri";
-/// Most memory that one expression may take, in bytes: some hundred characters' worth. The time for a request grows with it.
+/// The memory limit of one compiled regular expression, enough for a few hundred characters. Matching time grows with
+/// it.
 const EXPRESSION_BYTES_MAX: usize = 64 << 10;
-/// Most groups within each other.
+/// The maximum nesting depth of groups.
 const NESTING_MAX: u32 = 50;
-/// What makes a path an expression that is not one by its type.
+/// Characters that make a `Prefix` path a regular expression.
 const EXPRESSION_MARKS: [char; 13] = ['(', ')', '[', ']', '{', '}', '*', '+', '?', '|', '^', '$', '\\'];
-/// Visible characters that no URL has.
+/// Printable characters that are not allowed in URLs.
 const NOT_IN_URLS: &[u8] = b"\"<>\\^`{|}";
-/// Longest time that an Ingress may give a pod for the beginning of an answer, in seconds. More counts as this.
+/// The maximum response timeout that an Ingress can set. Larger values are capped.
 const ANSWER_S_MAX: u64 = 86_400;
 
-/// What an Ingress asks for. By default that is nothing.
+/// The options that an Ingress sets with annotations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
-    /// Who may come in; `None`: everybody.
+    /// The allowed client ranges. `None` allows all.
     clients: Option<Vec<IpNet>>,
-    /// Where requests for `/` are sent.
+    /// Where requests for `/` are redirected.
     app_root: Option<HeaderValue>,
-    /// Where all are sent.
+    /// Where all requests are redirected.
     redirect: Option<Redirect>,
     pub to_https: ToHttps,
-    /// Its paths may be regular expressions.
+    /// Whether paths may be regular expressions.
     expressions: bool,
-    /// What its pods are asked for instead of what the client asks for.
+    /// The path to request from the backend instead of the client's.
     pub rewrite: Option<Template>,
-    /// What its pods speak; `None`: what their Service says.
+    /// The backend protocol. `None` uses the Service's `appProtocol`.
     pub speech: Option<Speech>,
-    /// The host that its pods are asked for.
+    /// The `Host` to send to the backend.
     pub host: Option<Host>,
-    /// The longest body of a request, in bytes.
+    /// The maximum size of a request body.
     pub body_bytes_max: Option<u64>,
-    /// How long a pod may take to begin its answer.
+    /// The timeout for the backend's response headers.
     pub answer: Option<Duration>,
 }
 
-/// Whether a request without TLS is sent to where there is some.
+/// Whether plain HTTP requests are redirected to HTTPS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ToHttps {
     #[default]
@@ -69,29 +70,29 @@ pub enum ToHttps {
 struct Redirect {
     status: StatusCode,
     to: String,
-    /// What the client has asked for follows.
+    /// Whether the request's path and query are appended.
     with_request: bool,
 }
 
-/// A path with places for what the groups of an expression have caught.
+/// A path with placeholders for the capture groups of a regular expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template {
     start: String,
-    /// Each group with the text behind it.
+    /// Each group number, with the text that follows it.
     groups: Vec<(usize, String)>,
 }
 
 impl Options {
-    /// Reads the annotations of an Ingress. With it comes what of them has no effect, a sentence each.
+    /// Parses the annotations of an Ingress. Also returns a message for each that has no effect.
     pub fn of(ingress: &Ingress) -> (Self, Vec<String>) {
         let all = ingress.metadata.annotations.iter().flatten();
         let left = all.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
         let left: BTreeMap<&str, &str> = left.collect();
-        // Most have none, and all Ingresses are read again when one has changed.
+        // A fast path: most Ingresses have none, and all are parsed again whenever one changes.
         if left.is_empty() {
             return (Self::default(), Vec::new());
         }
-        let mut said = Said { left, faults: Vec::new() };
+        let mut said = Parser { left, faults: Vec::new() };
 
         let clients = ["allowlist-source-range", "whitelist-source-range"].map(|name| said.read(name, ranges));
         let redirects = [("temporal", StatusCode::FOUND), ("permanent", StatusCode::MOVED_PERMANENTLY)];
@@ -119,21 +120,21 @@ impl Options {
             answer: said.take("proxy-read-timeout", seconds),
         };
 
-        let Said { left, mut faults } = said;
+        let Parser { left, mut faults } = said;
         if !left.is_empty() {
             let names: Vec<&str> = left.into_keys().collect();
-            faults.push(format!("these of {PREFIX} have no effect: {}", names.join(", ")));
+            faults.push(format!("these {PREFIX} annotations have no effect: {}", names.join(", ")));
         }
         (options, faults)
     }
 
-    /// Whether a client may come in.
+    /// Whether a client is allowed.
     pub fn admits(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
         self.clients.as_ref().is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)))
     }
 
-    /// Where the client is sent that has asked for this, and how; `None`: nowhere, a pod answers.
+    /// The status and location of the redirect for a request, or `None` if it goes to a pod.
     pub fn redirected(&self, asked: &PathAndQuery) -> Option<(StatusCode, HeaderValue)> {
         if let Some(root) = self.app_root.as_ref().filter(|_| asked.path() == "/") {
             return Some((StatusCode::FOUND, root.clone()));
@@ -143,7 +144,7 @@ impl Options {
         Some((*status, HeaderValue::from_bytes(format!("{to}{asked}").as_bytes()).ok()?))
     }
 
-    /// Whether this Ingress has a place of its own for requests for `/`.
+    /// Whether this Ingress redirects requests for `/`.
     pub fn has_app_root(&self) -> bool {
         self.app_root.is_some()
     }
@@ -153,7 +154,7 @@ impl Options {
         self.expressions
             && match path_type {
                 "Exact" => false,
-                // Many were written so when ingress-nginx did not look at the type.
+                // Many Ingresses date from when ingress-nginx ignored the path type.
                 "Prefix" => path.contains(EXPRESSION_MARKS),
                 _ => true,
             }
@@ -161,7 +162,7 @@ impl Options {
 }
 
 impl Template {
-    /// The path, with what each group has caught.
+    /// Fills the placeholders with the captured groups.
     pub fn fill<'a>(&self, caught: impl Fn(usize) -> Option<&'a [u8]>) -> String {
         let mut path = self.start.clone().into_bytes();
         for (group, text) in &self.groups {
@@ -175,21 +176,21 @@ impl Template {
     }
 }
 
-/// Annotations while they are read.
-struct Said<'a> {
-    /// Those that nobody has asked for yet, by what follows [`PREFIX`].
+/// The state of parsing annotations.
+struct Parser<'a> {
+    /// The annotations not consumed yet, by their name after [`PREFIX`].
     left: BTreeMap<&'a str, &'a str>,
     faults: Vec<String>,
 }
 
-impl Said<'_> {
-    /// What an annotation says; `Some(None)`: nothing that can be read.
+impl Parser<'_> {
+    /// Consumes and parses an annotation. Returns `Some(None)` if it is invalid.
     fn read<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<Option<T>> {
         let value = self.left.remove(name).filter(|value| !value.is_empty())?;
         Some(read(value).inspect_err(|why| self.faults.push(format!("{PREFIX}{name}: {why}"))).ok())
     }
 
-    /// The same, where it makes no difference whether there is one that cannot be read.
+    /// Like `read`, but treats an invalid annotation as absent.
     fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         self.read(name, read).flatten()
     }
@@ -208,12 +209,12 @@ fn ranges(text: &str) -> Result<Vec<IpNet>, String> {
         let alone = |_| text.parse::<IpAddr>().map(IpNet::from);
         text.parse::<IpNet>()
             .or_else(alone)
-            .map_err(|_| format!("{text:?} is no range of addresses; nobody may come in"))
+            .map_err(|_| format!("{text:?} is not an address range; all clients are denied"))
     };
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(range).collect()
 }
 
-/// Where a redirect leads, and whether what was asked for follows.
+/// Parses a redirect target, and whether the request URI is appended.
 fn destination(text: &str) -> Result<(String, bool), String> {
     let (to, with_request) = text.strip_suffix(REQUEST_URI).map_or((text, false), |to| (to, true));
     if to.contains('$') {
@@ -231,11 +232,11 @@ fn status(text: &str) -> Result<StatusCode, String> {
     status.ok_or_else(|| format!("{text:?} is not the status of a redirect: 301, 302, 303, 307 or 308"))
 }
 
-/// `None`: the root itself, to which nobody need be sent.
+/// Returns `None` for `/` itself, which needs no redirect.
 fn app_root(text: &str) -> Result<Option<HeaderValue>, String> {
-    // Two slashes would begin with another host.
+    // A leading `//` would name another host.
     if !text.starts_with('/') || text.starts_with("//") || text.contains('$') {
-        return Err(format!("{text:?} is no path"));
+        return Err(format!("{text:?} is not a path"));
     }
     let value = HeaderValue::from_str(clean(text)?).map_err(|error| error.to_string())?;
     Ok((text != "/").then_some(value))
@@ -243,11 +244,11 @@ fn app_root(text: &str) -> Result<Option<HeaderValue>, String> {
 
 fn template(text: &str) -> Result<Template, String> {
     if !text.starts_with(['/', '$']) || text.contains('#') {
-        return Err(format!("{text:?} is no path"));
+        return Err(format!("{text:?} is not a path"));
     }
     let group = |part: &str| -> Result<(usize, String), String> {
         let number = part.chars().next().and_then(|first| first.to_digit(10)).filter(|number| *number > 0);
-        let number = number.ok_or_else(|| format!("{text:?}: behind a $ there is the number of a group, 1 to 9"))?;
+        let number = number.ok_or_else(|| format!("{text:?}: a $ must be followed by a group number from 1 to 9"))?;
         Ok((number as usize, part[1..].to_owned()))
     };
     let mut parts = clean(text)?.split('$');
@@ -257,19 +258,19 @@ fn template(text: &str) -> Result<Template, String> {
 
 fn speech(text: &str) -> Result<Option<Speech>, String> {
     let (http2, tls) = match text.to_ascii_uppercase().as_str() {
-        // As without the annotation: the Service may know better.
+        // The same as no annotation, so the Service's `appProtocol` applies.
         "HTTP" => return Ok(None),
         "HTTPS" => (false, true),
         "GRPC" => (true, false),
         "GRPCS" => (true, true),
-        _ => return Err(format!("{text:?} is none of HTTP, HTTPS, GRPC and GRPCS")),
+        _ => return Err(format!("{text:?} is not one of HTTP, HTTPS, GRPC and GRPCS")),
     };
     Ok(Some(Speech { http2, tls }))
 }
 
 fn host(text: &str) -> Result<Host, String> {
     let plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte));
-    Host::named(text).filter(|_| plain).ok_or_else(|| format!("{text:?} is no host"))
+    Host::named(text).filter(|_| plain).ok_or_else(|| format!("{text:?} is not a host"))
 }
 
 /// In bytes.
@@ -282,27 +283,31 @@ fn size(text: &str) -> Result<u64, String> {
         _ => (text, 1),
     };
     let size = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    size.ok_or_else(|| format!("{text:?} is no size, such as 8m"))
+    size.ok_or_else(|| format!("{text:?} is not a size, such as 8m"))
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<u64>().ok().filter(|seconds| *seconds > 0);
-    let seconds = seconds.ok_or_else(|| format!("{text:?} is no number of seconds"))?;
+    let seconds = seconds.ok_or_else(|| format!("{text:?} is not a number of seconds"))?;
     Ok(Duration::from_secs(seconds.min(ANSWER_S_MAX)))
 }
 
-/// The same text, if it can stand in a URL, and so in a header.
+/// Checks that text is valid in a URL, and so in a header.
 fn clean(text: &str) -> Result<&str, String> {
     let fits = |byte: u8| byte.is_ascii_graphic() && !NOT_IN_URLS.contains(&byte);
-    if text.bytes().all(fits) { Ok(text) } else { Err(format!("{text:?} has characters that no URL has")) }
+    if text.bytes().all(fits) {
+        Ok(text)
+    } else {
+        Err(format!("{text:?} contains characters that are not allowed in a URL"))
+    }
 }
 
-/// The expression that a path is. It looks at the beginning of what is asked for, and small letters are as good as capitals.
+/// Compiles a path as a regular expression that is anchored at the start and ignores case.
 ///
 /// # Errors
-/// It cannot be read, or is too large: the reason.
+/// The expression is invalid or too large.
 pub fn compile(path: &str) -> Result<Regex, String> {
-    // By bytes, as nginx has it: what a client asks for has no other letters than ASCII's.
+    // Match bytes, as nginx does: request paths are ASCII.
     let built = RegexBuilder::new(&format!("^(?:{path})"))
         .case_insensitive(true)
         .unicode(false)
@@ -312,7 +317,7 @@ pub fn compile(path: &str) -> Result<Regex, String> {
         .build();
     built.map_err(|error| match error {
         regex::Error::CompiledTooBig(_) => "the expression is too large".to_owned(),
-        // Its last line says what, those before it show where.
+        // The last line of the error is the cause; the others show the position.
         other => other.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned(),
     })
 }
@@ -330,7 +335,7 @@ mod tests {
         Options::of(&serde_json::from_value(ingress).expect("an Ingress"))
     }
 
-    /// Of annotations that are all in order.
+    /// Parses annotations that are all valid.
     fn options(annotations: &[(&str, &str)]) -> Options {
         let (options, faults) = read(annotations);
         assert_eq!(faults, Vec::<String>::new());
@@ -399,7 +404,7 @@ mod tests {
         }
         let (unknown, faults) = read(&[("auth-url", "http://a"), ("canary", "true"), ("use-regex", "false")]);
         assert_eq!(unknown, Options::default());
-        assert_eq!(faults, ["these of nginx.ingress.kubernetes.io/ have no effect: auth-url, canary"]);
+        assert_eq!(faults, ["these nginx.ingress.kubernetes.io/ annotations have no effect: auth-url, canary"]);
     }
 
     #[test]
@@ -417,7 +422,7 @@ mod tests {
             assert_eq!(admits(&some, client), may, "{client}");
         }
         let (nobody, faults) = read(&[("allowlist-source-range", "10.0.0.0/24,office")]);
-        assert!(!admits(&nobody, "10.0.0.9") && faults[0].contains("\"office\" is no range"), "{faults:?}");
+        assert!(!admits(&nobody, "10.0.0.9") && faults[0].contains("\"office\" is not an address range"), "{faults:?}");
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! The certificates that clients are shown, by the name that they ask for.
+//! The server certificates of Ingresses, selected by SNI.
 //!
-//! Must never write a key anywhere, nor name one in a log. Filled by the agent from Secrets of type `kubernetes.io/tls`.
+//! Must never write or log a private key. The agent loads them from Secrets of type `kubernetes.io/tls`.
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -13,23 +13,23 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::Shared;
 use super::routes::SecretRef;
 
-/// Why a Secret is no certificate: one line for people.
+/// Why a Secret does not contain a usable certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     #[error("it has no {0}")]
     Missing(&'static str),
     #[error("its {what} cannot be read: {why}")]
     Unreadable { what: &'static str, why: String },
-    #[error("its key is not that of its certificate")]
+    #[error("its key does not match its certificate")]
     Mismatch,
 }
 
-/// What is known of the Secrets that Ingresses name.
+/// The certificates from the Secrets that Ingresses name.
 #[derive(Default)]
 pub struct Certificates(RwLock<BTreeMap<SecretRef, Arc<CertifiedKey>>>);
 
 impl Certificates {
-    /// New connections are shown this one from now on; `None`: it is gone.
+    /// Sets or removes the certificate for new connections.
     pub fn set(&self, secret: SecretRef, key: Option<CertifiedKey>) {
         match key {
             Some(key) => drop(self.0.write().insert(secret, Arc::new(key))),
@@ -37,14 +37,14 @@ impl Certificates {
         }
     }
 
-    /// Forgets what nobody names any more.
+    /// Removes the certificates of all other Secrets.
     pub fn retain(&self, named: &BTreeSet<SecretRef>) {
         self.0.write().retain(|secret, _| named.contains(secret));
     }
 }
 
 impl Shared {
-    /// Whether clients who ask for this name are shown a certificate that is meant for it.
+    /// Whether there is a certificate specifically for this name.
     pub fn has_certificate(&self, name: &str) -> bool {
         let (table, known) = (self.table(), self.certificates.0.read());
         table.routes.own_certificates(name).any(|secret| known.contains_key(secret))
@@ -65,10 +65,10 @@ impl ResolvesServerCert for Shared {
     }
 }
 
-/// The certificate and key of a Secret.
+/// Parses the certificate and key of a Secret.
 ///
 /// # Errors
-/// Something is missing, or does not belong together.
+/// One is missing or invalid, or they do not match.
 pub fn certified(certificate: &[u8], key: &[u8]) -> Result<CertifiedKey, CertificateError> {
     let unreadable = |what, why: &dyn std::fmt::Display| CertificateError::Unreadable { what, why: why.to_string() };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate).collect();
@@ -82,7 +82,7 @@ pub fn certified(certificate: &[u8], key: &[u8]) -> Result<CertifiedKey, Certifi
     match certified.keys_match() {
         Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => Err(CertificateError::Mismatch),
         Err(rustls::Error::InvalidCertificate(why)) => Err(unreadable("tls.crt", &format_args!("{why:?}"))),
-        // Where the key cannot tell, clients will.
+        // If the key cannot be compared, a mismatch shows in the handshake.
         _ => Ok(certified),
     }
 }
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(certified(chain.as_bytes(), key.as_bytes()).expect("whole").cert.len(), 1);
         let wrong =
             |chain: &str, key: &str| certified(chain.as_bytes(), key.as_bytes()).expect_err("wrong").to_string();
-        assert_eq!(wrong(&chain, &other.signing_key.serialize_pem()), "its key is not that of its certificate");
+        assert_eq!(wrong(&chain, &other.signing_key.serialize_pem()), "its key does not match its certificate");
         assert_eq!(wrong("", &key), "it has no certificate in tls.crt");
         assert!(wrong(&chain, "nothing").starts_with("its tls.key cannot be read: "));
     }

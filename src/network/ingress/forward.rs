@@ -1,7 +1,7 @@
-//! One request: from its client to a pod, and the answer back, both as they come.
+//! Forwards one request to a pod and returns the response, streaming both.
 //!
-//! Must never send a request twice: another endpoint is tried only while nothing of it has left, which hyper tells. A request that cannot be
-//! answered gets an answer that says why.
+//! Must never send a request twice: another endpoint is tried only if hyper reports that nothing was sent. If
+//! forwarding fails, the response explains why.
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,17 +24,18 @@ use super::table::Found;
 use super::{Shared, UPGRADED_IDLE_MS};
 use crate::proxy::balancer::Via;
 
-/// How long a pod may take to begin its answer after the last byte of the request, in milliseconds, unless its Ingress says otherwise.
+/// The default timeout for response headers, counted from the last byte of the request.
 const ANSWER_MS: u64 = 60_000;
-/// Where those who give out certificates look (RFC 8555, 8.3): nobody is sent from there to TLS, for which there may be none yet.
+/// The path of ACME challenges (RFC 8555, 8.3). It is never redirected to HTTPS, because there may be no certificate
+/// yet.
 const CHALLENGES: &str = "/.well-known/acme-challenge/";
-/// Endpoints that are tried for one request.
+/// The number of endpoints to try for one request.
 const ENDPOINT_TRIES: usize = 4;
 
-/// From a pod, or from here.
+/// A response from a pod or from the proxy itself.
 pub type Answer = Response<Either<Incoming, Full<Bytes>>>;
 
-/// Why a request is not answered by a pod.
+/// An error response from the proxy.
 struct Refusal(StatusCode, String);
 
 pub async fn answer(shared: &Arc<Shared>, client: &Client, request: Request<Incoming>) -> Answer {
@@ -57,7 +58,7 @@ fn from_here(status: StatusCode, why: &str) -> Answer {
 async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Incoming>) -> Result<Answer, Refusal> {
     let bad = |why: &str| Refusal(StatusCode::BAD_REQUEST, why.to_owned());
     if request.method() == Method::CONNECT {
-        return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, "this is no proxy for other places".to_owned()));
+        return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, "this is not a forward proxy".to_owned()));
     }
     let wanted = headers::upgrade_of(request.version(), request.headers());
     let mut upgrade = wanted.is_some().then(|| hyper::upgrade::on(&mut request));
@@ -74,7 +75,7 @@ async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Inc
     let (mut tried, mut reuse) = (Vec::new(), true);
     let mut last: Option<ConnectError> = None;
     loop {
-        // Anew for each try: the one that did not answer may be known to be gone by now.
+        // Look up the route on each attempt: the failed endpoint may have been removed meanwhile.
         let Some(Found { upstream, options, rewritten }) = shared.table().find(&host.name, &path) else {
             return Err(Refusal(StatusCode::NOT_FOUND, unknown(shared, &host.name, &path)));
         };
@@ -101,37 +102,38 @@ async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Inc
             });
         };
         let speech = options.speech.unwrap_or(Speech { http2: upstream.http2(), tls: false });
-        let way = (endpoint, speech);
-        let pooled = shared.pool.take(way).filter(|_| reuse);
+        let pod_endpoint = (endpoint, speech);
+        let pooled = shared.pool.take(pod_endpoint).filter(|_| reuse);
         let fresh = pooled.is_none();
         let mut sender = match pooled {
             Some(sender) => sender,
-            None => match Pool::connect(&shared.pods, way).await {
+            None => match Pool::connect(&shared.pods, pod_endpoint).await {
                 Ok(sender) => sender,
                 Err(error) => {
-                    tracing::debug!(%endpoint, %error, "a pod does not take a request");
+                    tracing::debug!(%endpoint, %error, "cannot connect to a pod");
                     tried.push(endpoint);
                     last = Some(error);
                     continue;
                 }
             },
         };
-        // Dropped when hyper writes the head: whoever withdraws the endpoint waits for that, and not for the answer.
+        // The guard is dropped when hyper writes the head. Withdrawing the endpoint waits for that, not for the
+        // response.
         request.extensions_mut().insert(connecting);
         headers::speak(&mut request, options.host.as_ref().unwrap_or(&host), wanted, speech, trailers);
-        let patience = options.answer.unwrap_or(Duration::from_millis(ANSWER_MS));
-        client.progress.bear(patience);
+        let response_timeout = options.answer.unwrap_or(Duration::from_millis(ANSWER_MS));
+        client.progress.extend_timeout(response_timeout);
         let sent = tokio::select! {
             sent = sender.try_send(request) => sent,
-            () = progress.stalled(patience) => {
-                let why = format!("the pod has not answered within {} s", patience.as_secs());
+            () = progress.stalled(response_timeout) => {
+                let why = format!("the pod has not answered within {} s", response_timeout.as_secs());
                 return Err(Refusal(StatusCode::GATEWAY_TIMEOUT, why));
             }
         };
         let mut answer = match sent {
             Ok(answer) => answer,
             Err(mut error) => match error.take_message() {
-                // The connection was at its end, and the request is still whole.
+                // The connection was closing, and nothing of the request was sent.
                 Some(whole) => {
                     (request, reuse) = (whole, false);
                     request.extensions_mut().clear();
@@ -143,19 +145,19 @@ async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Inc
                 }
                 None if progress.too_long() => return Err(too_much()),
                 None => {
-                    let why = format!("the pod broke off: {}", error.into_error());
+                    let why = format!("the connection to the pod failed: {}", error.into_error());
                     return Err(Refusal(StatusCode::BAD_GATEWAY, why));
                 }
             },
         };
         *answer.version_mut() = Version::HTTP_11;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            shared.pool.give_back(way, sender);
+            shared.pool.give_back(pod_endpoint, sender);
             headers::end_with_connection(answer.headers_mut(), None);
             return Ok(answer.map(Either::Left));
         }
         let Some(from_client) = upgrade.take() else {
-            let why = "the pod changed the protocol, which nobody had asked for".to_owned();
+            let why = "the pod switched protocols without an upgrade request".to_owned();
             return Err(Refusal(StatusCode::BAD_GATEWAY, why));
         };
         let from_pod = hyper::upgrade::on(&mut answer);
@@ -172,10 +174,10 @@ async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Inc
     }
 }
 
-/// What a request is answered with of which no pod is to hear: where to ask instead.
+/// Returns the redirect for a request that does not go to a pod, if any.
 ///
 /// # Errors
-/// The client may not come in.
+/// The client is not allowed.
 fn without_a_pod(
     shared: &Shared,
     client: &Client,
@@ -185,7 +187,7 @@ fn without_a_pod(
 ) -> Result<Option<Answer>, Refusal> {
     let origin = client.origin;
     if !options.admits(origin.client.ip()) {
-        let why = format!("its Ingress does not let {} in", origin.client.ip().to_canonical());
+        let why = format!("the Ingress does not allow the client {}", origin.client.ip().to_canonical());
         return Err(Refusal(StatusCode::FORBIDDEN, why));
     }
     let to_https = !origin.tls
@@ -203,7 +205,7 @@ fn without_a_pod(
         to => to,
     };
     Ok(to.map(|(status, to)| {
-        let mut answer = from_here(status, "what you ask for is at another place");
+        let mut answer = from_here(status, "the resource is at another location");
         answer.headers_mut().insert(LOCATION, to);
         answer
     }))
@@ -216,11 +218,11 @@ fn unknown(shared: &Shared, host: &str, path: &str) -> String {
     }
 }
 
-/// Copies both ways between two sides that have left HTTP, each way until its own end.
+/// Copies data in both directions of an upgraded connection, each until its own end.
 async fn connect(client: Client, from_client: hyper::upgrade::OnUpgrade, from_pod: hyper::upgrade::OnUpgrade) {
     let Ok((from_client, from_pod)) = tokio::try_join!(from_client, from_pod) else { return };
     let (mut from_client, mut from_pod) = (TokioIo::new(from_client), TokioIo::new(from_pod));
-    // The client's place is held until then.
+    // The client's connection slot is held until then.
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut from_client, &mut from_pod) => {}
         () = client.progress.stalled(Duration::from_millis(UPGRADED_IDLE_MS)) => {}

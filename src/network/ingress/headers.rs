@@ -1,6 +1,6 @@
-//! What a proxy does to the head of a request and of its answer.
+//! Rewrites the headers of proxied requests and responses.
 //!
-//! Pure. Must never let a client say for itself what the proxy says of it. Used by `forward`.
+//! Pure. Must never let a client forge the headers that the proxy sets. Used by `forward`.
 use std::net::SocketAddr;
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -8,7 +8,7 @@ use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Request, Uri, Version};
 
-/// What belongs to one connection and not to the request, beside what `Connection` names (RFC 9110, 7.6.1).
+/// The hop-by-hop headers, in addition to those that `Connection` names (RFC 9110, 7.6.1).
 const OF_THE_CONNECTION: [HeaderName; 8] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
@@ -25,34 +25,34 @@ const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
-/// Who asks, and how.
+/// The client of a request, and how it connected.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
     pub client: SocketAddr,
-    /// The port that it came to.
+    /// The local port that the client connected to.
     pub port: u16,
     pub tls: bool,
 }
 
-/// What a pod speaks.
+/// The protocol of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Speech {
     pub http2: bool,
     pub tls: bool,
 }
 
-/// Which host a request is for.
+/// The host of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// In small letters, without a port; empty where the client has not said.
+    /// In lower case and without a port. Empty if the client sent none.
     pub name: String,
-    /// As the client said it.
+    /// As the client sent it.
     authority: Option<HeaderValue>,
 }
 
 impl Host {
     /// # Errors
-    /// The request is for no host, or for more than one: the reason.
+    /// The request does not name exactly one valid host.
     pub fn of(head: &Parts) -> Result<Self, &'static str> {
         const WRONG: &str = "the request does not name one host";
         let mut named = head.headers.get_all(header::HOST).iter();
@@ -60,7 +60,7 @@ impl Host {
         if more.is_some() {
             return Err(WRONG);
         }
-        // HTTP/2 has it there, and it counts more than the header (RFC 9112, 3.2.2).
+        // HTTP/2 puts the host in the URI, which overrides the header (RFC 9112, 3.2.2).
         let authority = match (head.uri.authority(), first) {
             (Some(authority), _) => authority.clone(),
             (None, Some(host)) if !host.is_empty() => Authority::try_from(host.as_bytes()).map_err(|_| WRONG)?,
@@ -70,52 +70,53 @@ impl Host {
         Self::at(&authority).ok_or(WRONG)
     }
 
-    /// The host that a text names, with or without a port; `None`: it names none.
+    /// Parses a host with an optional port.
     pub fn named(text: &str) -> Option<Self> {
         Self::at(&Authority::try_from(text).ok()?)
     }
 
     fn at(authority: &Authority) -> Option<Self> {
-        // What stands before an `@` is a password, and nobody's business.
+        // Drop the credentials before an `@`.
         let said = authority.as_str().rsplit('@').next().unwrap_or_default();
         let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
         Some(Self { name, authority: Some(HeaderValue::from_str(said).ok()?) })
     }
 
-    /// Where the same is to be had with TLS. `port`: the one that this node has for it, 0 for none. `None`: the client has named no host.
+    /// The HTTPS URL of the same resource. `port` is this node's HTTPS port, or 0 if it has none. Returns `None` if the
+    /// client named no host.
     pub fn with_tls(&self, asked: &PathAndQuery, origin: Origin, port: u16) -> Option<HeaderValue> {
         let authority = Authority::try_from(self.authority.as_ref()?.as_bytes()).ok()?;
-        // Whoever comes by another port, such as that of a load balancer, finds the usual one there.
+        // A client that came through another port, such as a load balancer's, is sent to the default HTTPS port.
         let straight = authority.port_u16().unwrap_or(80) == origin.port;
         let port = if straight && ![0, 443].contains(&port) { format!(":{port}") } else { String::new() };
         HeaderValue::from_bytes(format!("https://{}{port}{}", authority.host(), in_url(asked)).as_bytes()).ok()
     }
 }
 
-/// What was asked for, as it stands in a URL behind the host.
+/// The request target as it appears in a URL after the host.
 pub fn in_url(asked: &PathAndQuery) -> String {
     // `*` is the whole server.
     if asked.path() == "*" { "/".to_owned() } else { asked.to_string() }
 }
 
-/// The path that rules are compared with.
+/// Returns the path that is matched against the rules.
 ///
 /// # Errors
-/// It leads up or on the spot: pods would read it in another way than the rules of an Ingress do.
+/// The path contains `.` or `..` segments, which a pod could interpret differently from the rules.
 pub fn path_of(uri: &Uri) -> Result<&str, &'static str> {
     let dots = |part: &str| matches!(part.to_ascii_lowercase().replace("%2e", ".").as_str(), "." | "..");
     match uri.path() {
-        path if path.split('/').any(dots) => Err("the path has parts that are only dots"),
+        path if path.split('/').any(dots) => Err("the path contains dot segments"),
         "" => Ok("/"),
         path => Ok(path),
     }
 }
 
-/// What a pod is asked for whose Ingress has another path for it than the client. The client's query goes with it: behind that of `path`, if it has
-/// one, and not at all if it ends with a question mark.
+/// Builds the request target for a rewritten path. The client's query is appended to any query in `path`, and dropped
+/// if `path` ends with a question mark.
 ///
 /// # Errors
-/// Those of [`path_of`]: parts that were harmless may not be so together.
+/// Those of [`path_of`]: harmless parts can combine into a dot segment.
 pub fn rewritten(mut path: String, query: Option<&str>) -> Result<PathAndQuery, &'static str> {
     if path.ends_with('?') {
         path.pop();
@@ -123,21 +124,21 @@ pub fn rewritten(mut path: String, query: Option<&str>) -> Result<PathAndQuery, 
         path.push(if path.contains('?') { '&' } else { '?' });
         path.push_str(query);
     }
-    let asked = PathAndQuery::try_from(path).map_err(|_| "what its Ingress makes of the path is none")?;
+    let asked = PathAndQuery::try_from(path).map_err(|_| "the rewritten path is invalid")?;
     path_of(&Uri::from(asked.clone()))?;
     Ok(asked)
 }
 
-/// The protocol that a client wants to go on with, if it may.
+/// The protocol that the client wants to upgrade to, if that is allowed.
 pub fn upgrade_of(version: Version, headers: &HeaderMap) -> Option<HeaderValue> {
     let wants = named_by_connection(headers).any(|name| name.eq_ignore_ascii_case("upgrade"));
     let protocol = headers.get(header::UPGRADE).filter(|_| wants && version == Version::HTTP_11)?;
-    // Requests within it would pass by the rules.
+    // Requests inside such a connection would bypass the rules.
     let hides_requests = protocol.to_str().is_ok_and(|of| of.to_ascii_lowercase().contains("h2c"));
     (!hides_requests).then(|| protocol.clone())
 }
 
-/// Makes the head of a request what a pod is to see.
+/// Rewrites a request's headers for the pod.
 pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<HeaderValue>) {
     let headers = &mut head.headers;
     end_with_connection(headers, upgrade);
@@ -145,7 +146,7 @@ pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<Hea
     headers.remove(header::FORWARDED);
     let client = HeaderValue::from_str(&origin.client.ip().to_canonical().to_string());
     for name in [FORWARDED_FOR, REAL_IP] {
-        // An address is always a value.
+        // An IP address is always a valid header value.
         if let Ok(client) = &client {
             headers.insert(name, client.clone());
         }
@@ -154,7 +155,7 @@ pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<Hea
     headers.insert(FORWARDED_PORT, HeaderValue::from(origin.port));
     headers.remove(FORWARDED_HOST);
     headers.remove(header::HOST);
-    // HTTP/1.1 demands one, if it is empty.
+    // HTTP/1.1 requires the header, even if it is empty.
     let authority = host.authority.clone().unwrap_or_else(|| HeaderValue::from_static(""));
     headers.insert(FORWARDED_HOST, authority.clone());
     headers.insert(header::HOST, authority);
@@ -163,13 +164,13 @@ pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<Hea
     head.version = Version::HTTP_11;
 }
 
-/// Whether a client takes fields after an answer's body, without which there is no gRPC.
+/// Whether the client accepts trailers, which gRPC requires.
 pub fn takes_trailers(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::TE).into_iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|value| value.trim().eq_ignore_ascii_case("trailers"))
 }
 
-/// Writes what [`to_pod`] has made in the words of the version that the pod speaks, and asks it for this of this host.
+/// Converts the result of [`to_pod`] to the backend's HTTP version, and sets the host and target.
 pub fn speak<B>(request: &mut Request<B>, host: &Host, asked: PathAndQuery, speech: Speech, trailers: bool) {
     let mut uri = Uri::default().into_parts();
     uri.path_and_query = Some(asked);
@@ -189,13 +190,13 @@ pub fn speak<B>(request: &mut Request<B>, host: &Host, asked: PathAndQuery, spee
         headers.insert(header::HOST, host.authority.clone().unwrap_or_else(|| HeaderValue::from_static("")));
     }
     *request.version_mut() = if speech.http2 { Version::HTTP_2 } else { Version::HTTP_11 };
-    // The parts are those of a URI that was one.
+    // The parts come from a valid URI.
     if let Ok(uri) = Uri::from_parts(uri) {
         *request.uri_mut() = uri;
     }
 }
 
-/// Takes out what was between the proxy and the other side; `upgrade` is what both are to go on with.
+/// Removes the hop-by-hop headers. `upgrade` is the protocol that both sides switch to.
 pub fn end_with_connection(headers: &mut HeaderMap, upgrade: Option<HeaderValue>) {
     let named: Vec<HeaderName> = named_by_connection(headers).filter_map(|name| name.parse().ok()).collect();
     for name in OF_THE_CONNECTION.iter().chain(&named) {
@@ -212,7 +213,7 @@ fn named_by_connection(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
-/// HTTP/2 may send each by itself, HTTP/1.1 has one line (RFC 9113, 8.2.3).
+/// HTTP/2 may send each cookie separately, but HTTP/1.1 needs one header (RFC 9113, 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
     let all: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if all.len() > 1
@@ -320,7 +321,7 @@ mod tests {
         assert_eq!(at("Shop.example", 80, 443), to("https://Shop.example/a/?b=c"));
         assert_eq!(at("shop.example:8080", 8080, 8443), to("https://shop.example:8443/a/?b=c"));
         assert_eq!(at("[::1]:8080", 8080, 8443), to("https://[::1]:8443/a/?b=c"));
-        // Another machine's port leads to this one's.
+        // A port on another machine forwards to this one.
         assert_eq!(at("shop.example", 8080, 8443), to("https://shop.example/a/?b=c"));
         let nobody = Host { name: String::new(), authority: None };
         assert_eq!(nobody.with_tls(&PathAndQuery::from_static("*"), origin(), 443), None);

@@ -1,6 +1,7 @@
-//! Where clients come in: connections, TLS, and the limits that keep one client from locking out the others.
+//! Accepts client connections: TLS, and the limits that keep one client from locking out the others.
 //!
-//! Must never end a connection because a rule, an endpoint or a certificate changed. Opened and closed by the proxy.
+//! Must never close a connection because a rule, an endpoint or a certificate changed. The proxy opens and closes
+//! listeners.
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -25,26 +26,26 @@ use super::headers::Origin;
 use super::progress::{Progress, Watched};
 use super::{HEADER_BYTES_MAX, Shared, forward};
 
-/// Connections of clients at a time, upgraded ones included. More wait in the kernel until one has ended.
+/// The limit of client connections, including upgraded ones. Further ones wait in the listen queue.
 const CONNECTIONS_MAX: usize = 8_192;
-/// Those of one address. More are ended at once.
+/// The limit per client address. Further connections are closed at once.
 const CLIENT_CONNECTIONS_MAX: usize = CONNECTIONS_MAX / 4;
-/// How long a TLS handshake may take, in milliseconds.
+/// The timeout of a TLS handshake.
 const HANDSHAKE_MS: u64 = 10_000;
-/// How long a new connection has until its first request is there, in milliseconds.
+/// The timeout for the first request on a connection.
 const FIRST_REQUEST_MS: u64 = 10_000;
-/// The same for each further request, in milliseconds: longer than load balancers keep connections without any (60 s).
+/// The timeout for each further request. It exceeds the usual idle timeout of load balancers (60 s).
 const NEXT_REQUEST_MS: u64 = 75_000;
-/// A connection on which no byte comes or goes ends after so long, in milliseconds: one side has stopped to read or to write.
+/// The timeout of a connection without traffic, on which one side has stopped reading or writing.
 const SILENCE_MS: u64 = 300_000;
-/// Requests at a time on one connection of HTTP/2.
+/// The limit of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 128;
-/// Header fields of one request.
+/// The limit of header fields per request.
 const HEADERS_MAX: usize = 128;
-/// The pause after the system refused to hand out a connection (too many open files), in milliseconds.
+/// The delay after `accept` fails, for example with too many open files.
 const ACCEPT_PAUSE_MS: u64 = 50;
 
-/// A connection of a client. Its place is free when the last clone is dropped.
+/// A client connection. Its slot is freed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Client {
     pub origin: Origin,
@@ -52,7 +53,7 @@ pub struct Client {
     _place: Arc<Place>,
 }
 
-/// Room for connections.
+/// The connection slots.
 pub struct Places {
     all: Arc<Semaphore>,
     by_client: Mutex<HashMap<IpAddr, usize>>,
@@ -71,7 +72,7 @@ impl Default for Places {
 }
 
 impl Places {
-    /// `None`: the client has too many.
+    /// Returns `None` if the client has too many connections.
     fn take(self: &Arc<Self>, client: IpAddr, permit: OwnedSemaphorePermit) -> Option<Place> {
         let mut by_client = self.by_client.lock();
         let count = by_client.entry(client).or_default();
@@ -85,7 +86,7 @@ impl Places {
 
 #[cfg(test)]
 impl Places {
-    /// Takes every place that a client may have.
+    /// Takes all slots that one client may use.
     pub fn fill(self: &Arc<Self>, client: IpAddr) -> Vec<impl Sized + use<>> {
         std::iter::from_fn(|| self.take(client, self.all.clone().try_acquire_owned().ok()?)).collect()
     }
@@ -103,7 +104,7 @@ impl Drop for Place {
     }
 }
 
-/// Accepts until it is dropped; what was accepted goes on. With `tls` clients are expected to begin with a handshake.
+/// Accepts connections until it is dropped; accepted ones continue. With `tls`, clients must start with a handshake.
 pub async fn accept(listener: TcpListener, port: u16, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
     crate::restart::on_panic("ingress", || accept_all(&listener, port, tls.clone(), shared.clone())).await;
 }
@@ -164,7 +165,7 @@ async fn talk(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, clie
     server.http2().max_header_list_size(HEADER_BYTES_MAX as u32);
     let serving = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(serving);
-    let says_nothing = async {
+    let no_request = async {
         sleep(Duration::from_millis(FIRST_REQUEST_MS)).await;
         if asked.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
@@ -172,9 +173,9 @@ async fn talk(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, clie
     };
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,
-        () = says_nothing => return tracing::debug!(%from, "a client has asked nothing"),
+        () = no_request => return tracing::debug!(%from, "a client sent no request"),
         () = progress.stalled(Duration::from_millis(SILENCE_MS)) => {
-            return tracing::debug!(%from, "a connection of a client stands still");
+            return tracing::debug!(%from, "a client connection is stalled");
         }
         () = stopping.cancelled() => {
             serving.as_mut().graceful_shutdown();
@@ -182,6 +183,6 @@ async fn talk(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, clie
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%from, error = in_one_line(&*error), "a connection of a client ended badly");
+        tracing::debug!(%from, error = in_one_line(&*error), "a client connection failed");
     }
 }

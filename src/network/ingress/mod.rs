@@ -1,16 +1,17 @@
-//! Ingress: each node's proxy for HTTP, from the outside to the pods behind services, by host and path.
+//! Ingress: each node's HTTP proxy, which routes external requests to pods by host and path.
 //!
 //! ```text
 //!   Catalog ─▶ annotations, routes, table: backends and their endpoints ─────┐
-//!   Secrets ─▶ certificates, by the name that is asked for ─┐                │ looked at by each request
+//!   Secrets ─▶ certificates, selected by SNI ───────────────┐                │ read by each request
 //!                                                           ▼                ▼
-//!   client ─▶ door: connections and their limits, TLS ─▶ forward, headers ─▶ pool ─▶ pod
+//!   client ─▶ listener: connection limits and TLS ─── ─▶ forward, headers ─▶ pool ─▶ pod
 //! ```
-//! Every node that runs pods is a way in, and sends requests to pods itself, not through a service's address. An endpoint leaves this table, like
-//! those of services, before its pod is told to end; a request chooses its endpoint and is sent under a guard that the change waits for.
+//! Every node that runs pods is an entry point, and sends requests directly to pods rather than through a cluster IP.
+//! As with Services, an endpoint leaves the table before its pod is stopped: a request selects its endpoint and is sent
+//! under a guard that the update waits for.
 //!
-//! A change decides where new requests go, and ends none that is under way. Must never fetch anything: certificates, and when to open,
-//! are the business of `node`, which owns the proxy. It ends, with all its connections, when it is dropped.
+//! An update affects only new requests. This module must never fetch anything: `node` owns the proxy, provides the
+//! certificates and decides when to listen. Dropping the proxy closes all its connections.
 mod annotations;
 mod certificates;
 mod forward;
@@ -50,24 +51,24 @@ use super::catalog::{Catalog, Touched};
 use super::pods::PodReach;
 use super::proxy::balancer::{Older, settled};
 
-/// The label by which a node says whether it serves Ingresses, `true` or `false`.
+/// The node label that shows whether the node serves Ingresses: `true` or `false`.
 pub const INGRESS_LABEL: &str = "phalanx.dev/ingress";
-/// The condition of a node whose ports for them are open. It is there while there are Ingresses.
+/// The node condition that shows whether its Ingress ports are open. It exists only while there are Ingresses.
 pub const INGRESS_READY: &str = "IngressReady";
-/// The head of a request, and of an answer, in bytes.
+/// The size limit of request and response headers.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-/// A connection that has left HTTP (a WebSocket) and on which no byte comes or goes ends after so long, in milliseconds.
+/// The idle timeout of an upgraded connection, such as a WebSocket.
 const UPGRADED_IDLE_MS: u64 = 3_600_000;
-/// How long requests under way have to end in when the node stops, in milliseconds.
+/// How long requests in flight have to finish when the node stops.
 const DRAIN_MS: u64 = 2_000;
 
-/// The ports of a node that are open for clients once an Ingress asks for it.
+/// The ports that a node opens once an Ingress exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum IngressPorts {
     /// This node serves no Ingress.
     Off,
-    /// 0 is any that is free.
+    /// Port 0 picks a free port.
     On { http: u16, https: u16 },
 }
 
@@ -86,7 +87,7 @@ impl FromStr for IngressPorts {
         }
         let ports = text.split_once(',').and_then(|(http, https)| Some((http.parse().ok()?, https.parse().ok()?)));
         let ports = ports.filter(|(http, https)| http != https || *http == 0);
-        let (http, https) = ports.ok_or_else(|| format!("{text:?} is not two ports, such as 80,443, and not off"))?;
+        let (http, https) = ports.ok_or_else(|| format!("{text:?} must be two ports, such as 80,443, or off"))?;
         Ok(Self::On { http, https })
     }
 }
@@ -114,27 +115,27 @@ impl fmt::Display for IngressPorts {
     }
 }
 
-/// What the present Ingresses need of the node.
+/// What the current Ingresses require of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Needs {
-    /// There are some.
+    /// Whether any Ingress exists.
     pub open: bool,
     pub secrets: BTreeSet<SecretRef>,
 }
 
-/// What clients speak at a door.
+/// The protocol of a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {
     Http,
     Https,
 }
 
-/// The proxy.
+/// A node's Ingress proxy.
 pub struct IngressProxy {
     node: String,
     runtime: Handle,
     shared: Arc<Shared>,
-    doors: Mutex<BTreeMap<Scheme, Door>>,
+    acceptors: Mutex<BTreeMap<Scheme, Acceptor>>,
     needs: watch::Sender<Needs>,
     _end: DropGuard,
 }
@@ -144,7 +145,7 @@ struct Shared {
     /// Replaced as a whole.
     table: RwLock<Arc<Table>>,
     certificates: Certificates,
-    /// Where clients come in with TLS; 0 before they do.
+    /// The HTTPS port, or 0 until it is open.
     https_port: AtomicU16,
     pods: PodReach,
     pool: Arc<Pool>,
@@ -154,13 +155,13 @@ struct Shared {
     end: CancellationToken,
 }
 
-/// Accepts until it is dropped.
-struct Door {
+/// Accepts connections until it is dropped.
+struct Acceptor {
     at: SocketAddr,
     accepting: JoinHandle<()>,
 }
 
-impl Drop for Door {
+impl Drop for Acceptor {
     fn drop(&mut self) {
         self.accepting.abort();
     }
@@ -173,7 +174,8 @@ impl Shared {
 }
 
 impl IngressProxy {
-    /// For the node of this name. Connections run on `runtime`. Serves nobody before [`IngressProxy::open`].
+    /// Creates the proxy for the node with this name. Connections run on `runtime`. It listens only after
+    /// [`IngressProxy::open`].
     pub fn new(node: impl Into<String>, runtime: Handle, pods: PodReach) -> Self {
         let end = CancellationToken::new();
         let shared = Arc::new(Shared {
@@ -187,11 +189,12 @@ impl IngressProxy {
             stopping: CancellationToken::new(),
             end: end.clone(),
         });
-        let (doors, needs) = (Mutex::default(), watch::Sender::default());
-        Self { node: node.into(), runtime, shared, doors, needs, _end: end.drop_guard() }
+        let (acceptors, needs) = (Mutex::default(), watch::Sender::default());
+        Self { node: node.into(), runtime, shared, acceptors, needs, _end: end.drop_guard() }
     }
 
-    /// New requests go by what is known now. [`Update::settled`] resolves when older ones are on their way to where they were sent.
+    /// Routes new requests by the current catalog. [`Update::settled`] resolves once all earlier requests have been
+    /// sent to their endpoints.
     pub fn update(&self, catalog: &Catalog, touched: &Touched) -> Update {
         if touched.ingresses {
             let table = Arc::new(Table::new(catalog, &self.node, &self.shared.table()));
@@ -203,32 +206,32 @@ impl IngressProxy {
         Update(touched.services.iter().flat_map(|service| table.update(catalog, service, &self.node)).collect())
     }
 
-    /// What the Ingresses need, now and after each change.
+    /// Watches what the Ingresses require.
     pub fn needs(&self) -> watch::Receiver<Needs> {
         self.needs.subscribe()
     }
 
-    /// Forgets the certificates of all other Secrets.
+    /// Removes the certificates of all other Secrets.
     pub fn keep_certificates(&self, of: &BTreeSet<SecretRef>) {
         self.shared.certificates.retain(of);
     }
 
-    /// New connections are shown this certificate. `None`: there is none any more.
+    /// Sets or removes the certificate for new connections.
     pub fn set_certificate(&self, secret: SecretRef, key: Option<rustls::sign::CertifiedKey>) {
         self.shared.certificates.set(secret, key);
     }
 
-    /// Has clients come in at an address, unless they do already; where that is.
+    /// Listens on an address, unless it already does, and returns the bound address.
     ///
     /// # Errors
-    /// The system refuses the address.
+    /// The address cannot be bound.
     pub fn open(&self, scheme: Scheme, ip: IpAddr, port: u16) -> io::Result<SocketAddr> {
-        let mut doors = self.doors.lock();
+        let mut acceptors = self.acceptors.lock();
         if self.shared.stopping.is_cancelled() {
             return Err(io::Error::other("the node is stopping"));
         }
-        if let Some(door) = doors.get(&scheme).filter(|door| !door.accepting.is_finished()) {
-            return Ok(door.at);
+        if let Some(acceptor) = acceptors.get(&scheme).filter(|acceptor| !acceptor.accepting.is_finished()) {
+            return Ok(acceptor.at);
         }
         let tls = match scheme {
             Scheme::Http => None,
@@ -243,16 +246,17 @@ impl IngressProxy {
         if scheme == Scheme::Https {
             self.shared.https_port.store(at.port(), Ordering::Relaxed);
         }
-        doors.insert(scheme, Door { at, accepting });
+        acceptors.insert(scheme, Acceptor { at, accepting });
         Ok(at)
     }
 
-    /// No new clients. Those that are there stay.
+    /// Stops accepting connections. Existing ones stay open.
     pub fn close(&self) {
-        self.doors.lock().clear();
+        self.acceptors.lock().clear();
     }
 
-    /// The same, and clients are asked to go elsewhere with their next request. Returns when they have, or after [`DRAIN_MS`].
+    /// Stops accepting connections, and closes existing ones after their current request. Returns when all are closed,
+    /// or after two seconds.
     pub async fn drain(&self) {
         self.close();
         self.shared.stopping.cancel();
@@ -269,7 +273,7 @@ impl IngressProxy {
     }
 }
 
-/// A change that new requests go by.
+/// An update that already applies to new requests.
 #[must_use = "older requests may still be on their way"]
 pub struct Update(Vec<Older>);
 

@@ -1,8 +1,8 @@
-//! Connections to pods, kept for a second after an answer for the next request. Servers keep them for longer, so none is used that its server is
-//! just about to close.
+//! A pool of connections to pods. An idle connection is kept for one second, which is shorter than servers keep it, so
+//! none is reused just as its server closes it.
 //!
-//! Must never give one out for an endpoint that was not just chosen: an endpoint that is going is chosen no more, so its connections
-//! end by themselves. Used by `forward`.
+//! Must hand out a connection only for an endpoint that was just selected. A withdrawn endpoint is no longer selected,
+//! so its connections expire. Used by `forward`.
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -25,30 +25,31 @@ use super::progress::Upload;
 use crate::any_certificate;
 use crate::pods::PodReach;
 
-/// How long a connection waits for its next request, in milliseconds: less than any server that is known to end them (gunicorn: 2 s).
-/// One that a pod ends just when a request is on its way costs that request.
+/// The idle timeout. It is below that of all known servers (gunicorn: 2 s), because a request fails if the pod closes
+/// the connection while it is being sent.
 const IDLE_MS: u64 = 1_000;
-/// Connections that wait for one endpoint. More are ended.
+/// The limit of idle connections per endpoint.
 const IDLE_MAX: usize = 64;
-/// Requests on one connection of HTTP/2, which may all be under way: fewer than any server allows. The next has a new one.
+/// The number of requests per HTTP/2 connection, after which a new one is opened. They may all be concurrent, so it is
+/// below any server's stream limit.
 const STREAMS_MAX: usize = 64;
-/// How long an endpoint may take to accept, in milliseconds, before another is tried.
+/// The connect timeout, after which another endpoint is tried.
 const CONNECT_MS: u64 = 1_000;
-/// The same for its part of a TLS handshake, in milliseconds.
+/// The timeout of the TLS handshake with an endpoint.
 const HANDSHAKE_MS: u64 = 5_000;
 
-/// An endpoint, and what is spoken with it.
-pub type Way = (SocketAddr, Speech);
+/// An endpoint and its protocol.
+pub type Destination = (SocketAddr, Speech);
 
-/// A connection that is free for a request.
+/// A connection that is ready for a request.
 pub enum Sender {
     Http1(http1::SendRequest<Upload>),
-    /// With the number of requests that it has taken. It is free again as soon as an answer begins.
+    /// Includes the number of requests so far. It is ready again as soon as a response begins.
     Http2(http2::SendRequest<Upload>, usize),
 }
 
 impl Sender {
-    /// Sends a request; one of which nothing has left comes back with the error.
+    /// Sends a request. If nothing was sent, the error contains the request.
     pub async fn try_send(
         &mut self,
         request: Request<Upload>,
@@ -76,7 +77,7 @@ impl Sender {
         }
     }
 
-    /// Whether it can take another request, once it may.
+    /// Waits until the connection can take another request. Returns `false` if it never will.
     async fn is_free(&mut self) -> bool {
         match self {
             Self::Http1(sender) => sender.ready().await.is_ok(),
@@ -90,32 +91,32 @@ pub struct Pool(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    idle: HashMap<Way, Vec<(Sender, Instant)>>,
-    /// Somebody looks after those that wait.
+    idle: HashMap<Destination, Vec<(Sender, Instant)>>,
+    /// Whether the task that closes idle connections is running.
     swept: bool,
 }
 
-/// Why there is no connection.
+/// Why connecting to a pod failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("does not answer")]
     Silent,
     #[error("refuses: {0}")]
     Refused(#[source] std::io::Error),
-    #[error("speaks no TLS: {0}")]
+    #[error("failed the TLS handshake: {0}")]
     Tls(#[source] std::io::Error),
-    #[error("is no HTTP server: {}", in_one_line(.0))]
+    #[error("is not an HTTP server: {}", in_one_line(.0))]
     Http(#[source] hyper::Error),
-    #[error("ends the connection before it has heard the request")]
+    #[error("closed the connection before receiving the request")]
     Ended,
 }
 
 impl Pool {
-    pub fn take(&self, way: Way) -> Option<Sender> {
+    pub fn take(&self, pod_endpoint: Destination) -> Option<Sender> {
         let mut state = self.0.lock();
-        let waiting = state.idle.get_mut(&way)?;
+        let waiting = state.idle.get_mut(&pod_endpoint)?;
         while let Some((sender, since)) = waiting.pop() {
-            // The newest is the last: where that is too old, all are.
+            // The newest connection is last. If it has expired, all have.
             if since.elapsed() >= Duration::from_millis(IDLE_MS) {
                 waiting.clear();
             } else if sender.is_ready() {
@@ -125,20 +126,20 @@ impl Pool {
         None
     }
 
-    pub async fn connect(pods: &PodReach, (endpoint, speech): Way) -> Result<Sender, ConnectError> {
+    pub async fn connect(pods: &PodReach, (endpoint, speech): Destination) -> Result<Sender, ConnectError> {
         let connected = timeout(Duration::from_millis(CONNECT_MS), pods.forward_to(endpoint)).await;
         let stream = connected.map_err(|_| ConnectError::Silent)?.map_err(ConnectError::Refused)?;
         let _ = stream.set_nodelay(true);
-        // Boxed: every request would else take the memory of a handshake, and few need one.
+        // Boxed, or every request's future would include the memory for a handshake that few need.
         let stream =
             if speech.tls { Either::Left(Box::pin(encrypted(stream, speech)).await?) } else { Either::Right(stream) };
         let (stream, ended) = (TokioIo::new(stream), move |ended: hyper::Result<()>| {
             if let Err(error) = ended {
-                tracing::debug!(%endpoint, error = in_one_line(&error), "a connection to a pod ended badly");
+                tracing::debug!(%endpoint, error = in_one_line(&error), "a connection to a pod failed");
             }
         });
         if speech.http2 {
-            // No pings: servers of gRPC end connections of those who ask more than every five minutes whether they live.
+            // No pings: gRPC servers close connections that ping more than once in five minutes.
             let mut builder = http2::Builder::new(TokioExecutor::new());
             let made = builder.max_header_list_size(HEADER_BYTES_MAX as u32).handshake(stream).await;
             let (sender, connection) = made.map_err(ConnectError::Http)?;
@@ -151,24 +152,24 @@ impl Pool {
         Ok(Sender::Http1(sender))
     }
 
-    /// Keeps a connection, once its answer has been read to the end.
-    pub fn give_back(self: &Arc<Self>, way: Way, mut sender: Sender) {
+    /// Returns a connection to the pool once its response has been read completely.
+    pub fn give_back(self: &Arc<Self>, pod_endpoint: Destination, mut sender: Sender) {
         let pool = Arc::downgrade(self);
         tokio::spawn(async move {
             if !sender.is_free().await {
                 return;
             }
-            let first = pool.upgrade().is_some_and(|pool| pool.keep(way, sender));
+            let first = pool.upgrade().is_some_and(|pool| pool.keep(pod_endpoint, sender));
             if first {
                 sweep(pool).await;
             }
         });
     }
 
-    /// Whether the caller is to look after those that wait.
-    fn keep(&self, way: Way, sender: Sender) -> bool {
+    /// Stores an idle connection. Returns whether the caller must start the sweep task.
+    fn keep(&self, pod_endpoint: Destination, sender: Sender) -> bool {
         let mut state = self.0.lock();
-        let waiting = state.idle.entry(way).or_default();
+        let waiting = state.idle.entry(pod_endpoint).or_default();
         if waiting.len() < IDLE_MAX {
             waiting.push((sender, Instant::now()));
         }
@@ -176,7 +177,7 @@ impl Pool {
     }
 }
 
-/// Whatever the pod's certificate says: no name of a pod is in any.
+/// Starts TLS without verifying the certificate, which cannot name the pod.
 async fn encrypted(stream: TcpStream, speech: Speech) -> Result<Box<TlsStream<TcpStream>>, ConnectError> {
     let connector = if speech.http2 { any_certificate::connector() } else { any_certificate::http1_connector() };
     let connector = connector.map_err(|error| ConnectError::Tls(std::io::Error::other(error)))?;
@@ -185,7 +186,7 @@ async fn encrypted(stream: TcpStream, speech: Speech) -> Result<Box<TlsStream<Tc
     Ok(Box::new(connected.map_err(|_| ConnectError::Silent)?.map_err(ConnectError::Tls)?))
 }
 
-/// Ends connections that have waited too long, until none waits.
+/// Closes expired connections until the pool is empty.
 async fn sweep(pool: Weak<Pool>) {
     loop {
         sleep(Duration::from_millis(IDLE_MS)).await;

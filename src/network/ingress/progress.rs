@@ -1,6 +1,6 @@
-//! Whether something still moves: what limits on silence go by, for connections and for what is sent up on them. And how much that may be.
+//! Tracks activity on connections and request bodies for idle timeouts, and limits the size of bodies.
 //!
-//! Must never end anything by itself. Used by `door` and `forward`.
+//! Never closes anything itself. Used by `listener` and `forward`.
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,44 +13,44 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 
-/// When something last moved.
+/// The time of the last activity.
 #[derive(Clone, Debug)]
 pub struct Progress(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
     last: Instant,
-    patience: Duration,
-    /// More was to be sent up than may be.
+    response_timeout: Duration,
+    /// Whether the request body exceeded its limit.
     too_long: bool,
 }
 
 impl Progress {
     pub fn new() -> Self {
-        Self(Arc::new(Mutex::new(State { last: Instant::now(), patience: Duration::ZERO, too_long: false })))
+        Self(Arc::new(Mutex::new(State { last: Instant::now(), response_timeout: Duration::ZERO, too_long: false })))
     }
 
     fn made(&self) {
         self.0.lock().last = Instant::now();
     }
 
-    /// From now on a silence of so long is none.
-    pub fn bear(&self, silence: Duration) {
+    /// Extends the idle timeout to at least `silence` from now on.
+    pub fn extend_timeout(&self, silence: Duration) {
         let mut state = self.0.lock();
-        state.patience = state.patience.max(silence);
+        state.response_timeout = state.response_timeout.max(silence);
     }
 
-    /// Whether a body has turned out to be longer than it may be.
+    /// Whether a request body has exceeded its limit.
     pub fn too_long(&self) -> bool {
         self.0.lock().too_long
     }
 
-    /// Resolves when nothing has moved for so long, and for longer than is to be borne.
+    /// Resolves after no activity for `after`, or for the extended timeout if that is longer.
     pub async fn stalled(&self, after: Duration) {
         loop {
             let due = {
                 let state = self.0.lock();
-                state.last + after.max(state.patience)
+                state.last + after.max(state.response_timeout)
             };
             if due <= Instant::now() {
                 return;
@@ -60,7 +60,7 @@ impl Progress {
     }
 }
 
-/// A connection that tells when bytes come or go.
+/// A connection that records its activity.
 pub struct Watched<S> {
     inner: S,
     progress: Progress,
@@ -114,16 +114,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 pub struct Upload {
     body: Incoming,
     progress: Progress,
-    /// Bytes that may still come.
+    /// The number of bytes still allowed.
     left: u64,
 }
 
-/// Why a body does not reach its pod whole.
+/// Why a request body did not reach the pod completely.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
     #[error(transparent)]
     Client(hyper::Error),
-    #[error("the body is longer than it may be")]
+    #[error("the body exceeds the size limit")]
     TooLong,
 }
 
@@ -132,7 +132,7 @@ impl Upload {
         Self { body, progress, left: u64::MAX }
     }
 
-    /// Lets no more than this pass. Returns whether it can be enough, by what the client has said of it. To be called before anything has passed.
+    /// Sets the size limit, and returns whether the declared length fits. Call it before the body is read.
     pub fn limit(&mut self, bytes_max: Option<u64>) -> bool {
         self.left = bytes_max.unwrap_or(u64::MAX);
         self.body.size_hint().lower() <= self.left
@@ -176,7 +176,7 @@ mod tests {
         let (progress, begun) = (Progress::new(), Instant::now());
         progress.stalled(Duration::from_secs(5)).await;
         assert!(begun.elapsed() < Duration::from_secs(6));
-        progress.bear(Duration::from_secs(60));
+        progress.extend_timeout(Duration::from_secs(60));
         progress.stalled(Duration::from_secs(5)).await;
         assert!(begun.elapsed() >= Duration::from_secs(60));
     }

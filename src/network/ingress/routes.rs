@@ -1,8 +1,8 @@
-//! Which backend a request goes to, and which certificate a name has: a function of the Ingresses of this cluster's class.
+//! Maps requests to backends and host names to certificates, from the Ingresses of this cluster's class.
 //!
-//! Pure. The rules are Kubernetes': the most specific host decides, in it an exact path, and else the longest. Where two Ingresses say the same,
-//! the older one is right. Regular expressions stand between the other paths by their length, as they are written. Made anew by `table` when an
-//! Ingress changes.
+//! Pure. The rules are Kubernetes': the most specific host wins, then an exact path, then the longest path. In a
+//! conflict the older Ingress wins. Regular expressions are ordered among the other paths by the length of their text.
+//! `table` rebuilds the routes when an Ingress changes.
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,32 +15,32 @@ use crate::catalog::{Catalog, ServiceKey};
 
 /// `spec.controller` of the IngressClasses that this cluster serves.
 pub const CONTROLLER: &str = "phalanx.dev/ingress";
-/// How an Ingress named its class before there was `spec.ingressClassName`.
+/// The annotation that named the class before `spec.ingressClassName` existed.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-/// Each takes some memory on every node. What an Ingress has beyond them is left out.
+/// The limit of regular expressions per Ingress, because each uses memory on every node. Further ones are ignored.
 const EXPRESSIONS_MAX: usize = 100;
 
-/// What hardly any path is meant for: an expression that matches it below a path is for everything there.
+/// An unlikely path suffix. An expression that matches it below a path is taken to match everything there.
 const ANYTHING: &str = "/-/-";
 
-/// Where a rule leads.
+/// The backend of a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Backend {
     pub service: ServiceKey,
     pub port: BackendPort,
 }
 
-/// A port of a service, as an Ingress says it.
+/// A Service port, as an Ingress refers to it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum BackendPort {
     Name(String),
     Number(i32),
-    /// A backend that is no service, which only other controllers know.
+    /// A resource backend, which is not supported.
     None,
 }
 
-/// Where a request goes, and what else its Ingress asks for.
+/// A backend together with the options of its Ingress.
 #[derive(Clone, Debug)]
 pub struct Route {
     pub backend: Backend,
@@ -50,27 +50,27 @@ pub struct Route {
 /// A Secret with a certificate, by its namespace and name.
 pub type SecretRef = (String, String);
 
-/// Regular expressions by their text; `None`: one that cannot be read.
+/// Compiled regular expressions by their text. `None` marks an invalid one.
 type Expressions = HashMap<String, Option<Arc<Regex>>>;
 
-/// All rules together.
+/// The rules of all Ingresses.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
     hosts: ByHost<Host>,
     certificates: ByHost<SecretRef>,
-    /// The oldest certificate, for clients that ask for no name or for one that nobody has.
+    /// The oldest certificate, for clients that send no name or an unknown one.
     any_certificate: Option<SecretRef>,
-    /// Those of all paths. Many Ingresses have the same.
+    /// The expressions of all paths. Many Ingresses share the same ones.
     expressions: Expressions,
     /// How many Ingresses this cluster serves.
     pub ingresses: usize,
 }
 
-/// Something for each host.
+/// A map from host patterns to values.
 #[derive(Clone, Debug)]
 struct ByHost<T> {
     exact: HashMap<String, T>,
-    /// By what follows the `*`, which stands for one label.
+    /// By the suffix after `*`, which matches one label.
     wildcard: HashMap<String, T>,
     every: Option<T>,
 }
@@ -85,7 +85,7 @@ impl<T> Default for ByHost<T> {
 struct Host {
     /// In the order in which they are tried.
     paths: Vec<Path>,
-    /// For `/`, of an Ingress that sends whoever asks for that elsewhere. It counts where no other path is for it.
+    /// The `/` path of an Ingress with an app root. It applies if no other path matches.
     root: Option<Path>,
     /// Where requests go that match no path.
     rest: Option<Route>,
@@ -96,11 +96,11 @@ struct Path {
     text: String,
     matching: Matching,
     route: Route,
-    /// Its place at its host by age, the oldest first.
+    /// Its rank by age within its host, oldest first.
     age: usize,
 }
 
-/// How a path is compared with that of a request.
+/// How a path is matched against a request.
 #[derive(Clone, Debug)]
 enum Matching {
     Exact,
@@ -125,7 +125,7 @@ pub fn secrets_of(ingress: &Ingress) -> impl Iterator<Item = &str> {
     tls.filter_map(|tls| tls.secret_name.as_deref()).filter(|name| !name.is_empty())
 }
 
-/// What an Ingress says by annotations and has no effect, and which of its paths are left out: a sentence each.
+/// A message for each annotation that has no effect and each path that is ignored.
 pub fn faults_of(ingress: &Ingress) -> Vec<String> {
     let (options, mut faults) = Options::of(ingress);
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
@@ -138,7 +138,7 @@ pub fn faults_of(ingress: &Ingress) -> Vec<String> {
         expressions += 1;
         let compiled = if expressions > EXPRESSIONS_MAX { Err(too_many()) } else { compile(text).map(drop) };
         if let Err(why) = compiled {
-            faults.push(format!("the path {text:?} is left out: {why}"));
+            faults.push(format!("the path {text:?} is ignored: {why}"));
         }
     }
     faults
@@ -149,15 +149,17 @@ fn too_many() -> String {
 }
 
 impl Routes {
-    /// Expressions that `before` has as well are taken from there: to compile one takes longer than all else for its Ingress.
+    /// Builds the routes. Expressions are reused from `before`, because compiling one costs more than the rest of its
+    /// Ingress.
     pub fn of(catalog: &Catalog, before: &Self) -> Self {
         let class = |name: &str| catalog.ingress_classes.get(name);
         let ours = |ingress: &&Ingress| class_of(ingress).and_then(class).is_some_and(|class| is_ours(class));
         let mut ingresses: Vec<&Ingress> = catalog.ingresses.values().map(|of| &**of).filter(ours).collect();
-        // Names are in order already.
+        // The Ingresses are already sorted by name.
         ingresses.sort_by_key(|of| of.metadata.creation_timestamp.as_ref().map_or(jiff::Timestamp::MAX, |at| at.0));
         let mut routes = Self { ingresses: ingresses.len(), ..Self::default() };
-        // What matches no host and no path: an Ingress without rules is there for nothing else, and goes first.
+        // The global default backend. One from an Ingress without rules takes precedence, because that is its only
+        // purpose.
         let (mut without, mut with) = (None, None);
         for ingress in ingresses {
             let default = routes.add(ingress, &before.expressions);
@@ -169,7 +171,7 @@ impl Routes {
         every.rest = without.or(with).or(every.rest.take());
         for host in routes.hosts.all() {
             host.paths.iter_mut().enumerate().for_each(|(age, path)| path.age = age);
-            // Stable: of equals the oldest stays first.
+            // A stable sort keeps the oldest of equal paths first.
             host.paths.sort_by_key(|path| (!matches!(path.matching, Matching::Exact), Reverse(path.text.len())));
             if !host.paths.iter().any(|path| path.matches("/")) {
                 host.paths.extend(host.root.take());
@@ -178,7 +180,7 @@ impl Routes {
         routes
     }
 
-    /// Adds what an Ingress says. Returns where it sends what no rule is for.
+    /// Adds the rules of an Ingress, and returns its default backend.
     fn add(&mut self, ingress: &Ingress, before: &Expressions) -> Option<Route> {
         let spec = ingress.spec.as_ref()?;
         let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
@@ -208,7 +210,7 @@ impl Routes {
             let secret = (namespace.to_owned(), name.clone());
             self.any_certificate.get_or_insert_with(|| secret.clone());
             let named: Vec<&str> = tls.hosts.iter().flatten().map(String::as_str).collect();
-            // One without hosts is for those of the rules.
+            // A TLS entry without hosts applies to the hosts of the rules.
             let ruled = || spec.rules.iter().flatten().map(|rule| rule.host.as_deref().unwrap_or_default()).collect();
             for host in if named.is_empty() { ruled() } else { named } {
                 self.certificates.insert(host, &secret);
@@ -217,7 +219,7 @@ impl Routes {
         default
     }
 
-    /// The route of a request, and the path that its pod is asked for where that is another one; `path` begins with a slash, or is `*`.
+    /// Returns a request's route, and the rewritten path if there is one. `path` starts with a slash, or is `*`.
     pub fn find(&self, host: &str, path: &str) -> Option<(&Route, Option<String>)> {
         let host = self.hosts.most_specific(host);
         if let Some(found) = host.and_then(|host| host.path(path)) {
@@ -232,25 +234,25 @@ impl Routes {
         self.hosts.of(host).next().is_some()
     }
 
-    /// The certificates for a name, the best first. Without a name: the one for everybody.
+    /// The certificates for a name, best first. Without a name, the default certificate.
     pub fn certificates<'a>(&'a self, name: Option<&'a str>) -> impl Iterator<Item = &'a SecretRef> {
         let named = name.into_iter().flat_map(|name| self.certificates.of(name));
         named.chain(&self.certificates.every).chain(&self.any_certificate)
     }
 
-    /// The certificates that are meant for this very name, the best first.
+    /// The certificates that are specifically for this name, best first.
     pub fn own_certificates(&self, name: &str) -> impl Iterator<Item = &SecretRef> {
         self.certificates.of(name).chain(&self.certificates.every)
     }
 
-    /// Everything that requests are led to.
+    /// All backends in use.
     pub fn backends(&self) -> BTreeSet<&Backend> {
         let hosts = self.hosts.exact.values().chain(self.hosts.wildcard.values()).chain(&self.hosts.every);
         let routes = hosts.flat_map(|host| host.paths.iter().map(|path| &path.route).chain(&host.rest));
         routes.map(|route| &route.backend).collect()
     }
 
-    /// Every Secret that is needed.
+    /// All Secrets in use.
     pub fn secrets(&self) -> BTreeSet<SecretRef> {
         let all = self.certificates.exact.values().chain(self.certificates.wildcard.values());
         all.chain(&self.certificates.every).chain(&self.any_certificate).cloned().collect()
@@ -258,7 +260,7 @@ impl Routes {
 }
 
 impl<T> ByHost<T> {
-    /// What is for this very host, then what is for all beside it.
+    /// The values for a host, most specific first.
     fn of(&self, host: &str) -> impl Iterator<Item = &T> {
         let wildcard = host.find('.').and_then(|dot| self.wildcard.get(&host[dot..]));
         self.exact.get(host).into_iter().chain(wildcard)
@@ -272,7 +274,7 @@ impl<T> ByHost<T> {
         self.exact.values_mut().chain(self.wildcard.values_mut()).chain(&mut self.every)
     }
 
-    /// `pattern`: a name, `*.` and a name, or nothing for all.
+    /// `pattern` is a name, a wildcard (`*.name`), or empty for all hosts.
     fn entry(&mut self, pattern: &str) -> &mut T
     where
         T: Default,
@@ -284,7 +286,7 @@ impl<T> ByHost<T> {
         }
     }
 
-    /// Unless an older one is there.
+    /// Inserts a value, unless an older one exists.
     fn insert(&mut self, pattern: &str, value: &T)
     where
         T: Clone,
@@ -298,7 +300,8 @@ impl<T> ByHost<T> {
 }
 
 impl Host {
-    /// The path that a request goes by: the first that matches. But no expression takes over all of an older path from another namespace.
+    /// Returns the first matching path. As an exception, an expression cannot take over all of an older path from
+    /// another namespace.
     fn path(&self, asked: &str) -> Option<&Path> {
         let first = self.paths.iter().find(|of| of.matches(asked))?;
         let Matching::Expression(expression) = &first.matching else { return Some(first) };
@@ -306,7 +309,7 @@ impl Host {
         let others = self.paths.iter().filter(|of| of.route.backend.service.namespace != *namespace);
         let mut older = others.filter(|of| of.age < first.age && of.matches(asked));
         let robbed = older.find(|of| {
-            // Nothing is below the text of an expression: only what is for the whole host takes all of it.
+            // An expression's text is not a prefix, so only a match for the whole host covers all of it.
             let top = if matches!(of.matching, Matching::Prefix) { of.text.as_str() } else { "" };
             expression.is_match(format!("{top}{ANYTHING}").as_bytes())
         });
@@ -315,13 +318,14 @@ impl Host {
 }
 
 impl Path {
-    /// `None`: an expression that cannot be read; [`faults_of`] says why.
+    /// Returns `None` for an invalid expression, which [`faults_of`] reports.
     fn of(path: &HTTPIngressPath, route: Route, expression: impl FnOnce(&str) -> Option<Arc<Regex>>) -> Option<Self> {
         let text = path.path.as_deref().unwrap_or("/");
         let (text, matching) = match &*path.path_type {
             kind if route.options.is_expression(kind, text) => (text, Matching::Expression(expression(text)?)),
             "Exact" => (text, Matching::Exact),
-            // A prefix goes by whole elements: `/a/` is `/a`, and `/` is nothing. `ImplementationSpecific` is a prefix here.
+            // A prefix matches whole segments: `/a/` equals `/a`, and `/` is empty. `ImplementationSpecific` is treated
+            // as a prefix.
             _ => (text.trim_end_matches('/'), Matching::Prefix),
         };
         Some(Self { text: text.to_owned(), matching, route, age: 0 })
@@ -340,7 +344,7 @@ impl Path {
         }
     }
 
-    /// What a pod is asked for instead of a path that this one matches, if the Ingress says so.
+    /// The rewritten path for a request that this path matches, if the Ingress has a rewrite.
     fn rewritten(&self, path: &str) -> Option<String> {
         let template = self.route.options.rewrite.as_ref()?;
         let caught = match &self.matching {

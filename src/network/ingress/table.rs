@@ -1,7 +1,7 @@
-//! The table that requests go by: the routes, and for each backend in them the endpoints of the moment.
+//! The routing table: the routes, and the current endpoints of each backend.
 //!
-//! A change of an Ingress makes a new table, which takes over what it knows of its backends; one of endpoints changes the backend in
-//! place. Does no I/O. Read by `forward` for each request, changed by the proxy alone.
+//! An Ingress change builds a new table that reuses the existing backends. An endpoint change updates a backend in
+//! place. Does no I/O. `forward` reads it for each request, and only the proxy changes it.
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use crate::ports::endpoints_of;
 use crate::proxy::balancer::{Balancer, Older};
 use crate::{Protocol, ServicePort};
 
-/// `appProtocol` of a port of a Service behind which pods speak HTTP/2 without TLS, as gRPC does.
+/// The `appProtocol` for HTTP/2 without TLS, as gRPC uses it.
 const HTTP2: &str = "kubernetes.io/h2c";
 
 #[derive(Default)]
@@ -25,24 +25,24 @@ pub struct Table {
     upstreams: BTreeMap<Backend, Arc<Upstream>>,
 }
 
-/// What is to be done with a request.
+/// The result of routing a request.
 pub struct Found {
     pub upstream: Arc<Upstream>,
-    /// What its Ingress asks for.
+    /// The options of the matching Ingress.
     pub options: Arc<Options>,
-    /// The path that its pod is asked for, where that is another one.
+    /// The rewritten path, if any.
     pub rewritten: Option<String>,
 }
 
 /// The pods behind a backend.
 pub struct Upstream {
     pub balancer: Balancer,
-    /// Why it leads nowhere, whatever its endpoints do.
+    /// Why the backend is unusable regardless of its endpoints.
     broken: Mutex<Option<String>>,
     http2: AtomicBool,
 }
 
-/// What a backend leads to.
+/// A resolved backend.
 struct Lead {
     port: ServicePort,
     http2: bool,
@@ -61,7 +61,7 @@ impl Upstream {
         self.balancer.set(lead.port)
     }
 
-    /// Whether its pods speak HTTP/2, without having been asked whether they do.
+    /// Whether the pods speak HTTP/2 without negotiation.
     pub fn http2(&self) -> bool {
         self.http2.load(Ordering::Relaxed)
     }
@@ -74,7 +74,7 @@ impl Upstream {
 }
 
 impl Table {
-    /// The table for what is known now. Its backends are those of `before`, where that had them.
+    /// Builds the table from the catalog, reusing the backends of `before`.
     pub fn new(catalog: &Catalog, node: &str, before: &Table) -> Self {
         let routes = Routes::of(catalog, &before.routes);
         let upstream = |backend: &Backend| match before.upstreams.get(backend) {
@@ -85,14 +85,14 @@ impl Table {
         Self { routes, upstreams }
     }
 
-    /// Has new requests go by what a service is now.
+    /// Applies the current state of a Service to new requests.
     pub fn update(&self, catalog: &Catalog, service: &ServiceKey, node: &str) -> Vec<Older> {
         let first = Backend { service: service.clone(), port: BackendPort::Name(String::new()) };
         let of = self.upstreams.range(first..).take_while(|(backend, _)| backend.service == *service);
         of.map(|(backend, upstream)| upstream.set(lead(catalog, backend, node))).collect()
     }
 
-    /// `None`: no Ingress says what is to be done with it.
+    /// Returns `None` if no Ingress matches.
     pub fn find(&self, host: &str, path: &str) -> Option<Found> {
         let (route, rewritten) = self.routes.find(host, path)?;
         let upstream = self.upstreams.get(&route.backend)?.clone();
@@ -125,11 +125,11 @@ fn nobody() -> ServicePort {
     }
 }
 
-/// The port of a service that a backend means; else what is wrong with it.
+/// Resolves a backend to its Service port, or returns why that fails.
 fn lead(catalog: &Catalog, backend: &Backend, node: &str) -> Result<Lead, String> {
     let (key, wanted) = (&backend.service, &backend.port);
     if *wanted == BackendPort::None {
-        return Err("the Ingress leads to something else than a port of a service".to_owned());
+        return Err("the Ingress backend is not a port of a service".to_owned());
     }
     let service = catalog.service(key).and_then(|service| service.spec.as_ref());
     let spec = service.ok_or_else(|| format!("there is no service {}/{}", key.namespace, key.name))?;
@@ -186,7 +186,7 @@ mod tests {
         let table = Table::new(&catalog, "n1", &Table::default());
         assert_eq!(chosen(&table), Err("there is no service shop/web".to_owned()));
         let web = ServiceKey::new("shop", "web");
-        // Headless: it has no address, and endpoints all the same.
+        // A headless Service has no cluster IP, but it has endpoints.
         let ports = json!([{"name": "http", "port": 80, "targetPort": 8080}]);
         catalog.apply([service("web", json!({"clusterIP": "None", "ports": ports}))]);
         table.update(&catalog, &web, "n1");

@@ -1,6 +1,6 @@
-//! Who has an address on the local network: saying so, and hearing others say it.
+//! Sends ARP announcements and receives those of other machines.
 //!
-//! Frames are pure functions; [`Arp`] sends and receives them. Used by the holder of addresses alone.
+//! Frames are built and parsed by pure functions; [`Arp`] does the I/O. Used only by the parent module.
 use std::io;
 use std::net::Ipv4Addr;
 use std::num::NonZeroU32;
@@ -10,7 +10,7 @@ use nix::sys::socket::{LinkAddr, MsgFlags, sendto};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 use tokio::io::unix::AsyncFd;
 
-/// The protocol's number in an Ethernet frame.
+/// The EtherType of ARP.
 const ETHERNET_ARP: u16 = 0x0806;
 const FRAME_BYTES: usize = 42;
 const REQUEST: u8 = 1;
@@ -18,29 +18,29 @@ const REPLY: u8 = 2;
 
 pub type Mac = [u8; 6];
 
-/// ARP on all interfaces of this machine.
+/// An ARP socket on all interfaces of this machine.
 pub struct Arp(AsyncFd<OwnedFd>);
 
 impl Arp {
     /// # Errors
-    /// This user may not do so.
+    /// The user lacks the privilege to open a packet socket.
     pub fn open() -> io::Result<Self> {
         let protocol = NonZeroU32::new(u32::from(ETHERNET_ARP.to_be())).map(Protocol::from_raw);
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         Ok(Self(readable(socket_with(AddressFamily::PACKET, SocketType::RAW, flags, protocol)?)?))
     }
 
-    /// Has all neighbours on an interface send there what is for an address.
+    /// Announces an address on an interface, so that neighbors send its traffic there.
     pub fn announce(&self, address: Ipv4Addr, link: &LinkAddr) -> io::Result<()> {
         let mac = link.addr().unwrap_or_default();
-        // Some heed one kind only.
+        // Some devices accept only one of the two kinds.
         for kind in [REQUEST, REPLY] {
             sendto(self.0.as_raw_fd(), &announcement(kind, address, mac), link, MsgFlags::empty())?;
         }
         Ok(())
     }
 
-    /// The next address that a machine says it has, and where.
+    /// Waits until a machine claims an address, and returns the address and that machine's MAC.
     pub async fn heard(&self) -> io::Result<(Ipv4Addr, Mac)> {
         let mut frame = [0; FRAME_BYTES];
         loop {
@@ -59,13 +59,13 @@ impl Arp {
     }
 }
 
-/// The replacement is unsafe only for who could close the descriptor behind its back, and this one is owned.
+/// The non-deprecated function is unsafe only if the descriptor can be closed elsewhere, and this one is owned.
 #[expect(deprecated, reason = "the replacement is unsafe")]
 fn readable(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(socket)
 }
 
-/// An announcement (RFC 5227, 3): whose sender and target are the same.
+/// An ARP announcement (RFC 5227, 3), in which the sender and target addresses are equal.
 fn announcement(kind: u8, address: Ipv4Addr, mac: Mac) -> [u8; FRAME_BYTES] {
     let mut frame = [0; FRAME_BYTES];
     frame[..6].fill(0xff);
@@ -80,12 +80,12 @@ fn announcement(kind: u8, address: Ipv4Addr, mac: Mac) -> [u8; FRAME_BYTES] {
     frame
 }
 
-/// Who says that it has which address.
+/// The address and MAC that a frame's sender claims.
 fn claimed(frame: &[u8; FRAME_BYTES]) -> Option<(Ipv4Addr, Mac)> {
     let is_arp = frame[12..14] == ETHERNET_ARP.to_be_bytes() && frame[14..20] == [0, 1, 8, 0, 6, 4];
     let address = Ipv4Addr::new(frame[28], frame[29], frame[30], frame[31]);
     let mac = frame[22..28].try_into().ok()?;
-    // Who only asks whether an address is free has none yet.
+    // An ARP probe has no sender address.
     (is_arp && !address.is_unspecified()).then_some((address, mac))
 }
 

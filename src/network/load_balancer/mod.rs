@@ -1,13 +1,13 @@
-//! Addresses of services of type LoadBalancer on the local network: which there are, and the one node that answers for each.
+//! LoadBalancer addresses on the local network. Each address is announced by one node.
 //!
 //! ```text
-//!   nodes ── the networks that they are on ──▶ controller ── annotations of the Service ──▶ feed ──▶ the node's services
+//!   nodes ── their attached networks ───── ──▶ controller ── annotations of the Service ──▶ feed ──▶ the node's services
 //!                                                                  on the interface, and announced: hold ◀──┘
 //! ```
-//! An address is lent to the interface for three seconds ([`LENT_S`]) and lent again while it is to be held: an agent that is killed does not leave
-//! it behind, the kernel takes it back. A node that is out of touch with the control plane goes on answering, since it may be the only one,
-//! until it hears another one announce the address. What comes in is sent on by the services' packet filter, as on every node.
-//! Started by `cluster` where the node may change the machine's network.
+//! An address is added to the interface with a lifetime of three seconds and renewed while the node holds it, so the
+//! kernel removes it if the agent is killed. A node that has lost contact with the control plane may be the only one
+//! left, so it keeps the address until another node announces it. The Services' packet filter forwards the traffic, as
+//! on every node. Started by `cluster` if the node may change the host's network.
 mod arp;
 mod networks;
 mod pool;
@@ -29,24 +29,25 @@ pub use self::pool::AddressPool;
 use super::catalog::ServiceKey;
 use super::pods::netlink::Netlink;
 
-/// How long the kernel leaves an address with a node that says nothing more, in seconds.
+/// The lifetime of an address on the interface.
 const LENT_S: u32 = 3;
-/// The pause between two loans, in milliseconds.
+/// The interval between renewals.
 const LEND_MS: u64 = 1_000;
-/// How often an address is announced, a loan apart: neighbours may have just learned another one, and do not change it within a second.
+/// The number of announcements, one per renewal. Neighbors do not change an entry that they learned within the last
+/// second.
 const ANNOUNCEMENTS: u32 = 4;
-/// How long an address is left to another node that announced it while this one was out of touch, in milliseconds from the time that it is
-/// back: what it knows of who holds it is new by then.
+/// How long after regaining contact this node leaves an address to the node that announced it meanwhile. By then its
+/// own assignments are up to date.
 const LEFT_MS: u64 = 3_000;
 
-/// The addresses that a node is to answer for, by service.
+/// The addresses that a node must announce, by Service.
 pub type Held = BTreeMap<ServiceKey, Ipv4Addr>;
 
-/// Holds addresses for as long as `wanted` lives. `in_touch` says whether the node hears from the control plane. Runs on a thread of its
-/// own, since the kernel makes who asks it wait.
+/// Holds the addresses in `wanted` until its sender is dropped. `in_touch` is whether the node has contact with the
+/// control plane. Runs on its own thread, because netlink calls block.
 ///
 /// # Errors
-/// There is no such thread.
+/// The thread cannot be started.
 pub fn hold(
     node_ip: IpAddr,
     wanted: watch::Receiver<Held>,
@@ -61,10 +62,10 @@ pub fn hold(
                 match Holder::open(node_ip) {
                     Ok(holder) => match holder.run(&mut wanted, &in_touch).await {
                         Ok(()) => return,
-                        Err(error) => tracing::warn!(%error, "addresses of load balancers are not held; trying again"),
+                        Err(error) => tracing::warn!(%error, "cannot hold the load balancer addresses; retrying"),
                     },
                     Err(error) => {
-                        tracing::warn!(%error, "this node cannot answer for addresses of load balancers; trying again")
+                        tracing::warn!(%error, "cannot announce load balancer addresses on this node; retrying")
                     }
                 }
                 sleep(Duration::from_millis(LEND_MS)).await;
@@ -74,16 +75,17 @@ pub fn hold(
     Ok(())
 }
 
-/// An address that this node answers for.
+/// An address that this node holds.
 struct Loan {
-    /// `None`: there is nobody to announce it to.
+    /// The interface to announce it on, or `None` if no announcement is needed.
     over: Option<LinkAddr>,
-    /// How often it is still to be announced.
+    /// The number of announcements left.
     announcements: u32,
 }
 
 impl Loan {
-    /// The index of its interface. Loopback is the first of every network; nodes that share a machine have no other in common.
+    /// The interface index. The fallback is loopback (always index 1), the only interface that nodes on one machine
+    /// share.
     fn link(&self) -> u32 {
         self.over.map_or(1, |over| over.ifindex() as u32)
     }
@@ -92,10 +94,10 @@ impl Loan {
 struct Holder {
     node_ip: IpAddr,
     netlink: Netlink,
-    /// `None`: nodes share this machine.
+    /// `None` if the nodes share this machine.
     arp: Option<Arp>,
     held: BTreeMap<Ipv4Addr, Loan>,
-    /// Those that another node has announced, and since when this one is in touch again.
+    /// The addresses that another node has announced, each with the time when this node regained contact.
     left: BTreeMap<Ipv4Addr, Option<Instant>>,
 }
 
@@ -105,7 +107,7 @@ impl Holder {
         Ok(Self { node_ip, netlink: Netlink::open()?, arp, held: BTreeMap::new(), left: BTreeMap::new() })
     }
 
-    /// Returns when nobody wants anything any more.
+    /// Returns when the sender of `wanted` is dropped.
     async fn run(mut self, wanted: &mut watch::Receiver<Held>, in_touch: &impl Fn() -> bool) -> io::Result<()> {
         let mut due = Instant::now();
         loop {
@@ -162,18 +164,18 @@ impl Holder {
 
     async fn give_up(&mut self, address: Ipv4Addr) -> io::Result<()> {
         let Some(loan) = self.held.remove(&address) else { return Ok(()) };
-        tracing::info!(%address, "this node does not answer for the address of a load balancer any more");
+        tracing::info!(%address, "released a load balancer address");
         self.netlink.remove_address(loan.link(), address.into()).await
     }
 
-    /// A machine says that it has an address. It may be this one.
+    /// Handles an address claim by some machine, possibly this one.
     async fn contested(&mut self, (address, mac): (Ipv4Addr, Mac), in_touch: bool) -> io::Result<()> {
         let Some(loan) = self.held.get_mut(&address) else { return Ok(()) };
         if loan.over.and_then(|over| over.addr()) == Some(mac) {
             return Ok(());
         }
         if in_touch {
-            // The other hears of it with the next loan, not at once: two that are both sure would drown the network.
+            // Announce at the next renewal rather than now, or two nodes that both claim it would flood the network.
             loan.announcements = ANNOUNCEMENTS;
             return Ok(());
         }

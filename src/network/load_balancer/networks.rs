@@ -1,6 +1,7 @@
-//! Which networks a machine is on. Who looks for an address asks everybody on its network, and nobody else: only a machine that is there can answer.
+//! The networks that a machine is attached to. ARP is link-local, so only a machine on an address's network can
+//! announce it.
 //!
-//! Nodes say it in a condition of theirs, by which the control plane chooses who answers for an address.
+//! Nodes report their networks in a condition, from which the control plane selects the node for each address.
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,7 +11,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::LinkAddr;
 
-/// The condition of a Node whose message has its [`Networks`].
+/// The Node condition whose message lists its [`Networks`].
 pub const ON_NETWORKS: &str = "OnNetworks";
 const BETWEEN: &str = ", ";
 
@@ -19,10 +20,10 @@ const BETWEEN: &str = ", ";
 pub struct Networks(Vec<Ipv4Net>);
 
 impl Networks {
-    /// Those of this machine now.
+    /// The current networks of this machine.
     ///
     /// # Errors
-    /// The kernel does not list its interfaces.
+    /// The interfaces cannot be listed.
     pub fn here() -> io::Result<Self> {
         let all: Vec<InterfaceAddress> = getifaddrs()?.collect();
         let mut networks = Vec::new();
@@ -34,7 +35,7 @@ impl Networks {
         Ok(Self(networks))
     }
 
-    /// Those that a node has told.
+    /// Parses the networks that a node has reported.
     pub fn told(text: &str) -> Self {
         Self(text.split(BETWEEN).filter_map(|network| network.parse().ok()).collect())
     }
@@ -53,8 +54,8 @@ impl fmt::Display for Networks {
     }
 }
 
-/// Interfaces over which others are reached, each with its network. An address that is alone in its network says nothing of others, such as one that this
-/// machine answers for.
+/// The interfaces that lead to other hosts, each with its network. A /32 address, such as a load balancer address that
+/// this machine holds, does not count.
 fn attached(all: &[InterfaceAddress]) -> impl Iterator<Item = (&str, Ipv4Net)> {
     all.iter().filter_map(|of| {
         let is_on = of.flags.contains(InterfaceFlags::IFF_RUNNING) && !of.flags.contains(InterfaceFlags::IFF_LOOPBACK);
@@ -65,11 +66,11 @@ fn attached(all: &[InterfaceAddress]) -> impl Iterator<Item = (&str, Ipv4Net)> {
     })
 }
 
-/// The interface on which this machine is to answer for an address: one on its network, else that of the node's own address. `None`: it is not one of
-/// Ethernet, or the node is known on this machine alone.
+/// The interface on which to announce an address: one on its network, or else the one with the node's address. Returns
+/// `None` if that is not Ethernet, or if the node's address is local to this machine.
 ///
 /// # Errors
-/// No interface will do.
+/// No interface is suitable.
 pub(super) fn interface_for(address: Ipv4Addr, node_ip: IpAddr) -> io::Result<Option<LinkAddr>> {
     if node_ip.is_loopback() {
         return Ok(None);
@@ -102,12 +103,12 @@ mod tests {
         let (Some(host), Some(other)) = (Namespace::new(), Namespace::new()) else { return };
         host.join(&other, "one", "192.168.8.1", "192.168.8.2");
         host.join(&other, "two", "192.168.9.1", "192.168.9.2");
-        // It answers for this one, and nobody else is on its network.
+        // A held load balancer address does not count as a network.
         host.ip("address add 203.0.113.7/32 dev one");
         let near: [Ipv4Addr; 2] = ["192.168.8.240".parse().unwrap(), "192.168.9.240".parse().unwrap()];
         let networks = loop {
             let networks = host.run(|| Networks::here().unwrap());
-            // The kernel says a moment after an interface is up that it is connected.
+            // The kernel reports the carrier shortly after an interface comes up.
             if near.iter().all(|address| networks.have(*address)) {
                 break networks;
             }

@@ -1,13 +1,13 @@
-//! The addresses that an operator gives for services of type LoadBalancer.
+//! The address pool for Services of type LoadBalancer.
 //!
-//! Pure. Read from the command line and from the cluster's state, in the same words.
+//! Pure. The command line and the cluster state use the same syntax.
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use ipnet::Ipv4Net;
 
-/// Addresses of more than this many are a mistake: each is one that the local network keeps free.
+/// A larger pool is assumed to be a mistake, because the local network must keep every address free.
 const ADDRESSES_MAX: u32 = 1 << 16;
 
 /// Ranges of addresses, as `192.168.1.240/28,192.168.2.10-192.168.2.19`.
@@ -40,7 +40,9 @@ impl FromStr for AddressPool {
         for part in parts {
             let found = range(part).filter(|(first, last)| first <= last);
             let found = found.ok_or_else(|| {
-                format!("{part:?} is no range of IPv4 addresses, such as 192.168.1.240/28 or 192.168.1.10-192.168.1.19")
+                format!(
+                    "{part:?} is not a range of IPv4 addresses, such as 192.168.1.240/28 or 192.168.1.10-192.168.1.19"
+                )
             })?;
             ranges.push(found);
         }

@@ -1,84 +1,86 @@
-//! Rules by which a client goes where it went before, without anybody but the kernel knowing.
+//! Rules for client IP session affinity, kept entirely in the kernel.
 //!
 //! ```text
 //! clients   service's fields . source                    ──▶ address . port       a map that rules write, see `Set::timeouts`
-//! members   service's fields . address . port                                      who may still be gone to; written by us
+//! members   service's fields . address . port                                      the valid endpoints, written by Phalanx
 //! ```
-//! The kernel's rules for one connection, in this order: [`Rule::stay`], [`Rule::return_to`], [`Rule::forget`], [`Rule::remember`], and whatever leads to
-//! the place that was remembered.
+//! A connection passes these rules in order: [`Rule::stay`], [`Rule::return_to`], [`Rule::forget`], [`Rule::remember`],
+//! and then a rule that sends it to the remembered endpoint.
 use std::time::Duration;
 
 use super::rule::{Field, KEY, Rule};
 
-/// What is remembered of a service's clients, and where.
+/// The maps and settings that record each client's endpoint.
 #[derive(Clone, Copy, Debug)]
 pub struct Memory<'a> {
-    /// What says which service is asked.
+    /// The fields that identify the Service.
     pub service: &'a [Field],
     pub clients: &'a str,
     pub members: &'a str,
-    /// For how long after its last connection.
+    /// How long an entry lasts after the client's last connection.
     pub lasts: Duration,
 }
 
 impl Memory<'_> {
-    /// What says which client of which service it is.
+    /// The fields that identify a client of a Service.
     fn client(&self) -> Vec<Field> {
         self.service.iter().copied().chain([Field::Source]).collect()
     }
 }
 
-/// Beyond the longest key: two addresses of IPv6, a protocol and a port.
+/// The first register after the longest key: two IPv6 addresses, a protocol and a port.
 const PLACE: u32 = KEY + 10;
-/// Beyond the longest place, an address of IPv6 and a port: the last register.
+/// The last register, after the longest endpoint (an IPv6 address and a port).
 const MARK: u32 = KEY + 15;
-/// What a rule does with an element.
+/// The operations that a rule can perform on an element.
 const UPDATE: u32 = 1;
 const DELETE: u32 = 2;
 
 impl Rule {
-    /// A client that has a place keeps it for another while.
+    /// Refreshes the timeout of a client that has a valid endpoint.
     #[must_use]
     pub fn stay(self, memory: &Memory<'_>) -> Self {
-        // Only the time changes: what the map has stays. An element that has just vanished would come back with the wrong place, and nobody is a
-        // member there.
+        // An update changes only the timeout and keeps the stored endpoint. An element that has just expired would be
+        // recreated with the client's own address, which is never a valid endpoint.
         self.recall(memory).load_own_place().change(memory, UPDATE)
     }
 
-    /// Sends a client that has a place there.
+    /// Sends a client to its endpoint, if it has a valid one.
     #[must_use]
     pub fn return_to(self, memory: &Memory<'_>) -> Self {
         self.recall(memory).dnat_from(&memory.client(), memory.clients)
     }
 
-    /// Forgets the place of a client: nobody is there any more.
+    /// Deletes a client's entry, whose endpoint is no longer valid.
     #[must_use]
     pub fn forget(self, memory: &Memory<'_>) -> Self {
         self.load_own_place().change(memory, DELETE)
     }
 
-    /// Remembers the place that the map has for these fields together.
+    /// Records the endpoint that `map` has for these fields as the client's endpoint.
     #[must_use]
     pub fn remember(self, memory: &Memory<'_>, fields: &[Field], map: &str) -> Self {
         self.load_place(fields, map, PLACE).change(memory, UPDATE)
     }
 
-    /// Goes on if the client has a place and somebody is there.
+    /// Matches if the client has an endpoint and that is still valid.
     fn recall(self, memory: &Memory<'_>) -> Self {
         let address = self.ip.length() / 4;
         let service = memory.service.iter().map(|field| if *field == Field::Destination { address } else { 1 });
-        // It takes the place of the source in the key, so that the key of the members is complete.
+        // The endpoint replaces the source in the key, which completes the key of the members set.
         let place = KEY + service.sum::<u32>();
         self.load_place(&memory.client(), memory.clients, place).lookup(memory.members, None, false)
     }
 
-    /// Puts the place that the map has for these fields into registers from this one on, for a key or for another map.
+    /// Loads the endpoint that `map` has for these fields into the registers from `place` on, for use in a key or
+    /// another map.
     ///
-    /// `nft` cannot read a rule that uses there what comes from a map: it takes that for something without a length, and aborts, whatever else it was
-    /// to list. So the first register gets its value once more, from the packet's mark, and `nft` takes the others for the source that was there
-    /// before: it shows `meta mark . ip saddr` for the place. The mark has its own value again before anything can end the rule.
+    /// `nft` aborts its whole listing on a rule that uses a map result in that way, because it assumes a length of
+    /// zero. As a workaround, the first register is reloaded through the packet mark, and `nft` takes the others for
+    /// the source address that was there before: it shows the endpoint as `meta mark . ip saddr`. The mark is restored
+    /// before anything can end the rule.
     fn load_place(mut self, fields: &[Field], map: &str, place: u32) -> Self {
-        // As long as what follows a place's first register, whichever the family.
+        // The source address is exactly as long as the rest of an endpoint, in either family.
         self.load(Field::Source, place + 1);
         let mut rule = self.load_all(fields).lookup(map, Some(place), false);
         rule.load(Field::Mark, MARK);
@@ -88,14 +90,15 @@ impl Rule {
         rule
     }
 
-    /// The client's own address and port, for changes that do not use the place: the kernel wants one with each.
+    /// Loads the client's own address and port as a dummy value. The kernel requires one even for operations that
+    /// ignore it.
     fn load_own_place(mut self) -> Self {
         let port = PLACE + self.load(Field::Source, PLACE);
         self.load(Field::SourcePort, port);
         self
     }
 
-    /// Changes the client's element; its place is in the registers from [`PLACE`] on.
+    /// Updates or deletes the client's element. The endpoint is in the registers from [`PLACE`] on.
     fn change(self, memory: &Memory<'_>, how: u32) -> Self {
         let mut rule = self.load_all(&memory.client());
         rule.add("dynset", |w| {

@@ -1,11 +1,11 @@
-//! A transaction: messages that the kernel carries out all together or not at all.
+//! An nftables transaction: messages that the kernel applies all together or not at all.
 use std::collections::BTreeSet;
 
 use super::rule::Rule;
 use super::set::{Element, Set, Verdict};
 use super::wire::{Attributes, Message, Writer, messages};
 
-/// What a table can see.
+/// The address family of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Family {
     /// IPv4 and IPv6.
@@ -40,7 +40,7 @@ impl Table {
     }
 }
 
-/// What a base chain may do.
+/// The type of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Filter,
@@ -48,7 +48,7 @@ pub enum Kind {
     Nat,
 }
 
-/// Where on its way a packet is.
+/// A netfilter hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
     Prerouting,
@@ -58,16 +58,16 @@ pub enum Hook {
     Postrouting,
 }
 
-/// How a chain is called by the kernel. What no rule decides goes on.
+/// The hook registration of a base chain. The chain's policy is to accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Base {
     pub kind: Kind,
     pub hook: Hook,
-    /// Chains with lower numbers come first: destinations are translated at -100, filters are at 0, sources are translated at 100.
+    /// Lower priorities run first: DNAT is at -100, filters are at 0, and SNAT is at 100.
     pub priority: i32,
 }
 
-// Subsystem and numbers of messages.
+// The subsystem and the message types.
 pub(super) const NFTABLES: u16 = 10 << 8;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
@@ -86,21 +86,22 @@ pub(super) const REQUEST: u16 = 1;
 const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
 
-/// Elements of one message, in bytes: their list is an attribute, which cannot be longer than 64 KiB, and an element can be 1 KiB.
+/// The size limit of the elements in one message. Their list is one attribute of at most 64 KiB, and an element can
+/// take 1 KiB.
 const ELEMENTS_BYTES_MAX: usize = 60 * 1024;
 
-/// The number of a batch's first message. The kernel repeats the numbers in its notices, and other programs begin with low ones: so a notice says
-/// whether this program made the change.
+/// The sequence number of a batch's first message. The kernel repeats sequence numbers in its notifications, and other
+/// programs start with low ones, so a notification shows whether Phalanx made the change.
 const FIRST: u32 = 0x7068_0000;
-/// The part of the numbers that is the same in all batches.
+/// The bits of the sequence number that are the same in all batches.
 const OURS: u32 = 0xff00_0000;
 
-/// Whether a message of this number is one of a batch.
+/// Whether this sequence number belongs to a batch of Phalanx.
 pub(super) fn is_of_batch(seq: u32) -> bool {
     seq & OURS == FIRST & OURS
 }
 
-/// Changes of tables that happen at one moment, in the order in which they were added.
+/// Table changes that are applied atomically, in the order in which they were added.
 #[derive(Clone, Debug)]
 pub struct Batch {
     writer: Writer,
@@ -125,25 +126,25 @@ impl Batch {
         self.seq == FIRST + 1
     }
 
-    /// Makes a table if it is not there.
+    /// Creates a table unless it exists.
     pub fn add_table(&mut self, table: &Table) {
         self.message(NEW_TABLE, CREATE, table, |_| {});
     }
 
-    /// Makes a table that only this socket can change, and that ends with it. Linux 5.12.
+    /// Creates a table that only this socket can change, and that is deleted with it. Needs Linux 5.12.
     pub fn add_own_table(&mut self, table: &Table) {
         const FLAGS: u16 = 2;
         const OWNER: u32 = 2;
         self.message(NEW_TABLE, CREATE, table, |w| w.u32(FLAGS, OWNER));
     }
 
-    /// Deletes a table with all it has, whether it is there or not.
+    /// Deletes a table and its content. Succeeds if it does not exist.
     pub fn delete_table(&mut self, table: &Table) {
         self.add_table(table);
         self.message(DELETE_TABLE, 0, table, |_| {});
     }
 
-    /// Makes a chain if it is not there; with `base` it is called by the kernel, without it others jump to it.
+    /// Creates a chain unless it exists. With `base` it is attached to a hook; otherwise it is a jump target.
     pub fn add_chain(&mut self, table: &Table, name: &str, base: Option<Base>) {
         self.message(NEW_CHAIN, CREATE, table, |w| {
             w.text(3, name);
@@ -163,7 +164,7 @@ impl Batch {
         });
     }
 
-    /// Deletes a chain with its rules. Nothing may lead to it any more.
+    /// Deletes a chain and its rules. Nothing may refer to it.
     pub fn delete_chain(&mut self, table: &Table, name: &str) {
         self.message(DELETE_CHAIN, 0, table, |w| w.text(3, name));
     }
@@ -173,7 +174,7 @@ impl Batch {
         self.message(DELETE_RULE, 0, table, |w| w.text(2, name));
     }
 
-    /// Deletes one rule of a chain, by the number that the kernel has given it.
+    /// Deletes one rule of a chain by its handle.
     pub fn delete_rule(&mut self, table: &Table, chain: &str, number: u64) {
         self.message(DELETE_RULE, 0, table, |w| {
             w.text(2, chain);
@@ -181,7 +182,7 @@ impl Batch {
         });
     }
 
-    /// Adds a rule at the end of a chain. Chains and sets that it names must be there, or come earlier in this batch.
+    /// Appends a rule to a chain. The chains and sets that it refers to must exist, or come earlier in this batch.
     pub fn add_rule(&mut self, table: &Table, chain: &str, rule: &Rule) {
         const EXPRESSIONS: u16 = 4;
         self.message(NEW_RULE, CREATE | APPEND, table, |w| {
@@ -190,7 +191,7 @@ impl Batch {
         });
     }
 
-    /// Adds a rule directly before the one with this number.
+    /// Inserts a rule directly before the one with this handle.
     pub(crate) fn insert_rule(&mut self, table: &Table, chain: &str, before: u64, rule: &Rule) {
         const EXPRESSIONS: u16 = 4;
         const POSITION: u16 = 6;
@@ -201,23 +202,23 @@ impl Batch {
         });
     }
 
-    /// Makes a set or a map; one that is there must be the same.
+    /// Creates a set or map. An existing one must have the same definition.
     pub fn add_set(&mut self, table: &Table, set: &Set) {
         let id = self.seq;
         self.message(NEW_SET, CREATE, table, |w| set.write(w, id));
     }
 
-    /// Deletes a set that no rule names any more.
+    /// Deletes a set that no rule refers to.
     pub fn delete_set(&mut self, table: &Table, name: &str) {
         self.message(DELETE_SET, 0, table, |w| w.text(2, name));
     }
 
-    /// Adds elements. One that is there must be the same; to change one, delete it first, in the same batch.
+    /// Adds elements. An existing element must be identical; to change one, delete it first in the same batch.
     pub fn add_elements<'e>(&mut self, table: &Table, set: &str, elements: impl IntoIterator<Item = &'e Element>) {
         self.elements(NEW_ELEMENTS, CREATE, table, set, elements);
     }
 
-    /// Deletes elements, all of which must be there.
+    /// Deletes elements, all of which must exist.
     pub fn delete_elements<'e>(&mut self, table: &Table, set: &str, elements: impl IntoIterator<Item = &'e Element>) {
         self.elements(DELETE_ELEMENTS, 0, table, set, elements);
     }
@@ -246,7 +247,7 @@ impl Batch {
         }
     }
 
-    /// A message whose first attribute is the table's name, as in all of them.
+    /// Appends a message. The first attribute is always the table's name.
     fn message(&mut self, kind: u16, flags: u16, table: &Table, body: impl FnOnce(&mut Writer)) {
         self.writer.message(kind, REQUEST | flags, self.seq, table.family.number(), 0, |w| {
             w.text(1, &table.name);
@@ -260,23 +261,24 @@ impl Batch {
         self.seq += 1;
     }
 
-    /// The whole batch, to be sent in one piece.
+    /// Returns the encoded batch, which must be sent as one datagram.
     pub fn finish(mut self) -> Vec<u8> {
         self.frame(BATCH_END);
         self.writer.0
     }
 }
 
-/// Follows the kernel's notices of changes, and finds the tables in which other programs delete something: all that they have, or a part. Or make a
-/// chain, which may drop whatever it does not know.
+/// Finds, from the kernel's notifications, the tables in which another program has deleted something. A new chain
+/// counts too, because it may drop unknown traffic.
 #[derive(Debug, Default)]
 pub(crate) struct Deletions {
-    /// Of the transaction that the notices are about.
+    /// The tables affected by the transaction that is being reported.
     present: BTreeSet<Table>,
 }
 
 impl Deletions {
-    /// Those of the transactions that this datagram ends. Only its last notice surely says whose it was.
+    /// Returns the tables damaged by the transactions that end in this datagram. Only a transaction's last notification
+    /// reliably identifies its author.
     pub fn by_others(&mut self, notices: &[u8]) -> BTreeSet<Table> {
         const NEW_GENERATION: u16 = NFTABLES | 15;
         const DELETIONS: [u16; 6] = [DELETE_TABLE, DELETE_CHAIN, DELETE_RULE, DELETE_SET, DELETE_ELEMENTS, NEW_CHAIN];
@@ -296,7 +298,7 @@ impl Deletions {
     }
 }
 
-/// What the message with this number in a finished batch was about, for people.
+/// Describes the message with this sequence number in a finished batch, for error messages.
 pub(super) fn describe(batch: &[u8], seq: u32) -> String {
     let found = messages(batch).find(|message| message.seq == seq);
     found.map_or_else(|| "the change".to_owned(), |message| describe_message(&message))
@@ -327,7 +329,7 @@ fn expressions(message: &Message<'_>) -> String {
 }
 
 impl Verdict {
-    /// The chain to which it leads.
+    /// The target chain of a jump or goto.
     pub fn chain(&self) -> Option<&str> {
         match self {
             Self::Jump(chain) | Self::Goto(chain) => Some(chain),

@@ -1,4 +1,5 @@
-//! The connections that the kernel knows (conntrack): an entry says how the packets of a connection are translated, as long as they come.
+//! Reads and deletes connection tracking (conntrack) entries. An entry determines how a connection's packets are
+//! translated for as long as they keep coming.
 use std::net::{IpAddr, SocketAddr};
 
 use nix::errno::Errno;
@@ -10,34 +11,34 @@ use super::wire::{Attributes, Message, Writer};
 const CONNTRACK: u16 = 1 << 8;
 const GET: u16 = CONNTRACK | 1;
 const DELETE: u16 = CONNTRACK | 2;
-/// Attributes: the addresses as the client sees them, as the answers have them, and what has happened.
+/// The attributes for the original tuple, the reply tuple and the status.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const STATUS: u16 = 3;
 /// `IPS_SEEN_REPLY` of the kernel's `nf_conntrack_common.h`.
 const SEEN_REPLY: u32 = 1 << 1;
-/// Which bits of the status have to be as asked for. Linux 5.17; older kernels list everything.
+/// The attribute that filters a dump by status bits. Needs Linux 5.17; older kernels list everything.
 const STATUS_MASK: u16 = 26;
 
-/// Protocols without ports: ICMP and ICMPv6. Theirs are 0 here.
+/// The protocols without ports, ICMP and ICMPv6. Their ports are 0 here.
 const WITHOUT_PORTS: [u8; 2] = [1, 58];
 
-/// A connection, or what the kernel takes for one.
+/// A conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
     pub from: SocketAddr,
-    /// Where the client sends to.
+    /// The original destination.
     pub to: SocketAddr,
-    /// Who answers: the same, unless the destination is translated.
+    /// The source of replies. It equals `to` unless the destination is translated.
     pub answers: SocketAddr,
-    /// As whom he sees the client.
+    /// The client's address as the server sees it.
     pub client: SocketAddr,
-    /// Whether he has answered at all.
+    /// Whether a reply has been seen.
     pub answered: bool,
 }
 
 impl Socket {
-    /// All connections of a protocol.
+    /// Lists all connections of a protocol.
     ///
     /// # Errors
     /// The kernel has no conntrack, or this process may not read it.
@@ -48,7 +49,8 @@ impl Socket {
         self.list("to list connections", GET, 0, |_| {}, read)
     }
 
-    /// Forgets connections of a protocol: their next packets are looked at by all rules, as those of new ones are.
+    /// Deletes the matching entries of a protocol, so that their next packets pass through all rules like new
+    /// connections.
     ///
     /// # Errors
     /// The kernel has no conntrack, or this process may not change it.
@@ -56,10 +58,11 @@ impl Socket {
         self.forget(protocol, |_| {}, forget)
     }
 
-    /// The same for those that nobody has answered. The kernel hands over these alone: it may know a million others.
+    /// Like [`Self::forget_connections`], for entries without a reply. The kernel does the filtering, which matters if
+    /// it tracks a million others.
     ///
     /// # Errors
-    /// As for [`Self::forget_connections`].
+    /// See [`Self::forget_connections`].
     pub fn forget_unanswered(&mut self, protocol: u8, forget: impl Fn(&Connection) -> bool) -> Result<(), NftError> {
         let unanswered = |writer: &mut Writer| {
             writer.u32(STATUS, 0);
@@ -81,7 +84,7 @@ impl Socket {
         };
         for (ip, tuple) in self.list("to list connections", GET, 0, which, read)? {
             match self.request(DELETE, ip.number(), |w| w.nest(ORIGINAL, |w| w.0.extend_from_slice(&tuple))) {
-                // It ended by itself.
+                // The entry expired meanwhile.
                 Ok(()) | Err(Errno::ENOENT) => {}
                 Err(errno) => return Err(NftError::Refused { what: "to forget a connection".to_owned(), errno }),
             }

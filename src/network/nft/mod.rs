@@ -1,26 +1,27 @@
-//! The kernel's packet filter, nftables, without the program `nft`: just as much of it as the pod network, services and network policies
-//! need.
+//! A client for nftables that does not need the `nft` program. It covers what the pod network, Services and network
+//! policies use.
 //!
 //! ```text
-//! Rule, Set, Element ──▶ Batch ──(bytes)──▶ Socket ──▶ kernel: all of it at one moment, or an error that says which part it did not want
+//! Rule, Set, Element ──▶ Batch ──(bytes)──▶ Socket ──▶ kernel: applies all of it atomically, or names the rejected part
 //! ```
-//! [`Batch`] and what it takes are pure: they make bytes. [`Socket`] sends them and reads lists of what is there. Must never know what a
-//! service or a pod is, and must never touch a table that it is not told. Called by the rest of `network`.
+//! [`Batch`] and its inputs are pure encoders. [`Socket`] sends batches and lists the kernel's state. This module must
+//! know nothing about Services or pods, and touch only the tables that it is given.
 //!
-//! A table that hides pods' addresses from the world behind the node's own, and leads a port of the node to a pod:
+//! This example creates a table that masquerades pod traffic behind the node's address, and forwards a host port to a
+//! pod:
 //! ```no_run
 //! use phalanx_network::nft::*;
 //! let table = Table::new(Family::Ipv4, "phalanx-pods-7");
 //! let pods = "10.244.0.0/14".parse()?;
 //!
 //! let mut batch = Batch::new();
-//! batch.delete_table(&table); // whatever was there before; in one transaction, so that nobody sees it missing
+//! batch.delete_table(&table); // in the same transaction, so the table is never missing
 //! batch.add_table(&table);
 //! batch.add_chain(&table, "sources", Some(Base { kind: Kind::Nat, hook: Hook::Postrouting, priority: 100 }));
 //! let leaves = Rule::new(Ip::V4).within(Field::Source, pods).outside(Field::Destination, pods).masquerade();
 //! batch.add_rule(&table, "sources", &leaves);
 //!
-//! // Host ports are a map, so that a pod adds and takes away one element: protocol . port : address . port.
+//! // Host ports are a map, so that a pod adds and removes one element: protocol . port : address . port.
 //! let address = Type::Address(Ip::V4);
 //! batch.add_set(&table, &Set::map("host-ports", &[Type::Protocol, Type::Port], &[address, Type::Port]));
 //! batch.add_chain(&table, "destinations", Some(Base { kind: Kind::Nat, hook: Hook::Prerouting, priority: -100 }));
@@ -56,9 +57,7 @@ pub use rule::{Field, Ip, LOCAL, ORIGINAL, Rule, state, status};
 pub use set::{Data, Element, Gives, Set, TYPES_MAX, Type, Value, Verdict, bytes};
 pub(crate) use socket::{ACKNOWLEDGE, ROOT_AND_MATCH};
 pub use socket::{NftError, Socket};
-#[cfg(test)]
-pub(crate) use wire::messages;
-pub(crate) use wire::{Attributes, Message, Writer, u32_at};
+pub(crate) use wire::{Message, Writer};
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Rules: what a packet must be like, and what is done with it. Each call adds the kernel's expressions for one statement of `nft`.
+//! Builds rules from matches and actions. Each method appends the kernel expressions for one `nft` statement.
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use super::set::{Value, Verdict, read_verdict, write_value, write_verdict};
 use super::wire::{Attributes, Writer};
 
-/// Which of the two kinds of addresses a rule is about.
+/// The IP version of a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Ip {
     V4,
@@ -35,7 +35,7 @@ impl Ip {
     }
 }
 
-/// What can be looked at: a part of the packet, of its connection, or a number made for it.
+/// A value that a rule can use: part of the packet or its connection, or a generated number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Field {
     Source,
@@ -44,7 +44,7 @@ pub enum Field {
     DestinationPort,
     /// The transport protocol's number (`meta l4proto`).
     Protocol,
-    /// IPv4 or IPv6 (`meta nfproto`), for tables of both.
+    /// IPv4 or IPv6 (`meta nfproto`), for `inet` tables.
     Family,
     Mark,
     InputInterface,
@@ -53,19 +53,19 @@ pub enum Field {
     ConnectionState,
     /// See [`status`].
     ConnectionStatus,
-    /// Which way a packet goes on its connection: see [`ORIGINAL`].
+    /// The packet's direction in its connection. See [`ORIGINAL`].
     ConnectionDirection,
     ConnectionMark,
-    /// Whose address the source is, by the routes (`fib saddr type`): see [`LOCAL`].
+    /// The routing type of the source address (`fib saddr type`). See [`LOCAL`].
     SourceType,
-    /// The same of the destination.
+    /// The routing type of the destination address.
     DestinationType,
-    /// A new random number, from `offset` on, as many as `modulus`.
+    /// A random number in `offset..offset + modulus`.
     Random {
         modulus: u32,
         offset: u32,
     },
-    /// A number that is always the same for the same source address, from `offset` on, as many as `modulus`.
+    /// A hash of the source address in `offset..offset + modulus`.
     SourceHash {
         modulus: u32,
         seed: u32,
@@ -73,10 +73,11 @@ pub enum Field {
     },
 }
 
-/// An address of this machine, as value of [`Field::SourceType`] and [`Field::DestinationType`].
+/// The value of [`Field::SourceType`] and [`Field::DestinationType`] for an address of this machine.
 pub const LOCAL: Value = Value::Number(2);
 
-/// From who began the connection, as value of [`Field::ConnectionDirection`]: a number of one byte, as protocols are.
+/// The value of [`Field::ConnectionDirection`] for packets from the initiator. It is a `Protocol` because that is the
+/// one-byte type.
 pub const ORIGINAL: Value = Value::Protocol(0);
 
 /// Bits of [`Field::ConnectionState`].
@@ -95,7 +96,8 @@ pub mod status {
     pub const DNAT: u32 = 0x20;
 }
 
-// Registers of 4 bytes: fields that are looked up together lie one after the other from the first; what is found is put into the later ones.
+// Registers have 4 bytes. The fields of a key are loaded consecutively from the first one, and lookup results go into
+// later ones.
 pub(super) const KEY: u32 = 8;
 const FOUND: u32 = 16;
 const VERDICT: u32 = 0;
@@ -105,11 +107,11 @@ const NOT_EQUAL: u32 = 1;
 const AT_MOST: u32 = 3;
 const AT_LEAST: u32 = 5;
 
-/// A rule for packets of one family. Statements are carried out in their order; the first that does not match ends the rule.
+/// A rule for packets of one IP version. Statements run in order, and the first that does not match ends the rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     pub(super) ip: Ip,
-    /// The list of expressions, as the kernel wants it.
+    /// The encoded list of expressions.
     pub(super) expressions: Writer,
 }
 
@@ -118,7 +120,7 @@ impl Rule {
         Self { ip, expressions: Writer::default() }
     }
 
-    // ---- what a packet must be like ------------------------------------------------------------------------------------------
+    // ---- matches ----
 
     #[must_use]
     pub fn is(self, field: Field, value: Value) -> Self {
@@ -130,13 +132,13 @@ impl Rule {
         self.compare(field, NOT_EQUAL, value)
     }
 
-    /// From `first` to `last`, both included. For ports and addresses.
+    /// Matches a port or address from `first` to `last`, inclusive.
     #[must_use]
     pub fn between(self, field: Field, first: Value, last: Value) -> Self {
         self.compare(field, AT_LEAST, first).compare(field, AT_MOST, last)
     }
 
-    /// An address in a network of this rule's family.
+    /// Matches an address in a network of this rule's IP version.
     #[must_use]
     pub fn within(self, field: Field, net: IpNet) -> Self {
         self.masked_net(field, net, EQUAL)
@@ -164,19 +166,19 @@ impl Rule {
         self
     }
 
-    /// At least one of these bits is set: states, statuses, marks.
+    /// Matches if at least one of these bits is set in a state, status or mark.
     #[must_use]
     pub fn has(self, field: Field, bits: u32) -> Self {
         self.bits(field, bits, NOT_EQUAL)
     }
 
-    /// None of these bits is set.
+    /// Matches if none of these bits is set.
     #[must_use]
     pub fn lacks(self, field: Field, bits: u32) -> Self {
         self.bits(field, bits, EQUAL)
     }
 
-    /// These fields together are an element of the set.
+    /// Matches if the concatenation of these fields is in the set.
     #[must_use]
     pub fn in_set(self, fields: &[Field], set: &str) -> Self {
         self.load_all(fields).lookup(set, None, false)
@@ -187,9 +189,9 @@ impl Rule {
         self.load_all(fields).lookup(set, None, true)
     }
 
-    // ---- what is done with it ------------------------------------------------------------------------------------------------
+    // ---- actions ----
 
-    /// What the map says for these fields together; goes on if it says nothing.
+    /// Applies the verdict that the map has for these fields. Without an entry, evaluation continues.
     #[must_use]
     pub fn verdict_from(self, fields: &[Field], map: &str) -> Self {
         self.load_all(fields).lookup(map, Some(VERDICT), false)
@@ -226,13 +228,14 @@ impl Rule {
         self.change_mark(!bits, 0)
     }
 
-    /// Sends the connection to the address and port that the map has for these fields together; goes on if it has none.
+    /// Translates the destination to the address and port that the map has for these fields. Without an entry,
+    /// evaluation continues.
     #[must_use]
     pub fn dnat_from(self, fields: &[Field], map: &str) -> Self {
         self.load_all(fields).lookup(map, Some(FOUND), false).dnat()
     }
 
-    /// Sends the connection to this address and port.
+    /// Translates the destination to this address and port.
     #[must_use]
     pub fn dnat_to(mut self, to: SocketAddr) -> Self {
         self.immediate(FOUND, &Value::Ip(to.ip()).bytes());
@@ -240,7 +243,7 @@ impl Rule {
         self.dnat()
     }
 
-    /// Gives the connection the address of the interface by which it leaves, and a random port.
+    /// Translates the source to the outgoing interface's address and a random port.
     #[must_use]
     pub fn masquerade(mut self) -> Self {
         const RANDOM_FULLY: u32 = 1 << 4;
@@ -248,7 +251,7 @@ impl Rule {
         self
     }
 
-    /// Sends the connection to this port of the machine itself: at the first address of the interface by which it came.
+    /// Redirects the connection to this local port, at the first address of the incoming interface.
     #[must_use]
     pub fn redirect(mut self, port: u16) -> Self {
         self.immediate(FOUND, &Value::Port(port).bytes());
@@ -256,7 +259,8 @@ impl Rule {
         self
     }
 
-    /// Tells the sender that nobody listens there. For TCP better [`Rule::reset`]: the kernel sends only a few of these a second.
+    /// Rejects the packet with ICMP port unreachable. For TCP prefer [`Rule::reset`], because the kernel rate-limits
+    /// ICMP.
     #[must_use]
     pub fn reject(mut self) -> Self {
         let port_unreachable = match self.ip {
@@ -270,7 +274,7 @@ impl Rule {
         self
     }
 
-    /// Refuses a TCP connection, as the kernel does for a port on which nobody listens.
+    /// Rejects a TCP connection with a reset, as for a closed port.
     #[must_use]
     pub fn reset(mut self) -> Self {
         self.add("reject", |w| w.u32(1, 1));
@@ -342,7 +346,7 @@ impl Rule {
         self
     }
 
-    /// Gives the packet's mark the value of a register.
+    /// Sets the packet mark from a register.
     pub(super) fn store_mark(&mut self, register: u32) {
         self.add("meta", |w| {
             w.u32(2, META_MARK);
@@ -383,7 +387,7 @@ impl Rule {
         self
     }
 
-    /// Puts a field into registers from this one on. Returns how many it takes.
+    /// Loads a field into the registers from `register` on, and returns how many it uses.
     pub(super) fn load(&mut self, field: Field, register: u32) -> u32 {
         const NETWORK: u32 = 1;
         const TRANSPORT: u32 = 2;
@@ -479,7 +483,7 @@ pub(crate) struct Listed {
     pub number: u64,
     pub verdict: Option<Verdict>,
     pub rejects: bool,
-    /// It may not apply to every packet.
+    /// Whether the rule may not apply to every packet.
     pub is_conditional: bool,
 }
 

@@ -1,17 +1,17 @@
-//! Sets and maps: their types, their elements, and the values that elements and rules are made of.
+//! Sets and maps: their types and elements, and the values used in elements and rules.
 use std::net::IpAddr;
 use std::time::Duration;
 
 use super::rule::Ip;
 use super::wire::{Attributes, Writer};
 
-/// Types of keys and data. They tell people who read `nft list ruleset` what the bytes mean, and the kernel how long they are.
+/// The type of a key or of map data. It gives the kernel the length, and `nft list ruleset` the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Type {
     Address(Ip),
     Protocol,
     Port,
-    /// A number in the machine's order; `nft` calls it a mark.
+    /// A number in host byte order, which `nft` shows as a mark.
     Number,
     Interface,
 }
@@ -28,7 +28,7 @@ impl Type {
         }
     }
 
-    /// Bytes without the filling up to a register's 4.
+    /// The length in bytes, without padding to the register size.
     fn length(self) -> usize {
         match self {
             Self::Address(Ip::V4) | Self::Number => 4,
@@ -39,11 +39,11 @@ impl Type {
     }
 }
 
-/// The most types that a key or a map's data may have. The kernel takes more, but `nft` reads them from a number of 32 bits with six for each, and
-/// aborts when it is to list anything that has more.
+/// The maximum number of types in a key or in map data. The kernel allows more, but `nft` packs them into 32 bits at
+/// six bits each, and aborts when listing a set with more.
 pub const TYPES_MAX: usize = 5;
 
-/// A concatenation's number, as `nft` writes it: six bits for each type.
+/// The type number of a concatenation as `nft` encodes it, with six bits per type.
 fn concatenated(types: &[Type]) -> u32 {
     debug_assert!(types.len() <= TYPES_MAX, "`nft` cannot list a set of {types:?}");
     types.iter().fold(0, |sum, t| sum << 6 | t.number())
@@ -56,16 +56,16 @@ fn length(types: &[Type]) -> usize {
     }
 }
 
-/// One value, to compare with or as a part of a key.
+/// A value to compare with, or one part of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Value {
     Ip(IpAddr),
-    /// By its number: 6 is TCP, 17 is UDP, 132 is SCTP.
+    /// An IP protocol number: 6 is TCP, 17 is UDP, 132 is SCTP.
     Protocol(u8),
     Port(u16),
-    /// In the machine's order: marks, address types, indices.
+    /// A number in host byte order: a mark, an address type or an index.
     Number(u32),
-    /// A name of at most 15 bytes; what is longer is cut.
+    /// An interface name, truncated to 15 bytes.
     Interface(String),
 }
 
@@ -86,7 +86,7 @@ impl Value {
     }
 }
 
-/// The bytes of a key or of a map's data; parts of a concatenation are filled up to 4 bytes each.
+/// Encodes a key or map data. Each part of a concatenation is padded to a multiple of 4 bytes.
 pub fn bytes(values: &[Value]) -> Vec<u8> {
     match values {
         [one] => one.bytes(),
@@ -101,25 +101,25 @@ pub fn bytes(values: &[Value]) -> Vec<u8> {
     }
 }
 
-/// What a map gives for a key.
+/// The data type of a map.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Gives {
     Verdict,
     Values(Vec<Type>),
 }
 
-/// Elements of a map to which rules add some. Further ones are not added.
+/// The capacity of a map that rules add to. When it is full, nothing more is added.
 const MEMORY_MAX: u32 = 65_536;
 
-/// A set, or a map if it gives something.
+/// A set, or a map if it has a data type.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Set {
     pub name: String,
     pub key: Vec<Type>,
     pub gives: Option<Gives>,
-    /// Elements are ranges ([`Element::last`]). Only for keys of several parts; ranges of one set must not overlap.
+    /// Whether elements are ranges ([`Element::last`]). Only for concatenated keys; the ranges must not overlap.
     pub ranges: bool,
-    /// Elements may have a time after which they vanish. To such a map rules add some themselves, see [`Memory`](super::Memory).
+    /// Whether elements can expire. Rules can add elements to such a map; see [`Memory`](super::Memory).
     pub timeouts: bool,
 }
 
@@ -146,7 +146,7 @@ impl Set {
         Self { timeouts: true, ..self }
     }
 
-    /// The attributes after the table's name.
+    /// Writes the attributes that follow the table's name.
     pub(super) fn write(&self, w: &mut Writer, id: u32) {
         const INTERVAL: u32 = 0x4;
         const MAP: u32 = 0x8;
@@ -195,10 +195,10 @@ impl Set {
 pub enum Verdict {
     Accept,
     Drop,
-    /// Back to where this chain was jumped to from.
+    /// Returns to the calling chain.
     Return,
     Jump(String),
-    /// Like a jump that does not come back here.
+    /// Like a jump, but does not return to this chain.
     Goto(String),
 }
 
@@ -238,18 +238,18 @@ pub(super) fn read_verdict(verdict: Attributes<'_>) -> Option<Verdict> {
     })
 }
 
-/// What a map's element leads to.
+/// The data of a map element.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Data {
     Verdict(Verdict),
-    /// Made by [`bytes`].
+    /// Encoded by [`bytes`].
     Values(Vec<u8>),
 }
 
 /// An element of a set or of a map.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Element {
-    /// Made by [`bytes`].
+    /// Encoded by [`bytes`].
     pub key: Vec<u8>,
     /// In a set of ranges: the last value of each part; `key` has the first.
     pub last: Option<Vec<u8>>,
@@ -299,7 +299,7 @@ impl Element {
         });
     }
 
-    /// Reads what the kernel lists; `None` for what this module cannot have written.
+    /// Decodes a listed element. Returns `None` for one that this module cannot have written.
     pub(super) fn read(element: Attributes<'_>) -> Option<Self> {
         let value = |kind| element.nested(kind).find(1).map(<[u8]>::to_vec);
         let data = element.find(2).map(Attributes).and_then(|data| match data.find(2) {
@@ -309,7 +309,7 @@ impl Element {
         Some(Self { key: value(1)?, last: value(10), data, timeout: element.u64(4).map(Duration::from_millis) })
     }
 
-    /// The same with the time after which it vanishes, and not the one that it had in the beginning.
+    /// Like `read`, with the remaining time as the timeout.
     pub(super) fn read_left(element: Attributes<'_>) -> Option<Self> {
         const EXPIRATION: u16 = 5;
         Some(Self { timeout: element.u64(EXPIRATION).map(Duration::from_millis), ..Self::read(element)? })

@@ -1,7 +1,8 @@
-//! The way to the kernel: sends batches, reads lists. The only part of this module that does I/O.
+//! The netlink socket: sends batches and reads dumps. This is the only part of the module that does I/O.
 //!
-//! The kernel works while it is asked, and its answer is there when that is over, as is the next part of a list when one was read. What is missing then
-//! was lost, for want of memory or room, and never comes. So nobody ever waits for it, and an answer to an earlier question is not taken for one to this.
+//! The kernel processes a request during `send`, and produces the next part of a dump during `recv`. A reply that is
+//! not there at that point was dropped for lack of memory or buffer space and will never arrive. The socket therefore
+//! never waits, and it ignores late replies to earlier requests.
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -16,18 +17,19 @@ use super::rule::Listed;
 use super::set::{Element, Verdict};
 use super::wire::{Attributes, Message, Writer, messages, u32_at};
 
-/// What the kernel sends at once at most, in bytes.
+/// The largest datagram that the kernel sends.
 const DATAGRAM_MAX: usize = 64 * 1024;
-/// Room for what the kernel says about a batch that it refuses, in bytes. What does not fit is lost; the first errors are the ones that matter.
+/// The receive buffer for the errors of a rejected batch. The excess is lost, but the first errors are the ones that
+/// matter.
 const ANSWERS_MAX: usize = 1024 * 1024;
-/// How often a list is read anew because somebody changed it meanwhile.
+/// The number of attempts to read a dump that changes concurrently.
 const LIST_ATTEMPTS: u32 = 20;
 
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
-/// All that there is.
+/// `NLM_F_DUMP`: request all objects.
 pub(crate) const ROOT_AND_MATCH: u16 = 0x300;
-/// Say also that it is done.
+/// `NLM_F_ACK`: request an acknowledgement on success.
 pub(crate) const ACKNOWLEDGE: u16 = 4;
 const INTERRUPTED: u16 = 0x10;
 
@@ -42,7 +44,7 @@ pub enum NftError {
 }
 
 impl NftError {
-    /// Whether it is about something that is not there.
+    /// Whether the error is `ENOENT`.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Refused { errno: Errno::ENOENT, .. })
     }
@@ -60,17 +62,17 @@ fn reason(errno: Errno) -> String {
         Errno::ENOENT => {
             "it, or something it names, is not there (or this kernel lacks the nftables module for it)".to_owned()
         }
-        Errno::EEXIST => "something else is there by this name or key".to_owned(),
+        Errno::EEXIST => "a different object with this name or key exists".to_owned(),
         Errno::EBUSY => "it is in use".to_owned(),
-        Errno::EOPNOTSUPP => "this kernel cannot do that".to_owned(),
-        Errno::ENOBUFS => "there was no room for its answer".to_owned(),
+        Errno::EOPNOTSUPP => "this kernel does not support that".to_owned(),
+        Errno::ENOBUFS => "its reply was lost for lack of buffer space".to_owned(),
         other => other.desc().to_owned(),
     }
 }
 
-/// A connection to the packet filter of the network namespace in which it was opened, whoever uses it later.
+/// A socket for the packet filter of the network namespace in which it was opened, regardless of which thread uses it.
 ///
-/// Calls do not wait for anybody but the kernel, which works on a batch while it is sent: some milliseconds, a second for 100,000 elements.
+/// Calls block only while the kernel processes a batch: a few milliseconds, or a second for 100,000 elements.
 #[derive(Debug)]
 pub struct Socket {
     fd: OwnedFd,
@@ -79,30 +81,30 @@ pub struct Socket {
 
 impl Socket {
     /// # Errors
-    /// [`NftError::Socket`]: the kernel has no netfilter, or no more files may be opened.
+    /// [`NftError::Socket`] if the kernel has no netfilter or the open file limit is reached.
     pub fn open() -> Result<Self, NftError> {
         Ok(Self::to(SockProtocol::NetlinkNetFilter)?)
     }
 
-    /// The same to another part of the kernel.
+    /// Opens a socket for another netlink protocol.
     pub(crate) fn to(part: SockProtocol) -> Result<Self, Errno> {
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, part)?;
-        // Without the right to this there is less room, which is enough for most.
+        // Without the privilege for this, the default buffer is used, which is usually enough.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &ANSWERS_MAX);
         Ok(Self { fd, seq: 0 })
     }
 
-    /// Carries out all of a batch, or nothing of it.
+    /// Applies a batch atomically.
     ///
     /// # Errors
-    /// [`NftError::Refused`] says which part the kernel did not want.
+    /// [`NftError::Refused`] names the part that the kernel rejected.
     pub fn commit(&mut self, batch: Batch) -> Result<(), NftError> {
         if batch.is_empty() {
             return Ok(());
         }
         let bytes = batch.finish();
         self.send(&bytes)?;
-        // The kernel is done when `send` returns, and silent if all is well.
+        // The kernel has finished when `send` returns, and sends no reply on success.
         let mut buffer = vec![0; DATAGRAM_MAX];
         let (mut refused, mut is_lost) = (None, false);
         loop {
@@ -113,20 +115,20 @@ impl Socket {
                 }
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => {}
-                // More errors than there is room for: those that fitted are still there.
+                // The buffer overflowed, but the errors that fit can still be read.
                 Err(Errno::ENOBUFS) => is_lost = true,
                 Err(errno) => return Err(errno.into()),
             }
         }
         match refused {
             Some((seq, errno)) => Err(NftError::Refused { what: describe(&bytes, seq), errno }),
-            // Only what is refused has an answer.
+            // Only failures get a reply, so a lost reply means a failure.
             None if is_lost => Err(Errno::ENOBUFS.into()),
             None => Ok(()),
         }
     }
 
-    /// All tables of this namespace that this module could have made.
+    /// Lists the namespace's tables of the families that this module supports.
     ///
     /// # Errors
     /// [`NftError`]
@@ -148,7 +150,7 @@ impl Socket {
         self.names(table, GET, 3)
     }
 
-    /// What the rules of a chain do with packets in the end, in their order: the number of each that has a verdict of its own, and that verdict.
+    /// Lists the handle and verdict of each rule in a chain that has a verdict of its own, in order.
     ///
     /// # Errors
     /// [`NftError`]
@@ -172,7 +174,7 @@ impl Socket {
         self.list(&format!("to list the chain {chain} of table {}", table.name), GET, table.family.number(), ask, read)
     }
 
-    /// How many rules each chain of a table has. Those without any are there, too.
+    /// Counts the rules of each chain of a table, including empty chains.
     ///
     /// # Errors
     /// [`NftError`]
@@ -195,7 +197,7 @@ impl Socket {
     }
 
     fn names(&mut self, table: &Table, kind: u16, name: u16) -> Result<Vec<String>, NftError> {
-        // Some kernels list all tables' chains, whatever they are asked.
+        // Some kernels ignore the filter and list the chains of all tables.
         let read = |message: &Message<'_>, into: &mut Vec<String>| {
             let attributes = message.attributes();
             if attributes.text(1).as_deref() == Some(&table.name) {
@@ -211,11 +213,11 @@ impl Socket {
         )
     }
 
-    /// What a set or a map has, in order.
+    /// Lists the elements of a set or map, sorted.
     ///
-    /// The kernel tells it in parts, each from the place where the last one ended, and moves elements to a larger hash table in the background,
-    /// also when nothing is written. Whoever is passed over by that pushes another one into the next part for a second time, so a list
-    /// without a repetition is complete.
+    /// The kernel dumps a set in parts, each starting at the previous part's offset, and may rehash it in the
+    /// background even without writes. Every element that a rehash causes to be skipped makes another appear twice, so
+    /// a dump without duplicates is complete.
     ///
     /// # Errors
     /// [`NftError::is_missing`] if there is no such set.
@@ -234,7 +236,7 @@ impl Socket {
         Err(NftError::Restless)
     }
 
-    /// Elements of a map to which rules add some, each with the time that it has left for its timeout.
+    /// Lists the elements of a map that rules add to, each with its remaining time as the timeout.
     ///
     /// # Errors
     /// [`NftError::is_missing`] if there is no such map.
@@ -244,7 +246,7 @@ impl Socket {
                 message.attributes().nested(3).filter_map(|(_, element)| Element::read_left(Attributes(element))),
             );
         };
-        // It changes all the time: what is missed is seen the next time.
+        // The map changes constantly. An element that is missed now is seen next time.
         let mut found = self.list(
             &format!("to list the map {map} of table {}", table.name),
             GET_ELEMENTS,
@@ -257,7 +259,7 @@ impl Socket {
         Ok(found)
     }
 
-    /// Asks for a list and puts what each message says into one; anew if it changed meanwhile.
+    /// Reads a dump and collects its messages. Retries if it changed meanwhile.
     pub(super) fn list<T>(
         &mut self,
         what: &str,
@@ -279,8 +281,8 @@ impl Socket {
         Err(NftError::Restless)
     }
 
-    /// One question to any part of the kernel. `false`: what was asked for changed while the answer was read. For a single thing, `flags` has
-    /// [`ACKNOWLEDGE`] in place of [`ROOT_AND_MATCH`], so that the answer has an end.
+    /// Sends one query, and returns the results and whether the dump was consistent. For a single object, `flags` must
+    /// be [`ACKNOWLEDGE`] instead of [`ROOT_AND_MATCH`], so that the reply has an end marker.
     pub(crate) fn ask<T>(
         &mut self,
         what: &str,
@@ -305,7 +307,8 @@ impl Socket {
         request
     }
 
-    /// Sends the request with the last number, and hands over each part of the answer. `false`: what was asked for changed meanwhile.
+    /// Sends the request with the current sequence number and passes each reply to `each`. Returns whether the dump was
+    /// consistent.
     fn converse(&self, request: &[u8], is_list: bool, each: &mut dyn FnMut(&Message<'_>)) -> Result<bool, Errno> {
         self.send(request)?;
         let mut buffer = vec![0; DATAGRAM_MAX];
@@ -327,7 +330,8 @@ impl Socket {
                 }
                 is_whole &= message.flags & INTERRUPTED == 0;
                 match error(&message) {
-                    // The kernel tells one list at a time, also one that was given up after an error: that ends when it has been read.
+                    // A socket has one dump at a time, even one abandoned after an error. Resend once that one has been
+                    // drained.
                     Some((_, Errno::EBUSY)) if is_list => is_due = true,
                     Some((_, errno)) => return Err(errno),
                     None if matches!(message.kind, DONE | ERROR) => return Ok(is_whole),
@@ -337,7 +341,7 @@ impl Socket {
         }
     }
 
-    /// One message outside of any batch that changes something, for conntrack's table.
+    /// Sends one netfilter change outside of a batch, as conntrack requires.
     pub(super) fn request(&mut self, kind: u16, family: u8, body: impl FnOnce(&mut Writer)) -> Result<(), Errno> {
         self.change(kind, 0, |w| {
             w.0.extend_from_slice(&[family, 0, 0, 0]);
@@ -345,13 +349,13 @@ impl Socket {
         })
     }
 
-    /// The same for other parts of the kernel.
+    /// Sends one change and checks its acknowledgement.
     pub(crate) fn change(&mut self, kind: u16, flags: u16, body: impl FnOnce(&mut Writer)) -> Result<(), Errno> {
         let request = self.numbered(kind, ACKNOWLEDGE | flags, body);
         self.converse(&request.0, false, &mut |_| {}).map(drop)
     }
 
-    /// A batch must be one datagram, which must fit into the socket's buffer.
+    /// Sends a datagram, and grows the send buffer if necessary: a batch cannot be split.
     fn send(&self, bytes: &[u8]) -> Result<(), Errno> {
         const ROOM: usize = 4096;
         loop {
@@ -359,7 +363,7 @@ impl Socket {
                 Ok(_) => return Ok(()),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EMSGSIZE) => {
-                    // Without the right to more than the system's bound, as much as that.
+                    // Without the privilege to exceed the system limit, grow up to that limit.
                     let room = bytes.len() + ROOM;
                     setsockopt(&self.fd, sockopt::SndBufForce, &room)
                         .or_else(|_| setsockopt(&self.fd, sockopt::SndBuf, &room))?;
@@ -380,7 +384,7 @@ fn in_set(table: &Table, set: &str) -> impl Fn(&mut Writer) {
     }
 }
 
-/// The number of the message that failed, and why; `None` for what is no error.
+/// The sequence number and errno of an error message, or `None` for any other message.
 fn error(message: &Message<'_>) -> Option<(u32, Errno)> {
     const CODE: usize = 4;
     if !matches!(message.kind, ERROR | DONE) || message.body.len() < CODE {

@@ -1,22 +1,22 @@
-//! Netlink's bytes: messages and nested attributes, written and read. Knows the form and none of the meanings.
+//! Encodes and decodes netlink messages and nested attributes, without interpreting them.
 //!
-//! A message is a header of 16 bytes, another one of the part of the kernel that it is for, and attributes. Netfilter's header has 4 bytes and says which
-//! family of addresses it is about. An attribute is its length, its type and its value, filled up to a multiple of 4 bytes. Headers are in the machine's
-//! order, netfilter's numbers in the network's.
+//! A message consists of a 16-byte header, a subsystem header and attributes. Netfilter's header has 4 bytes and
+//! contains the address family. An attribute consists of a length, a type and a value, padded to a multiple of 4 bytes.
+//! Headers are in host byte order; netfilter's numbers are in network byte order.
 
-/// Bytes of netlink's header and netfilter's own after it.
+/// The sizes of the netlink header and of the netfilter header that follows it.
 const HEADER: usize = 16;
 const NF_HEADER: usize = 4;
 
 const NESTED: u16 = 0x8000;
 const TYPE: u16 = 0x3fff;
 
-/// Writes messages one after the other.
+/// Encodes a sequence of messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writer(pub Vec<u8>);
 
 impl Writer {
-    /// One message; `kind` is the subsystem's number and the message's own.
+    /// Appends a netfilter message. `kind` combines the subsystem and the message type.
     pub fn message(&mut self, kind: u16, flags: u16, seq: u32, family: u8, res_id: u16, body: impl FnOnce(&mut Self)) {
         self.packet(kind, flags, seq, |w| {
             w.0.extend_from_slice(&[family, 0]);
@@ -25,7 +25,7 @@ impl Writer {
         });
     }
 
-    /// The same for others than netfilter: what follows netlink's header is the body.
+    /// Appends a message of any netlink protocol. `body` writes everything after the netlink header.
     pub fn packet(&mut self, kind: u16, flags: u16, seq: u32, body: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         self.0.extend_from_slice(&[0; 4]);
@@ -54,7 +54,7 @@ impl Writer {
         self.bytes(kind, &value.to_be_bytes());
     }
 
-    /// With the zero at its end that netfilter wants.
+    /// Appends a NUL-terminated string attribute.
     pub fn text(&mut self, kind: u16, value: &str) {
         self.value(kind, |w| {
             w.0.extend_from_slice(value.as_bytes());
@@ -71,20 +71,20 @@ impl Writer {
         self.0.extend_from_slice(&[0; 2]);
         self.0.extend_from_slice(&kind.to_ne_bytes());
         body(self);
-        // Whoever writes lists keeps them below the bound; a length that is cut is refused by the kernel.
+        // Callers keep lists below the limit. The kernel rejects a truncated length.
         let length = u16::try_from(self.0.len() - start).unwrap_or(u16::MAX);
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         self.0.resize(self.0.len().next_multiple_of(4), 0);
     }
 }
 
-/// One message as it was read. What is cut off or wrong ends the reading and never panics.
+/// A received message. Truncated or malformed input ends the iteration, and never panics.
 #[derive(Clone, Copy, Debug)]
 pub struct Message<'a> {
     pub kind: u16,
     pub flags: u16,
     pub seq: u32,
-    /// What follows netlink's header.
+    /// Everything after the netlink header.
     pub body: &'a [u8],
 }
 
@@ -102,7 +102,7 @@ impl<'a> Message<'a> {
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let header = bytes.get(..HEADER)?;
-        // An error repeats the message that caused it, which may have been too long for the reader.
+        // An error message echoes the request, and may have been truncated by the receive buffer.
         let length = (u32_at(header, 0) as usize).clamp(HEADER, bytes.len());
         let body = &bytes[HEADER..length];
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -110,7 +110,7 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     })
 }
 
-/// The attributes in a piece of a message: type and value of each.
+/// An iterator over the type and value of each attribute in a buffer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attributes<'a>(pub &'a [u8]);
 
@@ -149,7 +149,7 @@ fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_ne_bytes([bytes[at], bytes[at + 1]])
 }
 
-/// A number in the machine's order; the caller has checked the length.
+/// Reads a number in host byte order. The caller must have checked the length.
 pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_ne_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }

@@ -21,20 +21,23 @@ use crate::pods::{NodeRoute, Overlay, Path, PodNetworkConfig, VXLAN_PORT};
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// The rounds in one batch; the others wait for the next.
 const ROUNDS_PER_TICK_MAX: usize = 64;
-/// The interval between rounds with a peer whose path is in doubt, with one that is blocked, and with any other.
+/// The interval between rounds with a peer whose path is in doubt, with a blocked peer, and with any other.
 const FAST: Duration = TICK;
 const BLOCKED: Duration = Duration::from_secs(1);
 const SLOW: Duration = Duration::from_secs(2);
-/// With more peers than these, the intervals grow in proportion: a node sends and receives at most 500 rounds a second, and 5 when all is well.
+/// Above these peer counts the intervals grow in proportion, so that a node sends and receives at most 500 rounds per
+/// second, and 5 when all paths work.
 const FAST_PEERS: u32 = 50;
 const SLOW_PEERS: u32 = 10;
-/// After this many acknowledged pings in a row without a probe, a path has failed. Random loss of any rate does that less than once in 65,000 times.
+/// A path has failed after this many consecutive acknowledged pings without an acknowledged probe. Random loss of any
+/// rate causes that less than once in 65,000 times.
 const MISSES_MAX: u32 = 16;
-/// The same for a path that has worked, which outlasts a reload of a firewall.
+/// The limit for a path that has worked before. It is long enough to outlast a firewall reload.
 const MISSES_PROVEN_MAX: u32 = 100;
-/// The same for the path in use of a blocked pair, which is the likelier one to recover.
+/// The limit for the current path of a blocked pair, which is the more likely one to recover.
 const MISSES_BLOCKED_MAX: u32 = 30;
-/// After this many unanswered rounds a peer is down, cut off, or too old to answer. Its lease decides about it then.
+/// After this many unanswered rounds, a peer is down, partitioned, or too old to answer. Its lease then decides its
+/// fate.
 const UNANSWERED_MAX: u32 = 20;
 /// The search for the path MTU ends after this many rounds without a larger probe.
 const SEARCH_ROUNDS: u32 = 8;
@@ -42,7 +45,7 @@ const SEARCH_ROUNDS: u32 = 8;
 const SMALL: u32 = 64;
 /// Every IPv4 host accepts packets of this size (RFC 791).
 const MTU_MIN: u32 = 576;
-/// The peers that a condition names; it counts the others.
+/// The number of peers that a condition names. The rest are only counted.
 const NAMED_MAX: usize = 5;
 
 /// A ping or an acknowledgement, with the sender's view of the pair. Later versions may add fields that have defaults.
@@ -81,7 +84,7 @@ pub(super) struct Round {
     pub ping: Message,
 }
 
-/// What the kernel is to have.
+/// The desired routing state in the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Routing {
     pub nodes: Vec<NodeRoute>,
@@ -155,7 +158,7 @@ impl Paths {
         self.peers.values().filter_map(|peer| peer.due(now, self.count())).min()
     }
 
-    /// Returns the acknowledgement for a probe that has arrived, and who gets it.
+    /// Returns the acknowledgement for a received probe, and its recipient.
     pub fn acknowledge(&self, node: u32, round: u64, size: u32) -> Option<(&str, Message)> {
         let peer = self.peers.get(&node)?;
         Some((&peer.member.name, peer.message(Kind::Arrived(size), round, self.blocked)))
@@ -171,7 +174,7 @@ impl Paths {
         Routing { nodes: self.nodes.clone(), paths }
     }
 
-    /// `failure` is the kernel's last refusal of a route, if it still refuses.
+    /// `failure` is the kernel's last error for a route, if it still fails.
     pub fn report(&self, failure: Option<&str>) -> Report {
         let blocked: Vec<&Peer> = self.peers.values().filter(|peer| peer.is_blocked()).collect();
         let unreachable = blocked.iter().flat_map(|peer| self.config.cluster.parts(peer.member.route.number)).collect();

@@ -46,7 +46,7 @@ pub trait Control: Send + Sync {
     fn source_of(&self, node: &str) -> Option<IpAddr>;
 }
 
-/// What a node has found out about its pod paths.
+/// A node's findings about its pod paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The pod ranges of nodes that are alive, but with which no pod traffic passes.
@@ -123,14 +123,14 @@ struct Driver<'a> {
     paths: Paths,
     /// Open once there is a node on another machine.
     socket: Option<ProbeSocket>,
-    /// What the kernel has.
+    /// The routing that was last applied to the kernel.
     applied: Option<core::Routing>,
     /// When to retry a refused change, and the error.
     failure: Option<(Instant, String)>,
 }
 
 impl Driver<'_> {
-    /// Updates the kernel and sends the probes that are due. Returns when there is more to do.
+    /// Updates the kernel and sends the probes that are due. Returns the time of the next tick.
     async fn tick(&mut self) -> Option<Instant> {
         if self.failure.as_ref().is_none_or(|(retry_at, _)| *retry_at <= Instant::now()) {
             let error = self.apply().await.err().map(|error| in_one_line(&error));

@@ -1,5 +1,6 @@
-//! Which ranges the clusters of this machine use: each member binds sockets whose names say it. Each network namespace has names of its own, the
-//! kernel lists them for everybody, and they end with whoever bound them, so there is nothing to clear after a crash.
+//! Records which address ranges the clusters on this machine use: each node binds abstract Unix sockets named after
+//! them. These names are per network namespace, can be listed by any user, and disappear with their process, so a crash
+//! needs no cleanup.
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -11,44 +12,45 @@ use crate::ClusterNetwork;
 use crate::plan::overlap;
 
 const SOCKETS: &str = "/proc/thread-self/net/unix";
-/// What the names of these sockets begin with; the range, the cluster and the node follow.
+/// The prefix of the socket names. The range, the cluster and the node follow.
 const PREFIX: &str = "phalanx/";
 
-/// A member's word for its cluster's ranges, for as long as this is held.
+/// A node's claim on its cluster's ranges, valid until it is dropped.
 #[derive(Debug)]
 pub struct Claim {
     _sockets: Vec<UnixDatagram>,
 }
 
 impl Claim {
-    /// Claims a cluster's ranges for one of its nodes, in the network namespace that the calling thread is in.
+    /// Claims a cluster's ranges for one of its nodes, in the calling thread's network namespace.
     ///
     /// # Errors
-    /// [`NetworkError::ClusterHere`]: a member of another cluster has claimed one of them, or a part.
+    /// [`NetworkError::ClusterHere`] if a node of another cluster has claimed an overlapping range.
     pub fn new(plan: &ClusterNetwork, cluster: &str, node: u32) -> Result<Self, NetworkError> {
-        let doing = || "say which ranges this cluster has".to_owned();
+        let doing = || "claim this cluster's address ranges".to_owned();
         let mut sockets = Vec::new();
         for range in plan.pods().chain(plan.services()) {
             let name = SocketAddr::from_abstract_name(format!("{PREFIX}{range}/{cluster}/{node}")).doing(doing)?;
             match UnixDatagram::bind_addr(&name) {
-                // An earlier start of this node in the same process is just ending.
+                // An earlier start of this node in the same process is still shutting down.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
                 socket => sockets.push(socket.doing(doing)?),
             }
         }
-        // Of two that come at once, each sees the other.
+        // Check after binding, so that two concurrent claimants see each other.
         refuse_others(plan, cluster)?;
         Ok(Self { _sockets: sockets })
     }
 }
 
-/// Whether a living node of another cluster here calls what it has as this node would: what this one has left is that one's by now.
+/// Whether a running node of another cluster uses the names that this node would use. If so, this node's leftovers now
+/// belong to that node.
 ///
 /// # Errors
-/// The kernel does not say who is there.
+/// The sockets cannot be listed.
 pub fn is_taken_over(plan: &ClusterNetwork, cluster: &str, node: u32) -> Result<bool, NetworkError> {
     for (taken, number) in of_others(cluster)? {
-        // Only in the same range does a number mean the same.
+        // Node numbers are comparable only within the same range.
         if plan.pods().any(|range| overlap(&range, &taken) && (number == node || range != taken)) {
             return Ok(true);
         }
@@ -56,16 +58,16 @@ pub fn is_taken_over(plan: &ClusterNetwork, cluster: &str, node: u32) -> Result<
     Ok(false)
 }
 
-/// Whether this very node lives here, whichever directory it has.
+/// Whether this node is running on this machine, from any directory.
 ///
 /// # Errors
-/// The kernel does not say who is there.
+/// The sockets cannot be listed.
 pub fn is_alive(cluster: &str, node: u32) -> Result<bool, NetworkError> {
     Ok(listed()?.lines().filter_map(claim).any(|(_, of, number)| (of, number) == (cluster, node)))
 }
 
 /// # Errors
-/// Another cluster than this one has ranges that overlap with the plan's.
+/// Another cluster has ranges that overlap with the plan's.
 pub(super) fn refuse_others(plan: &ClusterNetwork, cluster: &str) -> Result<(), NetworkError> {
     for (taken, _) in of_others(cluster)? {
         if let Some(range) = plan.pods().chain(plan.services()).find(|range| overlap(range, &taken)) {
@@ -75,19 +77,19 @@ pub(super) fn refuse_others(plan: &ClusterNetwork, cluster: &str) -> Result<(), 
     Ok(())
 }
 
-/// What living nodes of other clusters have claimed: each range with the node's number.
+/// The ranges that running nodes of other clusters have claimed, each with the node's number.
 fn of_others(cluster: &str) -> Result<Vec<(IpNet, u32)>, NetworkError> {
     let sockets = listed()?;
     let claims = sockets.lines().filter_map(claim).filter(|(_, of, _)| *of != cluster);
     Ok(claims.map(|(taken, _, node)| (taken, node)).collect())
 }
 
-/// The kernel's list of sockets, and with them of claims.
+/// The kernel's list of Unix sockets, which includes the claims.
 fn listed() -> Result<String, NetworkError> {
     std::fs::read_to_string(SOCKETS).doing(|| format!("read {SOCKETS}"))
 }
 
-/// The range, the cluster and the node that a line of the kernel's list names.
+/// Parses the range, cluster and node from a line of that list.
 fn claim(line: &str) -> Option<(IpNet, &str, u32)> {
     let (_, name) = line.split_once(" @")?;
     let (of_cluster, node) = name.strip_prefix(PREFIX)?.rsplit_once('/')?;
@@ -110,7 +112,7 @@ mod tests {
 
     #[test]
     fn members_of_one_cluster_share_its_ranges_and_no_other_cluster_has_a_part() {
-        // Ranges that no cluster of a test machine has: names of sockets are everybody's in a network namespace.
+        // Use ranges that no cluster on a test machine has, because socket names are shared within a network namespace.
         let plan = ClusterNetwork::parse(Some("10.201.0.0/16"), Some("10.202.0.0/16")).unwrap();
         let claims = [1, 2].map(|node| Claim::new(&plan, "one", node).unwrap());
         let half = ClusterNetwork::parse(Some("10.203.0.0/16"), Some("10.202.8.0/24")).unwrap();
@@ -129,7 +131,7 @@ mod tests {
             (&whole, "old", 1, true),
             (&whole, "old", 2, false),
             (&whole, "new", 1, false),
-            // Which of its nodes has the addresses of the living one its number does not say.
+            // With a different range, the number does not show which node has the running one's addresses.
             (&part, "old", 2, true),
             (&other, "old", 1, false),
         ] {

@@ -1,14 +1,14 @@
-//! The way out of a network that only its own machine knows, for nodes of ordinary users (see `rootless`).
+//! Egress for rootless nodes, whose pod network is a private namespace (see `rootless`).
 //!
 //! ```text
-//!  pod ──▶ the pods' machine ──default route──▶ a network with one rule: every connection ends here ──────▶ WayOut
-//!                                                                    the machine's network ◀── a new one ────┘
+//!  pod ──▶ pod network ──default route──▶ a namespace that redirects every connection ──▶ EgressProxy ──▶ host network
 //! ```
-//! By then services, policies and translations of addresses have been at work, as for any packet that leaves a machine. Each node has a way
-//! of its own with a metric of its own: when one dies, the kernel takes its route back, and the others are used. This needs neither a device nor a
-//! network stack of our own.
+//! Services, policies and NAT have been applied by then, as for any packet that leaves a machine. Each node has its own
+//! default route with its own metric; when a node dies, the kernel removes its route and uses another. This needs
+//! neither a TAP device nor a userspace network stack.
 //!
-//! Must never lead to this machine's loopback interface, but to what a service has there. Made by `cluster` with its agent.
+//! Must never forward to the host's loopback interface, except to Service endpoints there. Created by `cluster`
+//! together with the agent.
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsRawFd;
@@ -28,25 +28,25 @@ use super::{Attachment, Doing, NetworkError, Node, PodInterfaces, PodReach, PodS
 use crate::nft::{Base, Batch, Family, Field, Hook, Ip, Kind, Rule, Socket, Table, Value};
 use crate::proxy::udp;
 
-/// Connections to the outside at a time. More wait in the kernel until one has ended.
+/// The limit of concurrent outbound connections. Further ones wait in the listen queue.
 const CONNECTIONS_MAX: usize = 4_096;
-/// How long somebody outside may take to accept.
+/// The timeout for connecting to the destination.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause after the system refused to hand out a connection (too many open files).
+/// The delay after `accept` fails, for example with too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// What this end of the way is called among the pods.
+/// The pseudo pod UID of the egress namespace.
 const UID: &str = "way-out";
-/// Their numbers in packets.
+/// IP protocol numbers.
 const TCP: u8 = 6;
 const UDP: u8 = 17;
-/// A client that neither says nor hears anything for this long is forgotten: before the kernel forgets where it sends to (30 s).
+/// The idle timeout of a UDP flow. It is shorter than conntrack's (30 s), which holds the original destination.
 const UDP_IDLE: Duration = Duration::from_secs(25);
-/// The first port that stands for something on the machine's loopback interface.
+/// The first port that represents an endpoint on the host's loopback interface.
 const STAND_INS_FROM: u16 = 1_024;
 
-/// A node's way out. Ends, with all its connections, when it is dropped.
+/// A node's egress proxy. Dropping it closes all its connections.
 #[derive(Debug)]
-pub struct WayOut {
+pub struct EgressProxy {
     address: Ipv4Addr,
     stand_ins: Arc<Mutex<StandIns>>,
     _network: PodSide,
@@ -54,13 +54,13 @@ pub struct WayOut {
     served: JoinHandle<()>,
 }
 
-impl Drop for WayOut {
+impl Drop for EgressProxy {
     fn drop(&mut self) {
         self.served.abort();
     }
 }
 
-/// Places on the machine's loopback interface that services lead to, by the port that stands for them.
+/// The Service endpoints on the host's loopback interface, by the port that represents each.
 #[derive(Debug, Default)]
 struct StandIns {
     ports: HashMap<SocketAddr, u16>,
@@ -68,7 +68,7 @@ struct StandIns {
 }
 
 impl StandIns {
-    /// `None` when all ports are taken.
+    /// Returns the port for an endpoint, or `None` if all ports are taken.
     fn port(&mut self, of: SocketAddr) -> Option<u16> {
         if let Some(known) = self.ports.get(&of) {
             return Some(*known);
@@ -79,7 +79,8 @@ impl StandIns {
         Some(port)
     }
 
-    /// Where a pod wants to go, if it may. `own`: the address with the ports.
+    /// The real destination of a pod's connection, or `None` if it is not allowed. `own` is the address of the stand-in
+    /// ports.
     fn meant(&self, to: SocketAddr, own: Ipv4Addr) -> Option<SocketAddr> {
         if to.ip() == own {
             return self.meant.get(&to.port()).copied();
@@ -88,15 +89,15 @@ impl StandIns {
     }
 }
 
-impl WayOut {
-    /// Leads everything there that no pod and no service has.
+impl EgressProxy {
+    /// Routes all traffic that is not for a pod or Service through the proxy.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejects a change.
     pub async fn open(interfaces: &PodInterfaces) -> Result<Self, NetworkError> {
-        let doing = || "make the pods' way out".into();
+        let doing = || "set up egress for pods".into();
         let number = interfaces.node.config.number;
-        // Link-local, so that nobody else can mean it; the gateway's own addresses are below.
+        // A link-local address, so that it cannot collide with a real destination. The gateway's addresses are lower.
         let [.., high, low] = number.to_be_bytes();
         let address = Ipv4Addr::new(169, 254, 128 | high, low);
         let network = PodSide::empty().doing(doing)?;
@@ -112,7 +113,7 @@ impl WayOut {
         let Arrivals { connections, datagrams, kernel } = network.within(receive()).await.doing(doing)??;
         let metric = names::metric(number);
         let out = Route { via: Some(address.into()), metric, ..Route::new(ANY.into(), None) };
-        // Pods that no node of this machine has are not outside either.
+        // Pod addresses that no local node has must not go to the outside either.
         let nobody = Route { metric, ..Route::new(interfaces.node.config.cluster.pods.into(), None) };
         interfaces
             .change(async move |_: &Node| {
@@ -140,7 +141,8 @@ impl WayOut {
         Ok(Self { address, stand_ins, _network: network, _end: end.drop_guard(), served })
     }
 
-    /// Where pods reach an endpoint of a service: at another place, if it is on this machine's loopback interface.
+    /// The address at which pods reach a Service endpoint. It differs from `endpoint` if that is on the host's loopback
+    /// interface.
     pub fn for_pods(&self, endpoint: SocketAddr) -> SocketAddr {
         let port = if endpoint.ip().is_loopback() { self.stand_ins.lock().port(endpoint) } else { None };
         port.map_or(endpoint, |port| SocketAddr::new(self.address.into(), port))
@@ -149,14 +151,14 @@ impl WayOut {
 
 const ANY: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0);
 
-/// Where everything arrives, and what knows where it was to go.
+/// The sockets that receive all traffic, and the conntrack socket that knows its original destinations.
 struct Arrivals {
     connections: TcpListener,
     datagrams: UdpSocket,
     kernel: Socket,
 }
 
-/// Makes the network that it is called in the end of all connections.
+/// Redirects all traffic in the current network namespace to new local sockets.
 async fn receive() -> Result<Arrivals, NetworkError> {
     let doing = || "receive what pods send to the outside".into();
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).await.doing(doing)?;
@@ -179,7 +181,7 @@ async fn serve(listener: &TcpListener, own: Ipv4Addr, stand_ins: Arc<Mutex<Stand
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
-        // It is never closed.
+        // The semaphore is never closed.
         let place = places.clone().acquire_owned().await;
         while connections.try_join_next().is_some() {}
         let Ok((pod, _)) = crate::sockets::accept(listener).await else {
@@ -212,7 +214,7 @@ async fn pass_on(mut pod: TcpStream, to: Option<SocketAddr>) -> std::io::Result<
         Err(error) => Err(error),
     };
     if done.is_err() {
-        // The pod sees an error instead of an end.
+        // Send a reset, so that the pod sees an error instead of a clean close.
         let _ = pod.set_zero_linger();
     }
     done

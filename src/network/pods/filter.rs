@@ -1,8 +1,8 @@
-//! What the packet filter does for a node's pods: hides their addresses from the world outside of the cluster, and leads ports of the
-//! machine to them. One table for each node and kind of address, made anew in one transaction when an agent starts.
+//! The nftables rules for a node's pods: masquerading of traffic that leaves the cluster, and host ports. There is one
+//! table per node and IP version, recreated in one transaction when an agent starts.
 //!
-//! Pods reach the machine's loopback interface only where a service leads there, as that of the API does in a cluster of one machine. All else that
-//! they send to it is dropped.
+//! Pods can reach the host's loopback interface only through a Service, such as the API of a single-machine cluster.
+//! All other traffic to it is dropped.
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -17,26 +17,26 @@ use crate::nft::{
     Type, Value, Verdict, status,
 };
 
-/// What the names of nodes' tables begin with; the node's range follows.
+/// The prefix of the table names. The node's range follows.
 const PREFIX: &str = "phalanx-pods-";
-/// Ports that are open on one address of the machine: address, protocol and port give the pod's address and port.
+/// The map of host ports on one host address: from address, protocol and port to the pod's address and port.
 const PORTS_OF_ONE: &str = "host-ports-of-one-address";
-/// Ports that are open on all addresses of the machine.
+/// The map of host ports on all host addresses.
 const PORTS_OF_ALL: &str = "host-ports";
-/// Pods that could reach themselves through the machine; they need to see another source than themselves to answer.
+/// The set of pods that could reach themselves through a host port. Such hairpin traffic must be masqueraded.
 const SELVES: &str = "selves";
 const SETS: [&str; 3] = [PORTS_OF_ONE, PORTS_OF_ALL, SELVES];
-/// Its number in packets.
+/// The IP protocol number.
 const UDP: u8 = 17;
-/// What pods send to the world and get answers to: ICMP, TCP, UDP, ICMPv6, SCTP.
+/// The protocols that are masqueraded: ICMP, TCP, UDP, ICMPv6 and SCTP.
 const TRANSLATED: [u8; 5] = [1, 6, UDP, 58, 132];
 
-/// A node's table for one kind of addresses.
+/// A node's table for one IP version.
 struct Pods {
     ip: Ip,
-    /// All of the cluster's.
+    /// The cluster's pod range.
     cluster: IpNet,
-    /// Those of the node.
+    /// The node's pod range.
     range: IpNet,
 }
 
@@ -59,12 +59,12 @@ impl Pods {
         }
     }
 
-    /// Without colons, which `nft` does not take in names.
+    /// The table's name, without colons, which `nft` does not accept.
     fn name(&self, range: IpNet) -> String {
         range.network().to_string().replace(':', ".")
     }
 
-    /// The whole table, with what living pods have in its sets.
+    /// Builds the whole table, with the elements of the running pods.
     fn rules(&self, living: &Living) -> Batch {
         let table = self.table();
         let loopback = match self.ip {
@@ -73,7 +73,7 @@ impl Pods {
         };
         let address = Type::Address(self.ip);
         let rule = || Rule::new(self.ip);
-        // IPv6 has no way from the loopback interface to others.
+        // IPv6 cannot route from the loopback interface to others.
         let to_machine = match self.ip {
             Ip::V4 => rule().is(Field::DestinationType, LOCAL),
             Ip::V6 => rule().is(Field::DestinationType, LOCAL).outside(Field::Destination, loopback),
@@ -89,7 +89,7 @@ impl Pods {
         batch.add_chain(&table, "sources", Some(sources));
         let outside = rule().within(Field::Source, self.range).outside(Field::Destination, self.cluster).masquerade();
         let itself = rule().in_set(&[Field::Source, Field::Destination], SELVES).masquerade();
-        // A pod would answer its own loopback interface.
+        // Otherwise the pod would reply to its own loopback interface.
         let from_loopback = rule().within(Field::Source, loopback).within(Field::Destination, self.range).masquerade();
         for rule in [outside, itself, from_loopback] {
             batch.add_rule(&table, "sources", &rule);
@@ -101,8 +101,8 @@ impl Pods {
                 batch.add_rule(&table, chain, &to_machine.clone().dnat_from(fields, map));
             }
         }
-        // Interfaces of pods pass on loopback addresses: for services that lead there, and for those who connect to a pod's port from the
-        // machine itself. No pod may reach anything else that listens on the machine's loopback interface.
+        // Pod interfaces route loopback addresses, for Services with endpoints there and for host port clients on the
+        // host itself. No pod may reach anything else on the host's loopback interface.
         batch.add_chain(&table, "guard", Some(Base { kind: Kind::Filter, hook: Hook::Input, priority: 0 }));
         let intruder = rule()
             .within(Field::Destination, loopback)
@@ -116,7 +116,7 @@ impl Pods {
         batch
     }
 
-    /// The elements of a set as the kernel has them, each with the pod's address.
+    /// Lists the elements of a set, each with its pod's address.
     fn elements(&self, socket: &mut Socket, set: &str) -> Result<Vec<(IpAddr, Element)>, NftError> {
         let elements = match socket.elements(&self.table(), set) {
             Err(error) if error.is_missing() => Vec::new(),
@@ -136,7 +136,7 @@ impl Pods {
         Ok(elements.into_iter().filter_map(with_pod).collect())
     }
 
-    /// The element of a port, and where it belongs; `None` for a port on an address of the other kind.
+    /// The set and element for a host port. `None` if its host IP is of the other IP version.
     fn element(&self, pod: IpAddr, port: &HostPort) -> Option<(&'static str, Element)> {
         let protocol = Value::Protocol(match port.protocol {
             Protocol::Tcp => 6,
@@ -155,7 +155,7 @@ impl Pods {
     }
 }
 
-/// Makes the node's tables, with the ports of those pods that live.
+/// Creates the node's tables, keeping the host ports of running pods.
 pub(super) fn prepare(node: &Node) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let mut living = node.living.lock();
@@ -171,27 +171,28 @@ pub(super) fn prepare(node: &Node) -> Result<(), NetworkError> {
     firewall::open(node).map(drop)
 }
 
-/// Makes the node's tables with what its living pods have, whatever is in them.
+/// Recreates the node's tables from the inventory, discarding their content.
 pub(super) fn make(node: &Node) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let living = node.living.lock();
     Ok(kinds(node).try_for_each(|pods| socket.commit(pods.rules(&living)))?)
 }
 
-/// Makes tables anew that others have deleted, or changed. Whether there were any.
-pub(super) fn mend(node: &Node, found: &Found) -> Result<bool, NetworkError> {
-    let mut mended = firewall::open(node)?;
+/// Recreates the tables that another program deleted or changed. Returns whether there were any.
+pub(super) fn repair(node: &Node, found: &Found) -> Result<bool, NetworkError> {
+    let mut repaired = firewall::open(node)?;
     let living = node.living.lock();
-    // It may have left since somebody looked.
+    // The node may have left since the check.
     if living.has_left {
-        return Ok(mended);
+        return Ok(repaired);
     }
     let mut socket = Socket::open()?;
     let seen = found.now(&mut socket)?;
     for pods in kinds(node).filter(|pods| !seen.is_whole(&pods.table())) {
         socket.commit(pods.rules(&living))?;
-        mended = true;
-        // Whoever a pod asked meanwhile saw an address that he cannot answer. The next packet has the node's.
+        repaired = true;
+        // Connections made meanwhile were not masqueraded, so they cannot get replies. Deleting their entries fixes the
+        // next packet.
         let is_lost = |open: &Connection| {
             let leaves = pods.range.contains(&open.from.ip()) && !pods.cluster.contains(&open.to.ip());
             leaves && open.client.ip() == open.from.ip() && open.answers.ip() == open.to.ip()
@@ -200,10 +201,10 @@ pub(super) fn mend(node: &Node, found: &Found) -> Result<bool, NetworkError> {
             socket.forget_unanswered(protocol, is_lost)?;
         }
     }
-    Ok(mended)
+    Ok(repaired)
 }
 
-/// What a pod with ports of the machine has in the tables.
+/// The table elements for a pod's host ports.
 pub(super) fn entries(node: &Node, pod: Ipv4Addr, host_ports: &[HostPort]) -> Vec<PortEntry> {
     let mut entries = Vec::new();
     if host_ports.is_empty() {
@@ -217,7 +218,7 @@ pub(super) fn entries(node: &Node, pod: Ipv4Addr, host_ports: &[HostPort]) -> Ve
     entries
 }
 
-/// Opens a pod's ports on the machine.
+/// Opens a pod's host ports.
 pub(super) fn open_ports(node: &Node, pod: &Attachment) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let entries = entries(node, pod.address, &pod.host_ports);
@@ -230,7 +231,7 @@ pub(super) fn open_ports(node: &Node, pod: &Attachment) -> Result<(), NetworkErr
             }
         }
         let opened = match socket.commit(batch.clone()) {
-            // Somebody has just deleted the tables.
+            // Another program has just deleted the tables.
             Err(error) if error.is_missing() => {
                 kinds(node).try_for_each(|pods| socket.commit(pods.rules(&living)))?;
                 socket.commit(batch)
@@ -245,7 +246,7 @@ pub(super) fn open_ports(node: &Node, pod: &Attachment) -> Result<(), NetworkErr
             known.entries = entries;
         }
     }
-    // Whoever sent datagrams to such a port before would go on to reach whoever had it then.
+    // Otherwise existing UDP flows to these ports would keep going to their previous destination.
     let udp: Vec<u16> = pod.host_ports.iter().filter(|p| p.protocol == Protocol::Udp).map(|p| p.host_port).collect();
     if !udp.is_empty() {
         let own: Vec<IpAddr> = node.addresses_of(pod.address).collect();
@@ -255,13 +256,13 @@ pub(super) fn open_ports(node: &Node, pod: &Attachment) -> Result<(), NetworkErr
     Ok(())
 }
 
-/// Closes the ports of pods that are gone.
+/// Closes the host ports of pods that no longer exist.
 pub(super) fn close_ports(node: &Node) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let living = node.living.lock();
     for pods in kinds(node) {
         for set in SETS {
-            // One at a time: somebody else may be removing them, too.
+            // Delete them one at a time, because another task may be deleting them too.
             let gone = pods.elements(&mut socket, set)?.into_iter().filter(|(pod, _)| !living.has(*pod));
             for (_, element) in gone.collect::<Vec<_>>() {
                 let mut batch = Batch::new();
@@ -284,7 +285,7 @@ pub(super) fn remove(node: &Node) -> Result<(), NetworkError> {
     Ok(Socket::open()?.commit(batch)?)
 }
 
-/// Takes back what [`firewall::open`] has made, once no node of the cluster has tables here any more: all of them need it.
+/// Undoes [`firewall::open`] once no node of the cluster has tables here, because they all share those rules.
 pub(super) fn leave_others(node: &Node) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let is_of_cluster = |table: &Table| {

@@ -6,7 +6,7 @@
 //!
 //! The jump goes directly before the chain's catch-all `DROP` or `REJECT`, or at its end: the administrator's specific rules still apply first.
 //!
-//! Must never open a port of the machine to other hosts. Called when an agent starts, and by the keeper.
+//! Must never open a port of the machine to other hosts. Called when an agent starts, and by `drift`.
 use std::io;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -113,7 +113,7 @@ pub(super) fn close(node: &Node) -> Result<(), NetworkError> {
         let chains = chains(&mut socket, &table)?;
         for opening in openings.iter().filter(|opening| chains.contains(&opening.chain)) {
             match opening.close(&mut socket, &table) {
-                // Another node that leaves was quicker.
+                // Another leaving node removed it first.
                 Err(error) if error.is_missing() => {}
                 result => result?,
             }
@@ -172,7 +172,7 @@ impl Opening {
             None => batch.add_rule(table, self.builtin, &jump),
         }
         match socket.commit(batch) {
-            // The chain has changed meanwhile. The keeper checks it again.
+            // The chain has changed meanwhile. `drift` checks it again.
             Err(error) if error.is_missing() => Ok(true),
             result => result.map(|()| true),
         }

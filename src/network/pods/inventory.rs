@@ -1,7 +1,7 @@
-//! What this node's pods have of the machine, as this process knows it: what another program removes from the kernel can be made anew from here.
-//! An agent that starts takes it from the kernel.
+//! The in-memory record of the kernel state of this node's pods, from which it is restored if another program removes
+//! it. A starting agent reads it from the kernel.
 //!
-//! Data only. Locked while the packet filter's table of the pods changes, so that both say the same.
+//! Data only. It is locked while the pods' nftables table changes, so that the two agree.
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::IpAddr;
@@ -13,27 +13,27 @@ use super::names;
 use super::netlink::{Link, Route};
 use crate::nft::{Element, Ip};
 
-/// An element of the pods' tables: of which family's, of which set, and itself.
+/// An element of the pods' tables, with its IP version and the name of its set.
 pub(super) type PortEntry = (Ip, &'static str, Element);
 
 #[derive(Clone, Debug)]
 pub(super) struct Known {
     pub addresses: Vec<IpAddr>,
-    /// Its ports of the machine.
+    /// The elements for its host ports.
     pub entries: Vec<PortEntry>,
-    /// All of it is there. Else somebody is about to see to that.
+    /// Whether the attachment is complete. Otherwise it is in progress.
     pub is_attached: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Living {
     pub pods: BTreeMap<String, Known>,
-    /// The node has left: nothing of it is to be there.
+    /// Whether the node has left, so that none of its state may be restored.
     pub has_left: bool,
 }
 
 impl Living {
-    /// Those to which the kernel has routes.
+    /// Builds the inventory from the pods that the kernel has routes to.
     pub fn found(node: &Node, routes: &[Route], links: &[Link]) -> Self {
         let mut living = Self::default();
         let range = IpNet::V4(node.range);
@@ -49,7 +49,8 @@ impl Living {
         living
     }
 
-    /// A pod has this since a former agent. Whether that is news; who is just being attached, or has other ports by now, is known better.
+    /// Records a pod that an earlier agent attached, and returns whether that changed anything. The existing entry wins
+    /// if the pod is being attached or has other ports by now.
     pub fn adopt(&mut self, uid: String, known: Known) -> bool {
         match self.pods.entry(uid) {
             Entry::Vacant(place) => {
@@ -65,10 +66,10 @@ impl Living {
         true
     }
 
-    /// A pod is attached, or is as it was before somebody tried.
+    /// Ends an attachment: marks the pod as attached, or restores its previous entry.
     pub fn settle(&mut self, uid: &str, is_attached: bool, before: Option<Known>) {
         match (self.pods.get_mut(uid), before) {
-            // It has ended meanwhile.
+            // The pod has ended meanwhile.
             (None, _) => {}
             (Some(known), _) if is_attached => known.is_attached = true,
             (Some(known), Some(before)) => *known = before,
@@ -80,14 +81,14 @@ impl Living {
         self.pods.values().any(|pod| pod.addresses.contains(&address))
     }
 
-    /// Keeps an element with the pod that has the address. Those of others are nobody's any more.
+    /// Adds an element to the pod with this address. Elements without such a pod are stale and dropped.
     pub fn keep(&mut self, address: IpAddr, entry: PortEntry) {
         if let Some(pod) = self.pods.values_mut().find(|pod| pod.addresses.contains(&address)) {
             pod.entries.push(entry);
         }
     }
 
-    /// The elements of a set of one family's table. Of two pods with one port, which are there for a moment while one of them ends, one has it.
+    /// The elements of one set. If two pods briefly have the same port while one is ending, only one gets it.
     pub fn elements(&self, ip: Ip, set: &str) -> impl Iterator<Item = &Element> {
         let all = self.pods.values().flat_map(|pod| &pod.entries);
         let of_set = all.filter(|(of, place, _)| *of == ip && *place == set);

@@ -1,20 +1,22 @@
-//! Pods' own network interfaces: an address for each pod, and ways between all of them, without a bridge.
+//! The built-in pod network: an interface and address for each pod, and routes between all pods, without a bridge.
 //!
 //! ```text
 //!  pod's namespace            the machine's namespace                        other machines
-//!  eth0 10.244.1.7/32 ─────── px1-e83b0607949 169.254.1.1 ─┬─ eth0 ────────── a neighbour on its network: a plain route
+//!  eth0 10.244.1.7/32 ─────── px1-e83b0607949 169.254.1.1 ─┬─ eth0 ────────── on the same network: a plain route
 //!   default via 169.254.1.1    route 10.244.1.7 ▲          └─ px-0af401-vxlan  any other: a tunnel
 //! ```
-//! All that is made for a pod hangs from one pair of interfaces, which the kernel makes in one step with an end in each namespace, and
-//! takes back when the pod's namespace ends. So there is one thing to undo, nothing to write down, and an agent that is killed between any
-//! two steps leaves at worst a pair that ends with its pod, and that the next [`PodInterfaces::attach`] completes.
+//! All of a pod's state depends on one veth pair, which the kernel creates atomically with an end in each namespace and
+//! deletes with the pod's namespace. There is thus only one thing to undo and nothing to persist. An agent that is
+//! killed between any two steps leaves at worst a pair that ends with its pod, and that the next
+//! [`PodInterfaces::attach`] completes.
 //!
-//! Pods are routed, not bridged, so that the packet filter sees the traffic between pods of one node, too: services need that.
+//! Pods are routed rather than bridged, so that the packet filter also sees traffic between pods of one node, which
+//! Services require.
 //!
-//! Several agents may share a machine, even agents of several clusters with ranges of their own: see `names` and `claim`.
+//! Several agents may share a machine, even from different clusters with separate ranges; see `names` and `claim`.
 //!
-//! Must never run where it could hold up others: the kernel blocks the thread that asks for a change, so each operation has a thread of its own.
-//! Called by the agent (`node`).
+//! The kernel blocks the thread that requests a change, so each operation runs on its own thread. Called by the agent
+//! (`node`).
 mod claim;
 mod egress;
 mod filter;
@@ -42,7 +44,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
 
 pub use self::claim::{Claim, is_alive, is_taken_over};
-pub use self::egress::WayOut;
+pub use self::egress::EgressProxy;
 pub(crate) use self::names::VXLAN_PORT;
 pub use self::namespace::{PodReach, PodSide, dial};
 pub use self::nodes::NodeRoute;
@@ -55,72 +57,78 @@ use super::nft::NftError;
 use super::plan::overlap;
 use super::{ClusterNetwork, Protocol, ServicePort};
 
-/// How many changes are under way at once; more wait. The kernel makes them one after the other anyway, but lets them overlap where it
-/// waits itself.
+/// The former name of [`EgressProxy`].
+#[deprecated(note = "renamed to `EgressProxy`")]
+pub type WayOut = EgressProxy;
+
+/// The limit of concurrent changes. The kernel serializes them, but overlaps the time that it spends waiting.
 const CHANGES_MAX: usize = 16;
-/// What is assumed of networks when a node has no address but loopback.
+/// The MTU that is assumed if the node has only a loopback address.
 const ETHERNET_MTU: u32 = 1500;
-/// Whether packets are passed on: settings of the network namespace.
+/// The network namespace's IP forwarding settings.
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 const FORWARDING_V6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 
-/// Whether the packet filter sees what stays on a bridge, as plugins make them. Else who asks a service gets the answer of a stranger.
+/// The settings that pass bridged traffic through the packet filter, for CNI plugins that use bridges. Without them, a
+/// Service's reply would arrive from the wrong address.
 const BRIDGED: [&str; 2] =
     ["/proc/sys/net/bridge/bridge-nf-call-iptables", "/proc/sys/net/bridge/bridge-nf-call-ip6tables"];
 
-/// How packets get from machine to machine.
+/// How pod traffic travels between machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overlay {
-    /// By a plain route to machines on the same network, through a VXLAN tunnel to others and where probes show that the route fails.
+    /// Plain routes to machines on the same network. VXLAN to other machines, and wherever probes show that the route
+    /// fails.
     #[default]
     Auto,
-    /// Never through a tunnel: routers between the machines know the pods' ranges.
+    /// Never use a tunnel. The routers between the machines must know the pod ranges.
     Routes,
-    /// Always through a tunnel: for networks that drop packets from addresses which they do not know.
+    /// Always use a tunnel, for networks that drop packets from unknown addresses.
     Vxlan,
 }
 
-/// What a node's network follows from.
+/// The configuration of a node's pod network.
 #[derive(Clone, Debug)]
 pub struct PodNetworkConfig {
     pub cluster: ClusterNetwork,
-    /// The node's number in the plan of addresses.
+    /// The node's number in the address plan.
     pub number: u32,
-    /// Where other machines reach this one. Pods see it as the source of what their node sends.
+    /// The address at which other machines reach this one. Pods see it as the source of their node's traffic.
     pub node_ip: IpAddr,
-    /// The largest packet between machines, in bytes; `None`: as large as the interface with `node_ip` takes.
+    /// The MTU between machines. `None` uses that of the interface with `node_ip`.
     pub mtu: Option<u32>,
     pub overlay: Overlay,
-    /// Others make the pods' interfaces, see `cni`: then they may have routes to the node's range, and the gateway is on no pod's interface.
+    /// Whether CNI plugins create the pod interfaces (see `cni`). They may then have routes to the node's range, and no
+    /// pod interface has the gateway address.
     pub plugins: bool,
 }
 
 impl PodNetworkConfig {
-    /// The ranges of the node's pods: none if the plan has no room for it, two with IPv6.
+    /// The node's pod ranges: none if the plan is exhausted, two with IPv6.
     pub fn ranges(&self) -> impl Iterator<Item = IpNet> + use<> {
         self.cluster.parts(self.number)
     }
 
-    /// Where pods reach the machine if `node_ip` is a loopback address, by which they would reach themselves: the first address of the node's
-    /// range, which is no pod's. `None` where `node_ip` will do, or others give out the range.
+    /// The address at which pods reach the host if `node_ip` is a loopback address: the first address of the node's
+    /// range, which no pod has. `None` if `node_ip` is usable, or if CNI plugins manage the range.
     pub fn inner_ip(&self) -> Option<IpAddr> {
         let range = self.cluster.node(self.number).filter(|_| self.node_ip.is_loopback() && !self.plugins)?;
         Some(range.network().into())
     }
 }
 
-/// A port of the machine that leads to a pod (`hostPort`).
+/// A host port that is forwarded to a pod (`hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
     pub protocol: Protocol,
-    /// The address of the machine on which it is open; `None`: all.
+    /// The host address to listen on. `None` means all.
     pub host_ip: Option<IpAddr>,
     pub host_port: u16,
     pub container_port: u16,
 }
 
 impl HostPort {
-    /// A service with this port of the machine and no other address, for who forwards connections himself.
+    /// Represents the host port as a Service port without other addresses, for the userspace proxy.
     pub fn service(&self, pod: IpAddr) -> ServicePort {
         let endpoints = vec![SocketAddr::new(pod, self.container_port)];
         ServicePort {
@@ -140,21 +148,21 @@ impl HostPort {
     }
 }
 
-/// What connects a pod.
+/// The parameters for attaching a pod to the network.
 #[derive(Clone, Debug)]
 pub struct Attachment {
     pub uid: String,
-    /// Where its network namespace can be opened: `/proc/<pid>/ns/net`.
+    /// The path of its network namespace: `/proc/<pid>/ns/net`.
     pub namespace: PathBuf,
     pub address: Ipv4Addr,
     pub host_ports: Vec<HostPort>,
-    /// What it may receive, in bits a second (`kubernetes.io/ingress-bandwidth`).
+    /// The inbound limit in bits per second (`kubernetes.io/ingress-bandwidth`).
     pub ingress_bps: Option<u64>,
-    /// What it may send, in bits a second (`kubernetes.io/egress-bandwidth`).
+    /// The outbound limit in bits per second (`kubernetes.io/egress-bandwidth`).
     pub egress_bps: Option<u64>,
 }
 
-/// A pod that was attached by a former agent.
+/// A pod that an earlier agent attached.
 #[derive(Clone, Debug)]
 pub struct Adopted {
     pub uid: String,
@@ -162,40 +170,40 @@ pub struct Adopted {
     pub host_ports: Vec<HostPort>,
 }
 
-/// Why a pod, or a node, has no network.
+/// Why the network of a pod or node cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// This process may not do what pods' addresses need: the node can only run pods on the machine's own network.
+    /// This process lacks the privileges for a pod network, so the node can run pods only on the host's network.
     #[error("pods cannot have addresses of their own, because this process may not {what}: {source}")]
     NotAllowed {
-        /// What was refused.
+        /// The operation that was denied.
         what: String,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
     #[error("the pods' range {pods} has no part for node number {number}: the cluster needs a larger one")]
     NoRange { pods: Ipv4Net, number: u32 },
     #[error(
-        "{range} is to be for pods, but this machine has a route to {taken} already: begin the cluster with another range (--pod-cidr)"
+        "{range} is the pod range, but this machine has a route to {taken} already: create the cluster with another range (--pod-cidr)"
     )]
     RangeTaken { range: IpNet, taken: IpNet },
     #[error(
-        "{services} is for the addresses of services, but this machine has a route to {taken}: begin the cluster with another range (--service-cidr)"
+        "{services} is the service range, but this machine has a route to {taken}: create the cluster with another range (--service-cidr)"
     )]
     ServicesTaken { services: IpNet, taken: IpNet },
     #[error(
-        "another cluster on this machine has {taken}, which overlaps with {range}: begin one of them with ranges of its own (--pod-cidr, --service-cidr)"
+        "another cluster on this machine has {taken}, which overlaps with {range}: create one of them with different ranges (--pod-cidr, --service-cidr)"
     )]
     ClusterHere { range: IpNet, taken: IpNet },
-    /// Somebody else on this machine has the address, for example a node of another cluster: the pod needs another one.
+    /// The address is in use on this machine, for example by a node of another cluster. The pod needs another one.
     #[error("the address {0} is in use on this machine")]
     AddressTaken(Ipv4Addr),
-    /// The pod is gone, or was never there.
+    /// The pod's network namespace does not exist.
     #[error("the network namespace {} cannot be opened: {source}", path.display())]
     NoNamespace {
-        /// Where it should be.
+        /// The path of the namespace.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         source: io::Error,
     },
     /// Another pod of the node has one of the pod's host ports.
@@ -205,17 +213,17 @@ pub enum NetworkError {
     Filter(#[from] NftError),
     #[error("tunnels need a node with an IPv4 address, and this one has {0}")]
     Ipv6Tunnel(IpAddr),
-    /// The kernel refuses.
+    /// The kernel rejected a request.
     #[error("cannot {what}: {source}")]
     Kernel {
-        /// What was to be done.
+        /// The operation that failed.
         what: String,
-        /// What the kernel says.
+        /// The kernel's error.
         source: io::Error,
     },
 }
 
-/// Says what was being done when something went wrong.
+/// Adds the failed operation to an error.
 trait Doing<T> {
     fn doing(self, what: impl FnOnce() -> String) -> Result<T, NetworkError>;
 }
@@ -226,26 +234,27 @@ impl<T> Doing<T> for io::Result<T> {
     }
 }
 
-/// What does not change while an agent runs.
+/// The state that all operations of a node share.
 #[derive(Debug)]
 struct Node {
     config: PodNetworkConfig,
-    /// Its part of the pods' range.
+    /// The node's pod range.
     range: Ipv4Net,
     /// The machine's network namespace.
     home: File,
-    /// Of packets between machines.
+    /// The MTU between machines.
     mtu: u32,
-    /// What the node's packets to its pods come from; `None`: from the gateway that the pods have. Follows the node's address.
+    /// The source address of the node's traffic to its pods. `None` means the pods' gateway. It follows the node's
+    /// address.
     source: parking_lot::Mutex<Option<IpAddr>>,
-    /// Whether any node is behind a tunnel, which takes some bytes of each packet.
+    /// Whether any node is reached through a tunnel, which reduces the MTU.
     tunnelled: AtomicBool,
     living: parking_lot::Mutex<Living>,
     legacy: parking_lot::Mutex<firewall::LegacyCheck>,
 }
 
 impl Node {
-    /// In the network namespace that the calling thread is in.
+    /// Creates the state for the calling thread's network namespace.
     fn here(config: PodNetworkConfig) -> Result<Self, NetworkError> {
         let home = File::open("/proc/thread-self/ns/net").doing(|| "open the network namespace".into())?;
         let pods = config.cluster.pods;
@@ -260,18 +269,18 @@ impl Node {
         self.config.cluster.parts(number)
     }
 
-    /// A pod's addresses, of which one follows from the other.
+    /// A pod's IPv4 address and the IPv6 address derived from it.
     fn addresses_of(&self, pod: Ipv4Addr) -> impl Iterator<Item = IpAddr> + use<> {
         [IpAddr::V4(pod)].into_iter().chain(self.config.cluster.ipv6_of(pod).map(IpAddr::V6))
     }
 
-    /// The first address of its IPv6 range, which is no pod's. The node itself has it: what a machine sends to a service from `::1`, which may
-    /// be all it has, gets no answer.
+    /// The node's own IPv6 address: the first of its range, which no pod has. The host may have only `::1` otherwise,
+    /// and Service traffic from that gets no reply.
     fn own_v6(&self) -> Option<IpAddr> {
         self.config.cluster.node_v6(self.config.number).map(|range| range.network().into())
     }
 
-    /// Where the node's own packets to services go until they are sent on.
+    /// The routes that let the node's own traffic to cluster IPs reach the packet filter.
     fn to_services(&self, loopback: u32) -> impl Iterator<Item = Route> + use<> {
         let (metric, source, own) = (names::metric(self.config.number), *self.source.lock(), self.own_v6());
         self.config.cluster.services().map(move |services| {
@@ -280,20 +289,22 @@ impl Node {
         })
     }
 
-    /// From here on an address is a pod's for everybody on the machine.
+    /// The route to a pod. Adding it claims the address on this machine.
     fn to_pod(&self, address: IpAddr, link: u32) -> Route {
         let source = self.source.lock().filter(|source| source.is_ipv4() == address.is_ipv4());
         Route { source, ..Route::host(address, link) }
     }
 
-    /// Has the gateway's address be this machine's also while no pod is there: what runs in its own network asks the node's resolver at it.
+    /// The route that keeps the gateway address local even without pods, because host-network pods reach the node's DNS
+    /// server at it.
     fn own_gateway(&self, loopback: u32) -> Route {
         let metric = names::metric(self.config.number);
         let gateway = names::gateway(Ipv4Addr::UNSPECIFIED.into());
         Route { local: true, metric, ..Route::host(gateway, loopback) }
     }
 
-    /// What answers for addresses of the node's ranges that no pod has: packets to them must not wander to the machine's own gateway.
+    /// Unreachable routes for the node's ranges, so that traffic to unassigned addresses does not leak to the host's
+    /// default gateway.
     fn nobody(&self) -> impl Iterator<Item = Route> + use<> {
         let metric = names::metric(self.config.number);
         self.ranges_of(self.config.number).map(move |range| Route { metric, ..Route::new(range, None) })
@@ -304,16 +315,16 @@ impl Node {
 #[derive(Clone, Debug)]
 pub struct PodInterfaces {
     node: Arc<Node>,
-    /// The ways to other nodes' pods as they were made last. Held while they change.
-    ways: Arc<Mutex<nodes::Ways>>,
+    /// The routes to other nodes' pods as last applied. Locked while they change.
+    node_routes: Arc<Mutex<nodes::NodeRoutes>>,
     changes: Arc<Semaphore>,
 }
 
 impl PodInterfaces {
-    /// Takes over the pods' network of the machine whose network namespace the calling thread is in. Pods that live keep theirs.
+    /// Takes over the pod network in the calling thread's network namespace. Running pods keep their connectivity.
     ///
     /// # Errors
-    /// [`NetworkError::NotAllowed`] without the privileges; ranges that cannot be used here.
+    /// [`NetworkError::NotAllowed`] without the privileges, or an error for ranges that cannot be used here.
     pub async fn open(config: PodNetworkConfig) -> Result<Self, NetworkError> {
         let node = Node::here(config)?;
         let home = node.home.try_clone().doing(|| "open the network namespace".into())?;
@@ -330,41 +341,41 @@ impl PodInterfaces {
         Ok(Self::of(node))
     }
 
-    /// What a node that is gone has left where the calling thread is, for [`Self::close`]. Changes nothing, and no reason why a node cannot live there
-    /// is one against that.
+    /// Returns a handle to what a removed node left in the calling thread's namespace, for [`Self::close`]. It changes
+    /// nothing, and skips the checks that [`Self::open`] makes.
     ///
     /// # Errors
-    /// There is no range for its number.
+    /// There is no range for the node's number.
     pub fn left(config: PodNetworkConfig) -> Result<Self, NetworkError> {
         Node::here(config).map(Self::of)
     }
 
     fn of(node: Node) -> Self {
-        Self { node: Arc::new(node), ways: Arc::default(), changes: Arc::new(Semaphore::new(CHANGES_MAX)) }
+        Self { node: Arc::new(node), node_routes: Arc::default(), changes: Arc::new(Semaphore::new(CHANGES_MAX)) }
     }
 
-    /// Gives a pod its interface, address and ways. Again is the same as once, also after a half of it.
+    /// Gives a pod its interface, address and routes. Idempotent, also after an interrupted attempt.
     ///
     /// # Errors
-    /// [`NetworkError::AddressTaken`]: try another address. After any error there is what was there before.
+    /// On [`NetworkError::AddressTaken`], try another address. After any error, the previous state is restored.
     pub async fn attach(&self, pod: &Attachment) -> Result<(), NetworkError> {
         let pod = pod.clone();
         self.change(async move |node: &Node| attach(node, &pod).await).await
     }
 
-    /// Tells which pods were attached by a former agent. What of that was removed while no agent ran is restored; pods without an interface are left
-    /// to [`Self::attach`].
+    /// Registers the pods that an earlier agent attached, and restores what was removed while no agent ran. Pods
+    /// without an interface are left to [`Self::attach`].
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejects a change.
     pub async fn adopt(&self, pods: Vec<Adopted>) -> Result<(), NetworkError> {
         self.change(async move |node: &Node| repair::adopt(node, pods).await).await
     }
 
-    /// Takes all of that back. Not an error when nothing is there, or the pod's namespace is gone.
+    /// Removes a pod's interface and host ports. Succeeds if they or the pod's namespace no longer exist.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejects a change.
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         let (uid, name) = (uid.to_owned(), names::host_end(self.node.config.number, uid));
         self.node.living.lock().pods.remove(&uid);
@@ -374,38 +385,38 @@ impl PodInterfaces {
             if let Some(link) = net.link(&name).await.doing(doing)? {
                 net.remove_link(link.index).await.doing(doing)?;
             }
-            // Somebody may have adopted it meanwhile.
+            // The pod may have been adopted meanwhile.
             node.living.lock().pods.remove(&uid);
             filter::close_ports(node)
         })
         .await
     }
 
-    /// Makes the pods of these nodes reachable, and of no others: all nodes of the cluster, with or without this one.
+    /// Makes the pods of exactly these nodes reachable. The list may include this node.
     ///
     /// # Errors
-    /// The kernel refuses one of the changes; the next call repeats them.
+    /// The kernel rejects a change. The next call repeats it.
     pub async fn set_nodes(&self, nodes: Vec<NodeRoute>) -> Result<(), NetworkError> {
         self.set_paths(nodes, BTreeMap::new()).await
     }
 
-    /// The same, with what probes have found about the paths, by node number.
+    /// Like [`Self::set_nodes`], with the paths that probes have selected, by node number.
     pub(crate) async fn set_paths(
         &self,
         nodes: Vec<NodeRoute>,
         paths: BTreeMap<u32, Path>,
     ) -> Result<(), NetworkError> {
-        let mut ways = self.ways.clone().lock_owned().await;
+        let mut node_routes = self.node_routes.clone().lock_owned().await;
         self.change(async move |node: &Node| {
-            // Who follows the cluster's nodes may do so for a moment longer than this one is there.
+            // The caller may outlive this node's membership by a moment.
             if node.living.lock().has_left {
                 return Ok(());
             }
-            let net = Netlink::open().doing(|| "ask the kernel".into())?;
-            // They may have come since the agent started.
+            let net = Netlink::open().doing(|| "open a netlink socket".into())?;
+            // Firewall rules may have been added since the agent started.
             let opened = firewall::open(node);
-            (ways.nodes, ways.paths) = (Some(nodes), paths);
-            nodes::apply(node, &net, &mut ways).await.and(opened.map(drop))
+            (node_routes.nodes, node_routes.paths) = (Some(nodes), paths);
+            nodes::apply(node, &net, &mut node_routes).await.and(opened.map(drop))
         })
         .await
     }
@@ -418,37 +429,38 @@ impl PodInterfaces {
 
     /// The largest pod packet that the interface toward each node on another machine takes, by node number.
     pub(crate) async fn ceilings(&self) -> BTreeMap<u32, u32> {
-        self.ways.lock().await.ceilings.clone()
+        self.node_routes.lock().await.ceilings.clone()
     }
 
     pub(crate) fn config(&self) -> &PodNetworkConfig {
         &self.node.config
     }
 
-    /// Restores what others have removed of all this from the kernel. Whether there was anything.
-    pub(crate) async fn mend(&self, found: Found) -> Result<bool, NetworkError> {
-        let mut ways = self.ways.clone().lock_owned().await;
-        self.change(async move |node: &Node| repair::mend(node, &mut ways, &found).await).await
+    /// Restores what other programs have removed from the kernel. Returns whether anything was missing.
+    pub(crate) async fn repair(&self, found: Found) -> Result<bool, NetworkError> {
+        let mut node_routes = self.node_routes.clone().lock_owned().await;
+        self.change(async move |node: &Node| repair::repair(node, &mut node_routes, &found).await).await
     }
 
-    /// Takes the calling thread to the network that the pods are connected to. Only for threads that do nothing else.
+    /// Moves the calling thread into the network namespace that the pods are attached to. Use it only on dedicated
+    /// threads.
     pub(crate) fn enter(&self) -> io::Result<()> {
         namespace::enter(&self.node.home)
     }
 
-    /// Removes what the node has on this machine, for a node that leaves for good, when its pods have ended.
+    /// Removes the node's network state from this machine, when the node leaves permanently and its pods have ended.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejects a change.
     pub async fn close(&self) -> Result<(), NetworkError> {
-        // Whoever is just making or restoring something ends first. From then on nobody begins: it would stay for good.
-        let mut ways = self.ways.clone().lock_owned().await;
+        // Wait for running changes and repairs, and block new ones, whose results would never be removed.
+        let mut node_routes = self.node_routes.clone().lock_owned().await;
         *self.node.living.lock() = Living { has_left: true, ..Living::default() };
         self.change(async move |node: &Node| {
             let doing = || "remove the routes of the node's ranges".into();
             let net = Netlink::open().doing(doing)?;
-            ways.nodes = Some(Vec::new());
-            nodes::apply(node, &net, &mut ways).await?;
+            node_routes.nodes = Some(Vec::new());
+            nodes::apply(node, &net, &mut node_routes).await?;
             filter::remove(node)?;
             remove_left_pairs(node, &net).await?;
             let loopback = net.link("lo").await.doing(doing)?;
@@ -471,7 +483,7 @@ impl PodInterfaces {
         &self,
         work: impl AsyncFnOnce(&Node) -> Result<T, NetworkError> + Send + 'static,
     ) -> Result<T, NetworkError> {
-        // It is never closed.
+        // The semaphore is never closed.
         let _turn = self.changes.acquire().await;
         let node = self.node.clone();
         let work = move || on_this_thread(async move || work(&node).await);
@@ -479,8 +491,8 @@ impl PodInterfaces {
     }
 }
 
-/// Removes the pairs of pods that have ended. The kernel would, too, but some time after the last process of a namespace: until then the
-/// machine has routes to pods of a cluster that is gone.
+/// Removes the veth pairs of ended pods. The kernel would do so only some time after a namespace's last process,
+/// leaving routes to a removed cluster until then.
 async fn remove_left_pairs(node: &Node, net: &Netlink) -> Result<(), NetworkError> {
     let doing = || "remove the interfaces of ended pods".into();
     for route in net.routes().await.doing(doing)? {
@@ -489,7 +501,7 @@ async fn remove_left_pairs(node: &Node, net: &Netlink) -> Result<(), NetworkErro
         let link = net.link_at(index).await.doing(doing)?;
         if link.is_some_and(|link| names::is_host_end(node.config.number, &link.name)) {
             match net.remove_link(index).await {
-                // The kernel was quicker.
+                // The kernel removed it first.
                 Err(error) if is(&error, Errno::ENODEV) => {}
                 result => result.doing(doing)?,
             }
@@ -500,27 +512,27 @@ async fn remove_left_pairs(node: &Node, net: &Netlink) -> Result<(), NetworkErro
 
 /// Runs asynchronous work on the calling thread, which may block.
 fn on_this_thread<T>(work: impl AsyncFnOnce() -> Result<T, NetworkError>) -> Result<T, NetworkError> {
-    // The kernel answers within each call: there is nothing else to wait for.
+    // Netlink calls are synchronous, so the runtime has nothing else to wait for.
     let runtime = tokio::runtime::Builder::new_current_thread().build();
-    runtime.doing(|| "begin to ask the kernel".into())?.block_on(work())
+    runtime.doing(|| "start a runtime for netlink calls".into())?.block_on(work())
 }
 
-/// Whether a new cluster can have these ranges on this machine.
+/// Checks that a new cluster can use these ranges on this machine.
 ///
 /// # Errors
-/// The machine uses one of them, or another cluster on it does.
+/// The machine or another cluster on it uses one of them.
 pub async fn check_free(plan: &ClusterNetwork) -> Result<(), NetworkError> {
     claim::refuse_others(plan, "")?;
     let doing = || "list the routes".into();
-    // It is about the caller's network, whichever thread asks.
+    // Open the socket here, so that it is in the caller's network namespace.
     let net = Netlink::open().doing(doing)?;
     let listed = tokio::task::spawn_blocking(move || on_this_thread(async move || net.routes().await.doing(doing)));
     let routes = listed.await.map_err(io::Error::from).doing(doing)??;
     refuse_taken(&routes, None, plan.services(), plan.pods())
 }
 
-/// Refuses ranges to which others have made routes. What agents have made is taken over, and so is the way to the node's `own` address: the kernel makes
-/// one with an address of IPv6, and it is there after an agent that was killed.
+/// Rejects ranges that other programs have routes to. Routes that agents created are taken over. So is the route to the
+/// node's `own` address, which the kernel creates for an IPv6 address and a killed agent leaves behind.
 fn refuse_taken(
     routes: &[Route],
     own: Option<IpAddr>,
@@ -536,7 +548,7 @@ fn refuse_taken(
         }
     }
     for range in pods {
-        // A route to more than the range stands behind ours.
+        // A route to a larger range is harmless, because ours is more specific.
         if let Some(taken) = theirs(&|to| range.contains(to)) {
             return Err(NetworkError::RangeTaken { range, taken });
         }
@@ -546,7 +558,7 @@ fn refuse_taken(
 
 async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     repair::switch_on(&node)?;
-    let net = Netlink::open().doing(|| "ask the kernel".into())?;
+    let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let routes = net.routes().await.doing(|| "list the routes".into())?;
     let own = node.ranges_of(node.config.number).filter(|_| !node.config.plugins);
     refuse_taken(&routes, node.own_v6(), node.config.cluster.services(), own)?;
@@ -560,7 +572,7 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     node.mtu = node.config.mtu.unwrap_or(node.mtu);
     let links = net.links().await.doing(|| "list the interfaces".into())?;
     *node.living.lock() = Living::found(&node, &routes, &links);
-    // First what the kernel may lack: where pods can have no network, nobody would ever remove the routes.
+    // Start with what the kernel may not support. If that fails, nothing would ever remove the routes.
     filter::prepare(&node)?;
     repair::stand(&node, &net, &routes).await?;
     let tunnel = names::tunnel(node.range);
@@ -572,7 +584,7 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
 async fn attach(node: &Node, pod: &Attachment) -> Result<(), NetworkError> {
     let no_namespace = |source| NetworkError::NoNamespace { path: pod.namespace.clone(), source };
     let namespace = File::open(&pod.namespace).map_err(no_namespace)?;
-    let doing = || "ask the kernel".into();
+    let doing = || "open a netlink socket".into();
     let host = Netlink::open().doing(doing)?;
     namespace::enter(&namespace).map_err(no_namespace)?;
     let inside = Netlink::open().doing(doing)?;
@@ -584,7 +596,7 @@ async fn attach(node: &Node, pod: &Attachment) -> Result<(), NetworkError> {
     let result = connect(node, pod, &link, &host, &inside).await;
     node.living.lock().settle(&pod.uid, result.is_ok(), before.filter(|_| !new));
     if result.is_err() && new {
-        // All else hangs from the pair, or is collected without it. What cannot be removed ends with the pod.
+        // Everything else depends on the pair or is garbage collected. If this fails, the pair ends with the pod.
         if let Err(error) = host.remove_link(link.index).await {
             tracing::warn!(pod = pod.uid, %error, "cannot remove {}", link.name);
         }
@@ -592,7 +604,7 @@ async fn attach(node: &Node, pod: &Attachment) -> Result<(), NetworkError> {
     result
 }
 
-/// The host end of the pod's pair, and whether it was made only now.
+/// Returns the host end of the pod's veth pair, and whether it was just created.
 async fn pair(
     node: &Node,
     pod: &Attachment,
@@ -601,17 +613,17 @@ async fn pair(
     inside: &Netlink,
 ) -> Result<(Link, bool), NetworkError> {
     let name = names::host_end(node.config.number, &pod.uid);
-    let doing = || format!("make the interface {name}");
+    let doing = || format!("create the interface {name}");
     if let Some(link) = host.link(&name).await.doing(doing)? {
         if link.alias.as_ref().is_some_and(|uid| *uid != pod.uid) {
-            // Their hashes are the same: once in millions of full nodes.
+            // A hash collision between two UIDs, which happens once in millions of full nodes.
             return Err(Errno::EEXIST.into()).doing(doing);
         }
         let other = inside.link(names::POD_INTERFACE).await.doing(doing)?;
         if other.is_some_and(|other| other.peer == Some(link.index)) {
             return Ok((link, false));
         }
-        // It leads to the namespace that the pod had before.
+        // The pair leads to the pod's previous namespace.
         host.remove_link(link.index).await.doing(doing)?;
     }
     // Probes must be able to fill a plain route, too.

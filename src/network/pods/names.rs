@@ -1,23 +1,25 @@
-//! What the interfaces, routes and tunnels of a node are called: pure functions of the node's number or range and of the pod, so that an agent
-//! that was restarted finds what the last one made, and several agents on one machine, of one cluster or of several, never mean the same thing.
+//! The names of a node's interfaces, routes and tunnels. They are pure functions of the node's number or range and of
+//! the pod, so that a restarted agent finds what the previous one created, and agents on one machine never collide,
+//! even across clusters.
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::Ipv4Net;
+use rtnetlink::packet_route::route::RouteProtocol;
 
-/// Linux takes 15 bytes.
+/// Linux limits interface names to 15 bytes.
 const NAME_BYTES_MAX: usize = 15;
 /// The prefix of the host ends of pods and of tunnels.
 pub(super) const INTERFACE_PREFIX: &str = "px";
-/// The pods' end of the pair.
+/// The name of the pod's end of its veth pair.
 pub(super) const POD_INTERFACE: &str = "eth0";
-/// What every host end carries and every pod has as its gateway: link-local, so that it never leaves the machine.
+/// The address of every host end, which is every pod's gateway. It is link-local, so it never leaves the machine.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-/// Who made a route, as `ip route` shows it (`proto 80`); not one that a routing daemon has.
-pub(super) const PROTOCOL: u8 = 80;
+/// The route protocol that marks Phalanx's routes (`proto 80` in `ip route`). No routing daemon uses it.
+pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(80);
 /// VXLAN's port by RFC 7348.
 pub(crate) const VXLAN_PORT: u16 = 4789;
-/// What VXLAN puts before a packet over IPv4: Ethernet 14, IP 20, UDP 8, VXLAN 8.
+/// The VXLAN overhead over IPv4: Ethernet 14, IP 20, UDP 8, VXLAN 8.
 pub(super) const VXLAN_BYTES: u32 = 50;
 
 /// The gateway for an address of a pod.
@@ -29,7 +31,7 @@ pub(super) fn gateway(pod: IpAddr) -> IpAddr {
 pub(super) fn host_end(node: u32, uid: &str) -> String {
     let mut name = host_ends(node);
     let hash = format!("{:016x}", fnv1a(uid.as_bytes()));
-    // Its last digits differ most.
+    // The last digits of the hash vary most.
     name.push_str(&hash[hash.len() - NAME_BYTES_MAX.saturating_sub(name.len()).min(hash.len())..]);
     name
 }
@@ -43,18 +45,19 @@ fn host_ends(node: u32) -> String {
     format!("{INTERFACE_PREFIX}{node:x}-")
 }
 
-/// The end of a node's tunnels, by the range of its pods.
+/// The name of a node's tunnel interface, from its pod range.
 pub(super) fn tunnel(range: Ipv4Net) -> String {
     format!("{INTERFACE_PREFIX}-{:06x}-vxlan", tunnel_id(range))
 }
 
-/// The VXLAN network identifier of the node with this range of pods: packets to them carry it, so that nodes which share a machine share its
-/// port. It has 24 bits, as what is the same in all addresses of the range.
+/// The VXLAN network identifier of the node with this pod range: the range's 24-bit prefix. Packets to the node carry
+/// it, so that nodes on one machine can share the UDP port.
 pub(super) fn tunnel_id(range: Ipv4Net) -> u32 {
     u32::from(range.network()) >> 8
 }
 
-/// The hardware address of the end of a node's tunnels: locally administered, so that others know it without asking.
+/// The MAC address of a node's tunnel interface. It is locally administered and derived from the node number, so peers
+/// need no ARP.
 pub(super) fn tunnel_mac(node: u32) -> [u8; 6] {
     let [a, b, c, d] = node.to_be_bytes();
     [0x02, 0x50, a, b, c, d]
@@ -68,12 +71,13 @@ pub(super) fn tunnel_node(mac: &[u8]) -> Option<u32> {
     }
 }
 
-/// The metric of a node's routes: nodes on one machine each have their own to the same place, and take away none but their own.
+/// The metric of a node's routes. Nodes on one machine each have their own route to a destination, and remove only
+/// their own.
 pub(super) fn metric(node: u32) -> u32 {
     10_000 + node
 }
 
-/// FNV-1a, 64 bits: the same in every version of this program.
+/// 64-bit FNV-1a, which is stable across versions.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
@@ -84,7 +88,7 @@ mod tests {
 
     #[test]
     fn names_fit_and_differ_by_node_and_by_pod() {
-        // Written down: an agent of a newer version must find what an older one made.
+        // A fixed value, because a newer agent must find what an older one created.
         assert_eq!(host_end(3, "0b0e8a3c-7e2e-4f0e-9a7e-2d3c0a5d1f11"), "px3-607949d73c2");
         for node in [0, 1, 1023, u32::MAX] {
             assert_eq!(host_end(node, "a").len(), NAME_BYTES_MAX, "{node}");

@@ -1,5 +1,5 @@
-//! Into a network namespace and back. `setns` changes the thread that calls it, so everything that needs another namespace happens on a
-//! thread of its own which ends with it, never on one of tokio's.
+//! Runs code in another network namespace. `setns` affects the calling thread, so such code always runs on a dedicated
+//! thread that exits afterwards, never on one of tokio's.
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,11 +14,11 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// A connection to a port on loopback is made or refused at once; a listener with a full queue may take its time.
+/// A loopback connection succeeds or fails at once, unless the listener's queue is full.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What `work` gives on a thread of its own, which begins in a network namespace. Sockets that it opens stay in there, whoever uses them.
-/// Who no longer waits does not stop it.
+/// Runs `work` on a new thread in a network namespace. Sockets that it opens stay in that namespace, whichever thread
+/// uses them. Dropping the future does not stop the work.
 ///
 /// # Errors
 /// The namespace cannot be entered.
@@ -29,18 +29,18 @@ pub(super) async fn within<T: Send + 'static>(
     let namespace = namespace.try_clone()?;
     let (tell, told) = oneshot::channel();
     std::thread::Builder::new().name("netns".into()).spawn(move || {
-        // Nobody listens any more when who asked is gone.
+        // The caller may have been canceled.
         let _ = tell.send(enter(&namespace).map(|()| work()));
     })?;
     told.await.unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace died")))
 }
 
-/// Only for threads that end soon.
+/// Moves the calling thread into a namespace. Use it only on dedicated threads.
 pub(super) fn enter(namespace: &File) -> io::Result<()> {
     Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
 }
 
-/// The network that a node's pods are in, where that is not the machine's own: see `rootless`.
+/// The network namespace of a node's pod network, if that is not the host's. See `rootless`.
 #[derive(Clone, Debug)]
 pub struct PodSide(Arc<File>);
 
@@ -49,7 +49,7 @@ impl PodSide {
         Self(Arc::new(namespace))
     }
 
-    /// A new network with nothing in it, which ends with this value and what runs there.
+    /// Creates an empty network namespace, which lasts as long as this value or anything in it.
     pub(crate) fn empty() -> io::Result<Self> {
         let made = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -62,10 +62,10 @@ impl PodSide {
         &self.0
     }
 
-    /// Does something on a thread in there and waits for it. Sockets that it opens stay there.
+    /// Runs `work` on a thread in the namespace and waits for it. Sockets that it opens stay there.
     ///
     /// # Errors
-    /// It cannot be entered.
+    /// The namespace cannot be entered.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| enter(&self.0).map(|()| work()));
@@ -73,27 +73,27 @@ impl PodSide {
         })
     }
 
-    /// What a future gives whose own sockets are in there; those of tasks that it starts are not.
+    /// Runs a future in the namespace. Tasks that it spawns run outside.
     ///
     /// # Errors
-    /// It cannot be entered.
+    /// The namespace cannot be entered.
     pub async fn within<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> io::Result<T> {
         let runtime = Handle::current();
         within(&self.0, move || runtime.block_on(work)).await
     }
 }
 
-/// How the agent's own connections get to pods: as any other, or from the network that they are in.
+/// How the agent connects to pods: directly, or from inside the pod network's namespace.
 #[derive(Clone, Debug, Default)]
 pub struct PodReach(Option<(PodSide, Ipv4Net)>);
 
 impl PodReach {
-    /// To addresses of `pods` from in there, to all others from the machine's own network.
+    /// Connects to addresses in `pods` from inside `network`, and to all others from the host's network.
     pub fn from_inside(network: PodSide, pods: Ipv4Net) -> Self {
         Self(Some((network, pods)))
     }
 
-    /// Whether pods have a network apart from the machine's.
+    /// Whether the pod network is separate from the host's.
     pub fn is_apart(&self) -> bool {
         self.0.is_some()
     }
@@ -103,8 +103,10 @@ impl PodReach {
         matches!(to, IpAddr::V4(ip) if pods.contains(&ip)).then_some(network)
     }
 
+    /// Connects to a host name or address.
+    ///
     /// # Errors
-    /// Those of a connection.
+    /// The connection fails.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         match host.parse() {
             Ok(ip) => self.connect_to(SocketAddr::new(ip, port)).await,
@@ -112,8 +114,10 @@ impl PodReach {
         }
     }
 
+    /// Connects to an address.
+    ///
     /// # Errors
-    /// Those of a connection.
+    /// The connection fails.
     pub async fn connect_to(&self, to: SocketAddr) -> io::Result<TcpStream> {
         self.socket(to).await?.connect(to).await
     }
@@ -130,10 +134,10 @@ impl PodReach {
         Ok(TcpSocket::from_std_stream(socket.into()))
     }
 
-    /// What a future gives whose own sockets are where pods are; those of tasks that it starts are the machine's.
+    /// Runs a future in the pod network's namespace. Tasks that it spawns run in the host's.
     ///
     /// # Errors
-    /// The pods' network cannot be entered.
+    /// The namespace cannot be entered.
     pub async fn within<T: Send + 'static>(self, work: impl Future<Output = T> + Send + 'static) -> io::Result<T> {
         match self.0 {
             Some((network, _)) => network.within(work).await,
@@ -141,10 +145,10 @@ impl PodReach {
         }
     }
 
-    /// A socket that sends to `to` and hears from there alone.
+    /// Opens a UDP socket that is connected to `to`.
     ///
     /// # Errors
-    /// There is no way, or no free port.
+    /// There is no route, or no free port.
     pub async fn udp_to(&self, to: SocketAddr) -> io::Result<UdpSocket> {
         let any =
             SocketAddr::new(if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, 0);
@@ -161,11 +165,11 @@ impl PodReach {
     }
 }
 
-/// Connects to a port on the loopback interface of a pod, whose network namespace is at `namespace` (`/proc/<pid>/ns/net`): 127.0.0.1
-/// first, then ::1, as Kubernetes' port forwarding does.
+/// Connects to a port on the loopback interface of the pod whose network namespace is at `namespace`
+/// (`/proc/<pid>/ns/net`). Tries 127.0.0.1 and then ::1, as Kubernetes' port forwarding does.
 ///
 /// # Errors
-/// The namespace is gone, or neither address answers: what 127.0.0.1 said.
+/// The namespace no longer exists, or both attempts fail. The error is then that of 127.0.0.1.
 pub async fn dial(namespace: &Path, port: u16) -> io::Result<TcpStream> {
     let namespace = File::open(namespace)?;
     let stream = within(&namespace, move || {

@@ -1,95 +1,56 @@
-//! What is asked of the kernel's tables of links, addresses and routes, in one network namespace. No decisions: each call is one
-//! question or one change, and what is wanted and there already is not an error.
+//! Reads and changes the links, addresses, routes and neighbors of one network namespace. Contains no policy: each
+//! function is one query or one change.
 //!
-//! The kernel carries a change out while it is sent, which may take tens of milliseconds: only for threads that may block. Functions are `async` since
-//! all who call them are. The numbers are those of the kernel's `linux/rtnetlink.h` and what that includes; here they are in the machine's order.
+//! The `rtnetlink` crate encodes and decodes the messages. They are sent over [`Socket`] instead of the crate's
+//! connection, which waits forever for a reply that the kernel dropped, and omits from a dump every object that has an
+//! attribute it cannot decode.
+//!
+//! The kernel applies a change during `send`, which can take tens of milliseconds, so use this module only on threads
+//! that may block. The functions are `async` only because their callers are.
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 
 use ipnet::IpNet;
 use nix::errno::Errno;
+use nix::libc;
 use nix::sys::socket::SockProtocol;
 use parking_lot::Mutex;
+use rtnetlink::packet_core::{
+    Emitable, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NlasIterator, Parseable, ParseableParametrized,
+};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo};
+use rtnetlink::packet_route::link::{
+    AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags,
+    LinkHeader, LinkInfo, LinkMessage,
+};
+use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteLwEnCapType, RouteMessage, RouteMetric, RouteScope,
+    RouteType,
+};
+use rtnetlink::packet_route::tc::TcMessage;
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Request};
+use rtnetlink::{AddressMessageBuilder, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
 use super::names;
-use crate::nft::{ACKNOWLEDGE, Attributes, Message, NftError, ROOT_AND_MATCH, Socket, Writer, u32_at};
+use crate::nft::{ACKNOWLEDGE, Message, NftError, ROOT_AND_MATCH, Socket, Writer};
 
-/// Tables, each with what can be done to it.
-const LINK: u16 = 16;
-const ADDRESS: u16 = 20;
-const ROUTE: u16 = 24;
-const NEIGHBOUR: u16 = 28;
-const QUEUE: u16 = 36;
-const NEW: u16 = 0;
-const DELETE: u16 = 1;
-const GET: u16 = 2;
-const SET: u16 = 3;
+/// Creates the object, or replaces an existing one.
+const REPLACE: u16 = NLM_F_CREATE | NLM_F_REPLACE;
+/// Creates the object, and fails with `EEXIST` if it exists.
+const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
-/// What becomes of something that is there already.
-const REPLACE: u16 = 0x500;
-const REFUSE: u16 = 0x600;
-
-/// Families of addresses.
-const ANY: u8 = 0;
-const IPV4: u8 = 2;
-const BRIDGE: u8 = 7;
-const IPV6: u8 = 10;
-
-/// Attributes of links.
-const HARDWARE: u16 = 1;
-const NAME: u16 = 3;
-const MTU: u16 = 4;
-const PEER: u16 = 5;
-const INFO: u16 = 18;
-const ALIAS: u16 = 20;
-const FAMILIES: u16 = 26;
-const NAMESPACE: u16 = 28;
-/// In [`INFO`].
-const KIND: u16 = 1;
-const DATA: u16 = 2;
-/// In the [`DATA`] of a tunnel.
-const FROM: u16 = 4;
-
-/// Attributes of routes.
-const TO: u16 = 1;
-const OVER: u16 = 4;
-const VIA: u16 = 5;
-const METRIC: u16 = 6;
-const SOURCE: u16 = 7;
-const METRICS: u16 = 8;
-const WAYS: u16 = 9;
-/// In [`METRICS`].
-const PATH_MTU: u16 = 2;
-/// Kinds of routes.
-const UNICAST: u8 = 1;
-const LOCAL: u8 = 2;
-const UNREACHABLE: u8 = 7;
-/// The table of the machine's own addresses, which the kernel looks at first, and the main one.
-const TABLE_LOCAL: u8 = 255;
-const TABLE_MAIN: u8 = 254;
-/// How far something means anything: on this machine, on the link, or everywhere.
-const ON_MACHINE: u8 = 254;
-const ON_LINK: u8 = 253;
-const EVERYWHERE: u8 = 0;
-
-/// Attributes of neighbours, and two properties.
-const NEIGHBOUR_IP: u16 = 1;
-const NEIGHBOUR_HARDWARE: u16 = 2;
-const NEIGHBOUR_TUNNEL: u16 = 7;
-const PERMANENT: u16 = 0x80;
-const OF_LINK: u8 = 2;
-
-/// A conversation with the kernel about one network namespace.
+/// A route netlink socket in one network namespace.
 pub(crate) struct Netlink(Mutex<Socket>);
 
-/// An interface, as far as pods' networks are concerned.
+/// The properties of an interface that the pod network uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Link {
     pub index: u32,
     pub name: String,
-    /// The index of the other end, in its own namespace.
+    /// The index of the veth peer, in the peer's namespace.
     pub peer: Option<u32>,
     pub alias: Option<String>,
     pub mtu: u32,
@@ -98,31 +59,31 @@ pub(crate) struct Link {
     pub source: Option<IpAddr>,
 }
 
-/// Which packets an interface lets in, by where they say they come from (`rp_filter`).
+/// The reverse path filtering mode (`rp_filter`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sources {
-    /// From addresses to which answers would leave over the same interface.
+    /// Strict: the route back to the source must use the same interface.
     Answered = 1,
-    /// From addresses to which there is any way.
+    /// Loose: any route back to the source is enough.
     Known = 2,
 }
 
-/// A route of the machine, as far as pods' networks are concerned.
+/// The properties of a route that the pod network uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub to: IpNet,
-    /// The neighbour that takes the packets; `None`: who they are for is on the link itself.
+    /// The gateway. `None` if the destination is directly on the link.
     pub via: Option<IpAddr>,
-    /// `None`: nobody has the addresses.
+    /// The outgoing interface. `None` for an unreachable route.
     pub link: Option<u32>,
     pub metric: u32,
-    /// What the machine's own packets come from, if that is not left to the kernel.
+    /// The preferred source address of locally generated packets.
     pub source: Option<IpAddr>,
-    /// The largest packet, if that is not left to the interface.
+    /// The route's MTU, if it overrides the interface's.
     pub mtu: Option<u32>,
-    /// The addresses are this machine's own.
+    /// Whether the destination addresses are local to this machine.
     pub local: bool,
-    /// It was made by an agent.
+    /// Whether an agent created the route.
     pub ours: bool,
 }
 
@@ -131,7 +92,7 @@ impl Route {
         Self { to, via: None, link, metric: 0, source: None, mtu: None, local: false, ours: true }
     }
 
-    /// To a single address.
+    /// A route to a single address.
     pub fn host(to: IpAddr, link: u32) -> Self {
         Self::new(to.into(), Some(link))
     }
@@ -140,54 +101,51 @@ impl Route {
 /// Another node at the other end of a tunnel.
 pub(crate) struct TunnelEnd {
     pub node: u32,
-    /// The network identifier that packets to it carry.
+    /// The VXLAN network identifier of packets to the node.
     pub id: u32,
-    /// The address that stands for the node: it has the node's hardware address, and that is at `machine`.
+    /// The gateway address that represents the node. It resolves to the node's tunnel MAC, which is forwarded to
+    /// `machine`.
     pub stand_in: IpAddr,
     pub machine: IpAddr,
 }
 
 impl Netlink {
-    /// About the namespace that the calling thread is in now.
+    /// Opens a socket in the calling thread's current network namespace.
     pub fn open() -> io::Result<Self> {
         Ok(Self(Mutex::new(Socket::to(SockProtocol::NetlinkRoute)?)))
     }
 
-    fn change(&self, kind: u16, flags: u16, body: impl FnOnce(&mut Writer)) -> io::Result<()> {
-        Ok(self.0.lock().change(kind, flags, body)?)
+    fn change(&self, request: Request, flags: u16) -> io::Result<()> {
+        Ok(self.0.lock().change(request.message_type(), flags, |w| encode(w, &request))?)
     }
 
-    fn ask<T: PartialEq>(
-        &self,
-        kind: u16,
-        flags: u16,
-        body: impl Fn(&mut Writer),
-        read: impl Fn(&Message<'_>) -> Option<T>,
-    ) -> io::Result<Vec<T>> {
-        let read = |message: &Message<'_>, into: &mut Vec<T>| into.extend(read(message));
+    fn query<T: PartialEq>(&self, request: Request, flags: u16, decode: fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+        let read = |message: &Message<'_>, into: &mut Vec<T>| into.extend(decode(message.body));
         let mut socket = self.0.lock();
         let mut once = || {
-            socket.ask("to answer", kind, flags, &body, read).map_err(|error| match error {
+            let reply = socket.ask("a query", request.message_type(), flags, |w| encode(w, &request), read);
+            reply.map_err(|error| match error {
                 NftError::Refused { errno, .. } => errno.into(),
                 NftError::Socket(error) => error,
                 other => io::Error::other(other),
             })
         };
-        let (before, is_whole) = once()?;
-        if is_whole {
-            return Ok(before);
+        let (first, is_consistent) = once()?;
+        if is_consistent {
+            return Ok(first);
         }
-        // Where many pods come and go it would never be whole. When something goes, kernels may pass over what stays, but hardly the same thing twice.
-        let (mut found, is_whole) = once()?;
-        if !is_whole {
-            let missed: Vec<T> = before.into_iter().filter(|one| !found.contains(one)).collect();
+        // With high pod churn, retrying until a dump is consistent might never end. An interrupted dump can skip
+        // objects that still exist, but two dumps are unlikely to skip the same one, so merge them.
+        let (mut found, is_consistent) = once()?;
+        if !is_consistent {
+            let missed: Vec<T> = first.into_iter().filter(|one| !found.contains(one)).collect();
             found.extend(missed);
         }
         Ok(found)
     }
 
-    fn one_link(&self, which: impl Fn(&mut Writer)) -> io::Result<Option<Link>> {
-        match self.ask(LINK | GET, ACKNOWLEDGE, which, link) {
+    fn one_link(&self, selector: LinkMessage) -> io::Result<Option<Link>> {
+        match self.query(Request::GetLink(selector), ACKNOWLEDGE, link) {
             Ok(found) => Ok(found.into_iter().next()),
             Err(e) if is(&e, Errno::ENODEV) => Ok(None),
             Err(e) => Err(e),
@@ -195,86 +153,98 @@ impl Netlink {
     }
 
     pub async fn link(&self, name: &str) -> io::Result<Option<Link>> {
-        self.one_link(|w| {
-            link_header(w, 0, false);
-            w.text(NAME, name);
-        })
+        self.one_link(LinkUnspec::new_with_name(name).build())
     }
 
     pub async fn link_at(&self, index: u32) -> io::Result<Option<Link>> {
-        self.one_link(|w| link_header(w, index, false))
+        self.one_link(LinkUnspec::new_with_index(index).build())
     }
 
-    /// All interfaces.
     pub async fn links(&self) -> io::Result<Vec<Link>> {
-        self.ask(LINK | GET, ROOT_AND_MATCH, |w| link_header(w, 0, false), link)
+        self.query(Request::GetLink(LinkMessage::default()), ROOT_AND_MATCH, link)
     }
 
-    /// Makes a pair of interfaces at once: `name` here, [`names::POD_INTERFACE`] in the other namespace. There is no moment at which both
-    /// ends are here, so that nothing is left when whoever asks for it dies: the pair ends with either of the namespaces.
+    /// Creates a veth pair atomically: `name` here, [`names::POD_INTERFACE`] in the namespace `other`. The two ends are
+    /// never both here, so a crash of the caller leaks nothing: the pair is deleted with either namespace.
     pub async fn add_pair(&self, name: &str, other: &File, mtu: u32) -> io::Result<()> {
-        self.change(LINK | NEW, REFUSE, |w| pair(w, name, other.as_raw_fd(), mtu))
+        let peer = LinkUnspec::new_with_name(names::POD_INTERFACE).mtu(mtu).setns_by_fd(other.as_raw_fd()).build();
+        let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
+            .name(name)
+            .mtu(mtu)
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+        self.change(Request::NewLink(pair.build()), CREATE)
     }
 
     pub async fn add_tunnel(&self, name: &str, node: u32, id: u32, from: Ipv4Addr, mtu: u32) -> io::Result<()> {
-        self.change(LINK | NEW, REFUSE, |w| tunnel(w, name, node, id, from, mtu))
+        let tunnel = LinkVxlan::new(name, id)
+            .port(names::VXLAN_PORT)
+            .local(from)
+            .learning(false)
+            .address(names::tunnel_mac(node).to_vec())
+            .mtu(mtu);
+        self.change(Request::NewLink(tunnel.build()), CREATE)
     }
 
-    /// Not an error when there is none.
+    /// Succeeds if the link does not exist.
     pub async fn remove_link(&self, index: u32) -> io::Result<()> {
-        unless(self.change(LINK | DELETE, 0, |w| link_header(w, index, false)), &[Errno::ENODEV])
+        unless(self.change(Request::DelLink(LinkUnspec::new_with_index(index).build()), 0), &[Errno::ENODEV])
     }
 
     pub async fn set_up(&self, index: u32) -> io::Result<()> {
-        self.change(LINK | SET, 0, |w| link_header(w, index, true))
+        self.change(Request::SetLink(LinkUnspec::new_with_index(index).up().build()), 0)
     }
 
-    /// Up, with an alias, which people see in `ip link`. `loopback`: packets from and to 127.0.0.0/8 may pass.
+    /// Brings a link up with forwarding, reverse path filtering and an alias, which `ip link` shows. With `loopback`,
+    /// packets from and to 127.0.0.0/8 may pass.
     pub async fn set_up_checked(&self, index: u32, alias: &str, sources: Sources, loopback: bool) -> io::Result<()> {
-        self.change(LINK | SET, 0, |w| checked(w, index, alias, sources, loopback))
+        let mut conf = InetDevConf::default();
+        // New interfaces may have forwarding off.
+        (conf.forwarding, conf.rp_filter, conf.route_localnet) = (1, sources as i32, loopback.into());
+        let conf = LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(conf)])]);
+        let link = LinkUnspec::new_with_index(index).up().alias(alias).append_extra_attribute(conf);
+        self.change(Request::SetLink(link.build()), 0)
     }
 
-    /// A single address, which is used at once: nobody else on the link can have it.
+    /// Adds a single address, unless it exists. Duplicate address detection is skipped: no other host on the link can
+    /// have it.
     pub async fn add_address(&self, link: u32, address: IpAddr) -> io::Result<()> {
-        const AT_ONCE: u8 = 2;
-        let added = self.change(ADDRESS | NEW, REFUSE, |w| own_address(w, link, address, AT_ONCE, EVERYWHERE));
-        unless(added, &[Errno::EEXIST])
+        let mut message = host_address(link, address);
+        message.header.flags = AddressHeaderFlags::Nodad;
+        unless(self.change(Request::NewAddress(message), CREATE), &[Errno::EEXIST])
     }
 
-    /// The same for one that means something on this machine alone: the kernel takes it for the source of nothing that goes elsewhere.
+    /// Adds a single address with host scope, which the kernel never selects as the source of outgoing packets.
     pub async fn add_inner_address(&self, link: u32, address: IpAddr) -> io::Result<()> {
-        let added = self.change(ADDRESS | NEW, REFUSE, |w| own_address(w, link, address, 0, ON_MACHINE));
-        unless(added, &[Errno::EEXIST])
+        let mut message = host_address(link, address);
+        message.header.scope = AddressScope::Host;
+        unless(self.change(Request::NewAddress(message), CREATE), &[Errno::EEXIST])
     }
 
-    /// The same for so many seconds: then the kernel takes it back, unless it was lent again.
+    /// Adds or renews a single address that the kernel removes after `seconds`.
     pub async fn lend_address(&self, link: u32, address: IpAddr, seconds: u32) -> io::Result<()> {
-        const LIFETIME: u16 = 6;
-        self.change(ADDRESS | NEW, REPLACE, |w| {
-            own_address(w, link, address, 0, EVERYWHERE);
-            // struct ifa_cacheinfo: how long it is preferred, and how long it is valid; the rest is the kernel's.
-            w.value(LIFETIME, |w| numbers(w, &[seconds, seconds, 0, 0]));
-        })
+        let mut lifetime = CacheInfo::default();
+        (lifetime.ifa_valid, lifetime.ifa_preferred) = (seconds, seconds);
+        let mut message = host_address(link, address);
+        message.attributes.push(AddressAttribute::CacheInfo(lifetime));
+        self.change(Request::NewAddress(message), REPLACE)
     }
 
-    /// Not an error when the interface does not have it, or is gone.
+    /// Succeeds if the address or the link does not exist.
     pub async fn remove_address(&self, link: u32, address: IpAddr) -> io::Result<()> {
-        let removed = self.change(ADDRESS | DELETE, 0, |w| own_address(w, link, address, 0, EVERYWHERE));
+        let removed = self.change(Request::DelAddress(host_address(link, address)), 0);
         unless(removed, &[Errno::EADDRNOTAVAIL, Errno::ENODEV])
     }
 
-    /// The route that the kernel takes to an address; `None` when it has none.
+    /// Returns the routing table entry that the kernel selects for an address, or `None` if it is unreachable.
     pub async fn route_to(&self, to: IpAddr) -> io::Result<Option<Route>> {
-        /// The route as it is in the table, and not what follows from it for this address.
-        const AS_IT_IS: u32 = 0x2000;
-        let which = |w: &mut Writer| {
-            let length = IpNet::from(to).prefix_len();
-            w.0.extend_from_slice(&[family(to), length, 0, 0, TABLE_MAIN, 0, EVERYWHERE, 0]);
-            numbers(w, &[AS_IT_IS]);
-            ip(w, TO, to);
-        };
-        match self.ask(ROUTE | GET, ACKNOWLEDGE, which, route) {
-            Ok(found) => Ok(found.into_iter().next().filter(|route| route.link.is_some())),
+        let mut message = RouteMessage::default();
+        message.header.address_family = family(to);
+        message.header.destination_prefix_length = IpNet::from(to).prefix_len();
+        message.header.table = RouteHeader::RT_TABLE_MAIN;
+        message.header.flags = RouteFlags::FibMatch;
+        message.attributes.push(RouteAttribute::Destination(to.into()));
+        match self.query(Request::GetRoute(message), ACKNOWLEDGE, route) {
+            Ok(found) => Ok(found.into_iter().map(|(_, route)| route).find(|route| route.link.is_some())),
             Err(e) if [Errno::EHOSTUNREACH, Errno::ENETUNREACH, Errno::EACCES].iter().any(|none| is(&e, *none)) => {
                 Ok(None)
             }
@@ -282,291 +252,212 @@ impl Netlink {
         }
     }
 
-    /// All routes of the main tables but the default ones.
+    /// Returns the routes of the main tables, except default routes.
     pub async fn routes(&self) -> io::Result<Vec<Route>> {
         let mut all = self.all_routes().await?;
         all.retain(|route| route.to.prefix_len() > 0);
         Ok(all)
     }
 
-    /// All routes of the main tables.
+    /// Returns all routes of the main tables.
     pub async fn all_routes(&self) -> io::Result<Vec<Route>> {
         let mut all = Vec::new();
-        for family in [IPV4, IPV6] {
-            // A kernel without IPv6 answers with what it has.
-            let in_main = |found: &Message<'_>| {
-                matches!(*found.body, [of, _, _, _, TABLE_MAIN, ..] if of == family).then(|| route(found)).flatten()
-            };
-            let which = |w: &mut Writer| {
-                w.0.extend_from_slice(&[family, 0, 0, 0]);
-                numbers(w, &[0, 0]);
-            };
-            all.extend(self.ask(ROUTE | GET, ROOT_AND_MATCH, which, in_main)?);
+        for wanted in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let mut message = RouteMessage::default();
+            message.header.address_family = wanted;
+            let found = self.query(Request::GetRoute(message), ROOT_AND_MATCH, |body| {
+                route(body).filter(|(table, _)| *table == RouteHeader::RT_TABLE_MAIN).map(|(_, route)| route)
+            })?;
+            // A kernel without IPv6 replies with the routes of its other families.
+            all.extend(found.into_iter().filter(|route| family(route.to.addr()) == wanted));
         }
         Ok(all)
     }
 
     /// # Errors
-    /// `EEXIST`: there is another one to the same place with the same metric.
+    /// `EEXIST` if a route with the same destination and metric exists.
     pub async fn add_route(&self, route: Route) -> io::Result<()> {
-        self.change(ROUTE | NEW, REFUSE, |w| way(w, &route))
+        self.change(Request::NewRoute(route.into()), CREATE)
     }
 
     pub async fn replace_route(&self, route: Route) -> io::Result<()> {
-        self.change(ROUTE | NEW, REPLACE, |w| way(w, &route))
+        self.change(Request::NewRoute(route.into()), REPLACE)
     }
 
     pub async fn remove_route(&self, route: Route) -> io::Result<()> {
-        unless(self.change(ROUTE | DELETE, 0, |w| way(w, &route)), &[Errno::ESRCH])
+        unless(self.change(Request::DelRoute(route.into()), 0), &[Errno::ESRCH])
     }
 
-    /// Says where another end of a tunnel is.
+    /// Adds the neighbor entry and the forwarding database entry for a tunnel peer.
     pub async fn add_tunnel_end(&self, link: u32, end: TunnelEnd) -> io::Result<()> {
-        let TunnelEnd { node, id, stand_in, machine } = end;
-        let hardware = names::tunnel_mac(node);
-        self.change(NEIGHBOUR | NEW, REPLACE, |w| {
-            neighbour_header(w, family(stand_in), link, PERMANENT, 0);
-            ip(w, NEIGHBOUR_IP, stand_in);
-            w.bytes(NEIGHBOUR_HARDWARE, &hardware);
-        })?;
-        self.change(NEIGHBOUR | NEW, REPLACE, |w| {
-            neighbour_header(w, BRIDGE, link, PERMANENT, OF_LINK);
-            w.bytes(NEIGHBOUR_HARDWARE, &hardware);
-            ip(w, NEIGHBOUR_IP, machine);
-            number(w, NEIGHBOUR_TUNNEL, id);
-        })
-    }
-
-    /// Forgets the other ends of a tunnel whose nodes are not wanted any more.
-    pub async fn keep_tunnel_ends(&self, link: u32, wanted: impl Fn(u32) -> bool) -> io::Result<()> {
-        let end = |found: &Message<'_>| neighbour(found).filter(|(of, ..)| *of == link);
-        for (_, stand_in, hardware) in
-            self.ask(NEIGHBOUR | GET, ROOT_AND_MATCH, |w| neighbour_header(w, ANY, 0, 0, 0), end)?
-        {
-            if names::tunnel_node(&hardware).is_none_or(&wanted) {
-                continue;
-            }
-            let forwarded = self.change(NEIGHBOUR | DELETE, 0, |w| {
-                neighbour_header(w, BRIDGE, link, 0, OF_LINK);
-                w.bytes(NEIGHBOUR_HARDWARE, &hardware);
-            });
-            unless(forwarded, &[Errno::ENOENT])?;
-            let known = self.change(NEIGHBOUR | DELETE, 0, |w| {
-                neighbour_header(w, family(stand_in), link, 0, 0);
-                ip(w, NEIGHBOUR_IP, stand_in);
-            });
-            unless(known, &[Errno::ENOENT])?;
+        let mac = NeighbourAttribute::LinkLayerAddress(names::tunnel_mac(end.node).to_vec());
+        let to = |ip: IpAddr| NeighbourAttribute::Destination(ip.into());
+        for mut entry in [
+            neighbor(family(end.stand_in), link, vec![to(end.stand_in), mac.clone()]),
+            neighbor(AddressFamily::Bridge, link, vec![mac, to(end.machine), NeighbourAttribute::Vni(end.id)]),
+        ] {
+            entry.header.state = NeighbourState::Permanent;
+            self.change(Request::NewNeighbour(entry), REPLACE)?;
         }
         Ok(())
     }
 
-    /// Makes a queueing discipline the one of its interface.
-    pub async fn set_queue(&self, queue: impl FnOnce(&mut Writer)) -> io::Result<()> {
-        self.change(QUEUE | NEW, REPLACE, queue)
+    /// Removes the entries of the tunnel peers whose node number is not `wanted`.
+    pub async fn keep_tunnel_ends(&self, link: u32, wanted: impl Fn(u32) -> bool) -> io::Result<()> {
+        let all = self.query(Request::GetNeighbour(NeighbourMessage::default()), ROOT_AND_MATCH, |body| {
+            NeighbourMessage::parse(body).ok()
+        })?;
+        for entry in all.into_iter().filter(|entry| entry.header.ifindex == link) {
+            let stale = entry.attributes.iter().find(|attribute| match attribute {
+                NeighbourAttribute::LinkLayerAddress(mac) => !names::tunnel_node(mac).is_none_or(&wanted),
+                _ => false,
+            });
+            let Some(mac) = stale.cloned() else { continue };
+            let forwarding = neighbor(AddressFamily::Bridge, link, vec![mac]);
+            unless(self.change(Request::DelNeighbour(forwarding), 0), &[Errno::ENOENT])?;
+            unless(self.change(Request::DelNeighbour(entry), 0), &[Errno::ENOENT])?;
+        }
+        Ok(())
+    }
+
+    /// Sets the queueing discipline of an interface.
+    pub async fn set_queue(&self, queue: TcMessage) -> io::Result<()> {
+        self.change(Request::NewQueueDiscipline(queue), REPLACE)
     }
 }
 
-// ---- what is written -----------------------------------------------------------------------------------------------------------
-
-pub(super) fn numbers(w: &mut Writer, values: &[u32]) {
-    for value in values {
-        w.0.extend_from_slice(&value.to_ne_bytes());
-    }
+fn encode(w: &mut Writer, request: &Request) {
+    let start = w.0.len();
+    w.0.resize(start + request.buffer_len(), 0);
+    request.emit(&mut w.0[start..]);
 }
 
-fn number(w: &mut Writer, kind: u16, value: u32) {
-    w.bytes(kind, &value.to_ne_bytes());
+fn family(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-fn ip(w: &mut Writer, kind: u16, address: IpAddr) {
+/// An address with a /32 or /128 prefix.
+fn host_address(link: u32, address: IpAddr) -> AddressMessage {
     match address {
-        IpAddr::V4(address) => w.bytes(kind, &address.octets()),
-        IpAddr::V6(address) => w.bytes(kind, &address.octets()),
+        IpAddr::V4(address) => AddressMessageBuilder::<Ipv4Addr>::new().index(link).address(address, 32).build(),
+        IpAddr::V6(address) => AddressMessageBuilder::<Ipv6Addr>::new().index(link).address(address, 128).build(),
     }
 }
 
-fn family(address: IpAddr) -> u8 {
-    if address.is_ipv4() { IPV4 } else { IPV6 }
-}
-
-/// struct ifinfomsg: family and type, index, flags, and which flags count.
-fn link_header(w: &mut Writer, index: u32, up: bool) {
-    numbers(w, &[0, index, up.into(), up.into()]);
-}
-
-fn pair(w: &mut Writer, name: &str, other: i32, mtu: u32) {
-    const OTHER_END: u16 = 1;
-    link_header(w, 0, false);
-    w.text(NAME, name);
-    number(w, MTU, mtu);
-    w.nest(INFO, |w| {
-        w.text(KIND, "veth");
-        w.nest(DATA, |w| {
-            w.nest(OTHER_END, |w| {
-                link_header(w, 0, false);
-                w.text(NAME, names::POD_INTERFACE);
-                number(w, MTU, mtu);
-                w.bytes(NAMESPACE, &other.to_ne_bytes());
-            });
-        });
-    });
-}
-
-fn tunnel(w: &mut Writer, name: &str, node: u32, id: u32, from: Ipv4Addr, mtu: u32) {
-    const ID: u16 = 1;
-    const LEARNS: u16 = 7;
-    const PORT: u16 = 15;
-    link_header(w, 0, false);
-    w.text(NAME, name);
-    w.bytes(HARDWARE, &names::tunnel_mac(node));
-    number(w, MTU, mtu);
-    w.nest(INFO, |w| {
-        w.text(KIND, "vxlan");
-        w.nest(DATA, |w| {
-            number(w, ID, id);
-            w.bytes(PORT, &names::VXLAN_PORT.to_be_bytes());
-            w.bytes(FROM, &from.octets());
-            w.u8(LEARNS, 0);
-        });
-    });
-}
-
-fn checked(w: &mut Writer, index: u32, alias: &str, sources: Sources, loopback: bool) {
-    const SETTINGS: u16 = 1;
-    const FORWARDING: u16 = 1;
-    const RP_FILTER: u16 = 8;
-    const ROUTE_LOCALNET: u16 = 26;
-    link_header(w, index, true);
-    w.text(ALIAS, alias);
-    w.nest(FAMILIES, |w| {
-        w.nest(IPV4.into(), |w| {
-            w.nest(SETTINGS, |w| {
-                // New interfaces may have it off.
-                number(w, FORWARDING, 1);
-                number(w, RP_FILTER, sources as u32);
-                if loopback {
-                    number(w, ROUTE_LOCALNET, 1);
-                }
-            });
-        });
-    });
-}
-
-/// struct ifaddrmsg, and the address, which is alone in its network.
-fn own_address(w: &mut Writer, link: u32, address: IpAddr, flags: u8, scope: u8) {
-    const NETWORK: u16 = 1;
-    const OWN: u16 = 2;
-    w.0.extend_from_slice(&[family(address), IpNet::from(address).prefix_len(), flags, scope]);
-    numbers(w, &[link]);
-    ip(w, NETWORK, address);
-    ip(w, OWN, address);
-}
-
-/// struct rtmsg, and what a route has.
-fn way(w: &mut Writer, route: &Route) {
-    /// The neighbour is on the link, though no route says so.
-    const VIA_LINK: u32 = 4;
-    let (table, scope, kind) = match route.link {
-        Some(_) if route.local => (TABLE_LOCAL, ON_MACHINE, LOCAL),
-        Some(_) if route.via.is_none() => (TABLE_MAIN, ON_LINK, UNICAST),
-        Some(_) => (TABLE_MAIN, EVERYWHERE, UNICAST),
-        None => (TABLE_MAIN, EVERYWHERE, UNREACHABLE),
-    };
-    let length = route.to.prefix_len();
-    w.0.extend_from_slice(&[family(route.to.addr()), length, 0, 0, table, names::PROTOCOL, scope, kind]);
-    numbers(w, &[if route.via.is_some() { VIA_LINK } else { 0 }]);
-    if length > 0 {
-        ip(w, TO, route.to.network());
+/// A neighbor entry or, with the bridge family, an entry of the link's own forwarding database.
+fn neighbor(family: AddressFamily, link: u32, attributes: Vec<NeighbourAttribute>) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    (message.header.family, message.header.ifindex, message.attributes) = (family, link, attributes);
+    if family == AddressFamily::Bridge {
+        message.header.flags = NeighbourFlags::Own;
     }
-    if let Some(via) = route.via {
-        ip(w, VIA, via);
-    }
-    if let Some(link) = route.link {
-        number(w, OVER, link);
-    }
-    if let Some(source) = route.source {
-        ip(w, SOURCE, source);
-    }
-    if route.metric > 0 {
-        number(w, METRIC, route.metric);
-    }
-    if let Some(mtu) = route.mtu {
-        w.value(METRICS, |w| number(w, PATH_MTU, mtu));
+    message
+}
+
+impl From<Route> for RouteMessage {
+    fn from(route: Route) -> Self {
+        let mut message = Self::default();
+        let (header, attributes) = (&mut message.header, &mut message.attributes);
+        header.address_family = family(route.to.addr());
+        header.destination_prefix_length = route.to.prefix_len();
+        header.protocol = names::PROTOCOL;
+        (header.table, header.scope, header.kind) = match route.link {
+            Some(_) if route.local => (libc::RT_TABLE_LOCAL, RouteScope::Host, RouteType::Local),
+            Some(_) if route.via.is_none() => (RouteHeader::RT_TABLE_MAIN, RouteScope::Link, RouteType::Unicast),
+            Some(_) => (RouteHeader::RT_TABLE_MAIN, RouteScope::Universe, RouteType::Unicast),
+            None => (RouteHeader::RT_TABLE_MAIN, RouteScope::Universe, RouteType::Unreachable),
+        };
+        if route.to.prefix_len() > 0 {
+            attributes.push(RouteAttribute::Destination(route.to.network().into()));
+        }
+        if let Some(via) = route.via {
+            // The gateway is on the link, although no route leads to it.
+            header.flags = RouteFlags::Onlink;
+            attributes.push(RouteAttribute::Gateway(via.into()));
+        }
+        attributes.extend(route.link.map(RouteAttribute::Oif));
+        attributes.extend(route.source.map(|source| RouteAttribute::PrefSource(source.into())));
+        attributes.extend((route.metric > 0).then_some(RouteAttribute::Priority(route.metric)));
+        attributes.extend(route.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+        message
     }
 }
 
-/// struct ndmsg.
-fn neighbour_header(w: &mut Writer, family: u8, link: u32, state: u16, flags: u8) {
-    numbers(w, &[u32::from_ne_bytes([family, 0, 0, 0]), link]);
-    w.0.extend_from_slice(&state.to_ne_bytes());
-    w.0.extend_from_slice(&[flags, 0]);
+/// Decodes a link. Attributes are decoded one by one, so that an invalid one does not hide the link.
+fn link(body: &[u8]) -> Option<Link> {
+    // Most of a link message is statistics and per-protocol settings, which are not worth decoding.
+    const USED: [u16; 5] =
+        [libc::IFLA_IFNAME, libc::IFLA_LINK, libc::IFLA_IFALIAS, libc::IFLA_MTU, libc::IFLA_LINKINFO];
+    let header = LinkHeader::parse(body).ok()?;
+    let mut link = Link { index: header.index, is_up: header.flags.contains(LinkFlags::Up), ..Link::default() };
+    for nla in NlasIterator::new(body.get(header.buffer_len()..)?).flatten().filter(|nla| USED.contains(&nla.kind())) {
+        match LinkAttribute::parse_with_param(&nla, header.interface_family) {
+            Ok(LinkAttribute::IfName(name)) => link.name = name,
+            Ok(LinkAttribute::Link(peer)) => link.peer = Some(peer),
+            Ok(LinkAttribute::IfAlias(alias)) => link.alias = Some(alias),
+            Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
+            Ok(LinkAttribute::LinkInfo(infos)) => link.source = infos.iter().find_map(tunnel_source),
+            _ => {}
+        }
+    }
+    Some(link)
 }
 
-// ---- what is read --------------------------------------------------------------------------------------------------------------
-
-fn number_of(value: &[u8]) -> Option<u32> {
-    value.try_into().ok().map(u32::from_ne_bytes)
-}
-
-fn ip_of(value: &[u8]) -> Option<IpAddr> {
-    let four = <[u8; 4]>::try_from(value).map(IpAddr::from);
-    four.or_else(|_| <[u8; 16]>::try_from(value).map(IpAddr::from)).ok()
-}
-
-fn link(message: &Message<'_>) -> Option<Link> {
-    let (header, rest) = message.body.split_at_checked(16)?;
-    let found = Attributes(rest);
-    let tunnel = Some(found.nested(INFO)).filter(|info| info.text(KIND).as_deref() == Some("vxlan"));
-    Some(Link {
-        index: u32_at(header, 4),
-        name: found.text(NAME).unwrap_or_default(),
-        peer: found.find(PEER).and_then(number_of),
-        alias: found.text(ALIAS),
-        mtu: found.find(MTU).and_then(number_of).unwrap_or_default(),
-        is_up: u32_at(header, 8) & 1 == 1,
-        source: tunnel.and_then(|info| info.nested(DATA).find(FROM)).and_then(ip_of),
+fn tunnel_source(info: &LinkInfo) -> Option<IpAddr> {
+    let LinkInfo::Data(InfoData::Vxlan(settings)) = info else { return None };
+    settings.iter().find_map(|setting| match setting {
+        InfoVxlan::Local(address) => Some(IpAddr::V4(*address)),
+        _ => None,
     })
 }
 
-/// `None` for what is not a route of IP.
-fn route(message: &Message<'_>) -> Option<Route> {
-    let (&[family, length, _, _, _, protocol, _, kind, ..], rest) = message.body.split_first_chunk::<12>()?;
-    let found = Attributes(rest);
-    // The default route has no destination.
-    let to = match (found.find(TO), family) {
-        (Some(to), IPV4 | IPV6) => IpNet::new(ip_of(to)?, length),
-        (None, IPV4) => IpNet::new(IpAddr::from([0; 4]), 0),
-        (None, IPV6) => IpNet::new(IpAddr::from([0; 16]), 0),
+/// Decodes an IP route and its table, one attribute at a time like [`link`]. Returns `None` for other families.
+fn route(body: &[u8]) -> Option<(u8, Route)> {
+    let header = RouteHeader::parse(body).ok()?;
+    // The default route has no destination attribute.
+    let any = match header.address_family {
+        AddressFamily::Inet => IpAddr::from([0; 4]),
+        AddressFamily::Inet6 => IpAddr::from([0; 16]),
         _ => return None,
     };
-    // Where there are several ways, the first stands for all.
-    let first = found.find(WAYS).and_then(first_way);
-    let link = found.find(OVER).and_then(number_of).or(first.map(|(link, _)| link));
-    Some(Route {
-        to: to.ok()?,
-        via: found.find(VIA).or_else(|| first?.1.find(VIA)).and_then(ip_of),
-        link: link.filter(|_| [UNICAST, LOCAL].contains(&kind)),
-        metric: found.find(METRIC).and_then(number_of).unwrap_or_default(),
-        source: found.find(SOURCE).and_then(ip_of),
-        mtu: found.nested(METRICS).find(PATH_MTU).and_then(number_of),
-        local: kind == LOCAL,
-        ours: protocol == names::PROTOCOL,
-    })
-}
-
-/// The link of the first way of several, and what else is said of it (struct rtnexthop: length, flags, weight, link).
-fn first_way(ways: &[u8]) -> Option<(u32, Attributes<'_>)> {
-    const HEADER: usize = 8;
-    let header = ways.get(..HEADER)?;
-    let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
-    Some((u32_at(header, 4), Attributes(ways.get(HEADER..length)?)))
-}
-
-/// Its link, its address, and its hardware address.
-fn neighbour(message: &Message<'_>) -> Option<(u32, IpAddr, Vec<u8>)> {
-    let (header, rest) = message.body.split_at_checked(12)?;
-    let found = Attributes(rest);
-    Some((u32_at(header, 4), ip_of(found.find(NEIGHBOUR_IP)?)?, found.find(NEIGHBOUR_HARDWARE)?.to_vec()))
+    let ip = |address: &RouteAddress| match *address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(ip)),
+        _ => None,
+    };
+    let mut route = Route::new(IpNet::new(any, 0).ok()?, None);
+    let context = (header.address_family, header.kind, RouteLwEnCapType::None);
+    for nla in NlasIterator::new(body.get(header.buffer_len()..)?).flatten() {
+        match RouteAttribute::parse_with_param(&nla, context) {
+            Ok(RouteAttribute::Destination(to)) => {
+                route.to = IpNet::new(ip(&to)?, header.destination_prefix_length).ok()?;
+            }
+            Ok(RouteAttribute::Gateway(via)) => route.via = ip(&via),
+            Ok(RouteAttribute::Oif(link)) => route.link = Some(link),
+            Ok(RouteAttribute::Priority(metric)) => route.metric = metric,
+            Ok(RouteAttribute::PrefSource(source)) => route.source = ip(&source),
+            Ok(RouteAttribute::Metrics(metrics)) => {
+                route.mtu = metrics.iter().find_map(|metric| match metric {
+                    RouteMetric::Mtu(mtu) => Some(*mtu),
+                    _ => None,
+                });
+            }
+            // The first next hop represents a multipath route.
+            Ok(RouteAttribute::MultiPath(hops)) => {
+                let Some(hop) = hops.first() else { continue };
+                route.link = route.link.or(Some(hop.interface_index));
+                route.via = route.via.or(hop.attributes.iter().find_map(|attribute| match attribute {
+                    RouteAttribute::Gateway(via) => ip(via),
+                    _ => None,
+                }));
+            }
+            _ => {}
+        }
+    }
+    route.link = route.link.filter(|_| matches!(header.kind, RouteType::Unicast | RouteType::Local));
+    route.local = header.kind == RouteType::Local;
+    route.ours = header.protocol == names::PROTOCOL;
+    Some((header.table, route))
 }
 
 pub(super) fn is(error: &io::Error, errno: Errno) -> bool {

@@ -1,4 +1,4 @@
-//! The ways to other machines' pods: straight to the machine where it is on a network with ours, else through a VXLAN tunnel.
+//! The routes to other machines' pods: direct if the machine is on the same network, otherwise through a VXLAN tunnel.
 //! `paths` overrides that choice, and lowers the MTU, where its probes show the need.
 use std::collections::BTreeMap;
 use std::io;
@@ -10,38 +10,38 @@ use ipnet::IpNet;
 use super::netlink::{Netlink, Route, Sources, TunnelEnd};
 use super::{Doing, NetworkError, Node, Overlay, names};
 
-/// IPv6 has no smaller MTU (RFC 8200).
+/// The minimum MTU of IPv6 (RFC 8200).
 const IPV6_MTU_MIN: u32 = 1280;
 
 /// Another node of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeRoute {
-    /// Its number in the plan of addresses.
+    /// Its number in the address plan.
     pub number: u32,
-    /// Where its machine is reached.
+    /// The address of its machine.
     pub address: IpAddr,
 }
 
-/// What probes have found about the path to another node.
+/// The result of probing the path to another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Path {
-    /// Pod traffic takes the tunnel, even to a neighbour.
+    /// Whether pod traffic uses the tunnel, even to a machine on the same network.
     pub tunnel: bool,
-    /// The same for probes, which try a path before pod traffic moves to it.
+    /// Whether probes use the tunnel. They try a path before pod traffic moves to it.
     pub probe_tunnel: bool,
     /// The path MTU, if it is below the interface's.
     pub mtu: Option<u32>,
 }
 
-/// How packets get to a range of a node's pods.
+/// The next hop for one of another node's pod ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    /// The node shares this machine, where each of its pods has a way already. The rest of the range is unreachable, also when the node is gone and
-    /// others still send to its pods: strangers behind the machine's gateway may have the same addresses.
+pub(super) enum NextHop {
+    /// The node shares this machine, so each of its pods already has a route. The rest of the range is unreachable,
+    /// even after the node is gone, because unrelated hosts behind the gateway may use the same addresses.
     Here,
-    /// The network's own routers know the way: nothing to do.
+    /// The network's routers know the range, so no route is needed.
     Given,
-    /// Its machine is a neighbour on this link.
+    /// The node's machine is directly on this link.
     Neighbour {
         machine: IpAddr,
         link: u32,
@@ -52,7 +52,7 @@ pub(super) enum Way {
     },
 }
 
-impl Way {
+impl NextHop {
     fn is_tunnel(self) -> bool {
         matches!(self, Self::Tunnel { .. })
     }
@@ -62,54 +62,54 @@ impl Way {
     }
 }
 
-/// The ways that a node has made.
+/// The routes to other nodes that this node has applied.
 #[derive(Debug, Default)]
-pub(super) struct Ways {
-    /// Where they lead; `None`: nobody has said so yet, and those of the last agent stay.
+pub(super) struct NodeRoutes {
+    /// The other nodes. `None` until they are first set; the previous agent's routes are kept until then.
     pub nodes: Option<Vec<NodeRoute>>,
     /// By node number; nodes without an entry have the default.
     pub paths: BTreeMap<u32, Path>,
     /// See [`super::PodInterfaces::ceilings`].
     pub ceilings: BTreeMap<u32, u32>,
     /// By range.
-    made: BTreeMap<IpNet, Way>,
-    /// The machine's own routes at that time, by which they were chosen.
+    made: BTreeMap<IpNet, NextHop>,
+    /// The host's own routes at the time, on which the choices were based.
     theirs: Vec<Route>,
 }
 
-impl Ways {
-    /// Whether each has its route, of all that the machine has.
+impl NodeRoutes {
+    /// Whether every applied route is among the host's `routes`.
     pub fn are_there(&self, node: &Node, routes: &[Route]) -> bool {
         let metric = names::metric(node.config.number);
         self.made.keys().all(|pods| routes.iter().any(|of| of.ours && of.metric == metric && of.to == *pods))
     }
 
-    /// Whether the machine has other routes than when they were chosen.
+    /// Whether the host's own routes have changed since the choices were made.
     pub fn may_be_others(&self, routes: &[Route]) -> bool {
         self.nodes.is_some() && !theirs(routes).eq(self.theirs.iter().copied())
     }
 }
 
-/// Those that no agent has made.
+/// The routes that no agent created.
 fn theirs(routes: &[Route]) -> impl Iterator<Item = Route> {
     routes.iter().filter(|route| !route.ours).copied()
 }
 
-/// Chooses the way to a range of a node's pods by how this machine gets to the node's.
-fn way(overlay: Overlay, pods: IpNet, node: NodeRoute, route: Option<Route>) -> Way {
+/// Chooses the next hop for a pod range, from the host's route to the node's address.
+fn next_hop(overlay: Overlay, pods: IpNet, node: NodeRoute, route: Option<Route>) -> NextHop {
     let NodeRoute { number, address: machine } = node;
     if machine.is_loopback() || route.is_some_and(|route| route.local) {
-        return Way::Here;
+        return NextHop::Here;
     }
     match (overlay, route) {
-        // A machine takes packets only of the kind that its address is of.
+        // A gateway must be of the same IP version as the destination.
         (Overlay::Auto | Overlay::Routes, Some(Route { via: None, link: Some(link), .. }))
             if pods.addr().is_ipv4() == machine.is_ipv4() =>
         {
-            Way::Neighbour { machine, link }
+            NextHop::Neighbour { machine, link }
         }
-        (Overlay::Routes, _) => Way::Given,
-        _ => Way::Tunnel { node: number, machine },
+        (Overlay::Routes, _) => NextHop::Given,
+        _ => NextHop::Tunnel { node: number, machine },
     }
 }
 
@@ -127,9 +127,9 @@ pub(super) async fn current_paths(node: &Node) -> io::Result<BTreeMap<u32, Path>
     Ok(net.routes().await?.into_iter().filter(|route| route.ours && route.metric == metric).filter_map(path).collect())
 }
 
-/// Makes the ways to the nodes the only ones that this node has.
-pub(super) async fn apply(node: &Node, net: &Netlink, ways: &mut Ways) -> Result<(), NetworkError> {
-    let Some(nodes) = &ways.nodes else { return Ok(()) };
+/// Updates the kernel, so that this node has routes to exactly the given nodes.
+pub(super) async fn apply(node: &Node, net: &Netlink, node_routes: &mut NodeRoutes) -> Result<(), NetworkError> {
+    let Some(nodes) = &node_routes.nodes else { return Ok(()) };
     if let Some(own) = nodes.iter().find(|own| own.number == node.config.number && !own.address.is_loopback()) {
         let route = net.route_to(own.address).await.doing(|| format!("find {}", own.address))?;
         if route.is_some_and(|route| route.local) {
@@ -137,69 +137,69 @@ pub(super) async fn apply(node: &Node, net: &Netlink, ways: &mut Ways) -> Result
         }
     }
     let routes = net.all_routes().await.doing(|| "list the routes".into())?;
-    let wanted = choose(node, net, ways).await?;
-    let result = make(node, net, &wanted, &mut ways.made, &routes).await;
+    let wanted = choose(node, net, node_routes).await?;
+    let result = make(node, net, &wanted, &mut node_routes.made, &routes).await;
     let is_range = |to: &IpNet| to.prefix_len() < to.max_prefix_len();
-    let tunnelled = ways.made.iter().any(|(to, way)| is_range(to) && way.is_tunnel());
+    let tunnelled = node_routes.made.iter().any(|(to, next_hop)| is_range(to) && next_hop.is_tunnel());
     node.tunnelled.store(tunnelled || node.config.overlay == Overlay::Vxlan, Ordering::Relaxed);
-    // What failed is tried again.
-    ways.theirs = if result.is_ok() { theirs(&routes).collect() } else { Vec::new() };
+    // After a failure, clear it so that the next check retries.
+    node_routes.theirs = if result.is_ok() { theirs(&routes).collect() } else { Vec::new() };
     result
 }
 
-/// The way to each destination, and the MTU of its route.
-type Wanted = BTreeMap<IpNet, (Way, Option<u32>)>;
+/// The next hop and route MTU for each destination.
+type Wanted = BTreeMap<IpNet, (NextHop, Option<u32>)>;
 
-/// Also updates the ceilings.
-async fn choose(node: &Node, net: &Netlink, ways: &mut Ways) -> Result<Wanted, NetworkError> {
+/// Chooses the routes. Also updates the ceilings.
+async fn choose(node: &Node, net: &Netlink, node_routes: &mut NodeRoutes) -> Result<Wanted, NetworkError> {
     let (mut wanted, mut ceilings) = (Wanted::new(), BTreeMap::new());
-    for other in ways.nodes.iter().flatten().filter(|other| other.number != node.config.number) {
-        let (address, path) = (other.address, ways.paths.get(&other.number).copied().unwrap_or_default());
-        let route = net.route_to(address).await.doing(|| format!("look up the way to {address}"))?;
-        let way_to = |to: IpNet, tunnel: bool| {
-            // A link that is down for a moment is no reason for another way.
-            let before = ways.made.get(&to).filter(|way| route.is_none() && way.leads_to(address));
+    for other in node_routes.nodes.iter().flatten().filter(|other| other.number != node.config.number) {
+        let (address, path) = (other.address, node_routes.paths.get(&other.number).copied().unwrap_or_default());
+        let route = net.route_to(address).await.doing(|| format!("look up the route to {address}"))?;
+        let next_hop_to = |to: IpNet, tunnel: bool| {
+            // Keep the previous choice while a link is briefly down.
+            let before = node_routes.made.get(&to).filter(|next_hop| route.is_none() && next_hop.leads_to(address));
             let overlay = if tunnel { Overlay::Vxlan } else { node.config.overlay };
-            before.copied().unwrap_or_else(|| way(overlay, to, *other, route))
+            before.copied().unwrap_or_else(|| next_hop(overlay, to, *other, route))
         };
         for pods in node.ranges_of(other.number) {
-            let way = way_to(pods, path.tunnel);
-            if way == Way::Here {
-                wanted.insert(pods, (way, None));
+            let next_hop = next_hop_to(pods, path.tunnel);
+            if next_hop == NextHop::Here {
+                wanted.insert(pods, (next_hop, None));
                 continue;
             }
-            // Pods that are older than `--mtu` have a larger interface. A tunnel has its own MTU.
-            let mtu = path.mtu.or(node.config.mtu.filter(|_| !way.is_tunnel()));
+            // Pods created before `--mtu` was set have a larger interface MTU. A tunnel has its own MTU.
+            let mtu = path.mtu.or(node.config.mtu.filter(|_| !next_hop.is_tunnel()));
             let IpNet::V4(range) = pods else {
-                wanted.insert(pods, (way, mtu.map(|mtu| mtu.max(IPV6_MTU_MIN))));
+                wanted.insert(pods, (next_hop, mtu.map(|mtu| mtu.max(IPV6_MTU_MIN))));
                 continue;
             };
-            wanted.insert(pods, (way, mtu));
-            ceilings.insert(other.number, node.mtu - if way.is_tunnel() { names::VXLAN_BYTES } else { 0 });
-            // Probes need a route of their own to try another way, or larger packets.
+            wanted.insert(pods, (next_hop, mtu));
+            ceilings.insert(other.number, node.mtu - if next_hop.is_tunnel() { names::VXLAN_BYTES } else { 0 });
+            // Probes need their own route to try another path or larger packets.
             if path.probe_tunnel != path.tunnel || path.mtu.is_some() {
                 let probe = IpNet::V4(range.broadcast().into());
-                wanted.insert(probe, (way_to(probe, path.probe_tunnel), None));
+                wanted.insert(probe, (next_hop_to(probe, path.probe_tunnel), None));
             }
         }
     }
-    ways.ceilings = ceilings;
+    node_routes.ceilings = ceilings;
     Ok(wanted)
 }
 
-/// `known` is what was done last.
+/// Applies the wanted routes. `known` is what was applied last.
 async fn make(
     node: &Node,
     net: &Netlink,
     wanted: &Wanted,
-    known: &mut BTreeMap<IpNet, Way>,
+    known: &mut BTreeMap<IpNet, NextHop>,
     routes: &[Route],
 ) -> Result<(), NetworkError> {
     let name = names::tunnel(node.range);
-    let needs_tunnel = wanted.values().any(|(way, _)| way.is_tunnel());
+    let needs_tunnel = wanted.values().any(|(next_hop, _)| next_hop.is_tunnel());
     let (tunnel, mut failed) = match find_tunnel(node, net, &name, needs_tunnel, known).await {
         Ok(tunnel) => (tunnel, None),
-        // Neighbours are reached without it.
+        // Nodes on the same network do not need the tunnel.
         Err(error) => (None, Some(error)),
     };
     let mut is_open = false;
@@ -207,29 +207,30 @@ async fn make(
     let metric = names::metric(node.config.number);
     // A node of another cluster on this machine may have the same number.
     let ours = |route: &Route| route.ours && node.config.cluster.pods().any(|pods| pods.contains(&route.to));
-    // What answers for the node's own ranges stays, and for all of the cluster's where pods have their own way out.
+    // Keep the unreachable routes for the node's own ranges, and for the cluster's range if the node has an egress
+    // proxy.
     let is_own =
         |route: &Route| node.ranges_of(node.config.number).chain(node.config.cluster.pods()).any(|own| own == route.to);
     let there = routes.iter().copied().filter(|route| ours(route) && !is_own(route) && route.metric == metric);
     let mut there: BTreeMap<IpNet, Route> = there.map(|route| (route.to, route)).collect();
-    for (pods, (way, mtu)) in wanted {
-        let (link, via) = match (*way, tunnel) {
-            (Way::Here, _) => (None, None),
-            (Way::Neighbour { machine, link }, _) => (Some(link), Some(machine)),
-            // The first address of a range is no pod's: it stands for the node.
-            (Way::Tunnel { node: other, .. }, Some(link)) => {
+    for (pods, (next_hop, mtu)) in wanted {
+        let (link, via) = match (*next_hop, tunnel) {
+            (NextHop::Here, _) => (None, None),
+            (NextHop::Neighbour { machine, link }, _) => (Some(link), Some(machine)),
+            // No pod has the first address of a range, so it represents the node.
+            (NextHop::Tunnel { node: other, .. }, Some(link)) => {
                 (Some(link), node.ranges_of(other).find(|range| range.contains(pods)).map(|range| range.network()))
             }
             _ => continue,
         };
-        if there.remove(pods).is_some_and(|route| route.mtu == *mtu) && known.get(pods) == Some(way) {
+        if there.remove(pods).is_some_and(|route| route.mtu == *mtu) && known.get(pods) == Some(next_hop) {
             continue;
         }
         let mut lead = async || {
-            if let (Way::Tunnel { node: other, machine }, Some(link), Some(stand_in)) = (*way, link, via)
+            if let (NextHop::Tunnel { node: other, machine }, Some(link), Some(stand_in)) = (*next_hop, link, via)
                 && let Some(range) = node.config.cluster.node(other)
             {
-                // Somebody may have closed it, and with it went its addresses and routes.
+                // The tunnel may have been set down, which removes its addresses and routes.
                 if !std::mem::replace(&mut is_open, true) {
                     open_tunnel(node, net, link).await?;
                 }
@@ -238,23 +239,24 @@ async fn make(
             }
             net.replace_route(Route { via, metric, mtu: *mtu, ..Route::new(*pods, link) }).await
         };
-        match lead().await.doing(|| format!("make the way to the pods {pods}")) {
-            Ok(()) => drop(known.insert(*pods, *way)),
-            // The others may be reached all the same.
+        match lead().await.doing(|| format!("add the route to the pods {pods}")) {
+            Ok(()) => drop(known.insert(*pods, *next_hop)),
+            // Continue with the other nodes.
             Err(error) => drop(failed.get_or_insert(error)),
         }
     }
     if let Some(failed) = failed {
         return Err(failed);
     }
-    known.retain(|pods, way| wanted.get(pods).is_some_and(|(wanted, _)| wanted == way));
-    // What is left leads to nodes that are gone, or that need no way any more.
+    known.retain(|pods, next_hop| wanted.get(pods).is_some_and(|(wanted, _)| wanted == next_hop));
+    // The remaining routes lead to nodes that are gone or no longer need one.
     for (pods, route) in there {
-        net.remove_route(route).await.doing(|| format!("remove the way to {pods}"))?;
+        net.remove_route(route).await.doing(|| format!("remove the route to {pods}"))?;
     }
     let Some(link) = tunnel else { return Ok(()) };
-    let needed =
-        |node| wanted.values().any(|(way, _)| matches!(way, Way::Tunnel { node: other, .. } if *other == node));
+    let needed = |node| {
+        wanted.values().any(|(next_hop, _)| matches!(next_hop, NextHop::Tunnel { node: other, .. } if *other == node))
+    };
     let result = if needs_tunnel { net.keep_tunnel_ends(link, needed).await } else { net.remove_link(link).await };
     result.doing(|| format!("clear {name}"))
 }
@@ -265,9 +267,9 @@ async fn find_tunnel(
     net: &Netlink,
     name: &str,
     is_needed: bool,
-    known: &mut BTreeMap<IpNet, Way>,
+    known: &mut BTreeMap<IpNet, NextHop>,
 ) -> Result<Option<u32>, NetworkError> {
-    let doing = || format!("make the tunnel {name}");
+    let doing = || format!("create the tunnel {name}");
     let (source, mtu) = (*node.source.lock(), node.mtu - names::VXLAN_BYTES);
     let found = net.link(name).await.doing(doing)?;
     if !is_needed || found.as_ref().is_some_and(|link| (link.source, link.mtu) == (source, mtu)) {
@@ -275,22 +277,22 @@ async fn find_tunnel(
     }
     let from = match (source, node.config.node_ip) {
         (Some(IpAddr::V4(source)), _) => source,
-        // The node is known by an address that a router translates, so the kernel chooses the source.
+        // The node's address is translated by a router, so let the kernel choose the source.
         (None, IpAddr::V4(_)) => Ipv4Addr::UNSPECIFIED,
         (source, ip) => return Err(NetworkError::Ipv6Tunnel(source.unwrap_or(ip))),
     };
     if let Some(outdated) = found {
         net.remove_link(outdated.index).await.doing(doing)?;
     }
-    known.retain(|_, way| !way.is_tunnel());
+    known.retain(|_, next_hop| !next_hop.is_tunnel());
     net.add_tunnel(name, node.config.number, names::tunnel_id(node.range), from, mtu).await.doing(doing)?;
     Ok(net.link(name).await.doing(doing)?.map(|link| link.index))
 }
 
 async fn open_tunnel(node: &Node, net: &Netlink, link: u32) -> io::Result<()> {
-    // What arrives may have left over the tunnel of another node on this machine.
+    // Use loose filtering: the reply route may use the tunnel of another node on this machine.
     net.set_up_checked(link, "the other nodes' pods", Sources::Known, false).await?;
-    // The node's own packets to other nodes' pods come from here.
+    // The source addresses of the node's own traffic to other nodes' pods.
     for pods in node.ranges_of(node.config.number) {
         net.add_address(link, pods.network()).await?;
     }
@@ -309,22 +311,22 @@ mod tests {
         let near = Route::new("192.0.2.0/24".parse().unwrap(), Some(3));
         let far = Route { via: Some("192.0.2.1".parse().unwrap()), ..near };
         let own = Route { local: true, ..near };
-        let (neighbour, tunnel) = (Way::Neighbour { machine, link: 3 }, Way::Tunnel { node: 7, machine });
+        let (neighbour, tunnel) = (NextHop::Neighbour { machine, link: 3 }, NextHop::Tunnel { node: 7, machine });
         for (overlay, route, expected) in [
             (Overlay::Auto, Some(near), neighbour),
             (Overlay::Routes, Some(near), neighbour),
             (Overlay::Vxlan, Some(near), tunnel),
             (Overlay::Auto, Some(far), tunnel),
             (Overlay::Auto, None, tunnel),
-            (Overlay::Routes, Some(far), Way::Given),
-            (Overlay::Vxlan, Some(own), Way::Here),
-            (Overlay::Routes, Some(own), Way::Here),
+            (Overlay::Routes, Some(far), NextHop::Given),
+            (Overlay::Vxlan, Some(own), NextHop::Here),
+            (Overlay::Routes, Some(own), NextHop::Here),
         ] {
-            assert_eq!(way(overlay, pods, node, route), expected, "{overlay:?} {route:?}");
+            assert_eq!(next_hop(overlay, pods, node, route), expected, "{overlay:?} {route:?}");
         }
         let here = NodeRoute { address: "127.0.0.1".parse().unwrap(), ..node };
-        assert_eq!(way(Overlay::Vxlan, pods, here, Some(near)), Way::Here);
-        // IPv6 packets need a tunnel to a machine that is known by an IPv4 address.
-        assert_eq!(way(Overlay::Auto, "fd00::700/120".parse().unwrap(), node, Some(near)), tunnel);
+        assert_eq!(next_hop(Overlay::Vxlan, pods, here, Some(near)), NextHop::Here);
+        // IPv6 traffic needs a tunnel to a machine that has an IPv4 address.
+        assert_eq!(next_hop(Overlay::Auto, "fd00::700/120".parse().unwrap(), node, Some(near)), tunnel);
     }
 }

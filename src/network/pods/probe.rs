@@ -40,7 +40,7 @@ impl ProbeSocket {
     /// Replaces the node's previous endpoint, if there is one. `None` if the node has left.
     pub async fn open(interfaces: &PodInterfaces) -> Result<Option<Self>, NetworkError> {
         // Held so that `close` cannot run in between and leave the interface behind.
-        let _ways = interfaces.ways.lock().await;
+        let _node_routes = interfaces.node_routes.lock().await;
         if interfaces.node.living.lock().has_left {
             return Ok(None);
         }

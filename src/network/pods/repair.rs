@@ -1,6 +1,9 @@
-//! What the machine's namespace must have for its pods beside tables: settings, standing routes, and each pod's end of its pair. Made when an agent
-//! starts, and again whenever somebody has removed a part. Of pods that outlived their agent the next one says what they had ([`adopt`]). Each step looks first: where all is there, nothing is changed, and no notice wakes the
-//! keeper again.
+//! Creates and restores what pods need in the host's namespace besides nftables tables: settings, permanent routes, and
+//! the host end of each pod's veth pair.
+//!
+//! Runs when an agent starts, and whenever something was removed. A new agent registers the pods that outlived the
+//! previous one with [`adopt`]. Each step checks before it changes anything, so that a repair does not trigger another
+//! notification for `drift`.
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,40 +11,40 @@ use nix::errno::Errno;
 
 use super::inventory::Known;
 use super::netlink::{Link, Netlink, Route, Sources, is};
-use super::nodes::{self, Ways};
+use super::nodes::{self, NodeRoutes};
 use super::{Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names};
 use crate::drift::Found;
 
-/// Settings of a pod's interface, as [`open_link`] makes them.
+/// The directory of the interface settings that [`open_link`] sets.
 const OF_LINKS: &str = "/proc/sys/net/ipv4/conf";
 const LINK_SETTINGS: [(&str, &str); 3] = [("rp_filter", "1"), ("route_localnet", "1"), ("forwarding", "1")];
 
-/// Restores whatever is missing. Whether anything was.
-pub(super) async fn mend(node: &Node, ways: &mut Ways, found: &Found) -> Result<bool, NetworkError> {
+/// Restores whatever is missing, and returns whether anything was.
+pub(super) async fn repair(node: &Node, node_routes: &mut NodeRoutes, found: &Found) -> Result<bool, NetworkError> {
     if node.living.lock().has_left {
         return Ok(false);
     }
-    // The tables first: without them packets leave with addresses that nobody knows.
-    let mut mended = filter::mend(node, found)?;
-    mended |= switch_on(node)?;
-    let net = Netlink::open().doing(|| "ask the kernel".into())?;
+    // Restore the tables first. Without them, packets leave with unroutable pod addresses.
+    let mut repaired = filter::repair(node, found)?;
+    repaired |= switch_on(node)?;
+    let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let list = async || net.all_routes().await.doing(|| "list the routes".into());
     let mut routes = list().await?;
-    mended |= stand(node, &net, &routes).await?;
-    mended |= connect(node, &net, &routes).await?;
-    if mended {
+    repaired |= stand(node, &net, &routes).await?;
+    repaired |= connect(node, &net, &routes).await?;
+    if repaired {
         routes = list().await?;
     }
-    let are_missing = !ways.are_there(node, &routes);
-    if are_missing || ways.may_be_others(&routes) {
-        nodes::apply(node, &net, ways).await?;
+    let are_missing = !node_routes.are_there(node, &routes);
+    if are_missing || node_routes.may_be_others(&routes) {
+        nodes::apply(node, &net, node_routes).await?;
     }
-    Ok(mended || are_missing)
+    Ok(repaired || are_missing)
 }
 
 /// See [`super::PodInterfaces::adopt`].
 pub(super) async fn adopt(node: &Node, pods: Vec<Adopted>) -> Result<(), NetworkError> {
-    let net = Netlink::open().doing(|| "ask the kernel".into())?;
+    let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let list = async || net.links().await.doing(|| "list the interfaces".into());
     let has_link = |links: &[Link], uid: &str| {
         let name = names::host_end(node.config.number, uid);
@@ -59,7 +62,7 @@ pub(super) async fn adopt(node: &Node, pods: Vec<Adopted>) -> Result<(), Network
     if !is_news {
         return Ok(());
     }
-    // Who has ended meanwhile has nothing.
+    // Skip the pods that have ended meanwhile.
     let links = list().await?;
     node.living.lock().pods.retain(|uid, known| !known.is_attached || !uids.contains(uid) || has_link(&links, uid));
     filter::make(node)?;
@@ -67,7 +70,7 @@ pub(super) async fn adopt(node: &Node, pods: Vec<Adopted>) -> Result<(), Network
     connect(node, &net, &routes).await.map(drop)
 }
 
-/// Has the machine pass packets on.
+/// Enables IP forwarding.
 pub(super) fn switch_on(node: &Node) -> Result<bool, NetworkError> {
     let v6 = node.config.cluster.pods_v6.map(|_| FORWARDING_V6);
     let bridged =
@@ -75,14 +78,14 @@ pub(super) fn switch_on(node: &Node) -> Result<bool, NetworkError> {
     let mut changed = false;
     for setting in [FORWARDING].into_iter().chain(v6).chain(bridged) {
         if std::fs::read_to_string(setting).is_ok_and(|now| now.trim() != "1") {
-            std::fs::write(setting, "1").doing(|| format!("pass on packets of pods ({setting})"))?;
+            std::fs::write(setting, "1").doing(|| format!("enable forwarding for pods ({setting})"))?;
             changed = true;
         }
     }
     Ok(changed)
 }
 
-/// Makes the routes and addresses that are there without any pod.
+/// Creates the routes and addresses that exist even without pods.
 pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Result<bool, NetworkError> {
     let mut changed = false;
     for route in node.nobody() {
@@ -92,7 +95,9 @@ pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Resul
             changed = true;
         }
     }
-    let Some(loopback) = net.link("lo").await.doing(|| "look for lo".into())? else { return Ok(changed) };
+    let Some(loopback) = net.link("lo").await.doing(|| "find the loopback interface".into())? else {
+        return Ok(changed);
+    };
     let gateway = node.config.plugins.then(|| names::gateway(Ipv4Addr::UNSPECIFIED.into()));
     for address in gateway.into_iter().chain(node.own_v6()) {
         net.add_address(loopback.index, address).await.doing(|| format!("have {address}"))?;
@@ -102,26 +107,26 @@ pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Resul
     }
     match net.add_route(node.own_gateway(loopback.index)).await {
         Err(error) if is(&error, Errno::EEXIST) || is(&error, Errno::ENETDOWN) => {}
-        result => result.doing(|| "have the address of the pods' gateway".into())?,
+        result => result.doing(|| "add the address of the pods' gateway".into())?,
     }
-    // A machine without a default route would refuse to send to services before the packet filter sees where it leads.
+    // Without a default route, the host would reject traffic to cluster IPs before the packet filter translates it.
     for route in node.to_services(loopback.index) {
         let services = route.to.network();
         if net.route_to(services).await.doing(|| format!("find {services}"))?.is_some() {
             continue;
         }
         match net.replace_route(route).await {
-            // A loopback interface that is down leads nowhere.
+            // The loopback interface is down.
             Err(error) if is(&error, Errno::ENETDOWN) => {}
-            // Nobody has removed it: there is none for as long as the machine's own default route leads there, and that may have gone.
+            // This is not a repair: the route is not needed while the host has a default route, which may have gone.
             result => result.doing(|| format!("set the route of {}", route.to))?,
         }
     }
     Ok(changed)
 }
 
-/// Makes a pod's interface pass what services lead over it. They may lead to what this machine has on its loopback interface: servers that all
-/// share it, pods of plain processes. The table of the node's pods lets nothing else pass there.
+/// Configures a pod's interface to route loopback addresses. Services may have endpoints there: servers that share the
+/// machine, and pods that run as plain processes. The pods' table blocks all other loopback traffic.
 pub(super) async fn open_link(net: &Netlink, link: u32, uid: &str) -> io::Result<()> {
     net.set_up_checked(link, uid, Sources::Answered, true).await
 }
@@ -134,7 +139,7 @@ fn is_open(link: &Link) -> bool {
     link.is_up && LINK_SETTINGS.into_iter().all(is_set)
 }
 
-/// Restores this side of the pairs of pods.
+/// Restores the host ends of the pods' veth pairs.
 async fn connect(node: &Node, net: &Netlink, routes: &[Route]) -> Result<bool, NetworkError> {
     let pods: Vec<(String, Vec<IpAddr>)> = {
         let living = node.living.lock();
@@ -145,7 +150,7 @@ async fn connect(node: &Node, net: &Netlink, routes: &[Route]) -> Result<bool, N
     let mut changed = false;
     for (uid, addresses) in pods {
         let name = names::host_end(node.config.number, &uid);
-        // Without it the pod has ended, or its next container finds out.
+        // If the link is missing, the pod has ended, or its next container start detects it.
         let Some(link) = links.iter().find(|link| link.name == name) else { continue };
         let has_route = |ip: &IpAddr| routes.iter().any(|of| of.to == (*ip).into() && of.link == Some(link.index));
         let was_open = is_open(link);
@@ -153,7 +158,8 @@ async fn connect(node: &Node, net: &Netlink, routes: &[Route]) -> Result<bool, N
             continue;
         }
         let restored = restore(node, net, link, &uid, &addresses).await;
-        // It may have ended meanwhile. The kernel takes the pair back with the pod's last process, before anybody has heard of that.
+        // The pod may have just ended. The kernel deletes the pair with its last process, before the agent learns of
+        // that.
         let is_gone = restored.as_ref().is_err_and(|error| is(error, Errno::ENODEV));
         if !is_gone && node.living.lock().pods.contains_key(&uid) {
             let was_missing = restored.doing(|| format!("connect {name} to its pod again"))?;
@@ -163,7 +169,8 @@ async fn connect(node: &Node, net: &Netlink, routes: &[Route]) -> Result<bool, N
     Ok(changed)
 }
 
-/// Whether a route was missing: a pod that has begun since they were listed has its own.
+/// Restores one pod's link and routes, and returns whether a route was missing. A pod that started after they were
+/// listed already has its own.
 async fn restore(node: &Node, net: &Netlink, link: &Link, uid: &str, addresses: &[IpAddr]) -> io::Result<bool> {
     open_link(net, link.index, uid).await?;
     let mut was_missing = false;
@@ -183,7 +190,7 @@ async fn restore(node: &Node, net: &Netlink, link: &Link, uid: &str, addresses: 
 pub(super) async fn add_pod_route(node: &Node, net: &Netlink, address: IpAddr, link: u32) -> io::Result<()> {
     let route = node.to_pod(address, link);
     match net.add_route(route).await {
-        // The node's own address is gone: the pod is reached all the same.
+        // The node's own address is gone. Add the route without a source address.
         Err(error) if is(&error, Errno::EINVAL) => net.add_route(Route { source: None, ..route }).await,
         made => made,
     }

@@ -1,13 +1,15 @@
-//! From NetworkPolicies, pods and namespaces to what a node's table has to say. Pure.
+//! Computes a node's policy table from NetworkPolicies, pods and namespaces. Pure.
 //!
 //! ```text
 //! a pod of this node ──▶ the policies that select it ──▶ one chain for each direction: what is allowed; all else is dropped
-//! a peer of a rule   ──▶ a set of addresses, named by what the rule says and not by which pods there are
+//! a peer of a rule   ──▶ a set of addresses, named after the selector rather than its current members
 //! ```
-//! So pods that the same policies select share a chain, and a pod that comes or goes somewhere in the cluster is one element of a set.
+//! Pods that the same policies select therefore share a chain, and adding or removing a pod anywhere in the cluster
+//! changes one set element.
 //!
-//! As Kubernetes has it: a pod that no policy selects for a direction is free in it; rules of several policies add up; a pod always reaches
-//! itself. What goes between a pod and its own node is never looked at, so probes work, and questions to the node's DNS.
+//! As in Kubernetes, a pod is unrestricted in a direction unless a policy selects it, the rules of several policies add
+//! up, and a pod can always reach itself. Traffic between a pod and its own node is never filtered, so probes and
+//! queries to the node's DNS server work.
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +23,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::nft::{Element, Field, Ip, Rule, Type, Value, Verdict};
 use crate::objects::Object;
 
-/// The objects that policies are about, all of the cluster's.
+/// All of the cluster's objects that affect policies.
 #[derive(Clone, Debug, Default)]
 pub struct Objects<'a> {
     pub policies: Vec<&'a NetworkPolicy>,
@@ -30,7 +32,7 @@ pub struct Objects<'a> {
 }
 
 impl<'a> FromIterator<&'a Object> for Objects<'a> {
-    /// From all that a node follows; the rest is left out.
+    /// Collects the relevant objects and ignores the rest.
     fn from_iter<I: IntoIterator<Item = &'a Object>>(objects: I) -> Self {
         let mut sorted = Self::default();
         for object in objects {
@@ -64,7 +66,7 @@ impl Direction {
         }
     }
 
-    /// Where the other side's address is.
+    /// The field with the peer's address.
     fn peer(self) -> Field {
         match self {
             Self::Ingress => Field::Source,
@@ -73,11 +75,11 @@ impl Direction {
     }
 }
 
-/// What a set has for keys.
+/// The key type of a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Keys {
     Addresses,
-    /// Addresses with a protocol and a port: a port that pods name has another number in each.
+    /// Address, protocol and port, because a named port can have a different number in each pod.
     Ports,
 }
 
@@ -88,7 +90,7 @@ impl Keys {
     }
 }
 
-/// Something that is allowed.
+/// One allowed combination of peer and port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Allowed {
     peer: Peer,
@@ -106,29 +108,29 @@ enum Peer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Ports {
     Any,
-    /// All of a protocol.
+    /// All ports of a protocol.
     Protocol(u8),
     Range(u8, u16, u16),
-    /// The set of the peer says which.
+    /// The ports are in the peer's set.
     OfPeer,
 }
 
-/// What a node's table of one family has.
+/// The content of a node's table for one IP version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub sets: BTreeMap<String, (Keys, BTreeSet<Element>)>,
     pub chains: BTreeMap<String, (Direction, BTreeSet<Allowed>)>,
-    /// The chain of each pod that is not free in a direction.
+    /// The chain of each pod that is isolated in a direction.
     pub pods: BTreeMap<(Direction, IpAddr), String>,
 }
 
 impl Plan {
-    /// Whether nobody's traffic has to be looked at.
+    /// Whether no pod is isolated.
     pub fn is_empty(&self) -> bool {
         self.pods.is_empty()
     }
 
-    /// What the rules of the table say of a new connection, for those that are open already.
+    /// Whether the rules would allow this as a new connection. Used to judge connections that are already open.
     pub fn allows(&self, protocol: u8, client: IpAddr, server: SocketAddr) -> bool {
         let sides = [(Direction::Egress, client, server.ip()), (Direction::Ingress, server.ip(), client)];
         client == server.ip()
@@ -157,7 +159,7 @@ impl Plan {
     }
 }
 
-/// What the node of this name has to allow and to drop.
+/// Computes the plan for the node with this name.
 pub fn plan(node: &str, objects: &Objects<'_>, ip: Ip) -> Plan {
     let labels = |namespace: &Namespace| namespace.metadata.labels.clone().unwrap_or_default();
     let name = |namespace: &Namespace| namespace.metadata.name.clone().unwrap_or_default();
@@ -183,7 +185,8 @@ struct Candidate<'a> {
 }
 
 impl<'a> Candidate<'a> {
-    /// `None` for a pod that has no address of this family, has the node's own, or has ended: its address may be another's by now.
+    /// Returns `None` for a pod that has no address of this IP version, uses the host's network, or has ended (its
+    /// address may have been reused).
     fn new(pod: &'a Pod, ip: Ip) -> Option<Self> {
         let status = pod.status.as_ref()?;
         let of_node = pod.spec.as_ref().and_then(|spec| spec.host_network).unwrap_or_default();
@@ -202,7 +205,7 @@ impl<'a> Candidate<'a> {
         selects(selector, self.pod.metadata.labels.as_ref().unwrap_or(&BTreeMap::new()))
     }
 
-    /// The number of a port that one of its containers has given this name.
+    /// The number of the container port with this name.
     fn named_port(&self, name: &str, protocol: u8) -> Option<u16> {
         let spec = self.pod.spec.as_ref()?;
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
@@ -213,7 +216,7 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// Whether policies know a pod by this address.
+/// Whether policies associate this address with the pod.
 pub fn is_at(pod: &Pod, ip: IpAddr) -> bool {
     Candidate::new(pod, Ip::of(ip)).is_some_and(|pod| pod.addresses.contains(&ip))
 }
@@ -267,7 +270,7 @@ impl Planner<'_> {
         self.plan.chains.insert(chain, (direction, allowed));
     }
 
-    /// One rule: each of its peers at each of its ports. None of either means all.
+    /// Adds one rule: each of its peers at each of its ports. An empty list means all.
     fn allow(
         &mut self,
         pod: &Candidate<'_>,
@@ -312,7 +315,7 @@ impl Planner<'_> {
         }
     }
 
-    /// `None`: of the other family, or no network at all.
+    /// Returns `None` if the CIDR is invalid or of the other IP version.
     fn block(&self, block: &IPBlock) -> Option<Peer> {
         let net: IpNet = block.cidr.parse().ok().filter(|net: &IpNet| Ip::of(net.addr()) == self.ip)?;
         let except = block.except.iter().flatten().filter_map(|net| net.parse::<IpNet>().ok());
@@ -321,7 +324,7 @@ impl Planner<'_> {
         Some(Peer::Block(net.trunc(), except))
     }
 
-    /// The set of the pods that a peer means.
+    /// The set of the pods that a peer selects.
     fn members(&mut self, namespace: &str, peer: &NetworkPolicyPeer) -> String {
         let set = name("pods", &(self.scope(namespace, Some(peer)), format!("{peer:?}")));
         if !self.plan.sets.contains_key(&set) {
@@ -333,7 +336,7 @@ impl Planner<'_> {
         set
     }
 
-    /// The set of the ports by this name of the pods that a peer means. A network has no names for its ports.
+    /// The set of a named port on the pods that a peer selects. An IP block has no named ports.
     fn named(&mut self, namespace: &str, peer: Option<&NetworkPolicyPeer>, port: &str, protocol: u8) -> Option<String> {
         if peer.is_some_and(|peer| peer.ip_block.is_some()) {
             return None;
@@ -352,7 +355,7 @@ impl Planner<'_> {
         Some(set)
     }
 
-    /// The namespace, where it matters for what a peer means.
+    /// The policy's namespace, if it affects which pods the peer selects.
     fn scope<'n>(&self, namespace: &'n str, peer: Option<&NetworkPolicyPeer>) -> &'n str {
         if peer.is_some_and(|peer| peer.namespace_selector.is_none()) { namespace } else { "" }
     }
@@ -377,7 +380,7 @@ impl Planner<'_> {
 enum Port<'a> {
     Numbers(Ports),
     Named(&'a str, u8),
-    /// A protocol or a number that does not exist.
+    /// An invalid protocol or port number.
     Unknown,
 }
 
@@ -405,7 +408,7 @@ fn number(protocol: Option<&str>) -> Option<u8> {
     }
 }
 
-/// Whether labels fit a selector. An empty one takes all; an operator that does not exist takes none.
+/// Whether labels match a selector. An empty selector matches everything, and an unknown operator nothing.
 fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
     let equal = selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value));
     equal
@@ -422,14 +425,15 @@ fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool 
         })
 }
 
-/// A name for something that says the same as long as this process lives: its successor writes the table anew.
+/// A name derived from the content. It must be stable only within this process, because the next agent rewrites the
+/// table.
 fn name(kind: &str, content: &impl Hash) -> String {
     let mut hasher = DefaultHasher::new();
     content.hash(&mut hasher);
     format!("{kind}-{:016x}", hasher.finish())
 }
 
-/// The rules of a chain: back to the caller for what is allowed, the end for all else.
+/// The rules of a chain: return for allowed traffic, and drop everything else.
 pub fn rules(direction: Direction, allowed: &BTreeSet<Allowed>, ip: Ip) -> Vec<Rule> {
     let mut rules: Vec<Rule> =
         allowed.iter().map(|allowed| allowed.rule(direction, ip).verdict(&Verdict::Return)).collect();

@@ -1,18 +1,19 @@
-//! NetworkPolicies by the kernel's packet filter: which pods of this node may be reached by whom, and whom they may reach.
+//! Enforces NetworkPolicies for this node's pods with nftables.
 //!
 //! ```text
 //! policies, pods, namespaces ──core──▶ Plan ──(what differs from the last one)──▶ one transaction ──▶ the node's table
 //! ```
-//! Connections that are open stay open, whatever a policy says later: the kernel knows them, since the pods' own table translates addresses
-//! from the beginning. The table stays when the agent ends, so nobody gets more than before;
-//! the next agent replaces it at one moment.
+//! Established connections stay open when policies change. The kernel tracks them from the start, because the pods' own
+//! table uses NAT. The table remains when the agent exits, so nothing more is allowed than before, and the next agent
+//! replaces it atomically.
 //!
-//! Another program may delete the table, as everyone does who loads rules that begin with `flush ruleset`. Then it is made anew, and until then a
-//! second one holds that nobody else can delete (`shield`). Where the kernel has no such tables, connections that policies forbid are cut off, since
-//! nobody knows which of them came through meanwhile: their packets are refused in both directions.
+//! Another program may delete the table, for example by loading rules that start with `flush ruleset`. It is then
+//! recreated, and meanwhile a second table that only this process can delete enforces the policies (`shield`). On
+//! kernels without such tables, all open connections that policies forbid are cut in both directions, because any of
+//! them may have started during the gap.
 //!
-//! Must never leave a selected pod open because of an error: a change that fails changes nothing. Called by the agent's actor that follows
-//! policies, and before anything begins in a pod.
+//! An error must never leave a selected pod unprotected: a failed change changes nothing. Called by the agent's
+//! `services` actor, and before any container of a pod starts.
 mod core;
 mod shield;
 
@@ -33,19 +34,19 @@ use super::nft::{
 };
 
 const FORWARD: &str = "forward";
-/// Selected pods, each twice.
+/// The set of (pod, same pod) address pairs, which lets a pod reach itself.
 const SELVES: &str = "selves";
-/// Connections that were open when the table had to be made anew, and that policies forbid.
+/// The set of forbidden connections that were open when the table had to be recreated.
 const CUT: &str = "cut";
-/// How long they are refused. By then both ends have given up: TCP repeats itself for a quarter of an hour.
+/// How long those are rejected. Both ends have given up by then, because TCP retransmits for about 15 minutes.
 const CUT_LASTS: Duration = Duration::from_secs(3600);
-/// What policies can name, by its number in packets.
+/// The IP protocol numbers that policies can name.
 const PROTOCOLS: [u8; 3] = [TCP, 17, 132];
 const TCP: u8 = 6;
 /// ICMP and ICMPv6.
 const PINGS: [u8; 2] = [1, 58];
 
-/// The policies' tables of one node.
+/// The NetworkPolicy tables of one node.
 #[derive(Clone, Debug)]
 pub struct PolicyFilter(Arc<Mutex<Tables>>);
 
@@ -53,56 +54,56 @@ pub struct PolicyFilter(Arc<Mutex<Tables>>);
 struct Tables {
     name: String,
     socket: Socket,
-    /// What the kernel has; nothing for a family of which this process has not written the table yet.
+    /// The kernel's state. An IP version has no entry until this process has written its table.
     known: BTreeMap<Ip, Plan>,
-    /// `None` in tests of what is done without one.
+    /// `None` only in tests of the behavior without a shield.
     shield: Option<Shield>,
 }
 
 impl PolicyFilter {
-    /// For the network namespace in which this is called, and the node with this range of pods' addresses. Changes nothing.
+    /// Opens the filter in the current network namespace, for the node with this pod range. Changes nothing.
     ///
     /// # Errors
-    /// The kernel has no packet filter.
+    /// The kernel has no nftables.
     pub fn open(range: Ipv4Net) -> Result<Self, NftError> {
         let name = format!("phalanx-policies-{}", range.network());
         let (socket, shield) = (Socket::open()?, Some(Shield::open(range)?));
         Ok(Self(Arc::new(Mutex::new(Tables { name, socket, known: BTreeMap::new(), shield }))))
     }
 
-    /// As on a kernel without tables that only one process can delete.
+    /// Simulates a kernel without owned tables.
     #[cfg(test)]
     pub(crate) fn without_shield(self) -> Self {
         self.0.lock().shield = None;
         self
     }
 
-    /// Makes true what these objects, which are all there are, say for the pods of the node of this name. Blocks for some milliseconds: to be
-    /// called where that holds up nobody.
+    /// Applies the policies to the pods of the named node. `objects` must be complete. Blocks for a few milliseconds,
+    /// so do not call it from async code.
     ///
     /// # Errors
-    /// Nothing has changed; one line says why.
+    /// The kernel rejected the change, and nothing has changed.
     pub fn enforce(&self, node: &str, objects: &Objects<'_>) -> Result<(), NftError> {
         let plans = [Ip::V4, Ip::V6].map(|ip| (ip, plan(node, objects, ip)));
         self.0.lock().enforce(plans.into_iter().collect())
     }
 
-    /// Deletes the node's tables: every pod is free.
+    /// Deletes the node's tables, which leaves all pods unrestricted.
     ///
     /// # Errors
-    /// The kernel refused, and nothing has changed.
+    /// The kernel rejected the change, and nothing has changed.
     pub fn remove(&self) -> Result<(), NftError> {
         self.enforce("", &Objects::default())
     }
 
-    /// Makes tables anew that others have deleted, or changed. Blocks as [`Self::enforce`] does.
-    pub(crate) fn mend(&self, found: &Found) -> Result<bool, NftError> {
+    /// Recreates the tables that another program deleted or changed. Blocks like [`Self::enforce`].
+    pub(crate) fn repair(&self, found: &Found) -> Result<bool, NftError> {
         let mut tables = self.0.lock();
         let known = std::mem::take(&mut tables.known);
-        let mended = tables.mend(&known, found);
+        let repaired = tables.repair(&known, found);
         tables.known = known;
         tables.raise_shield();
-        mended
+        repaired
     }
 }
 
@@ -115,8 +116,8 @@ impl Tables {
         let known = std::mem::take(&mut self.known);
         let mut done = self.write(&known, &plans);
         if let (Err(error), false) = (&done, known.is_empty()) {
-            tracing::info!(%error, "somebody has changed the table of network policies: it is made anew");
-            done = self.make_anew(&plans);
+            tracing::info!(%error, "another program changed the network policy table; recreating it");
+            done = self.recreate(&plans);
         }
         self.known = if done.is_ok() { plans } else { known };
         if let (Ok(()), Some(shield)) = (&done, &mut self.shield) {
@@ -125,7 +126,7 @@ impl Tables {
         done
     }
 
-    fn mend(&mut self, known: &BTreeMap<Ip, Plan>, found: &Found) -> Result<bool, NftError> {
+    fn repair(&mut self, known: &BTreeMap<Ip, Plan>, found: &Found) -> Result<bool, NftError> {
         let mut is_broken = false;
         let seen = found.now(&mut self.socket)?;
         for (ip, plan) in known.iter().filter(|(_, plan)| !plan.is_empty()) {
@@ -136,19 +137,20 @@ impl Tables {
             };
         }
         if is_broken {
-            self.make_anew(known)?;
+            self.recreate(known)?;
         }
         Ok(is_broken)
     }
 
-    /// Where there is none yet: a former agent of this node may have been about to end.
+    /// Creates the shield if it is missing. An exiting agent of this node may have owned its name until now.
     fn raise_shield(&mut self) {
         if let Some(shield) = self.shield.as_mut().filter(|shield| !shield.holds()) {
             shield.follow(&self.known);
         }
     }
 
-    /// Whether the kernel's table has all that a plan says. To make it anew to be sure would cause as many notices as those that were lost.
+    /// Whether the kernel's table contains the whole plan. Recreating it to be safe would cause as many notifications
+    /// as were lost.
     fn says(&mut self, table: &Table, ip: Ip, plan: &Plan) -> Result<bool, NftError> {
         let mut wanted: BTreeMap<&str, Elements> =
             plan.sets.iter().map(|(name, (_, elements))| (name.as_str(), elements.clone())).collect();
@@ -180,7 +182,7 @@ impl Tables {
             match known.get(ip) {
                 Some(known) if known == plan => {}
                 Some(known) if !known.is_empty() && !plan.is_empty() => change(&mut batch, &table, *ip, known, plan),
-                // Without policies there is no table, and packets are not looked at.
+                // Without policies there is no table, so packets are not inspected.
                 known => {
                     if known.is_some_and(|known| !known.is_empty()) || there.contains(&table) {
                         batch.delete_table(&table);
@@ -196,21 +198,21 @@ impl Tables {
         self.socket.commit(batch)
     }
 
-    /// After a time without the table.
-    fn make_anew(&mut self, plans: &BTreeMap<Ip, Plan>) -> Result<(), NftError> {
+    /// Recreates the tables after they were missing.
+    fn recreate(&mut self, plans: &BTreeMap<Ip, Plan>) -> Result<(), NftError> {
         self.write(&BTreeMap::new(), plans)?;
         if self.shield.as_ref().is_some_and(Shield::holds) {
             return Ok(());
         }
-        // The table is there again, whatever becomes of this.
+        // The table is restored even if this fails.
         if let Err(error) = self.cut_off(plans) {
-            tracing::warn!(%error, "connections that network policies forbid may go on: they began while the table was gone");
+            tracing::warn!(%error, "cannot cut connections that started while the network policy table was missing");
         }
         Ok(())
     }
 
-    /// Ends open connections that policies forbid. To forget them would not be enough: whoever speaks next would begin them anew, from the
-    /// side that may.
+    /// Cuts the open connections that policies forbid. Deleting their conntrack entries is not enough, because a packet
+    /// from the allowed side would recreate them.
     fn cut_off(&mut self, plans: &BTreeMap<Ip, Plan>) -> Result<(), NftError> {
         let is_forbidden = |protocol: u8, open: &Connection| {
             let plan = plans.get(&Ip::of(open.from.ip()));
@@ -219,18 +221,18 @@ impl Tables {
         let mut batch = Batch::new();
         for protocol in PROTOCOLS {
             for open in self.socket.connections(protocol)?.iter().filter(|open| is_forbidden(protocol, open)) {
-                let packets = both_ways(protocol, open).map(|packet| packet.lasts(CUT_LASTS));
+                let packets = both_directions(protocol, open).map(|packet| packet.lasts(CUT_LASTS));
                 batch.add_elements(&self.table(Ip::of(open.from.ip())), CUT, &packets);
             }
         }
         self.socket.commit(batch)?;
-        // Here only one side asks.
+        // For ICMP only one side sends requests, so deleting the entry is enough.
         PINGS.into_iter().try_for_each(|ping| self.socket.forget_connections(ping, |open| is_forbidden(ping, open)))
     }
 }
 
-/// The keys of a connection's packets in [`CUT`], as they pass through this machine.
-fn both_ways(protocol: u8, open: &Connection) -> [Element; 2] {
+/// The [`CUT`] keys for both directions of a connection, as its packets pass this machine.
+fn both_directions(protocol: u8, open: &Connection) -> [Element; 2] {
     [(open.from, open.answers), (open.answers, open.from)].map(|(from, to)| {
         let ends = [Value::Ip(from.ip()), Value::Ip(to.ip())];
         let ports = [Value::Protocol(protocol), Value::Port(from.port()), Value::Port(to.port())];
@@ -238,7 +240,8 @@ fn both_ways(protocol: u8, open: &Connection) -> [Element; 2] {
     })
 }
 
-/// Has a table look at what passes through this machine. `cuts`: it may have to end connections that began while it was gone.
+/// Creates the table and its base chain for forwarded traffic. With `cuts`, it can also cut connections that started
+/// while it was missing.
 fn make(batch: &mut Batch, table: &Table, ip: Ip, cuts: bool) {
     let address = Type::Address(ip);
     batch.add_set(table, &Set::new(SELVES, &[address, address]));
@@ -255,7 +258,7 @@ fn make(batch: &mut Batch, table: &Table, ip: Ip, cuts: bool) {
     }
 }
 
-/// The rules that are the same whatever policies say.
+/// The rules that do not depend on policies.
 fn frame(ip: Ip, cuts: bool) -> Vec<Rule> {
     let rule = || Rule::new(ip);
     let mut rules = Vec::new();
@@ -273,7 +276,7 @@ fn frame(ip: Ip, cuts: bool) -> Vec<Rule> {
     rules
 }
 
-/// From one plan to the next: new things first, then pods are led to them, then old things go.
+/// Adds the change between two plans: create new chains and sets, point pods at them, then delete the old ones.
 fn change(batch: &mut Batch, table: &Table, ip: Ip, from: &Plan, to: &Plan) {
     let nothing = Elements::new();
     for (name, (keys, elements)) in &to.sets {

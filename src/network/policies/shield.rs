@@ -1,8 +1,8 @@
-//! A second table that says the same as the first, and that nobody but this process can delete: while others have removed the first one, policies hold
-//! all the same.
+//! A copy of the policy table that only this process can delete. It keeps policies enforced while the main table is
+//! missing.
 //!
-//! The kernel takes it back when this process ends (Linux 5.12; on older ones there is none), so the first one is what stays. Open connections pass with
-//! one look.
+//! The kernel deletes it when this process exits, so the main table is the one that persists. It needs Linux 5.12.
+//! Established connections pass with a single check.
 use std::collections::BTreeMap;
 
 use ipnet::Ipv4Net;
@@ -11,30 +11,31 @@ use super::core::Plan;
 use super::{Family, Ip, NftError, Socket, Table, change, make};
 use crate::nft::Batch;
 
-/// What the names of these tables begin with; the node's range follows. Not the form of those that others may delete for a node that is gone.
+/// The prefix of the table names; the node's range follows. It deliberately does not match the names that are deleted
+/// for a removed node.
 const PREFIX: &str = "phalanx-shield-of-";
 
 #[derive(Debug)]
 pub(super) struct Shield {
     name: String,
-    /// Whose tables they are.
+    /// The socket that owns the tables.
     socket: Socket,
-    /// What the tables have; `None`: they are to be made.
+    /// The content of the tables. `None` if they must be created.
     known: Option<BTreeMap<Ip, Plan>>,
 }
 
 impl Shield {
-    /// For the network namespace in which this is called, and the node with this range. Changes nothing.
+    /// Opens the shield in the current network namespace, for the node with this range. Changes nothing.
     pub fn open(range: Ipv4Net) -> Result<Self, NftError> {
         Ok(Self { name: format!("{PREFIX}{}", range.network()), socket: Socket::open()?, known: None })
     }
 
-    /// Whether it says all that it should, so that nothing has passed that policies forbid.
+    /// Whether the shield is complete, so that no forbidden traffic can have passed.
     pub fn holds(&self) -> bool {
         self.known.is_some()
     }
 
-    /// Makes these plans true. If that fails there is no shield, so that nothing is held up that policies allow by now.
+    /// Applies these plans. On failure the shield is removed, so that it does not block traffic that is now allowed.
     pub fn follow(&mut self, plans: &BTreeMap<Ip, Plan>) {
         let written = match self.known.take() {
             Some(known) if known == *plans => Ok(()),
@@ -44,8 +45,8 @@ impl Shield {
         match written {
             Ok(()) => self.known = Some(plans.clone()),
             Err(error) => {
-                tracing::debug!(%error, "other programs may delete the table of network policies: it is made anew then");
-                // Where it cannot be made there is none, most likely.
+                tracing::debug!(%error, "cannot protect the network policy table; it will be recreated if another program deletes it");
+                // If creating it failed, there is most likely nothing to delete.
                 let _ = self.write_all(plans.keys(), |_, _| {});
             }
         }
@@ -55,7 +56,7 @@ impl Shield {
         Table::new(if ip == Ip::V4 { Family::Ipv4 } else { Family::Ipv6 }, self.name.clone())
     }
 
-    /// Whatever is there.
+    /// Creates the tables, replacing any existing ones.
     fn make(&mut self, plans: &BTreeMap<Ip, Plan>) -> Result<(), NftError> {
         let there = self.socket.tables()?;
         let made = plans.iter().filter(|(ip, plan)| !plan.is_empty() || there.contains(&self.table(**ip)));
@@ -67,17 +68,17 @@ impl Shield {
         })
     }
 
-    /// Deletes tables, and has others written in their places.
+    /// Deletes the tables and writes their replacements in one transaction.
     fn write_all<'a>(
         &mut self,
         families: impl Iterator<Item = &'a Ip>,
-        anew: impl Fn(&mut Batch, (Ip, &Table)),
+        rewrite: impl Fn(&mut Batch, (Ip, &Table)),
     ) -> Result<(), NftError> {
         let mut batch = Batch::new();
         for ip in families {
             let table = self.table(*ip);
             batch.delete_table(&table);
-            anew(&mut batch, (*ip, &table));
+            rewrite(&mut batch, (*ip, &table));
         }
         self.socket.commit(batch)
     }

@@ -1,4 +1,4 @@
-//! Cases of the rules that kube-proxy has, one service at a time and in succession.
+//! Tests of kube-proxy's rules, for single Services and for sequences of changes.
 use super::super::catalog::testing::{applied, ready, removed, service, slice};
 use super::super::objects::Change;
 use super::*;
@@ -91,7 +91,7 @@ fn what_is_going_is_used_only_when_nothing_ready_is_left() {
     assert_eq!(addresses(&node.only().endpoints), [""; 0], "the port stays, and refuses");
 }
 
-/// Where a pod of the node gets.
+/// The endpoints that a pod on the node is sent to.
 fn near(node: &Node) -> Vec<String> {
     let port = node.only();
     addresses(if port.internal_local { &port.local_endpoints } else { &port.endpoints })
@@ -116,7 +116,7 @@ fn who_prefers_near_endpoints_gets_them_while_there_are_any() {
         let found: String = near(&node).iter().map(|at| &at[7..8]).collect();
         assert_eq!(found, chosen, "{wanted} in {zone}");
     }
-    // Hints say more than the service. The zone of a node may change.
+    // Hints override the Service's setting. A node's zone may change.
     let mut hinted = here.clone();
     hinted["hints"] = json!({"forZones": [{"name": "b"}]});
     let mut other = far.clone();
@@ -171,7 +171,7 @@ fn only_what_changed_is_told() {
     assert_eq!((change.changed.len(), change.removed.len()), (1, 0));
     let change = node.change([removed("Service", "web")]);
     assert_eq!((change.changed.len(), change.removed), (0, vec!["shop/web:http".to_owned()]));
-    // The slices wait for their service.
+    // The slices arrived before their Service.
     let change = node.change([web(json!({}))]);
     assert_eq!(change.changed[0].endpoints.len(), 2);
 }
@@ -190,7 +190,7 @@ fn an_address_that_two_services_claim_stays_with_the_older_one() {
     let change = node.change([claim("a-new", 2021, 30001)]);
     assert_eq!(change.changed.len(), 1, "the old one is as it was");
     assert_eq!((change.changed[0].external_ips.len(), change.changed[0].node_port), (0, None));
-    // It passes on in one change.
+    // The address moves to the other Service in one change.
     let change = node.change([removed("Service", "old")]);
     assert_eq!(change.removed, ["shop/old"]);
     assert_eq!((change.changed[0].external_ips.len(), change.changed[0].node_port), (1, Some(30001)));
@@ -207,7 +207,7 @@ fn endpoints_that_pod_traffic_cannot_reach_are_avoided_while_there_are_others() 
     let touched = node.catalog.set_unreachable(BTreeSet::from(["10.244.2.0/24".parse().unwrap()]));
     node.ports.update(&node.catalog, &touched.services);
     assert_eq!(addresses(&node.only().endpoints), ["10.244.3.7:8080"]);
-    // A snapshot from the control plane knows nothing of paths.
+    // A snapshot from the control plane must not reset the unreachable ranges.
     let touched = node.catalog.replace(node.catalog.objects());
     assert!(node.ports.update(&node.catalog, &touched.services).is_empty());
     node.change([endpoints(false)]);

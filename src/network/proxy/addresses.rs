@@ -1,7 +1,7 @@
-//! Which loopback address each service port was given, in memory and on disk.
+//! Assigns a loopback address to each Service port, and persists the assignments.
 //!
-//! 127.255.0.0/16 is nobody else's: pods of the process runtime have 127.1 to 127.254. Nodes that share a machine need no
-//! agreement: an address and port that another has taken cannot be bound, and the next is tried. Used by the proxy alone.
+//! 127.255.0.0/16 is reserved for this; pods of the process runtime use 127.1 to 127.254. Nodes on one machine need no
+//! coordination: if binding an address and port fails, the next is tried. Used only by the proxy.
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use phalanx_sys::files::{Survives, replace};
 
-/// Addresses that are tried for a service with its own port numbers, before its ports get others.
+/// The number of addresses to try with a Service's own port numbers, before using other ports.
 const TRIES: u16 = 8;
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Places {
 }
 
 impl Places {
-    /// Those of an earlier process: pods that run know them.
+    /// Loads the assignments of an earlier process, which running pods still use.
     pub fn load(file: PathBuf) -> Self {
         let given = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
         Self { file, given, changed: false }
@@ -44,8 +44,8 @@ impl Places {
         self.changed |= self.given.len() != before;
     }
 
-    /// Where a port could listen, the best first: where it was, else where its service's other ports are, else on an address that
-    /// follows from its name. Port 0 is any: numbers below 1024 are not for everybody.
+    /// The addresses to try for a port, best first: its previous one, that of its Service's other ports, then ones
+    /// derived from its name. Port 0 is the fallback, because ports below 1024 need privileges.
     pub fn candidates(&self, name: &str, port: u16) -> Vec<SocketAddr> {
         let service = service(name);
         let mut found: Vec<SocketAddr> = self.get(name).into_iter().collect();
@@ -63,12 +63,12 @@ impl Places {
         };
         found.extend((0..TRIES).map(|n| SocketAddr::from((nth(n), port))));
         found.push((nth(0), 0).into());
-        // Where the system binds no other address of 127/8.
+        // For systems that can bind no other address in 127/8.
         found.push((Ipv4Addr::LOCALHOST, 0).into());
         found
     }
 
-    /// Writes what changed. A failure costs no more than other addresses after the next start.
+    /// Saves any changes. A failure only means different addresses after the next start.
     pub fn save(&mut self) {
         if !std::mem::take(&mut self.changed) {
             return;
@@ -77,7 +77,7 @@ impl Places {
         let written =
             text.and_then(|text| replace(&self.file, &text, 0o644, Survives::Process).map_err(|error| error.source));
         if let Err(error) = written {
-            tracing::warn!(file = %self.file.display(), %error, "the addresses of services cannot be kept");
+            tracing::warn!(file = %self.file.display(), %error, "cannot save the loopback addresses of services");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Which endpoint a new connection gets: a function of the port, who asks, and when.
+//! Selects the endpoint for a new connection, from the port, the client and the time.
 //!
-//! Does no I/O. One for each service port; asked by `tcp` and `udp` for each connection, told of changes by the proxy. `ingress` has one
-//! for each of its backends.
+//! Does no I/O. There is one balancer per Service port: `tcp` and `udp` query it, and the proxy updates it. `ingress`
+//! has one per backend.
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -12,18 +12,19 @@ use tokio::time::Instant;
 
 use crate::ServicePort;
 
-/// Clients of one port that are remembered for `sessionAffinity`. When there are more, the one that has been away longest is forgotten.
+/// The number of clients per port that are remembered for `sessionAffinity`. Beyond it, the least recently seen is
+/// dropped.
 const CLIENTS_MAX: usize = 16_384;
-/// How long a change waits for connections that are just being made, in milliseconds. One to an endpoint that does not answer takes longer,
-/// and is then made to another.
+/// How long an update waits for connections that are being established. One to an unresponsive endpoint takes longer,
+/// and then goes to another endpoint.
 const SETTLE_MS: u64 = 100;
 
-/// Where a client came in.
+/// The address through which a client connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Via {
-    /// The service's own address.
+    /// The cluster IP.
     Cluster,
-    /// The loopback address that stands for it.
+    /// The loopback address that replaces the cluster IP.
     Announced,
     External,
     Node,
@@ -31,13 +32,13 @@ pub enum Via {
 
 pub struct Balancer(Mutex<State>);
 
-/// Held from before an endpoint is chosen until it has accepted.
+/// A guard that is held from before an endpoint is selected until it has accepted.
 pub type Connecting = mpsc::Sender<()>;
 
-/// Ends when nobody is still connecting to what was chosen before a change.
+/// Closes when all connections that selected an endpoint before an update are established.
 pub type Older = mpsc::Receiver<()>;
 
-/// Waits for older choices, since who has chosen an endpoint that is going has to get there before it is told to go.
+/// Waits for earlier selections, because a connection must reach a withdrawn endpoint before that is told to stop.
 pub async fn settled(mut older: Vec<Older>) {
     let all = futures::future::join_all(older.iter_mut().map(|older| older.recv()));
     let _ = tokio::time::timeout(Duration::from_millis(SETTLE_MS), all).await;
@@ -45,7 +46,7 @@ pub async fn settled(mut older: Vec<Older>) {
 
 struct State {
     connecting: Connecting,
-    /// Ends when all of `connecting` are dropped.
+    /// Closes when all clones of `connecting` are dropped.
     connected: Older,
     port: ServicePort,
     next: usize,
@@ -58,7 +59,7 @@ impl Balancer {
         Self(Mutex::new(State { connecting, connected, port, next: 0, clients: HashMap::new() }))
     }
 
-    /// To be held while an endpoint is chosen and connected to.
+    /// Returns the guard to hold while selecting an endpoint and connecting to it.
     pub fn connecting(&self) -> Connecting {
         self.0.lock().connecting.clone()
     }
@@ -67,7 +68,7 @@ impl Balancer {
         self.0.lock().port.clone()
     }
 
-    /// New connections go by `port` from now on. What is returned ends when no older choice is still being connected to.
+    /// Uses `port` for new connections. The result closes when no earlier selection is still connecting.
     pub fn set(&self, port: ServicePort) -> Older {
         let mut state = self.0.lock();
         let (connecting, connected) = mpsc::channel(1);
@@ -79,12 +80,13 @@ impl Balancer {
         std::mem::replace(&mut state.connected, connected)
     }
 
-    /// Whether new connections may still go there.
+    /// Whether new connections may still use this endpoint.
     pub fn has(&self, via: Via, endpoint: SocketAddr) -> bool {
         self.0.lock().endpoints(via).contains(&endpoint)
     }
 
-    /// The endpoint for a client, none of those that were `tried`. `None`: it is to be refused.
+    /// Selects an endpoint for a client, excluding those already `tried`. `None` means that the connection must be
+    /// refused.
     pub fn choose(&self, client: IpAddr, via: Via, tried: &[SocketAddr], now: Instant) -> Option<SocketAddr> {
         let mut state = self.0.lock();
         let ranges = &state.port.source_ranges;
@@ -187,7 +189,7 @@ mod tests {
         let moved = choose(1, 19).unwrap();
         assert_ne!(moved, at(1));
         assert_eq!(choose(1, 20), Some(moved));
-        // Away for too long: its turn decides.
+        // The affinity has expired, so round robin applies.
         let later: Vec<_> = (0..2).map(|n| choose(1, 40 + 20 * n).unwrap()).collect();
         assert_ne!(later[0], later[1]);
     }

@@ -1,18 +1,19 @@
-//! The userspace proxy: services on machines where nothing is privileged.
+//! The userspace proxy, which implements Services without privileges.
 //!
 //! ```text
 //!   Proxy (ServiceTable) ── one Listener for each address of a port ── tcp, udp
 //!        │                                                              │ each new connection
-//!        ├── places: which loopback address a service has               ▼
-//!        └── Balancer of each port: which endpoint is next, who stays with whom
+//!        ├── addresses: the loopback address of each Service            ▼
+//!        └── Balancer of each port: round robin and session affinity
 //! ```
-//! A service's own address can be bound only where the machine has it (a local route for the services' range is enough). Elsewhere
-//! each service gets an address of 127.255.0.0/16 for its ports, which stay the same where an unprivileged process may have them; pods
-//! of the machine's network learn it from `NAME_SERVICE_HOST` and `NAME_SERVICE_PORT` (`service_links`) and from the node's
-//! resolver. It is kept on disk, since these pods outlive the agent. To a pod, clients come from this node's loopback address.
+//! A cluster IP can be bound only if the machine has it (a local route for the Service range is enough). Otherwise each
+//! Service gets an address in 127.255.0.0/16, with its own port numbers where an unprivileged process can bind them.
+//! Pods on the host's network learn it from `NAME_SERVICE_HOST` and `NAME_SERVICE_PORT` (`service_links`) and from the
+//! node's DNS server. It is persisted, because those pods outlive the agent. Endpoints see clients as coming from this
+//! node's loopback address.
 //!
-//! Must never end a connection because something changed: a change only decides where new ones go. Made by `node`; ends, with
-//! all its connections, when it is dropped.
+//! Must never close a connection because of a change; changes affect only new connections. Created by `node`. Dropping
+//! it closes all its connections.
 mod addresses;
 pub(super) mod balancer;
 mod tcp;
@@ -38,19 +39,19 @@ use self::balancer::{Balancer, Via};
 use super::pods::PodReach;
 use super::{Protocol, ServicePort, ServiceTable, ServiceTableError};
 
-/// TCP connections through one node's proxy at a time. More wait in the kernel until one has ended.
+/// The limit of concurrent TCP connections through one node's proxy. Further ones wait in the listen queue.
 pub const CONNECTIONS_MAX: usize = 8_192;
 
-/// How often an address that was just given up is tried again. Until a process that is started in that moment runs its program, it has a
-/// copy of the socket.
+/// The number of retries for an address that was just released. A process that is forked at that moment holds a copy of
+/// the socket until it calls `exec`.
 const PASSING_TRIES: u32 = 50;
 const PASSING_PAUSE: Duration = Duration::from_millis(5);
 
-/// The proxy.
+/// A node's userspace Service proxy.
 pub struct Proxy {
     runtime: Handle,
     shared: Arc<Shared>,
-    /// One change at a time.
+    /// The lock serializes changes.
     ports: tokio::sync::Mutex<BTreeMap<String, Port>>,
     places: Mutex<Places>,
     _end: DropGuard,
@@ -65,17 +66,17 @@ struct Shared {
 
 struct Port {
     balancer: Arc<Balancer>,
-    listeners: BTreeMap<Door, Listener>,
+    listeners: BTreeMap<Frontend, Listener>,
 }
 
-/// An address that a port is reached at.
+/// An address on which a Service port listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Door {
+struct Frontend {
     via: Via,
     at: SocketAddr,
 }
 
-/// Accepts until it is dropped; what it has accepted goes on.
+/// Accepts connections until it is dropped. Accepted ones continue.
 struct Listener(JoinHandle<()>);
 
 impl Listener {
@@ -99,7 +100,7 @@ impl std::fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    /// Connections run on `runtime`. `kept` is the file for the addresses that were announced.
+    /// Creates the proxy. Connections run on `runtime`, and `kept` is the file for the announced addresses.
     pub fn new(runtime: Handle, kept: PathBuf, pods: PodReach) -> Self {
         let end = CancellationToken::new();
         let shared = Shared { pods, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)), end: end.clone() };
@@ -114,7 +115,7 @@ impl Proxy {
 
     async fn change(&self, changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
         let mut ports = self.ports.lock().await;
-        // First, so that an address can pass on.
+        // Close first, so that an address can move to another port.
         let mut closing = Vec::new();
         let (left, rest): (BTreeMap<_, _>, BTreeMap<_, _>) =
             std::mem::take(&mut *ports).into_iter().partition(|(name, _)| gone(name));
@@ -122,17 +123,17 @@ impl Proxy {
         closing.extend(left.into_values().flat_map(|port| port.listeners));
         for port in &changed {
             let Some(known) = ports.get_mut(&port.name) else { continue };
-            let (same, wanted) = (known.balancer.port().protocol == port.protocol, doors(port));
-            let keeps = |door: &Door| same && (door.via == Via::Announced || wanted.contains(door));
+            let (same, wanted) = (known.balancer.port().protocol == port.protocol, frontends(port));
+            let keeps = |frontend: &Frontend| same && (frontend.via == Via::Announced || wanted.contains(frontend));
             let (stay, go): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                std::mem::take(&mut known.listeners).into_iter().partition(|(door, _)| keeps(door));
+                std::mem::take(&mut known.listeners).into_iter().partition(|(frontend, _)| keeps(frontend));
             known.listeners = stay;
             closing.extend(go);
         }
         let mut passing = BTreeSet::new();
-        for (door, listener) in closing {
+        for (frontend, listener) in closing {
             listener.close().await;
-            passing.insert(door.at);
+            passing.insert(frontend.at);
         }
         let mut settling = Vec::new();
         for port in changed {
@@ -151,50 +152,50 @@ impl Proxy {
         balancer::settled(settling).await;
     }
 
-    /// Listens wherever the port is to be reached and is not yet. `passing` are addresses that were given up for this change.
+    /// Opens the port's missing listeners. `passing` are the addresses that this change has released.
     async fn open(&self, port: &ServicePort, entry: &mut Port, passing: &BTreeSet<SocketAddr>) {
-        for door in doors(port) {
-            if entry.listeners.contains_key(&door) {
+        for frontend in frontends(port) {
+            if entry.listeners.contains_key(&frontend) {
                 continue;
             }
-            let listen = || self.listen(port.protocol, door.at, door.via, &entry.balancer);
-            let listening = if passing.contains(&door.at) { when_free(listen).await } else { listen() };
+            let listen = || self.listen(port.protocol, frontend.at, frontend.via, &entry.balancer);
+            let listening = if passing.contains(&frontend.at) { when_free(listen).await } else { listen() };
             match listening {
-                Ok((_, listener)) => drop(entry.listeners.insert(door, listener)),
-                // Usual for the services' own addresses, and for node ports that another node of this machine has.
+                Ok((_, listener)) => drop(entry.listeners.insert(frontend, listener)),
+                // This is normal for cluster IPs, and for node ports that another node on this machine has bound.
                 Err(error) => {
-                    tracing::debug!(port = port.name, at = %door.at, %error, "a service is not reached there")
+                    tracing::debug!(port = port.name, at = %frontend.at, %error, "cannot listen on a service address")
                 }
             }
         }
-        let own = entry.listeners.keys().any(|door| door.via == Via::Cluster);
-        let announced = entry.listeners.keys().find(|door| door.via == Via::Announced).copied();
+        let own = entry.listeners.keys().any(|frontend| frontend.via == Via::Cluster);
+        let announced = entry.listeners.keys().find(|frontend| frontend.via == Via::Announced).copied();
         match announced {
-            Some(door) if own => {
-                // Pods that know it stay welcome until their service goes.
-                tracing::debug!(port = port.name, at = %door.at, "a service has its own address now, too");
+            Some(frontend) if own => {
+                // Keep the loopback address for the pods that know it, until the Service is deleted.
+                tracing::debug!(port = port.name, at = %frontend.at, "a service has its own address now, too");
             }
-            Some(door) => self.places.lock().set(&port.name, door.at),
+            Some(frontend) => self.places.lock().set(&port.name, frontend.at),
             None if own => self.places.lock().forget(&port.name),
             None if port.protocol == Protocol::Sctp => {
                 let port = &port.name;
                 tracing::warn!(
                     port,
-                    "services of SCTP need the packet filter, which this node may not use: it is not reached here"
+                    "SCTP services need the packet filter, which this node may not use; the service is unreachable from this node"
                 );
             }
             None => {
                 let candidates = self.places.lock().candidates(&port.name, port.port);
                 for at in candidates {
                     if let Ok((at, listener)) = self.listen(port.protocol, at, Via::Announced, &entry.balancer) {
-                        entry.listeners.insert(Door { via: Via::Announced, at }, listener);
+                        entry.listeners.insert(Frontend { via: Via::Announced, at }, listener);
                         self.places.lock().set(&port.name, at);
                         return;
                     }
                 }
                 tracing::warn!(
                     port = port.name,
-                    "no address on this machine is free for a service: it is not reached here"
+                    "no address on this machine is free for a service; it is unreachable from this node"
                 );
             }
         }
@@ -228,7 +229,7 @@ impl Proxy {
     }
 }
 
-/// What `listen` gives, once nobody has a copy of the address' last socket any more.
+/// Retries `listen` until no process has a copy of the address's previous socket.
 async fn when_free<T>(listen: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..PASSING_TRIES {
         match listen() {
@@ -239,12 +240,12 @@ async fn when_free<T>(listen: impl Fn() -> io::Result<T>) -> io::Result<T> {
     listen()
 }
 
-/// Where a port wants to be reached, beside the address that is made up for it.
-fn doors(port: &ServicePort) -> BTreeSet<Door> {
-    let of = |via: Via, ips: &[IpAddr]| -> Vec<Door> {
-        ips.iter().map(|ip| Door { via, at: SocketAddr::new(*ip, port.port) }).collect()
+/// The addresses that a port should listen on, apart from its loopback address.
+fn frontends(port: &ServicePort) -> BTreeSet<Frontend> {
+    let of = |via: Via, ips: &[IpAddr]| -> Vec<Frontend> {
+        ips.iter().map(|ip| Frontend { via, at: SocketAddr::new(*ip, port.port) }).collect()
     };
-    let node = port.node_port.map(|of| Door { via: Via::Node, at: (Ipv4Addr::UNSPECIFIED, of).into() });
+    let node = port.node_port.map(|of| Frontend { via: Via::Node, at: (Ipv4Addr::UNSPECIFIED, of).into() });
     of(Via::Cluster, &port.cluster_ips).into_iter().chain(of(Via::External, &port.external_ips)).chain(node).collect()
 }
 

@@ -1,6 +1,6 @@
-//! TCP connections: accepted, connected to an endpoint, and copied both ways, each way until its own end.
+//! Proxies TCP: accepts a connection, connects to an endpoint, and copies each direction until its own end.
 //!
-//! Must never make a broken connection look like one that ended well. Run by the proxy, one `accept` for each listener.
+//! Must never make a broken connection look like a clean close. The proxy runs one `accept` per listener.
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use super::Shared;
 use super::balancer::{Balancer, Via};
 use crate::pods::PodReach;
 
-/// How long an endpoint may take to accept, in milliseconds, before another is tried.
+/// The connect timeout, after which another endpoint is tried.
 const CONNECT_MS: u64 = 3_000;
-/// Endpoints that are tried for one connection.
+/// The number of endpoints to try for one connection.
 const ENDPOINT_TRIES: usize = 4;
-/// The pause after the system refused to hand out a connection (too many open files), in milliseconds.
+/// The delay after `accept` fails, for example with too many open files.
 const ACCEPT_PAUSE_MS: u64 = 50;
 
 pub async fn accept(listener: TcpListener, via: Via, balancer: Arc<Balancer>, shared: Arc<Shared>) {
@@ -54,7 +54,7 @@ async fn serve(mut client: TcpStream, from: SocketAddr, via: Via, balancer: &Bal
     }
 }
 
-/// An endpoint that does not accept has just gone, and nobody has said so yet: the next one gets the connection.
+/// Connects to an endpoint. One that does not accept has probably just gone, so the next one is tried.
 async fn connect(from: SocketAddr, via: Via, balancer: &Balancer, pods: &PodReach) -> Option<TcpStream> {
     let mut tried = Vec::new();
     while tried.len() < ENDPOINT_TRIES {
@@ -62,15 +62,15 @@ async fn connect(from: SocketAddr, via: Via, balancer: &Balancer, pods: &PodReac
         let endpoint = balancer.choose(from.ip(), via, &tried, Instant::now())?;
         match timeout(Duration::from_millis(CONNECT_MS), pods.forward_to(endpoint)).await {
             Ok(Ok(stream)) => return Some(stream),
-            Ok(Err(error)) => tracing::debug!(%endpoint, %error, "an endpoint does not accept"),
-            Err(_) => tracing::debug!(%endpoint, "an endpoint does not answer"),
+            Ok(Err(error)) => tracing::debug!(%endpoint, %error, "cannot connect to an endpoint"),
+            Err(_) => tracing::debug!(%endpoint, "connecting to an endpoint timed out"),
         }
         tried.push(endpoint);
     }
     None
 }
 
-/// Has the other side see an error instead of an end.
+/// Closes with a reset, so that the other side sees an error.
 fn reset(stream: &TcpStream) {
     let _ = stream.set_zero_linger();
 }

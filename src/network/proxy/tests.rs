@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Answers every connection with its name once the client has finished its sentence, and then echoes what it was.
+/// Waits until the client closes its half, then replies with its name and the client's text.
 async fn endpoint(name: &'static str) -> (SocketAddr, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
@@ -25,7 +25,7 @@ fn proxy(dir: &tempfile::TempDir) -> Proxy {
     Proxy::new(Handle::current(), dir.path().join("places.json"), PodReach::default())
 }
 
-/// Says something, closes its own half, and hears the rest.
+/// Sends text, closes the write half, and reads the reply.
 async fn ask(mut stream: TcpStream, text: &str) -> io::Result<String> {
     stream.write_all(text.as_bytes()).await?;
     stream.shutdown().await?;
@@ -86,7 +86,7 @@ async fn a_service_is_found_where_it_was_after_a_restart_and_beside_another_node
     assert_ne!(second.announced("shop/web:http"), Some(at));
     drop(first);
     let again = proxy(&dir);
-    // The first one's sockets are closed by its runtime, which is ours.
+    // Let the runtime close the first proxy's sockets.
     tokio::task::yield_now().await;
     again.replace(vec![test_port("shop/web:http", &[a])]).await.unwrap();
     assert_eq!(again.announced("shop/web:http"), Some(at));
@@ -97,8 +97,8 @@ async fn a_service_is_found_where_it_was_after_a_restart_and_beside_another_node
 async fn the_services_own_address_is_used_where_the_machine_has_it() {
     let dir = tempfile::tempdir().unwrap();
     let (proxy, (a, _a)) = (proxy(&dir), endpoint("a").await);
-    // An address that can be bound, and a number that stays ours: who does not listen is in nobody's way. It is none of those that are given to
-    // whoever asks for any: somebody could listen at the same on all addresses.
+    // Reserve a port with a bound socket that does not listen, which blocks no listener. The port is outside the
+    // ephemeral range, where another process could be listening on all addresses.
     let kept = tokio::net::TcpSocket::new_v4().unwrap();
     kept.set_reuseaddr(true).unwrap();
     let own = (10_000..30_000).map(|port| SocketAddr::from(([127, 254, 254, 253], port)));
@@ -107,7 +107,7 @@ async fn the_services_own_address_is_used_where_the_machine_has_it() {
     proxy.replace(vec![with("shop/old")]).await.unwrap();
     assert_eq!(proxy.announced("shop/old"), None);
     assert_eq!(ask(TcpStream::connect(own).await.unwrap(), "x").await.unwrap(), "a:x");
-    // It passes on within one change.
+    // The address moves to another port within one change.
     proxy.apply(vec![with("shop/new")], vec!["shop/old".into()]).await.unwrap();
     assert_eq!(proxy.announced("shop/new"), None);
     assert_eq!(ask(TcpStream::connect(own).await.unwrap(), "y").await.unwrap(), "a:y");

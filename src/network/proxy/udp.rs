@@ -1,7 +1,7 @@
-//! UDP: each client has a socket of its own to its endpoint, for as long as either says something.
+//! Proxies UDP. Each client gets its own socket to its endpoint, for as long as there is traffic in either direction.
 //!
-//! Datagrams may be lost, and are dropped where a queue is full. Run by the proxy, one `relay` for each listener, and by the way out of
-//! pods that have no other.
+//! Datagrams are dropped when a queue is full. The proxy runs one `relay` per listener; the rootless egress uses this
+//! too.
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use super::Shared;
 use super::balancer::{Balancer, Via};
 use crate::pods::PodReach;
 
-/// A client that neither says nor hears anything for this long is forgotten.
+/// The idle timeout of a client.
 const IDLE: Duration = Duration::from_secs(60);
-/// Clients of one port at a time. Datagrams of others are dropped.
+/// The limit of clients per port. Datagrams from further clients are dropped.
 const CLIENTS_MAX: usize = 1_024;
-/// Datagrams of one client that wait to be sent on. Further ones are dropped.
+/// The queue length per client. Further datagrams are dropped.
 const WAITING_MAX: usize = 64;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
@@ -35,8 +35,8 @@ pub(super) async fn relay(socket: UdpSocket, via: Via, balancer: Arc<Balancer>, 
     pass_on(socket, choose, keeps, IDLE, &shared.pods, &shared.end).await;
 }
 
-/// Passes on what comes to `socket`: to whom `choose` says for a client's first datagram, while `keeps` says so. Who neither says nor hears
-/// anything for as long as `idle` is forgotten.
+/// Relays the datagrams that arrive at `socket`. `choose` selects the endpoint for a client's first datagram, and it is
+/// used while `keeps` returns true. A client is forgotten after `idle` without traffic.
 pub(crate) async fn pass_on(
     socket: UdpSocket,
     choose: impl Fn(SocketAddr) -> Option<SocketAddr>,
@@ -60,9 +60,9 @@ async fn receive_all(
     let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        // An error is about a datagram that was sent before.
+        // An error refers to an earlier datagram.
         let Ok((read, from)) = socket.recv_from(&mut buffer).await else { continue };
-        // Whose endpoint has gone gets another with its next word.
+        // A client whose endpoint is gone gets another with its next datagram.
         let known = clients.get(&from);
         if known.is_none_or(|client| client.datagrams.is_closed() || !keeps(client.endpoint)) {
             clients.remove(&from);
@@ -106,7 +106,7 @@ async fn converse(
         tokio::select! {
             datagram = waiting.recv(), if open => match datagram {
                 Some(datagram) => drop(socket.send(&datagram).await?),
-                // The client has another endpoint; answers that are on their way still count.
+                // The client has moved to another endpoint. Still deliver replies that are in flight.
                 None => open = false,
             },
             read = socket.recv(&mut buffer) => drop(replies.send_to(&buffer[..read?], client).await?),

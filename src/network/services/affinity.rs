@@ -1,20 +1,19 @@
-//! A copy of what the kernel remembers of clients that are to stay with their endpoints: another program may delete it with the table, and nobody else
-//! knows it.
+//! A backup of the kernel's session affinity maps, which are lost if another program deletes the table.
 //!
-//! Who comes for the first time between the last copy and that moment is sent by its address again, which is where it was unless the service has
-//! changed meanwhile.
+//! A client that first connected after the last backup is assigned by its address hash again. That gives the same
+//! endpoint unless the Service has changed meanwhile.
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::core::clients;
 use crate::nft::{Batch, Element, Ip, NftError, Socket, Table};
 
-/// The pause after a copy in times of what it took: it has at most a hundredth of a processor.
+/// The pause after a backup as a multiple of its duration, which limits backups to 1% of a CPU.
 const PAUSE_FACTOR: u32 = 99;
-/// Less than this the kernel may take for no time at all.
+/// The kernel may round a shorter timeout to zero.
 const LEFT_MIN: Duration = Duration::from_millis(100);
 
-/// What the maps of one table had, by their names.
+/// The content of one table's maps, by name.
 #[derive(Debug)]
 struct Copy {
     taken: Instant,
@@ -24,12 +23,12 @@ struct Copy {
 #[derive(Debug, Default)]
 pub(super) struct Copies {
     kept: BTreeMap<Ip, Copy>,
-    /// Not before this moment is there another one.
+    /// The earliest time of the next backup.
     next: Option<Instant>,
 }
 
 impl Copies {
-    /// Copies what these tables have, unless that was done just now.
+    /// Backs up these tables, unless that was done recently.
     pub fn take(&mut self, socket: &mut Socket, tables: impl Iterator<Item = (Ip, Table)>) -> Result<(), NftError> {
         let began = Instant::now();
         if self.next.is_some_and(|next| began < next) {
@@ -47,7 +46,7 @@ impl Copies {
         Ok(())
     }
 
-    /// Gives a new table what the last one of its family had. Clients whose time is over are forgotten.
+    /// Restores the backup of the same IP version into a new table, without expired clients.
     pub fn restore(&self, batch: &mut Batch, ip: Ip, table: &Table) {
         let Some(Copy { taken, maps }) = self.kept.get(&ip) else { return };
         let since = taken.elapsed();

@@ -1,16 +1,17 @@
-//! From a port of a service to elements of the packet filter's maps, and to the chains that pick an endpoint. Pure.
+//! Converts a Service port to nftables map elements, and builds the chains that pick an endpoint. Pure.
 //!
 //! ```text
-//! services      address . protocol . port          ──▶ the chain for so many endpoints, e.g. `cluster-3`
+//! services      address . protocol . port          ──▶ the chain for that number of endpoints, e.g. `cluster-3`
 //! cluster-3     picks a number below 3
 //! endpoints     address . protocol . port . number ──▶ address . port of an endpoint
 //! ```
-//! So a connection costs two lookups however many services there are, and services share a handful of chains: the kernel checks all chains
-//! at each change of one. Ports of nodes have maps of the same form without the address.
+//! A connection thus costs two lookups regardless of the number of Services. Services share a few chains, which matters
+//! because the kernel validates all chains whenever one changes. Node ports use maps of the same form without the
+//! address.
 //!
-//! Session affinity is the kernel's memory of each client's endpoint (`nft::Memory`): a client stays there until it was away for `timeoutSeconds`, or
-//! the endpoint leaves the service. Where it goes first is a hash of its address (rendezvous hashing over fixed slots), so that nodes that do not
-//! know it come to the same result without talking to each other, and an agent that dies takes nothing along.
+//! For session affinity, the kernel records each client's endpoint (`nft::Memory`) until the client is idle for
+//! `timeoutSeconds` or the endpoint leaves the Service. The first choice is a hash of the client's address (rendezvous
+//! hashing over fixed slots), so all nodes agree without coordination, and nothing is lost when an agent dies.
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::net::{IpAddr, SocketAddr};
@@ -21,14 +22,13 @@ use ipnet::IpNet;
 use crate::nft::{Element, Field, Ip, LOCAL, Memory, Rule, Set, Type, Value, Verdict};
 use crate::{Protocol, ServicePort};
 
-/// The bit of a packet's mark that says "give it the node's address when it leaves". The one that kube-proxy takes, so that whoever knows
-/// that one keeps off ours.
+/// The packet mark bit that requests masquerading. It is kube-proxy's, which other programs already avoid.
 pub const MASQUERADE_MARK: u32 = 0x4000;
 /// The chain that refuses connections to services without endpoints.
 pub const REJECT: &str = "reject";
-/// The numbers of endpoints on this node begin here in the maps of endpoints.
+/// The first index of this node's local endpoints in the endpoint maps.
 const NEAR: u32 = 1 << 16;
-/// What keeps two services' hashes of one address apart is the key, so the seed only has to be the same everywhere.
+/// The hash seed. It only has to be the same on all nodes; the key distinguishes Services.
 const SEED: u32 = 0x7068_616c;
 
 /// The sets and maps of a table.
@@ -38,15 +38,15 @@ pub enum Place {
     Endpoints,
     NodePorts,
     NodePortEndpoints,
-    /// Addresses whose connections go nowhere, and what becomes of them.
+    /// The addresses without endpoints, and their verdicts.
     Refused,
     RefusedNodePorts,
-    /// Addresses that not everybody may use, and who may.
+    /// The addresses that are restricted by source, and the allowed sources.
     Guarded,
     Sources,
-    /// Endpoints on this node, each twice: a pod that reaches itself through a service.
+    /// The (endpoint, same endpoint) address pairs on this node, for hairpin traffic.
     Selves,
-    /// Endpoints of services with session affinity, by what asks for them; those on this node once more in sets of their own.
+    /// The endpoints of Services with session affinity, by Service key. Local endpoints also have their own sets.
     Members,
     NearMembers,
     NodePortMembers,
@@ -70,7 +70,7 @@ impl Place {
         Self::NearNodePortMembers,
     ];
 
-    /// A table outlives its agent with the sets that it has, so one that gets other types needs another name, too.
+    /// A table and its sets outlive the agent, so a set whose types change needs a new name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Services => "services",
@@ -109,7 +109,7 @@ impl Place {
     }
 }
 
-/// The maps of clients that are to stay with their endpoints. The kernel alone writes them.
+/// The session affinity maps, which only the kernel writes.
 const CLIENTS: &str = "clients";
 const NODE_PORT_CLIENTS: &str = "node-port-clients";
 
@@ -124,17 +124,17 @@ pub fn sets(ip: Ip) -> Vec<Set> {
     Place::ALL.iter().map(|place| place.set(ip)).chain(clients(ip)).collect()
 }
 
-/// At which of a service's addresses a connection comes.
+/// The kind of Service address on which a connection arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Face {
     Cluster,
-    /// External addresses and those of load balancers.
+    /// External IPs and load balancer addresses.
     External,
     NodePort,
 }
 
 impl Face {
-    /// What, with the number of an endpoint, its key in the map of endpoints is.
+    /// The fields that, with an endpoint's index, form the key of the endpoint map.
     pub fn key(self) -> &'static [Field] {
         const KEY: [Field; 3] = [Field::Destination, Field::Protocol, Field::DestinationPort];
         if self == Self::NodePort { &KEY[1..] } else { &KEY }
@@ -154,12 +154,12 @@ impl Face {
     }
 }
 
-/// From how many an endpoint is picked, and how.
+/// How an endpoint is picked, and from how many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Pick {
-    /// Among those on this node.
+    /// Whether to pick among this node's local endpoints.
     near: bool,
-    /// For so many seconds a client stays where it is; at first it is sent by its address instead of by chance.
+    /// The affinity timeout. If set, the first pick is by source hash instead of random.
     sticky_s: Option<u32>,
     count: u32,
 }
@@ -197,33 +197,33 @@ impl Display for Pick {
     }
 }
 
-/// What a chain does for all services that need the same. `inside` are the pods of this node, and the node itself.
+/// The behavior of a chain, shared by all Services that need the same. `inside` applies to this node and its pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Way {
+pub struct ChainSpec {
     face: Face,
     inside: Option<Pick>,
     outside: Option<Pick>,
 }
 
-/// Which addresses are pods'. `None`: nobody knows, so all sources count as strangers.
+/// The pod ranges. `None` if unknown; all sources then count as external.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ranges {
     pub pods: Option<IpNet>,
-    /// This node's part of them.
+    /// This node's pod range.
     pub own: Option<IpNet>,
-    /// Its pods may have addresses of other nodes' parts.
+    /// Whether this node's pods may have addresses in other nodes' ranges.
     pub mixed: bool,
 }
 
 impl Ranges {
-    /// The rule for nobody but pods of other nodes. `None`: their addresses do not tell.
+    /// Restricts a rule to the pods of other nodes. Returns `None` if their addresses do not identify them.
     pub fn of_others(self, rule: Rule) -> Option<Rule> {
         let (pods, own) = self.pods.zip(self.own).filter(|_| !self.mixed)?;
         Some(rule.within(Field::Source, pods).outside(Field::Source, own))
     }
 }
 
-impl Way {
+impl ChainSpec {
     pub fn chain(&self) -> String {
         let face = match self.face {
             Face::Cluster => "cluster",
@@ -242,19 +242,20 @@ impl Way {
         let rule = || Rule::new(ip);
         let mut rules = Vec::new();
         if self.inside == self.outside {
-            // Pods of a node that shares this machine have a table of their own: it knows what is near to them, and hears of changes while this node
-            // may be cut off.
+            // Leave the pods of another node on this machine to that node's table. It knows their close endpoints, and
+            // may still get updates while this node is partitioned.
             if let (Face::Cluster, Some(others)) = (self.face, ranges.of_others(rule())) {
-                // The machine itself may have the first address of any node. Only what is to be near to that one is left to its table.
+                // The host may use the first address of any node's range. Leave it to that node's table only if it
+                // needs close endpoints.
                 let near = self.inside.is_some_and(|pick| pick.near);
                 let others = if near { others } else { others.is_not(Field::SourceType, LOCAL) };
                 rules.push(others.verdict(&Verdict::Return));
             }
-            // An endpoint on another node answers to the address that it sees. For pods that is right at a service's own address, since
-            // their node translates it; at a port of this node, only its own pods' answers pass by here.
+            // A remote endpoint replies to the source that it sees. At a cluster IP that works for all pods, because
+            // their own node translates the reply. At a node port, only replies to this node's pods pass through here.
             let known = if self.face == Face::Cluster { ranges.pods } else { ranges.own };
-            let stranger = known.map_or_else(rule, |known| rule().outside(Field::Source, known));
-            rules.push(stranger.set_mark(MASQUERADE_MARK));
+            let foreign = known.map_or_else(rule, |known| rule().outside(Field::Source, known));
+            rules.push(foreign.set_mark(MASQUERADE_MARK));
             self.pick(self.inside, rule, &mut rules);
             return rules;
         }
@@ -270,7 +271,7 @@ impl Way {
 
     fn pick(&self, pick: Option<Pick>, matching: impl Fn() -> Rule, rules: &mut Vec<Rule>) {
         let Some(pick) = pick else { return };
-        // A packet that is on its way here while the number of endpoints changes may pick one that is gone: the first is always there.
+        // A packet in flight while the endpoint count shrinks may pick a missing index. Index 0 always exists.
         let first = Field::Random { modulus: 1, offset: pick.offset() };
         let key = |number| -> Vec<Field> { self.face.key().iter().copied().chain([number]).collect() };
         let endpoints = self.face.endpoints().name();
@@ -284,21 +285,21 @@ impl Way {
     }
 }
 
-/// What one port of a service, or all of them, need in a table.
+/// The table content for one or more Service ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
     /// Sorted; an element of [`Place::Selves`] may belong to several services.
     pub elements: BTreeSet<(Place, Element)>,
-    pub ways: BTreeSet<Way>,
+    pub chain_specs: BTreeSet<ChainSpec>,
 }
 
-/// A service's endpoints of one family, by number.
+/// A Service's endpoints of one IP version, by index.
 struct Spread {
     pick: Pick,
     slots: Vec<SocketAddr>,
 }
 
-/// What a port of a service needs in the table of this family.
+/// The content that a Service port needs in the table of this IP version.
 pub fn content(port: &ServicePort, ip: Ip) -> Content {
     let mut content = Content::default();
     let of = |address: &&IpAddr| Ip::of(**address) == ip;
@@ -307,7 +308,7 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
         let endpoints: Vec<SocketAddr> = endpoints.iter().copied().filter(|e| Ip::of(e.ip()) == ip).collect();
         let sticky_s = port.affinity_s;
         let slots = if sticky_s.is_some() && endpoints.len() > 1 { slots(&endpoints) } else { endpoints };
-        // The numbers of those near begin at `NEAR`; nobody has as many endpoints.
+        // Local endpoints start at index `NEAR`, far above any real endpoint count.
         let count = u32::try_from(slots.len()).unwrap_or(NEAR).min(NEAR);
         (count > 0).then_some(Spread { pick: Pick { near, sticky_s, count }, slots })
     };
@@ -350,16 +351,18 @@ impl Content {
             Face::NodePort => (Place::NodePorts, Place::RefusedNodePorts),
         };
         if outside.is_none() {
-            // Nobody listens anywhere, or just not here: then others may do better, and the client tries again.
+            // Reject if there is no endpoint anywhere. If there is only no local one, drop: the client retries, perhaps
+            // at another node.
             let verdict = if none { Verdict::Goto(REJECT.to_owned()) } else { Verdict::Drop };
             self.elements.insert((refused, Element::new(key).verdict(verdict)));
         }
         if inside.is_none() && outside.is_none() {
             return;
         }
-        let way = Way { face, inside: inside.map(|spread| spread.pick), outside: outside.map(|spread| spread.pick) };
-        self.elements.insert((services, Element::new(key).verdict(Verdict::Goto(way.chain()))));
-        self.ways.insert(way);
+        let chain_spec =
+            ChainSpec { face, inside: inside.map(|spread| spread.pick), outside: outside.map(|spread| spread.pick) };
+        self.elements.insert((services, Element::new(key).verdict(Verdict::Goto(chain_spec.chain()))));
+        self.chain_specs.insert(chain_spec);
         for spread in [inside, outside].into_iter().flatten() {
             for (n, endpoint) in (spread.pick.offset()..).zip(&spread.slots) {
                 let element = Element::new(&[key, &[Value::Number(n)]].concat());
@@ -382,16 +385,16 @@ pub fn number(protocol: Protocol) -> u8 {
     }
 }
 
-/// Where clients go first that are to stay: a client's address has a slot, and each slot an endpoint, by rendezvous hashing. Every node comes to
-/// the same result without asking anybody, and an endpoint that comes or goes changes only the slots that it gets or had.
+/// The initial endpoints for session affinity. A client's address selects a slot, and rendezvous hashing gives each
+/// slot an endpoint. All nodes get the same result, and adding or removing an endpoint changes only its own slots.
 fn slots(endpoints: &[SocketAddr]) -> Vec<SocketAddr> {
-    // Several for each endpoint, so that they get about as much; not one number for each count, so that it seldom changes.
+    // Several slots per endpoint give an even spread. Using only two sizes keeps the count stable.
     let count: u32 = if endpoints.len() <= 16 { 64 } else { 1024 };
     let best = |slot: u32| endpoints.iter().copied().max_by_key(|endpoint| (weight(slot, *endpoint), *endpoint));
     (0..count).filter_map(best).collect()
 }
 
-/// The same on every node and in every version of this program: FNV-1a and the mixing that ends MurmurHash3.
+/// FNV-1a with MurmurHash3's finalizer, which is stable across nodes and versions.
 fn weight(slot: u32, endpoint: SocketAddr) -> u64 {
     let address = match endpoint.ip() {
         IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -405,7 +408,8 @@ fn weight(slot: u32, endpoint: SocketAddr) -> u64 {
     hash ^ (hash >> 33)
 }
 
-/// First and last address of each network of this family; networks that lie in others are left out, since ranges may not overlap.
+/// The first and last address of each network of this IP version. Nested networks are omitted, because ranges must not
+/// overlap.
 fn ranges(nets: &[IpNet], ip: Ip) -> Vec<(IpAddr, IpAddr)> {
     let nets: Vec<IpNet> = nets.iter().copied().filter(|net| Ip::of(net.addr()) == ip).collect();
     IpNet::aggregate(&nets).into_iter().map(|net| (net.network(), net.broadcast())).collect()
@@ -434,7 +438,7 @@ mod tests {
     }
 
     fn chains(content: &Content) -> Vec<String> {
-        content.ways.iter().map(Way::chain).collect()
+        content.chain_specs.iter().map(ChainSpec::chain).collect()
     }
 
     fn count(content: &Content, place: Place) -> usize {
@@ -455,7 +459,7 @@ mod tests {
         assert_eq!(chains(&near), ["cluster-near-1"]);
         let external = ServicePort { external_local: true, node_port: Some(30_080), ..port() };
         assert_eq!(chains(&content(&external, Ip::V4)), ["cluster-2", "node-port-2-else-near-1"]);
-        // Nothing is here: who is inside still gets there, the others are dropped.
+        // Without local endpoints, internal clients are still served and external ones are dropped.
         let elsewhere = content(&ServicePort { local_endpoints: vec![], ..external }, Ip::V4);
         assert_eq!(chains(&elsewhere), ["cluster-2", "node-port-2-else-none"]);
         assert_eq!(count(&elsewhere, Place::RefusedNodePorts), 1);

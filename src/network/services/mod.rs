@@ -1,20 +1,21 @@
-//! Services by the kernel's packet filter: connections to a service's addresses are sent to its endpoints, and no process of ours is in
-//! their way.
+//! Implements Services with nftables: the kernel sends connections to a Service's endpoints without passing through any
+//! Phalanx process.
 //!
 //! ```text
 //! ServicePort ──core──▶ elements and chains ──(what differs)──▶ one transaction ──▶ the node's table
 //! ```
-//! Each node has a table for each family, which stays when its agent ends: traffic flows on, and the next agent changes only what differs.
-//! Several nodes may share a machine. What a pod sends to a service's cluster address is left to the table of its own node: another node may be cut
-//! off, and know only endpoints that are gone. For all else whichever table sees a connection first decides.
+//! Each node has one table per IP version. It remains when the agent exits, so traffic continues, and the next agent
+//! changes only what differs. If several nodes share a machine, a pod's traffic to a cluster IP is handled by its own
+//! node's table, because another node may be partitioned and know only stale endpoints. For all other traffic, the
+//! first table that sees a connection decides.
 //!
-//! A connection to a machine that is lost is reset when its client next sends something: TCP would go on trying for a quarter of an hour. One that
-//! has not been answered yet is only forgotten, so that the client's next try reaches another endpoint. Who asks from there is answered: pods run on
-//! when only their agent stands still.
+//! A connection to a lost machine is reset when its client next sends, instead of retransmitting for 15 minutes. One
+//! that has had no reply yet is only removed from conntrack, so that the client's retry reaches another endpoint.
+//! Connections from the lost machine are still served, because its pods keep running if only their agent is stalled.
 //!
-//! What another program has deleted of the tables is made anew, with the next change or when `keeper` finds out.
+//! Anything that another program deletes from the tables is recreated with the next change, or when `drift` notices.
 //!
-//! Must never flush what it can compare, nor touch the tables of others. Called by the agent's actor of services.
+//! Must never flush what it can compare, or touch other programs' tables. Called by the agent's `services` actor.
 mod affinity;
 mod core;
 mod names;
@@ -30,7 +31,7 @@ use parking_lot::Mutex;
 use phalanx_sys::errors::{Cause, in_one_line};
 
 use self::affinity::Copies;
-use self::core::{Content, MASQUERADE_MARK, Place, REJECT, Ranges, Way, content, number, sets};
+use self::core::{ChainSpec, Content, MASQUERADE_MARK, Place, REJECT, Ranges, content, number, sets};
 use self::names::Names;
 use super::drift::Found;
 use super::nft::{
@@ -40,30 +41,31 @@ use super::nft::{
 use super::{ClusterNetwork, Protocol, ServicePort, ServiceTable, ServiceTableError};
 
 const DNS_PORT: u16 = 53;
-/// Who has not answered this long after nobody is sent to it any more will not: an answer within a network takes less than a millisecond.
+/// How long a removed endpoint has to reply to a pending connection. A reply within a network takes under a
+/// millisecond.
 const ANSWERS_MS_MAX: u64 = 200;
 
-/// What a node's tables follow from.
+/// The configuration of a node's Service tables.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceFilterConfig {
     pub cluster: ClusterNetwork,
-    /// The node's part of the pods' range.
+    /// The node's pod range.
     pub range: Ipv4Net,
 }
 
-/// The services' tables of one node.
+/// The Service tables of one node.
 #[derive(Clone, Debug)]
 pub struct ServiceFilter {
     tables: Arc<Mutex<Tables>>,
-    /// For the kernel's connections, which may be many: no change of services waits for them.
+    /// A separate socket for conntrack, so that a large dump does not delay Service changes.
     connections: Arc<Mutex<Socket>>,
 }
 
 impl ServiceFilter {
-    /// For the network namespace in which this is called. Changes nothing.
+    /// Opens the filter in the current network namespace. Changes nothing.
     ///
     /// # Errors
-    /// The kernel has no packet filter, or this process may not use it: services need [`super::proxy`] then.
+    /// The kernel has no nftables, or this process may not use it. Services then need [`super::proxy`].
     pub fn open(config: ServiceFilterConfig) -> Result<Self, NftError> {
         let mut socket = Socket::open()?;
         socket.tables()?;
@@ -78,30 +80,31 @@ impl ServiceFilter {
             lost: BTreeSet::new(),
             known: None,
             has_lost: false,
-            is_looking: false,
+            is_clearing: false,
         };
         Ok(Self { tables: Arc::new(Mutex::new(tables)), connections: Arc::new(Mutex::new(Socket::open()?)) })
     }
 
-    /// For a node that is known by this address. Where that is the machine's loopback interface, its ports answer there, too, for the machine itself.
+    /// Sets the node's address. If it is a loopback address, node ports are also open there for the host itself.
     #[must_use]
     pub fn at(self, node_ip: IpAddr) -> Self {
         self.tables.lock().node_ip = Some(node_ip).filter(IpAddr::is_loopback);
         self
     }
 
-    /// For a node whose pods have their addresses from plugins, see [`super::cni`]: they may lie in other nodes' ranges, and are served all the same.
+    /// Declares that CNI plugins assign the pod addresses (see [`super::cni`]). Pods are then served even with
+    /// addresses in other nodes' ranges.
     #[must_use]
     pub fn with_plugins(self) -> Self {
         self.tables.lock().plugins = true;
         self
     }
 
-    /// Has this node answer the questions of its pods, and of the machine itself, to the cluster's DNS address: at this IPv4 address and port of the machine, for UDP and TCP.
-    /// `None`: they go to the endpoints of the service with that address.
+    /// Redirects UDP and TCP queries to the cluster DNS address, from the node's pods and from the host, to this local
+    /// IPv4 address and port. With `None` they go to the endpoints of the Service with that address.
     ///
     /// # Errors
-    /// Nothing has changed.
+    /// The change failed, and nothing has changed.
     pub async fn answer_dns(&self, resolver: Option<SocketAddr>) -> Result<(), ServiceTableError> {
         self.with(move |tables| {
             let before = std::mem::replace(&mut tables.dns, resolver);
@@ -115,10 +118,10 @@ impl ServiceFilter {
         .await
     }
 
-    /// Deletes the node's tables. New connections to services fail from now on.
+    /// Deletes the node's tables. New connections to Services fail from then on.
     ///
     /// # Errors
-    /// The kernel refused.
+    /// The kernel rejected the change.
     pub async fn remove(&self) -> Result<(), ServiceTableError> {
         self.with(|tables| {
             tables.known = None;
@@ -134,20 +137,22 @@ impl ServiceFilter {
         .await
     }
 
-    /// Makes tables anew that others have deleted, or changed. Whether there were any.
-    pub(crate) async fn mend(&self, found: Found) -> Result<bool, ServiceTableError> {
-        let mended = self.with(move |tables| tables.mend(&found)).await?;
-        if mended {
+    /// Recreates the tables that another program deleted or changed. Returns whether there were any.
+    pub(crate) async fn repair(&self, found: Found) -> Result<bool, ServiceTableError> {
+        let repaired = self.with(move |tables| tables.repair(&found)).await?;
+        if repaired {
             self.forget_unanswered();
         }
-        Ok(mended)
+        Ok(repaired)
     }
 
-    /// Connections of TCP end by themselves, and may go on while their endpoint still serves them. But who asked one that does not answer, since
-    /// its machine is dead, asks again after a second, and is to reach another then. One task looks after all endpoints that are lost meanwhile.
+    /// Removes unanswered TCP connections to removed endpoints from conntrack.
+    ///
+    /// Established connections may continue. But a client whose SYN went to a dead machine retries after a second, and
+    /// must then reach another endpoint. One task handles all endpoints that are removed meanwhile.
     fn forget_unanswered(&self) {
         let mut tables = self.tables.lock();
-        if !tables.has_lost || std::mem::replace(&mut tables.is_looking, true) {
+        if !tables.has_lost || std::mem::replace(&mut tables.is_clearing, true) {
             return;
         }
         let filter = self.clone();
@@ -161,7 +166,7 @@ impl ServiceFilter {
                     filter.connections.lock().forget_unanswered(number(Protocol::Tcp), astray)
                 });
                 if let Ok(Err(error)) = forgotten.await {
-                    tracing::warn!(%error, "who asked a dead endpoint waits for it");
+                    tracing::warn!(%error, "cannot clear pending connections to removed endpoints");
                 }
             }
         });
@@ -178,7 +183,7 @@ impl ServiceFilter {
     }
 }
 
-/// Each call is one transaction: no connection sees a part of it, and an error has changed nothing.
+/// Each call is one transaction: no connection sees a partial change, and an error changes nothing.
 #[async_trait]
 impl ServiceTable for ServiceFilter {
     async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
@@ -189,8 +194,9 @@ impl ServiceTable for ServiceFilter {
 
     async fn apply(&self, changed: Vec<ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
         self.with(move |tables| -> Result<(), Cause> {
-            // Forgotten unless the kernel takes it all.
-            let known = tables.known.take().ok_or("not all of them are known, so they have to be replaced first")?;
+            // The state stays unknown unless the kernel accepts the whole change.
+            let known =
+                tables.known.take().ok_or("the kernel's state is unknown, so all services must be replaced first")?;
             Ok(tables.apply(known, changed, &removed)?)
         })
         .await?;
@@ -224,12 +230,12 @@ struct Tables {
     memory: Copies,
     /// See [`ServiceTable::sever`].
     lost: BTreeSet<IpNet>,
-    /// What the kernel has; `None` before the first [`Tables::replace`] and after an error.
+    /// The kernel's state. `None` before the first [`Tables::replace`] and after an error.
     known: Option<Known>,
-    /// An endpoint was taken out, and who asked it may still wait for its answer.
+    /// Whether an endpoint was removed that clients may still be waiting for.
     has_lost: bool,
-    /// Somebody does, see [`ServiceFilter::forget_unanswered`].
-    is_looking: bool,
+    /// Whether the task of [`ServiceFilter::forget_unanswered`] is running.
+    is_clearing: bool,
 }
 
 #[derive(Debug, Default)]
@@ -237,8 +243,8 @@ struct Known {
     ports: HashMap<String, ServicePort>,
     /// How many ports need each element of [`Place::Selves`].
     selves: HashMap<Element, u32>,
-    /// Chains that are there, by family. Those that nobody needs any more stay until the next agent comes: there are few.
-    ways: HashSet<(Ip, Way)>,
+    /// The existing chains, by IP version. Unused ones stay until the next agent starts, because there are few.
+    chain_specs: HashSet<(Ip, ChainSpec)>,
     families: HashSet<Ip>,
 }
 
@@ -280,7 +286,7 @@ impl Tables {
             .filter_map(|name| known.ports.remove(name))
             .collect();
         for ip in [Ip::V4, Ip::V6] {
-            let (difference, ways) = difference(&old, &changed, ip, &mut known.selves);
+            let (difference, chain_specs) = difference(&old, &changed, ip, &mut known.selves);
             if difference.new.is_empty() && difference.gone.is_empty() {
                 continue;
             }
@@ -289,15 +295,15 @@ impl Tables {
             }
             let table = self.table(ip);
             write(&mut batch, &table, &difference.gone, DELETE);
-            for way in ways {
-                if known.ways.insert((ip, way)) {
-                    self.write_way(&mut batch, ip, &way);
+            for chain_spec in chain_specs {
+                if known.chain_specs.insert((ip, chain_spec)) {
+                    self.write_chain(&mut batch, ip, &chain_spec);
                 }
             }
             write(&mut batch, &table, &difference.new, ADD);
         }
         if let Err(error) = self.socket.commit(batch) {
-            tracing::info!(%error, "somebody has changed the services' table: it is made anew");
+            tracing::info!(%error, "another program changed the service table; recreating it");
             return self.replace(known.ports.into_values().chain(changed).collect());
         }
         self.forget_connections(&old, &changed)?;
@@ -306,7 +312,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Leads the machine's own questions for names to where its pods' go.
+    /// Redirects the host's own cluster DNS queries to the same server as its pods'.
     fn name(&mut self) -> Result<(), NftError> {
         self.names.lead(self.dns_service(), self.dns)
     }
@@ -315,14 +321,14 @@ impl Tables {
         SocketAddr::new(self.config.cluster.dns_service().into(), DNS_PORT)
     }
 
-    fn mend(&mut self, found: &Found) -> Result<bool, NftError> {
+    fn repair(&mut self, found: &Found) -> Result<bool, NftError> {
         let seen = found.now(&mut self.socket)?;
-        self.names.mend(&seen)?;
+        self.names.repair(&seen)?;
         let Some(known) = &self.known else { return Ok(false) };
         if known.families.iter().all(|ip| seen.is_whole(&self.table(*ip))) {
             if known.ports.values().any(|port| port.affinity_s.is_some()) {
                 let tables = known.families.iter().map(|ip| (*ip, self.table(*ip))).collect::<Vec<_>>();
-                // Deleted in this moment: the last copy stays.
+                // If the table was just deleted, the last backup is kept.
                 let _ = self.memory.take(&mut self.socket, tables.into_iter());
             }
             return Ok(false);
@@ -330,7 +336,7 @@ impl Tables {
         self.replace_again().map(|()| true)
     }
 
-    /// Makes all that is known true once more.
+    /// Applies the known state again.
     fn replace_again(&mut self) -> Result<(), NftError> {
         let Some(known) = self.known.take() else { return Ok(()) };
         let all = known.ports.values().cloned().collect();
@@ -342,49 +348,49 @@ impl Tables {
         let mut known = Known::default();
         let there = self.socket.tables()?;
         let mut batch = Batch::new();
-        let mut anew = Batch::new();
+        let mut from_scratch = Batch::new();
         for ip in [Ip::V4, Ip::V6] {
-            let (Difference { new: wanted, .. }, ways) = difference(&[], &all, ip, &mut known.selves);
+            let (Difference { new: wanted, .. }, chain_specs) = difference(&[], &all, ip, &mut known.selves);
             let table = self.table(ip);
             let exists = there.contains(&table);
-            // IPv6 is left alone where nobody uses it: the kernel may not have it.
+            // Skip IPv6 if it is unused, because the kernel may not support it.
             if ip == Ip::V6 && wanted.is_empty() && !exists {
                 continue;
             }
             known.families.insert(ip);
-            known.ways.extend(ways.iter().map(|way| (ip, *way)));
+            known.chain_specs.extend(chain_specs.iter().map(|chain_spec| (ip, *chain_spec)));
 
-            anew.delete_table(&table);
-            self.make(&mut anew, ip);
-            ways.iter().for_each(|way| self.write_way(&mut anew, ip, way));
-            write(&mut anew, &table, &wanted, ADD);
-            self.memory.restore(&mut anew, ip, &table);
+            from_scratch.delete_table(&table);
+            self.make(&mut from_scratch, ip);
+            chain_specs.iter().for_each(|chain_spec| self.write_chain(&mut from_scratch, ip, chain_spec));
+            write(&mut from_scratch, &table, &wanted, ADD);
+            self.memory.restore(&mut from_scratch, ip, &table);
 
             let found = if exists { self.elements(&table)? } else { BTreeSet::new() };
             let chains = if exists { self.socket.chains(&table)? } else { Vec::new() };
             let found_sets = if exists { self.socket.sets(&table)? } else { Vec::new() };
             self.make(&mut batch, ip);
             write(&mut batch, &table, &found.difference(&wanted).cloned().collect(), DELETE);
-            ways.iter().for_each(|way| self.write_way(&mut batch, ip, way));
+            chain_specs.iter().for_each(|chain_spec| self.write_chain(&mut batch, ip, chain_spec));
             write(&mut batch, &table, &wanted.difference(&found).cloned().collect(), ADD);
             if !exists {
                 self.memory.restore(&mut batch, ip, &table);
             }
             let needed: HashSet<String> =
-                ways.iter().map(Way::chain).chain(CHAINS.map(|(name, _)| name.to_owned())).collect();
+                chain_specs.iter().map(ChainSpec::chain).chain(CHAINS.map(|(name, _)| name.to_owned())).collect();
             for chain in chains.iter().filter(|chain| !needed.contains(*chain)) {
                 batch.delete_chain(&table, chain);
             }
-            // Another version of this program had them, and no rule names them any more.
+            // Delete the sets of another version, which no rule refers to any more.
             let needed = sets(ip);
             for name in found_sets.iter().filter(|name| needed.iter().all(|set| set.name != **name)) {
                 batch.delete_set(&table, name);
             }
         }
-        // Another version of this program may have left sets of another form: then all is made anew, at one moment, too.
+        // Another version may have left sets of other types. Then recreate the whole table, also atomically.
         if let Err(error) = self.socket.commit(batch) {
-            tracing::info!(%error, "the services' table cannot be taken over and is made anew");
-            self.socket.commit(anew)?;
+            tracing::info!(%error, "cannot reuse the existing service table; recreating it");
+            self.socket.commit(from_scratch)?;
         }
         self.forget_connections(&[], &all)?;
         self.forget_other_resolvers();
@@ -405,9 +411,9 @@ impl Tables {
         Ok(found)
     }
 
-    // ---- the table's frame ---------------------------------------------------------------------------------------------------
+    // ---- the fixed parts of a table ----
 
-    /// Makes a table with its sets and with all chains but those of [`Way`]s, or brings them up to date.
+    /// Creates or updates a table with its sets and all chains except the per-[`ChainSpec`] ones.
     fn make(&self, batch: &mut Batch, ip: Ip) {
         let table = self.table(ip);
         batch.add_table(&table);
@@ -423,7 +429,7 @@ impl Tables {
         }
     }
 
-    /// Brings what no service has a part in up to date. The first [`Tables::replace`] makes it anyway.
+    /// Updates the parts that do not depend on Services. The first [`Tables::replace`] creates them anyway.
     fn remake(&mut self) -> Result<(), NftError> {
         let Some(known) = &self.known else { return Ok(()) };
         let mut batch = Batch::new();
@@ -436,7 +442,7 @@ impl Tables {
         let new = || rule().has(Field::ConnectionState, state::NEW);
         let to_node = |rule: Rule| {
             let rule = rule.is(Field::DestinationType, LOCAL);
-            // What is open on this machine's loopback interface is nobody else's business.
+            // Do not open node ports on the host's loopback addresses.
             if ip == Ip::V4 { rule.outside(Field::Destination, LOOPBACK.into()) } else { rule }
         };
         let (address, port) = (core::Face::Cluster.key(), core::Face::NodePort.key());
@@ -453,10 +459,10 @@ impl Tables {
             rules.push((chain, rule().verdict_from(address, Place::Services.name())));
             rules.push((chain, to_node(rule()).verdict_from(port, Place::NodePorts.name())));
         }
-        // Others than the machine itself cannot mean its loopback interface.
+        // Only the host itself can address its loopback interface.
         let near = self.node_ip.filter(|of| Ip::of(*of) == ip).map(|of| rule().is(Field::Destination, Value::Ip(of)));
         rules.extend(near.iter().cloned().map(|to| (OUTPUT, to.verdict_from(port, Place::NodePorts.name()))));
-        // What stays on this machine has one of its addresses already.
+        // Traffic that stays on this machine needs no masquerading.
         let leaving = |rule: Rule| rule.is_not(Field::DestinationType, LOCAL).masquerade();
         let marked = rule().has(Field::Mark, MASQUERADE_MARK).clear_mark(MASQUERADE_MARK);
         rules.push((POSTROUTING, leaving(marked)));
@@ -471,21 +477,21 @@ impl Tables {
             Ip::V4 => Some(IpNet::V4(self.config.cluster.services)),
             Ip::V6 => self.config.cluster.services_v6.map(IpNet::V6),
         };
-        // A new connection may still go to another endpoint, with its next try.
+        // Only established connections are reset; a new one can reach another endpoint on its next attempt.
         let open = || rule().has(Field::ConnectionState, state::ESTABLISHED).is(Field::ConnectionDirection, ORIGINAL);
         let own = self.ranges(ip).own;
         let lost = self.lost.iter().filter(|range| Ip::of(range.addr()) == ip && Some(**range) != own);
         let severed = lost.map(|range| open().is(Field::Protocol, tcp()).within(Field::Destination, *range).reset());
         let severed: Vec<Rule> = severed.collect();
         let to_services = services.map(|services| new().within(Field::Destination, services));
-        // The table of their own node says who is refused, and how.
+        // For the pods of other nodes, their own node's table decides what is refused.
         let others = to_services.clone().and_then(|rule| self.ranges(ip).of_others(rule));
         rules.extend(others.map(|others| (REFUSE, others.verdict(&Verdict::Return))));
         for chain in [REFUSE, REFUSE_OWN] {
             rules.extend(severed.iter().map(|rule| (chain, rule.clone())));
             rules.push((chain, new().verdict_from(address, Place::Refused.name())));
             rules.push((chain, to_node(new()).verdict_from(port, Place::RefusedNodePorts.name())));
-            // No service has this address and port, and nobody else can.
+            // Traffic to the Service range that matches no Service cannot go anywhere else.
             let unknown = to_services.clone();
             rules.extend(unknown.map(|rule| (chain, rule.verdict(&Verdict::Goto(REJECT.to_owned())))));
         }
@@ -497,18 +503,19 @@ impl Tables {
         rules
     }
 
-    fn write_way(&self, batch: &mut Batch, ip: Ip, way: &Way) {
-        let (table, chain) = (self.table(ip), way.chain());
+    fn write_chain(&self, batch: &mut Batch, ip: Ip, chain_spec: &ChainSpec) {
+        let (table, chain) = (self.table(ip), chain_spec.chain());
         batch.add_chain(&table, &chain, None);
         batch.flush_chain(&table, &chain);
-        for rule in way.rules(ip, self.ranges(ip)) {
+        for rule in chain_spec.rules(ip, self.ranges(ip)) {
             batch.add_rule(&table, &chain, &rule);
         }
     }
 
-    // ---- connections that lead nowhere ---------------------------------------------------------------------------------------
+    // ---- stale connections ----
 
-    /// UDP has no connections that end, so the kernel would send a client that goes on asking to an endpoint that is gone, or to nobody.
+    /// Deletes stale UDP conntrack entries. UDP flows never close, so a client that keeps sending would stay with a
+    /// removed endpoint, or with none.
     fn forget_connections(&mut self, old: &[ServicePort], new: &[ServicePort]) -> Result<(), NftError> {
         if !loses_endpoints(old, new) {
             return Ok(());
@@ -516,20 +523,20 @@ impl Tables {
         self.has_lost = true;
         let dns = self.dns_service();
         let answered_here = self.dns.is_some();
-        // The new ones last: an address may have passed from one port to another.
+        // New ports come last, because an address may have moved between ports.
         let places =
             Places::of(Protocol::Udp, old.iter().map(|port| (port, false)).chain(new.iter().map(|p| (p, true))));
         if places.is_empty() {
             return Ok(());
         }
-        // An answer of the node's own resolver that is on its way would be lost.
+        // Keep flows to the node's own DNS server, or a reply in flight would be lost.
         let stale =
             |connection: &Connection| !(answered_here && connection.to == dns) && places.leads_astray(connection);
         self.socket.forget_connections(number(Protocol::Udp), stale)
     }
 
-    /// Who asks for names from one port again and again would go on asking the resolver of an agent that has ended, or nobody. Pods of other nodes on
-    /// this machine ask theirs.
+    /// Deletes DNS flows to a previous agent's server, where a client that reuses its source port would stay forever.
+    /// Flows of other nodes' pods on this machine are kept.
     fn forget_other_resolvers(&mut self) {
         let Some(resolver) = self.dns else { return };
         let (dns, Ranges { pods, own, .. }) = (self.dns_service(), self.ranges(Ip::V4));
@@ -538,23 +545,23 @@ impl Tables {
             asked.to == dns && asked.answers != resolver && (comes_from(own) || !comes_from(pods))
         };
         if let Err(error) = self.socket.forget_connections(number(Protocol::Udp), is_stale) {
-            tracing::warn!(%error, "who has asked for names before may get no answer");
+            tracing::warn!(%error, "cannot clear stale DNS flows; some clients may get no replies");
         }
     }
 
     fn goes_on_looking(&mut self) -> bool {
-        self.is_looking = std::mem::take(&mut self.has_lost);
-        self.is_looking
+        self.is_clearing = std::mem::take(&mut self.has_lost);
+        self.is_clearing
     }
 
-    /// Where everything of TCP leads now.
+    /// The current endpoints of all TCP ports.
     fn places(&self) -> Places {
         let ports = self.known.iter().flat_map(|known| known.ports.values());
         Places::of(Protocol::Tcp, ports.map(|port| (port, true)))
     }
 }
 
-/// Whether any port is not led to an endpoint any more that it was led to before.
+/// Whether any port has lost an endpoint.
 fn loses_endpoints(old: &[ServicePort], new: &[ServicePort]) -> bool {
     let before: HashMap<&str, &ServicePort> = old.iter().map(|port| (port.name.as_str(), port)).collect();
     let only_more = |port: &ServicePort| {
@@ -566,7 +573,7 @@ fn loses_endpoints(old: &[ServicePort], new: &[ServicePort]) -> bool {
     !new.iter().all(only_more) || old.len() != new.len()
 }
 
-/// Where ports of a protocol lead, by what clients ask for.
+/// The endpoints of one protocol's ports, by destination.
 #[derive(Default)]
 struct Places {
     addresses: HashMap<SocketAddr, Vec<SocketAddr>>,
@@ -574,7 +581,7 @@ struct Places {
 }
 
 impl Places {
-    /// Ports, and whether they are there. Later ones count more.
+    /// Takes ports, each with whether it still exists. Later ones take precedence.
     fn of<'a>(protocol: Protocol, ports: impl Iterator<Item = (&'a ServicePort, bool)>) -> Self {
         let mut places = Self::default();
         for (port, is_there) in ports.filter(|(port, _)| port.protocol == protocol) {
@@ -594,25 +601,25 @@ impl Places {
         self.addresses.is_empty() && self.node_ports.is_empty()
     }
 
-    /// Whether it is with somebody who is no endpoint of what it asked for.
+    /// Whether a connection leads to something that is not an endpoint of its destination.
     fn leads_astray(&self, connection: &Connection) -> bool {
         if let Some(endpoints) = self.addresses.get(&connection.to) {
             return !endpoints.contains(&connection.answers);
         }
-        // A port of this number on another machine is not ours; what was not translated is left alone.
+        // The same port number on another machine is not our node port, so ignore untranslated connections.
         let endpoints = self.node_ports.get(&connection.to.port());
         connection.answers != connection.to && endpoints.is_some_and(|all| !all.contains(&connection.answers))
     }
 }
 
-/// Deletes all tables of this program, also those of pods and policies, of the nodes whose range lies in this one: those of a cluster that is
-/// gone.
+/// Deletes all Phalanx tables, including those of pods and policies, of the nodes whose range is within `pods`. Used
+/// for a cluster that was removed.
 ///
 /// # Errors
-/// The kernel refused, and nothing has changed.
+/// The kernel rejected the change, and nothing has changed.
 pub fn remove_all(socket: &mut Socket, pods: Ipv4Net) -> Result<(), NftError> {
     let mut batch = Batch::new();
-    // Those of names end with their processes, and nobody else may delete them.
+    // DNS redirect tables are owned by their process and end with it.
     for table in socket.tables()?.into_iter().filter(|table| !table.name.starts_with(names::PREFIX)) {
         let range = table.name.strip_prefix("phalanx-").and_then(|name| name.split_once('-'));
         let range = range.and_then(|(_, range)| range.parse::<IpAddr>().ok());
@@ -636,8 +643,8 @@ const fn base(kind: Kind, hook: Hook, priority: i32) -> Option<Base> {
     Some(Base { kind, hook, priority })
 }
 
-/// The chains that are always there. Who may come is looked at before destinations are translated (-100), who is sent away after all tables
-/// of this machine had their turn.
+/// The permanent chains. Source restrictions are checked before DNAT (-100), and rejections happen after all tables on
+/// this machine have had their turn.
 const CHAINS: [(&str, Option<Base>); 7] = [
     (REJECT, None),
     (PREROUTING, base(Kind::Nat, Hook::Prerouting, -100)),
@@ -652,7 +659,7 @@ type Change = fn(&mut Batch, &Table, &str, Vec<&Element>);
 const ADD: Change = |batch, table, set, elements| batch.add_elements(table, set, elements);
 const DELETE: Change = |batch, table, set, elements| batch.delete_elements(table, set, elements);
 
-/// Deletes or adds elements, those of one set together.
+/// Deletes or adds elements, grouped by set.
 fn write(batch: &mut Batch, table: &Table, elements: &BTreeSet<(Place, Element)>, change: Change) {
     for place in Place::ALL {
         let of: Vec<&Element> = elements.iter().filter(|(p, _)| *p == place).map(|(_, element)| element).collect();
@@ -660,18 +667,18 @@ fn write(batch: &mut Batch, table: &Table, elements: &BTreeSet<(Place, Element)>
     }
 }
 
-/// What changes in the table of a family when some ports become others, and which chains the new ones need.
+/// The changes to one IP version's table when ports are replaced, and the chains that the new ports need.
 fn difference(
     old: &[ServicePort],
     new: &[ServicePort],
     ip: Ip,
     selves: &mut HashMap<Element, u32>,
-) -> (Difference, BTreeSet<Way>) {
+) -> (Difference, BTreeSet<ChainSpec>) {
     let mut difference = Difference::default();
-    let mut ways = BTreeSet::new();
+    let mut chain_specs = BTreeSet::new();
     for port in new {
-        let Content { elements, ways: needed } = content(port, ip);
-        ways.extend(needed);
+        let Content { elements, chain_specs: needed } = content(port, ip);
+        chain_specs.extend(needed);
         for (place, element) in elements {
             if place == Place::Selves {
                 let count = selves.entry(element.clone()).or_default();
@@ -696,7 +703,7 @@ fn difference(
             difference.gone.insert((place, element));
         }
     }
-    (difference, ways)
+    (difference, chain_specs)
 }
 
 #[cfg(test)]

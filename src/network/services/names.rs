@@ -1,8 +1,9 @@
-//! The machine's own questions to the cluster's DNS address, as pods of its network ask them (`ClusterFirstWithHostNet`): led to the resolver of one of
-//! the machine's nodes.
+//! Redirects the host's own queries to the cluster DNS address, as sent by pods with `ClusterFirstWithHostNet`, to the
+//! DNS server of one of its nodes.
 //!
-//! All nodes of a machine would lead them to themselves, also those that have died. So this is a table that the kernel takes back with the process
-//! that made it (Linux 5.12; on older ones it stays until the node is started or stopped). Its questions come before any service's rules.
+//! Every node on a machine redirects to itself, so the rule of a dead node must disappear. The table is therefore owned
+//! by its process and deleted with it (Linux 5.12; on older kernels it stays until the node is started or stopped). It
+//! runs before the Service rules.
 use std::net::SocketAddr;
 
 use ipnet::Ipv4Net;
@@ -12,29 +13,29 @@ use crate::Protocol;
 use crate::drift::Seen;
 use crate::nft::{Base, Batch, Family, Field, Hook, Ip, Kind, NftError, Rule, Socket, Table, Value};
 
-/// What the names of these tables begin with; the node's range follows.
+/// The prefix of the table names. The node's range follows.
 pub(super) const PREFIX: &str = "phalanx-names-";
 const OUTPUT: &str = "output";
-/// Just before services, whose rules know nobody at that address.
+/// Just before the Service rules, which have no endpoint for that address.
 const PRIORITY: i32 = -101;
 
-/// The table, or the right to make it. Ends when this is dropped.
+/// The socket that owns the redirect table. Dropping it deletes the table.
 #[derive(Debug)]
 pub(super) struct Names {
     socket: Socket,
     table: Table,
-    /// Where questions to which address go.
+    /// The current redirect: the DNS address and its target.
     led: Option<(SocketAddr, SocketAddr)>,
 }
 
 impl Names {
-    /// For the network namespace in which this is called, and the node with this range. Changes nothing.
+    /// Opens the socket in the current network namespace, for the node with this range. Changes nothing.
     pub fn open(range: Ipv4Net) -> Result<Self, NftError> {
         let table = Table::new(Family::Ipv4, format!("{PREFIX}{}", range.network()));
         Ok(Self { socket: Socket::open()?, table, led: None })
     }
 
-    /// Leads questions to `dns` to `resolver`; `None`: they are not led anywhere.
+    /// Redirects queries for `dns` to `resolver`. `None` removes the redirect.
     pub fn lead(&mut self, dns: SocketAddr, resolver: Option<SocketAddr>) -> Result<(), NftError> {
         let led = resolver.filter(SocketAddr::is_ipv4).map(|resolver| (dns, resolver));
         self.socket.commit(self.rules(led, true)).or_else(|_| self.socket.commit(self.rules(led, false)))?;
@@ -42,8 +43,8 @@ impl Names {
         Ok(())
     }
 
-    /// Makes it anew if somebody has removed it.
-    pub fn mend(&mut self, seen: &Seen<'_>) -> Result<(), NftError> {
+    /// Recreates the table if another program has removed it.
+    pub fn repair(&mut self, seen: &Seen<'_>) -> Result<(), NftError> {
         match self.led {
             Some((dns, resolver)) if !seen.is_whole(&self.table) => self.lead(dns, Some(resolver)),
             _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Network namespaces for tests: what a test does to interfaces, routes and the packet filter happens in them alone, and ends with them.
+//! Network namespaces for tests. Changes to interfaces, routes and nftables stay inside them and end with them.
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// A network namespace that lives as long as this handle, or what runs in it.
+/// A network namespace that lasts as long as this handle or anything running in it.
 pub struct Namespace(OwnedFd);
 
 impl Namespace {
-    /// `None`, and a line that says so, where nobody may make one, or where programs are missing; a failure where everything is required.
+    /// Creates a namespace. Without the privileges or the required programs, prints a skip message and returns `None`,
+    /// or panics if `PHALANX_REQUIRE_ALL` is 1.
     pub fn new() -> Option<Self> {
         let missing = |why: String| {
             assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "{why}");
@@ -43,7 +44,7 @@ impl Namespace {
         }
     }
 
-    /// Runs something on a thread inside of it. Sockets that it opens stay there.
+    /// Runs `work` on a thread inside the namespace. Sockets that it opens stay there.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let inside = || {
             setns(&self.0, CloneFlags::CLONE_NEWNET).expect("enter the namespace");
@@ -52,7 +53,7 @@ impl Namespace {
         std::thread::scope(|scope| scope.spawn(inside).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// What a program says that runs inside.
+    /// Runs a program inside the namespace and returns its output.
     pub fn command(&self, program: &str, args: &str) -> String {
         let output = self.run(|| Command::new(program).args(args.split_whitespace()).output());
         let output = output.expect("a program that is there");
@@ -68,7 +69,7 @@ impl Namespace {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// Connects another namespace to this one as a pod is to its node: an address of its own, and a route to it.
+    /// Attaches another namespace like a pod to its node, with its own address and a route to it.
     pub fn attach(&self, pod: &Self, name: &str, address: &str) {
         self.ip(&format!("link add {name} type veth peer name eth0 netns {}", pod.path()));
         self.ip(&format!("address add 169.254.1.1/32 dev {name} scope link"));
@@ -89,37 +90,38 @@ impl Namespace {
         }
     }
 
-    /// Lets packets pass through.
+    /// Enables IP forwarding.
     pub fn forward(&self) {
         self.run(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).expect("forwarding");
     }
 
-    /// What the server at this address says of itself and of whom it sees; see [`Server`].
+    /// Returns the name of the [`Server`] at this address, and the client address that it sees.
     pub fn ask(&self, address: &str) -> Result<(String, IpAddr), ErrorKind> {
         Ok(self.connect(address)?.hello.take().expect("a new connection"))
     }
 
-    /// The same where no answer is expected, or where it is asked again and again. The way must have carried something already.
+    /// Like `ask` with a short timeout, for expected failures and polling. The path must have carried traffic before.
     pub fn ask_soon(&self, address: &str) -> Result<(String, IpAddr), ErrorKind> {
         Ok(self.connect_within(address, SILENCE)?.hello.take().expect("a new connection"))
     }
 
     pub fn connect(&self, address: &str) -> Result<Client, ErrorKind> {
-        self.connect_within(address, PATIENCE)
+        self.connect_within(address, REPLY_TIMEOUT)
     }
 
-    fn connect_within(&self, address: &str, patience: Duration) -> Result<Client, ErrorKind> {
+    fn connect_within(&self, address: &str, timeout: Duration) -> Result<Client, ErrorKind> {
         let address: SocketAddr = address.parse().expect("an address");
-        let stream = self.run(|| TcpStream::connect_timeout(&address, patience)).map_err(|error| error.kind())?;
+        let stream = self.run(|| TcpStream::connect_timeout(&address, timeout)).map_err(|error| error.kind())?;
         let mut client = Client { stream: BufReader::new(stream), hello: None };
         client.hello = Some(said(&client.line().map_err(|error| error.kind())?));
         Ok(client)
     }
 }
 
-/// How long a test waits for an answer. The first packet of a new interface may be lost, and is sent again after a second.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long it waits for an answer or a connection that should not come. Inside of one machine the kernel alone makes it, in less than a millisecond.
+/// The timeout for a reply. The first packet of a new interface may be lost, and is resent after a second.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for a reply or connection that should not come. Within one machine it would take under a
+/// millisecond.
 const SILENCE: Duration = Duration::from_millis(200);
 
 fn said(line: &str) -> (String, IpAddr) {
@@ -135,7 +137,7 @@ pub struct Client {
 
 impl Client {
     fn line(&mut self) -> std::io::Result<String> {
-        self.stream.get_ref().set_read_timeout(Some(PATIENCE))?;
+        self.stream.get_ref().set_read_timeout(Some(REPLY_TIMEOUT))?;
         let mut line = String::new();
         self.stream.read_line(&mut line)?;
         Ok(line)
@@ -146,20 +148,20 @@ impl Client {
         self.speak().is_ok()
     }
 
-    /// Whether nothing comes back any more.
+    /// Whether replies have stopped.
     pub fn is_silent(&mut self) -> bool {
         self.stream.get_ref().set_read_timeout(Some(SILENCE)).expect("a timeout");
         self.speak().is_err()
     }
 
-    /// Says something, and hears the answer.
+    /// Sends a message and reads the reply.
     pub fn speak(&mut self) -> std::io::Result<()> {
         self.stream.get_mut().write_all(b"x")?;
         self.stream.read_exact(&mut [0])
     }
 }
 
-/// Serves TCP and UDP at one port until it is dropped: says its name and whose address it sees, and then what it is told.
+/// Serves TCP and UDP on one port until it is dropped. It replies with its name and the client's address, then echoes.
 pub struct Server {
     tcp: TcpListener,
     stop: Arc<AtomicBool>,
@@ -170,7 +172,7 @@ impl Server {
         Self::start_at(namespace, name, "0.0.0.0", port)
     }
 
-    /// On one address, from which its answers come.
+    /// Listens on one address, which is then the source of its replies.
     pub fn start_at(namespace: &Namespace, name: &'static str, address: &str, port: u16) -> Self {
         let tcp = namespace.run(|| TcpListener::bind((address, port))).expect("a port");
         let udp = namespace.run(|| UdpSocket::bind((address, port))).expect("a port");
@@ -204,14 +206,14 @@ impl Drop for Server {
     }
 }
 
-/// Asks a [`Server`] by UDP, again and again from the same port.
+/// A UDP client of a [`Server`] that always uses the same source port.
 pub struct Asker(UdpSocket);
 
 impl Asker {
     pub fn new(namespace: &Namespace, to: &str) -> Self {
         let socket = namespace.run(|| UdpSocket::bind("0.0.0.0:0")).expect("a port");
         socket.connect(to).expect("a route");
-        socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("a timeout");
         Self(socket)
     }
 

@@ -1,9 +1,9 @@
-//! Plugins of a few lines that write down how they were called: what is called when, and what is left. Real ones are in `tests/hosts`.
+//! Tests with shell script plugins that log their calls. Tests with real plugins are in `tests/hosts`.
 
 use crate::cni::*;
 use crate::tests::namespace::Namespace;
 
-/// Answers as its name says, and notes its name, what it was to do, for whom, and what it was told.
+/// Behaves according to its file name, and logs its name, command, pod and input.
 const PLUGIN: &str = r#"#!/bin/sh
 input=$(cat)
 name=${0##*/}
@@ -27,7 +27,8 @@ impl Site {
             std::fs::create_dir(site.0.path().join(name)).unwrap();
         }
         for name in ["first", "second", "broken"] {
-            // By another process: who is being forked here meanwhile would hold the file open, and the kernel not run it.
+            // Write it in another process. A concurrent fork of this one would hold the file open, and executing it
+            // would fail.
             let mut write = std::process::Command::new("sh");
             write.args(["-c", "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\""]);
             assert!(write.arg(site.0.path().join("bin").join(name)).arg(PLUGIN).status().unwrap().success());
@@ -42,14 +43,14 @@ impl Site {
         std::fs::write(self.0.path().join("networks/10-net.conflist"), list.to_string()).unwrap();
     }
 
-    /// Each call makes another agent.
+    /// Each call simulates a new agent.
     fn networks(&self) -> PluginNetworks {
         let dir = |name: &str| self.0.path().join(name);
         let (networks, plugins, records) = (dir("networks"), dir("bin"), dir("records"));
         PluginNetworks::new(PluginConfig { networks, plugins, records, ranges: vec![] })
     }
 
-    /// The calls since the last look.
+    /// Takes the calls logged so far.
     fn calls(&self) -> Vec<String> {
         let path = self.0.path().join("calls");
         let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -73,7 +74,7 @@ async fn plugins_run_in_their_order_and_backwards_to_undo() {
     let attached = site.networks().attach(&pod("a"), Path::new("/ns"), true).await.unwrap();
     assert_eq!(attached.ips, ["10.9.0.7".parse::<IpAddr>().unwrap()]);
     assert_eq!(site.calls(), ["ADD first netns=/ns previous=no", "ADD second netns=/ns previous=yes"]);
-    // The next agent looks at it, and finds what there is by the record, not by what the operator has written since.
+    // The next agent checks the network using the record, not the changed configuration.
     site.configure(&["broken"]);
     let attached = site.networks().attach(&pod("a"), Path::new("/ns"), false).await.unwrap();
     assert_eq!((attached.ips.len(), attached.complaint.is_none()), (1, true));
@@ -120,7 +121,7 @@ async fn what_an_agent_that_never_starts_again_has_left_is_undone_with_its_own_p
         site.networks().attach(&pod(uid), Path::new("/ns"), true).await.unwrap();
     }
     site.calls();
-    // The operator has written another since.
+    // The configuration has changed since.
     site.configure(&["first"]);
     let records = site.0.path().join("records");
     forget(&records).await.unwrap();
@@ -130,7 +131,7 @@ async fn what_an_agent_that_never_starts_again_has_left_is_undone_with_its_own_p
     assert_eq!(calls, [first, first, second, second]);
     assert_eq!(site.records(), 0);
 
-    // What cannot be undone is told, and stays on record.
+    // A failed teardown is reported, and its record is kept.
     site.networks().attach(&pod("a"), Path::new("/ns"), true).await.unwrap();
     std::fs::remove_file(site.0.path().join("bin/first")).unwrap();
     let refused = forget(&records).await.unwrap_err().to_string();
@@ -139,7 +140,7 @@ async fn what_an_agent_that_never_starts_again_has_left_is_undone_with_its_own_p
 }
 
 #[tokio::test]
-async fn a_pod_is_connected_anew_where_its_new_sandbox_was_made_and_nothing_more() {
+async fn a_pod_is_reattached_if_its_new_sandbox_has_no_interface() {
     let Some(namespace) = Namespace::new() else { return };
     let site = Site::new(&["first"]);
     site.networks().attach(&pod("a"), Path::new("/ns"), true).await.unwrap();

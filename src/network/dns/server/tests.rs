@@ -1,4 +1,4 @@
-//! The real server on loopback, asked by hickory's resolver and by plain packets.
+//! Tests of the server on loopback, with hickory's resolver and with raw packets.
 use super::*;
 use crate::catalog::Catalog;
 use crate::catalog::testing::{applied, removed, service};
@@ -86,7 +86,7 @@ async fn it_answers_over_udp_and_tcp_and_follows_changes_at_once() {
     assert_eq!((said(&none), none.authorities.len()), ((ResponseCode::NoError, vec![]), 1));
     let no = node.udp("nope.shop.svc.cluster.local", RecordType::A, None).await;
     assert_eq!((said(&no).0, no.authorities.len()), (ResponseCode::NXDomain, 1));
-    // Nothing is kept for its time to live.
+    // Zone records are not cached, so a change shows at once.
     node.change([web("10.96.0.21")]);
     assert_eq!(said(&node.udp(name, RecordType::A, None).await).1, ["10.96.0.21"]);
 }
@@ -109,7 +109,7 @@ async fn a_long_answer_is_cut_short_over_udp_and_whole_over_tcp() {
 
 #[tokio::test]
 async fn foreign_names_are_asked_of_others_and_kept() {
-    // The other server is one of ours, with a domain of its own.
+    // The upstream is another instance of this server, with its own domain.
     let outside = Arc::new(RwLock::new(Zone::new("example.org").unwrap()));
     let none = || Upstreams::These(Vec::new());
     let addr = "127.0.0.1:0".parse().unwrap();
@@ -129,7 +129,7 @@ async fn foreign_names_are_asked_of_others_and_kept() {
     assert_eq!(said(&node.udp("no.shop.svc.example.org", RecordType::A, None).await).0, ResponseCode::NXDomain);
     assert_eq!(said(&node.udp(target, RecordType::AAAA, None).await), (ResponseCode::NoError, vec![]));
 
-    // Kept: the other one does not know it any more.
+    // The response is cached: the upstream no longer has the name.
     let touched = catalog.apply([removed("Service", "web")]);
     outside.write().update(&catalog, &touched.services, |_| None);
     assert_eq!(said(&node.udp(target, RecordType::A, None).await).1, ["192.0.2.80"]);

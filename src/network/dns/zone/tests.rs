@@ -1,4 +1,4 @@
-//! The examples of Kubernetes' DNS specification, and what is said of names that are not there.
+//! The examples of Kubernetes' DNS specification, and the responses for missing names.
 use super::*;
 use crate::catalog::testing::{applied, ready, removed, service, slice};
 use crate::objects::Change;
@@ -90,7 +90,7 @@ fn what_is_no_name_is_told_from_what_has_no_such_record() {
         ("shop.svc.cluster.local", "NODATA"),
         ("other.svc.cluster.local", "NXDOMAIN"),
         ("nope.shop.svc.cluster.local", "NXDOMAIN"),
-        // What the search path makes of foreign names: the next try must follow.
+        // An external name with a search suffix. The client must go on to the next suffix.
         ("example.org.shop.svc.cluster.local", "NXDOMAIN"),
         ("example.org.cluster.local", "NXDOMAIN"),
         ("example.org", "FOREIGN"),
@@ -155,7 +155,7 @@ fn endpoints_have_names_below_a_service_with_an_address_too() {
         assert_eq!(cluster.ask(name, kind), answer, "{name} {kind}");
     }
 
-    // By a headless service a pod has one name, whatever else leads to it.
+    // A pod behind a headless Service has one name, even if other Services select it.
     let headless = service("db", json!({"clusterIP": "None", "clusterIPs": ["None"]}));
     cluster.change([headless, slice("db-x", "db", json!([ready("10.244.0.7")]))]);
     let back = |cluster: &Cluster| cluster.ask("7.0.244.10.in-addr.arpa", RecordType::PTR);

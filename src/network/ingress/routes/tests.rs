@@ -9,7 +9,7 @@ fn catalog(specs: &[Value]) -> Catalog {
     annotated(&specs.iter().map(|spec| (json!({}), spec.clone())).collect::<Vec<_>>())
 }
 
-/// The same, of Ingresses with annotations.
+/// Like `catalog`, with annotations.
 fn annotated(ingresses: &[(Value, Value)]) -> Catalog {
     let mut catalog = Catalog::default();
     let class = |name: &str, controller: &str| {
@@ -22,7 +22,7 @@ fn annotated(ingresses: &[(Value, Value)]) -> Catalog {
             spec["ingressClassName"] = "phalanx".into();
         }
         let created = format!("2026-01-01T00:00:0{n}Z");
-        // Names are in the other order than ages.
+        // Names sort in the opposite order to ages.
         let name = format!("i{}", 9 - n);
         let meta = json!({"name": name, "namespace": "shop", "creationTimestamp": created, "annotations": annotations});
         catalog.apply([applied("Ingress", json!({"metadata": meta, "spec": spec}))]);
@@ -51,7 +51,7 @@ fn found<'a>(routes: &'a Routes, host: &str, path: &str) -> &'a str {
 
 #[test]
 fn paths_match_as_the_documentation_of_kubernetes_says() {
-    // Its table: kind, path of the rule, path of the request, whether they match.
+    // The table from the documentation: path type, rule path, request path, and whether they match.
     for (kind, ruled, asked, matches) in [
         ("Prefix", "/", "/any/path", true),
         ("Exact", "/foo", "/foo", true),
@@ -98,7 +98,7 @@ fn the_most_specific_host_decides_and_a_star_is_one_label() {
         [to("bar.foo.com"), to("baz.foo.com"), to("baz.bar.foo.com"), to("foo.com")],
         ["bar", "star", "any", "any"]
     );
-    // Its rules are all there are for a host that has some.
+    // A host that has rules does not fall back to other hosts' rules.
     assert_eq!(found(&routes, "bar.foo.com", "/"), "-");
     assert!(routes.knows("bar.foo.com") && !routes.knows("foo.com"));
 }
@@ -143,7 +143,7 @@ fn a_name_has_the_certificate_of_its_host() {
     assert_eq!(needed, ["a", "ruled", "star"]);
 }
 
-/// The service for a path of `a.example`, and what it is asked for.
+/// The Service and the backend path for a request to `a.example`.
 fn asked(routes: &Routes, path: &str) -> (String, String) {
     let (route, rewritten) = routes.find("a.example", path).expect("a route");
     (route.backend.service.name.clone(), rewritten.unwrap_or_else(|| path.to_owned()))
@@ -152,7 +152,7 @@ fn asked(routes: &Routes, path: &str) -> (String, String) {
 #[test]
 fn paths_are_rewritten_with_what_their_expressions_catch() {
     let to = |target: &str| json!({"nginx.ingress.kubernetes.io/rewrite-target": target});
-    // Target, type and path of the rule, path of the request, what the pod is asked for.
+    // Rewrite target, path type, rule path, request path, and backend path.
     for (target, kind, ruled, path, wanted) in [
         ("/$2", "Prefix", "/tf(/|$)(.*)", "/tf/v1/models", "/v1/models"),
         ("/$2", "ImplementationSpecific", "/tf(/|$)(.*)", "/tf", "/"),
@@ -166,7 +166,7 @@ fn paths_are_rewritten_with_what_their_expressions_catch() {
         let routes = routes_of(&annotated(&[(to(target), spec)]));
         assert_eq!(asked(&routes, path), ("web".into(), wanted.into()), "{ruled} and {path}");
     }
-    // Whole elements, as without the annotation.
+    // Whole segments match, as without the annotation.
     let routes = routes_of(&annotated(&[(to("/"), json!({"rules": [rule("a.example", &[("/a", "Prefix", "web")])]}))]));
     assert!(routes.find("a.example", "/ab").is_none());
 }
@@ -184,7 +184,7 @@ fn expressions_stand_between_other_paths_by_their_length() {
     let to = ["/foo/bar", "/foo/x", "/foo/1", "/foo", "/b("].map(|path| asked(&routes, path).0);
     assert_eq!(to, ["exact", "letters", "all", "plain", "literal"]);
     let faults: Vec<String> = catalog.ingresses.values().flat_map(|ingress| faults_of(ingress)).collect();
-    assert_eq!(faults, ["the path \"/b(\" is left out: unclosed group"]);
+    assert_eq!(faults, ["the path \"/b(\" is ignored: unclosed group"]);
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn an_expression_takes_no_whole_path_from_another_namespace() {
     let spec = json!({"ingressClassName": "phalanx", "rules": [rule("a.example", &paths)]});
     let beside = |namespace: &str| {
         let annotations = json!({"nginx.ingress.kubernetes.io/use-regex": "true"});
-        // Without a time it is the youngest.
+        // An Ingress without a creation time is the newest.
         let meta = json!({"name": "late", "namespace": namespace, "annotations": annotations});
         let mut catalog = catalog(std::slice::from_ref(&old));
         catalog.apply([applied("Ingress", json!({"metadata": meta, "spec": spec}))]);
@@ -217,7 +217,7 @@ fn an_ingress_has_no_more_expressions_than_nodes_bear() {
     assert_eq!([0, EXPRESSIONS_MAX - 1].map(|n| found(&routes, "a.example", &format!("/p{n}/x"))), ["web"; 2]);
     assert_eq!(found(&routes, "a.example", &format!("/p{EXPRESSIONS_MAX}/x")), "-");
     let faults: Vec<String> = catalog.ingresses.values().flat_map(|ingress| faults_of(ingress)).collect();
-    assert_eq!(faults, ["the path \"/p100/.*\" is left out: an Ingress has at most 100 expressions"]);
+    assert_eq!(faults, ["the path \"/p100/.*\" is ignored: an Ingress has at most 100 expressions"]);
 }
 
 #[test]

@@ -18,11 +18,11 @@ use crate::ingress::routes::CONTROLLER;
 use crate::ingress::*;
 use crate::objects::Change;
 
-/// A pod: says its name, how it was asked, and sends back what it is sent as it comes.
+/// A fake pod. It returns its name and the request's details, and echoes the body as it arrives.
 struct Pod {
     at: SocketAddr,
     asked: Arc<AtomicUsize>,
-    /// Whoever asks now should not.
+    /// Set once the pod must get no more requests.
     withdrawn: Arc<AtomicBool>,
     _serving: tokio_util::task::AbortOnDropHandle<()>,
 }
@@ -71,7 +71,7 @@ impl Scene {
         let (http, https) = (open(Scheme::Http), open(Scheme::Https));
         let mut scene = Self { proxy, catalog: Catalog::default(), http, https };
         let class = json!({"metadata": {"name": "phalanx"}, "spec": {"controller": CONTROLLER}});
-        // Nobody has asked yet.
+        // No request is in flight yet.
         drop(scene.change([vec![applied("IngressClass", class)], changes].concat()));
         scene
     }
@@ -96,7 +96,7 @@ async fn get(at: SocketAddr, host: &str, path: &str) -> (String, String) {
     (head.lines().next().expect("a status").to_owned(), body)
 }
 
-/// Status line, and where the client is sent.
+/// Status line and redirect location.
 async fn sent(at: SocketAddr, host: &str, path: &str) -> (String, String) {
     let (head, _) = ask(at, host, path).await;
     let to = head.lines().find_map(|line| line.strip_prefix("location: ")).unwrap_or("-");
@@ -138,7 +138,7 @@ fn ingress(rules: &[(&str, &str, &str)], tls: Value) -> Change {
     annotated(&[], rules, tls)
 }
 
-/// One that asks for more, by annotations of ingress-nginx.
+/// An Ingress with ingress-nginx annotations.
 fn annotated(asks: &[(&str, &str)], rules: &[(&str, &str, &str)], tls: Value) -> Change {
     let name = |(name, value): &(&str, &str)| (format!("nginx.ingress.kubernetes.io/{name}"), Value::from(*value));
     let annotations: serde_json::Map<String, Value> = asks.iter().map(name).collect();
@@ -162,7 +162,7 @@ async fn requests_find_their_pods_or_hear_why_not() {
         ("c.example", "/", "dead"),
     ];
     let mut changes = [web("web", &[web_pod.at]), web("api", &[api_pod.at])].concat();
-    // Nobody listens on a port that was just given back.
+    // A port that was just released has no listener.
     let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port").local_addr().expect("an address");
     changes.extend(web("dead", &[free]));
     changes.push(ingress(&rules, json!([])));
@@ -174,7 +174,7 @@ async fn requests_find_their_pods_or_hear_why_not() {
         ("b.example", "/", "404", "no Ingress has a rule for the path / of b.example"),
         ("b.example", "/x", "503", "there is no service shop/none"),
         ("c.example", "/", "502", "no pod accepted the request; the last refuses"),
-        ("a.example", "/api/../x", "400", "the path has parts that are only dots"),
+        ("a.example", "/api/../x", "400", "the path contains dot segments"),
     ] {
         let (line, body) = scene.get(host, path).await;
         assert!(line.contains(status) && body.contains(why), "{host}{path}: {line}, {body}");
@@ -239,13 +239,13 @@ async fn clients_are_sent_to_where_tls_is_once_there_is_a_certificate() {
     let host = format!("a.example:{}", scene.http.port());
     let there = format!("https://a.example:{}/x/?y=z", scene.https.port());
     assert_eq!(sent(scene.http, &host, "/x/?y=z").await, (moved.to_owned(), there));
-    // Whoever is to renew the certificate looks here.
+    // ACME challenges are not redirected.
     assert_eq!(scene.get(&host, "/.well-known/acme-challenge/x").await.0, "HTTP/1.1 200 OK");
 
     let rules = [("a.example", "/", "web")];
     scene.change(vec![annotated(&[("whitelist-source-range", "192.0.2.0/24")], &rules, json!([]))]).settled().await;
     let (status, why) = scene.get("a.example", "/").await;
-    assert!(status.contains("403") && why.contains("does not let 127.0.0.1 in"), "{status}: {why}");
+    assert!(status.contains("403") && why.contains("does not allow the client 127.0.0.1"), "{status}: {why}");
     assert_eq!(pod.asked.load(Ordering::SeqCst), 2);
 }
 
@@ -279,7 +279,7 @@ async fn a_pod_that_speaks_tls_is_asked_for_what_its_ingress_makes_of_the_path()
 async fn a_body_that_is_longer_than_its_ingress_allows_is_refused() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let at = listener.local_addr().expect("an address");
-    // It would answer when it has heard all.
+    // The pod responds only after the whole body.
     let pod = tokio::spawn(async move {
         let mut heard = Vec::new();
         let _ = listener.accept().await.expect("a connection").0.read_to_end(&mut heard).await;
@@ -299,7 +299,7 @@ async fn a_body_that_is_longer_than_its_ingress_allows_is_refused() {
     assert!(!heard.contains("whole") && !heard.contains("two"), "{heard}");
 }
 
-/// A pod of gRPC: HTTP/2 from the first byte; sends back what it hears, and says after it how it was asked.
+/// A fake gRPC pod. It speaks HTTP/2 from the start, echoes the body, and puts the request's details in trailers.
 async fn grpc_pod() -> SocketAddr {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let at = listener.local_addr().expect("an address");
@@ -343,7 +343,7 @@ async fn calls_of_grpc_stream_both_ways_and_end_with_their_trailers() {
             for word in ["one", "two"] {
                 let frame = hyper::body::Frame::data(Bytes::from(format!("{word} {n}")));
                 futures::SinkExt::send(&mut tell, Ok::<_, Infallible>(frame)).await.expect("sent");
-                // It comes back before more is sent.
+                // The echo arrives before more is sent.
                 let said = answer.body_mut().frame().await.expect("an answer").expect("whole");
                 assert_eq!(said.into_data().expect("data"), format!("{word} {n}"));
             }
@@ -351,12 +351,12 @@ async fn calls_of_grpc_stream_both_ways_and_end_with_their_trailers() {
             answer.into_body().collect().await.expect("whole").trailers().cloned().expect("trailers")
         }
     };
-    // More than one connection to a pod takes.
+    // More requests than one connection to a pod carries.
     for trailers in futures::future::join_all((0..100).map(call)).await {
         assert_eq!(trailers["grpc-status"], "0");
         assert_eq!(trailers["grpc-message"], "HTTP/2.0 http://a.example/shop.Cart/Add trailers");
     }
-    // Without a word about it pods are asked in HTTP/1.1, which this one does not speak.
+    // Without `appProtocol` the proxy uses HTTP/1.1, which this pod does not speak.
     scene.change(vec![service("web", json!({"ports": [{"port": 80, "name": "http"}]}))]).settled().await;
     assert!(scene.get("a.example", "/").await.0.contains("502"));
 }
@@ -408,7 +408,7 @@ async fn bodies_pass_both_ways_as_they_come() {
     stream.write_all(head.as_bytes()).await.expect("sent");
     for (n, word) in ["one", "two", "six"].into_iter().enumerate() {
         stream.write_all(format!("3\r\n{word}\r\n").as_bytes()).await.expect("sent");
-        // It comes back before more is sent.
+        // The echo arrives before more is sent.
         let mut line = String::new();
         while line != format!("{word}\r\n") {
             line.clear();
@@ -451,7 +451,7 @@ async fn a_websocket_outlives_its_ingress_and_its_endpoint() {
     assert!(head.contains("upgrade: websocket") && head.contains("sec-websocket-key: k"), "{head}");
 }
 
-/// Up to the empty line, in small letters.
+/// Reads up to the empty line, in lower case.
 async fn read_head(stream: &mut BufReader<TcpStream>) -> String {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -503,7 +503,7 @@ async fn no_request_fails_while_endpoints_come_and_go() {
             .settled()
             .await;
         assert!(scene.get("a.example", "/").await.1.starts_with(if round % 2 == 0 { "two" } else { "one" }));
-        // What had been sent to the old one by then comes before this.
+        // Requests already sent to the old pod arrive before this one.
         get(old.at, "a.example", "/").await;
         old.withdrawn.store(true, Ordering::SeqCst);
         while new.asked.load(Ordering::SeqCst) < before + 20 {
@@ -526,7 +526,7 @@ async fn a_dead_endpoint_is_passed_over_and_nothing_is_sent_twice() {
     for _ in 0..4 {
         assert_eq!(scene.get("a.example", "/").await.0, "HTTP/1.1 200 OK");
     }
-    // One that takes the request and breaks off may have done what it was asked to.
+    // A pod that receives the request and disconnects may have executed it.
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     scene.change(web("web", &[listener.local_addr().expect("an address"), pod.at])).settled().await;
     tokio::spawn(async move {
@@ -539,7 +539,7 @@ async fn a_dead_endpoint_is_passed_over_and_nothing_is_sent_twice() {
     for _ in 0..4 {
         let (status, body) = scene.get("a.example", "/").await;
         if status.contains("502") {
-            assert!(body.contains("the pod broke off"), "{body}");
+            assert!(body.contains("the connection to the pod failed"), "{body}");
             broken += 1;
         }
     }

@@ -1,13 +1,13 @@
-//! Conversations with a made-up kernel, which says what it has to say before it is asked.
+//! Tests against a fake kernel whose replies are queued before the request is sent.
 use nix::sys::socket::socketpair;
 
 use super::*;
 
-/// Anything that can be listed.
+/// An arbitrary message type that can be dumped.
 const THING: u16 = 0x10;
 
 impl Socket {
-    /// To a kernel that has said these datagrams already. It lives as long as its end.
+    /// A socket to a fake kernel that has already sent these datagrams, and the kernel's end.
     pub(crate) fn to_made_up(says: &[Vec<u8>]) -> (Self, OwnedFd) {
         let (datagrams, any) = (SockType::Datagram, None::<SockProtocol>);
         let (fd, kernel) = socketpair(AddressFamily::Unix, datagrams, any, SockFlag::SOCK_CLOEXEC).expect("a pair");
@@ -22,7 +22,7 @@ fn say(kernel: &OwnedFd, datagrams: &[Vec<u8>]) {
     }
 }
 
-/// A message about one number: a thing, or why something was refused.
+/// A message whose body is one number: an object, or an error code.
 fn message(kind: u16, flags: u16, seq: u32, about: i32) -> Vec<u8> {
     let mut writer = Writer::default();
     writer.packet(kind, flags, seq, |w| w.0.extend_from_slice(&about.to_ne_bytes()));

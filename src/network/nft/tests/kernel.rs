@@ -1,4 +1,4 @@
-//! What the kernel takes, and what `nft` reads back from it.
+//! Tests that the kernel accepts our batches, and that `nft` reads them back as expected.
 use std::time::Duration;
 
 use crate::nft::*;
@@ -223,7 +223,7 @@ fn a_refused_batch_changes_nothing_and_says_what_was_wrong() {
     assert_eq!(socket.tables().unwrap(), []);
     assert!(socket.elements(&table, "x").unwrap_err().is_missing());
 
-    // Deleting what is not there is no error, and leaves nothing.
+    // Deleting a missing table succeeds and leaves nothing behind.
     let mut batch = Batch::new();
     batch.delete_table(&table);
     socket.commit(batch).unwrap();

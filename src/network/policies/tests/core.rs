@@ -1,4 +1,4 @@
-//! Kubernetes' rules for NetworkPolicies, on plans.
+//! Tests of Kubernetes' NetworkPolicy rules, on plans.
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
@@ -39,12 +39,12 @@ fn planned(policies: &[Value]) -> Plan {
     plan("n1", &objects, Ip::V4)
 }
 
-/// Which pods are not free, by direction and the last number of their address.
+/// The isolated pods, by direction and the last byte of their address.
 fn isolated(plan: &Plan) -> Vec<(Direction, String)> {
     plan.pods.keys().map(|(direction, ip)| (*direction, ip.to_string())).collect()
 }
 
-/// What the only chain allows.
+/// The entries that the only chain allows.
 fn allowed(plan: &Plan) -> Vec<String> {
     assert_eq!(plan.chains.len(), 1, "{plan:?}");
     plan.chains.values().flat_map(|(_, allowed)| allowed.iter().map(|allowed| format!("{allowed:?}"))).collect()
@@ -100,7 +100,7 @@ fn ports_have_names_ranges_and_a_default_protocol() {
     assert_eq!(ingress(json!([{"protocol": "SCTP"}])), [any("Protocol(132)")]);
     assert_eq!(ingress(json!([{"port": "http"}])), [any("Range(6, 8080, 8080)")]);
     assert_eq!(ingress(json!([{"port": "unknown"}])), Vec::<String>::new());
-    // Whom they reach decides what a name means.
+    // A named port is resolved on the destination pod.
     let plan =
         planned(&[json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"ports": [{"port": "http"}]}]})]);
     let (keys, elements) = plan.sets.values().next().expect("a set");

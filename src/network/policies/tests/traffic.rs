@@ -35,7 +35,7 @@ fn only_what_policies_allow_gets_through_and_open_connections_stay() {
     let pods = PODS.map(|(name, address)| pod("a", name, "n1", address));
     let filter = host.run(|| PolicyFilter::open("10.244.1.0/24".parse().unwrap())).unwrap();
     let tables = || host.command("nft", "list tables").contains("phalanx-policies-10.244.1.0");
-    // Connections are known from their beginning, as on every node: its pods' addresses are translated.
+    // As on every node, a NAT table makes the kernel track connections from the start.
     host.command("nft", "add table ip nat");
     host.command("nft", "add chain ip nat sources { type nat hook postrouting priority 100 ; }");
     host.command("nft", "add rule ip nat sources ip saddr 192.0.2.1 masquerade");
@@ -48,11 +48,11 @@ fn only_what_policies_allow_gets_through_and_open_connections_stay() {
     assert!(web.ask(DB).is_ok());
     assert_eq!(web.ask_soon("10.244.1.3:9090").unwrap_err(), ErrorKind::TimedOut);
     assert_eq!(other.ask_soon(DB).unwrap_err(), ErrorKind::TimedOut);
-    // Its own node always reaches a pod: probes.
+    // A pod's own node can always reach it, for probes.
     assert!(host.ask(DB).is_ok());
     assert!(db.ask("10.244.1.4:8080").is_ok());
 
-    // A pod with the right labels comes: one more element.
+    // A pod gets matching labels, which adds one element.
     let mut relabelled = pods.clone();
     relabelled[2] = pod("a", "web", "n1", PODS[2].1);
     enforce(&filter, &relabelled, &[json!({"podSelector": of_db, "ingress": from_web})]);

@@ -1,4 +1,4 @@
-//! Real connections through services, between namespaces that stand for a node, its pods and a machine outside.
+//! Tests real connections through Services. Namespaces simulate a node, its pods and an external machine.
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -80,7 +80,7 @@ fn udp(pods: &str) -> ServicePort {
     ServicePort { name, protocol: Protocol::Udp, ..service(pods) }
 }
 
-/// Who answers to so many connections.
+/// The servers that reply to this many connections.
 fn answers(from: &Namespace, address: &str, times: u32) -> BTreeSet<(String, IpAddr)> {
     (0..times).map(|_| from.ask(address).unwrap_or_else(|error| panic!("{address}: {error}"))).collect()
 }
@@ -97,7 +97,7 @@ fn connections_are_spread_from_everywhere_and_pods_reach_themselves() {
     let from_pod = answers(&node.pods[0], VIP, 60);
     assert_eq!(names(&from_pod), "abc");
     for (name, seen) in &from_pod {
-        // A pod's own address is seen by others, and cannot be by itself.
+        // Other pods see the client's own address. Hairpin traffic is masqueraded.
         assert_eq!(*seen == pod_a, name != "a", "{name} sees {seen}");
     }
     assert_eq!(names(&answers(&node.host, VIP, 60)), "abc");
@@ -150,7 +150,7 @@ fn connections_live_on_when_their_endpoint_leaves_the_service() {
     node.apply(vec![service("c"), udp("c")], &[]);
     assert!(open.lives());
     assert_eq!(names(&answers(&node.pods[0], VIP, 20)), "c");
-    // The kernel has forgotten where the client's packets went.
+    // The client's conntrack entry was deleted.
     assert_eq!(asker.ask().unwrap().0, "c");
 }
 
@@ -158,7 +158,7 @@ fn connections_live_on_when_their_endpoint_leaves_the_service() {
 fn a_client_stays_with_its_endpoint_while_the_service_changes() {
     let Some(node) = Node::new() else { return };
     let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
-    // Each of them: whoever is new takes its part of the slots.
+    // Try each, because a new endpoint takes its share of the slots.
     for first in ["a", "b", "c"] {
         node.replace(vec![sticky(first)]);
         for address in [VIP, NODE_PORT] {
@@ -170,7 +170,7 @@ fn a_client_stays_with_its_endpoint_while_the_service_changes() {
         for address in [VIP, NODE_PORT] {
             assert_eq!(names(&answers(&node.host, address, 5)), first, "{address}");
         }
-        // It is gone for a while, and the client has another one when it is back.
+        // The endpoint leaves for a while, and the client stays with its new one afterwards.
         let others: String = ["a", "b", "c"].into_iter().filter(|name| *name != first).collect();
         node.replace(vec![sticky(&others)]);
         let moved = names(&answers(&node.host, VIP, 5));
@@ -178,7 +178,7 @@ fn a_client_stays_with_its_endpoint_while_the_service_changes() {
         node.apply(vec![sticky("abc")], &[]);
         assert_eq!(names(&answers(&node.host, VIP, 5)), moved);
     }
-    // At one rule or set that `nft` cannot read it aborts, and nobody sees any of the machine's rules.
+    // `nft` aborts on any rule or set that it cannot read, which would hide all of the machine's rules.
     let listed = node.host.command("nft", "list ruleset");
     assert!(listed.contains("table ip phalanx-services-10.244.1.0"), "{listed}");
 }
@@ -189,15 +189,15 @@ fn a_client_stays_with_its_endpoint_when_somebody_deletes_the_table() {
     let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
     for first in ["a", "b", "c"] {
         let filter = node.host.run(|| ServiceFilter::open(config())).unwrap();
-        let mend = |found| node.runtime.block_on(filter.mend(found)).unwrap();
+        let repair = |found| node.runtime.block_on(filter.repair(found)).unwrap();
         node.runtime.block_on(filter.replace(vec![sticky(first)])).unwrap();
         for address in [VIP, NODE_PORT] {
             assert_eq!(names(&answers(&node.host, address, 2)), first);
         }
         node.runtime.block_on(filter.apply(vec![sticky("abc")], vec![])).unwrap();
-        assert!(!mend(Found::default()));
+        assert!(!repair(Found::default()));
         node.host.command("nft", "flush ruleset");
-        assert!(mend(Found::default()));
+        assert!(repair(Found::default()));
         for address in [VIP, NODE_PORT] {
             assert_eq!(names(&answers(&node.host, address, 5)), first, "{address}");
         }
@@ -221,11 +221,11 @@ fn a_client_that_was_away_for_long_is_sent_as_if_it_were_new() {
 }
 
 #[test]
-fn who_asks_a_dead_machine_reaches_another_without_asking_anew() {
+fn a_pending_connection_to_a_dead_machine_reaches_another_endpoint() {
     let Some(node) = Node::new() else { return };
     node.replace(vec![service("a")]);
     assert_eq!(names(&answers(&node.host, VIP, 1)), "a");
-    // Neither an answer nor an error, as when the power is cut: its neighbours still know its hardware address.
+    // Simulate a power failure: no reply and no error, because neighbors still have its MAC address.
     node.pods[0].ip("address flush dev eth0");
     let vip: SocketAddr = VIP.parse().unwrap();
     let mut socket = node.host.run(Socket::open).unwrap();
@@ -277,7 +277,7 @@ fn pods_that_run_on_where_an_agent_stands_still_are_answered() {
     node.runtime.block_on(node.filter.sever(lost)).unwrap();
     assert!(open.lives());
     assert_eq!(names(&answers(&node.pods[2], VIP, 2)), "b");
-    // `nft` can read the rules by which others are not.
+    // `nft` can also read the rules that exclude other clients.
     node.host.command("nft", "list ruleset");
 }
 
@@ -319,7 +319,7 @@ fn questions_to_the_clusters_dns_reach_the_nodes_own_server() {
         assert_eq!(Asker::new(from, "10.96.0.10:53").ask().unwrap().0, "dns");
         assert_eq!(from.ask("10.96.0.10:53").unwrap().0, "dns");
     }
-    // The machine's own questions go to nobody who has died.
+    // The host's own queries never go to a dead node.
     let Node { host, filter, .. } = node;
     let is_led = || host.command("nft", "list tables").contains("phalanx-names-10.244.1.0");
     assert!(is_led());
@@ -341,12 +341,12 @@ fn who_asks_for_names_from_one_port_again_and_again_reaches_the_next_agents_reso
     let askers = [&pods[0], &host].map(|from| Asker::new(from, "10.96.0.10:53"));
     assert!(askers.iter().all(|asker| asker.ask().unwrap().0 == "former"));
     drop(filter);
-    // The kernel takes back what led the machine's own questions a moment later.
+    // The kernel deletes the host's DNS redirect shortly afterwards.
     while host.command("nft", "list tables").contains("phalanx-names-10.244.1.0") {
         std::thread::yield_now();
     }
     let next = host.run(|| ServiceFilter::open(config())).unwrap();
-    // It may have its resolver before it knows any service.
+    // The DNS server may be set before any Service is known.
     runtime.block_on(next.answer_dns(at(5354))).unwrap();
     runtime.block_on(next.replace(vec![])).unwrap();
     assert!(askers.iter().all(|asker| asker.ask().unwrap().0 == "next"));
@@ -373,7 +373,7 @@ fn pods_are_served_and_refused_by_the_table_of_their_own_node() {
     let Some(node) = Node::new() else { return };
     let range = config().cluster.node(2).unwrap();
     let other = node.host.run(|| ServiceFilter::open(ServiceFilterConfig { range, ..config() })).unwrap();
-    // What a node that is cut off still knows: nobody listens there any more.
+    // A partitioned node still knows a stale endpoint.
     let dead = ServicePort { endpoints: vec!["10.244.1.3:9".parse().unwrap()], ..service("") };
     let nothing_near = ServicePort { internal_local: true, local_endpoints: vec![], ..service("b") };
     let replace = |filter: &ServiceFilter, port| node.runtime.block_on(filter.replace(vec![port])).unwrap();
@@ -386,7 +386,7 @@ fn pods_are_served_and_refused_by_the_table_of_their_own_node() {
             replace(filter, port);
         }
         assert_eq!(names(&answers(&node.pods[0], VIP, 5)), "b", "own first: {own_first}");
-        // Its own table drops what the other one would refuse.
+        // The pod's own table drops what the other one would reject.
         replace(&node.filter, nothing_near.clone());
         replace(&other, service(""));
         assert_eq!(node.pods[0].ask_soon(VIP).unwrap_err(), ErrorKind::TimedOut, "own first: {own_first}");
@@ -395,7 +395,7 @@ fn pods_are_served_and_refused_by_the_table_of_their_own_node() {
         }
     }
 
-    // The machine itself is served by any table, whichever node's first address it has.
+    // Any table serves the host itself, whichever node's first address it uses.
     replace(&other, service("b"));
     node.host.ip("address add 10.244.1.0/32 dev lo");
     node.host.ip("route add 10.96.0.0/12 dev lo src 10.244.1.0");
@@ -419,7 +419,7 @@ fn a_table_outlives_its_agent_and_the_next_one_changes_only_what_differs() {
     let next = node.host.run(|| ServiceFilter::open(config())).unwrap();
     assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "ab");
     let error = node.runtime.block_on(next.apply(vec![], vec![])).unwrap_err();
-    assert!(error.to_string().contains("have to be replaced first"), "{error}");
+    assert!(error.to_string().contains("must be replaced first"), "{error}");
     node.runtime.block_on(next.replace(vec![service("bc")])).unwrap();
     assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "bc");
     assert_eq!(node.pods[0].ask("10.96.0.20:81").unwrap_err(), ErrorKind::ConnectionRefused);
@@ -430,7 +430,7 @@ fn a_table_outlives_its_agent_and_the_next_one_changes_only_what_differs() {
     let sets = node.host.command("nft", "list sets");
     assert!(sets.contains("set members-near {") && !sets.contains("set members {"), "{sets}");
 
-    // What cannot be compared is made anew.
+    // A table that cannot be compared is recreated.
     node.host.command("nft", "delete table ip phalanx-services-10.244.1.0");
     node.host.command("nft", "add table ip phalanx-services-10.244.1.0");
     node.host.command("nft", "add set ip phalanx-services-10.244.1.0 services { type mark ; }");
@@ -466,7 +466,7 @@ fn services_of_ipv6_have_a_table_of_their_own() {
         service("b"),
         ServicePort { name: "default/six:http".into(), node_port: Some(30_081), ..six.clone() },
     ]);
-    // Only that the connection is made: nobody accepts it here.
+    // Check only that the connection is established; nothing accepts it.
     let address: SocketAddr = "[fd00:96::1]:80".parse().unwrap();
     let connect = || pod.run(|| TcpStream::connect_timeout(&address, Duration::from_secs(30)));
     let connected = connect();
