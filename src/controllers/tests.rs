@@ -580,7 +580,7 @@ async fn an_ingress_says_once_what_is_wrong_with_it() {
     let data = json!({"tls.crt": one.cert.pem(), "tls.key": other.signing_key.serialize_pem()});
     let secret = json!({"metadata": {"name": "web-tls"}, "type": "kubernetes.io/tls", "stringData": data});
     cluster.create::<Secret>(secret).await;
-    cluster.event("BadCertificate", "its key is not that of its certificate").await;
+    cluster.event("BadCertificate", "its key does not match its certificate").await;
     // The Ingress has been reconciled more than once by now.
     let events = cluster.list::<Event>().await;
     let counts: Vec<_> = events

@@ -303,13 +303,13 @@ async fn what_cannot_run_says_why() {
     node.control.apply("files", "u4", json!({"containers": [{"command": ["true"], "volumeMounts": mounts}]}));
     let message = node.control.event("u4", "Failed").await;
     assert!(
-        message.ends_with("mounts volume \"data\" at /data, and the runtime \"process\" mounts no volumes"),
+        message.ends_with("mounts volume \"data\" at /data, but the runtime \"process\" does not support volumes"),
         "{message}"
     );
     let confined = json!({"landlock.phalanx.dev/c": "write=/tmp"});
     node.control.apply_with("confined", "u5", json!({"containers": [{"command": ["true"]}]}), confined);
     let message = node.control.event("u5", "Failed").await;
-    assert!(message.contains("Landlock, by which the runtime \"process\" confines nothing"), "{message}");
+    assert!(message.contains("Landlock, which the runtime \"process\" does not support"), "{message}");
     assert!(node.control.event("u1", "Failed").await.contains("needs a command"));
     assert!(node.control.event("u2", "FailedCreatePodSandBox").await.contains("no runtime for \"gvisor\""));
     let message = node.control.event("u3", "Failed").await;

@@ -50,7 +50,7 @@ fn a_pod_says_what_becomes_of_its_image_and_what_the_policy_thinks_of_it() {
     });
     world.phalanx(0, &["delete", "pod", "here"]);
     let present = "Container image \"busybox\" already present on machine";
-    let warned = "the policy of this machine warns of image \"busybox\": it has CVE-1 (high)";
+    let warned = "this machine's image policy warns about image \"busybox\": it has CVE-1 (high)";
     for (pod, reason, says) in [
         ("here", "Pulled", present),
         ("here", "PolicyViolation", warned),

@@ -40,7 +40,8 @@ impl Cluster<'_> {
 fn says_that_its_pods_are_not_isolated_and_why(cluster: &Cluster<'_>) {
     let machine = &cluster.world.machines[0];
     machine.must("ip route add 10.0.0.0/8 dev eth0");
-    let wanted = "pods on n1 are plain processes: 10.96.0.0/12 is for the addresses of services, but this machine has a route to 10.0.0.0/8";
+    let wanted =
+        "pods on n1 are plain processes: 10.96.0.0/12 is the service range, but this machine has a route to 10.0.0.0/8";
     let up = |more: &[&str]| {
         let begun = cluster.world.run_in(0, &cluster.dir, &[&["up", "--detach", "--nodes", "1"][..], more].concat());
         let said = String::from_utf8_lossy(&begun.stderr).into_owned();

@@ -85,7 +85,7 @@ fn each_trouble_is_a_sentence_with_what_would_help() {
     let mut ended = pod(json!({"name": "c", "state": {"terminated": {"exitCode": 0}}}));
     ended["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
     let mounted =
-        event("FailedUnMount", "CSI driver d: busy; if that driver is gone for good, delete the pod with --force");
+        event("FailedUnMount", "CSI driver d: busy; if that driver is gone permanently, delete the pod with --force");
     for (object, events, obstacle, help) in [
         (ended, vec![mounted], "waiting for volume drivers: CSI driver d: busy", "with --force."),
         (
