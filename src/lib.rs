@@ -1,12 +1,63 @@
-//! Phalanx: an actor-based container orchestrator. Kubernetes on the outside, Erlang/OTP on the inside, one binary.
+//! An actor-based container orchestrator: Kubernetes on the outside, Erlang/OTP on the inside, one binary.
 //!
-//! A program that embeds a cluster begins with [`Cluster`].
+//! This crate runs a complete cluster inside your program: a replicated store, the Kubernetes API, the scheduler, the
+//! controllers, and nodes that run pods. It needs no root and no other software. Containers can be async functions:
 //!
-//! `ARCHITECTURE.md` is the map. A module uses those that the map lists above it, never those below.
+//! ```
+//! use std::time::Duration;
+//!
+//! use phalanx::k8s_openapi::api::apps::v1::Deployment;
+//! use phalanx::{Cluster, TaskContext};
+//!
+//! const MANIFEST: &str = "
+//! apiVersion: apps/v1
+//! kind: Deployment
+//! metadata: {name: greeter}
+//! spec:
+//!   replicas: 2
+//!   selector: {matchLabels: {app: greeter}}
+//!   template:
+//!     metadata: {labels: {app: greeter}}
+//!     spec:
+//!       containers: [{name: greeter, image: task/greeter}]
+//! ";
+//!
+//! async fn greeter(context: TaskContext) -> Result<(), String> {
+//!     context.log(format!("hello from {}", context.pod()));
+//!     context.stopped().await;
+//!     Ok(())
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let cluster = Cluster::builder().nodes(2).task("greeter", greeter).start().await?;
+//!     cluster.apply_yaml(MANIFEST).await?;
+//!
+//!     let ready = |deployment: &Deployment| deployment.status.as_ref().and_then(|s| s.ready_replicas) == Some(2);
+//!     cluster.wait_for("default", "greeter", ready, Duration::from_secs(60)).await?;
+//!
+//!     cluster.shutdown().await;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Start with [`Cluster`] and [`ClusterBuilder`]. The [`runtime`] module has the traits for custom container runtimes.
+//! The supervision and transport layers are also available on their own, as `phalanx-actors` and `phalanx-transport`.
+//!
+//! # Features
+//!
+//! Set `default-features = false` to get only the library.
+//!
+//! | Feature | Default | Adds |
+//! |---|---|---|
+//! | `cli` | yes | The `phalanx` binary, with the commands that run and administer a cluster |
+//! | `kubectl` | yes | The kubectl-compatible commands |
+//! | `ui` | yes | The terminal UI and the web console |
+//! | `demo` | yes | The demo and the benchmarks |
+//! | `containerd` | no | A runtime that uses the host's containerd; building it requires `protoc` |
 #![forbid(unsafe_code)]
 
-// What a program may build on: `Cluster` and what its functions name, the traits of `runtime`, and what is exported below without a mark. All else is public for
-// the binary, the tests and the benchmarks: it keeps its paths and may change inside.
+// Hidden modules are public for the binary, tests and benchmarks. Their released paths stay valid.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
@@ -38,31 +89,31 @@ pub use phalanx_sessions as sessions;
 #[doc(hidden)]
 pub use phalanx_store as store;
 
-/// How one container is run: what a program's own runtimes implement, and those that there are.
+/// The built-in container runtimes, and the traits for custom ones.
 pub mod runtime {
     #[cfg(feature = "containerd")]
     pub use phalanx_containerd as cri;
     pub use phalanx_runtime::*;
 
-    /// What the shims of all runtimes have in common. A program that has `cri` is its helpers, too.
+    /// The code that all shims share, including the helper processes of `cri`.
     #[cfg(feature = "containerd")]
     pub mod shim {
         pub use phalanx_runtime::shim::*;
 
-        /// For the `main` of a program that embeds Phalanx with the process runtime or the runtimes `oci` and `containerd`: becomes a shim, and does
-        /// not return, if this process was started as one. Call it first, before any thread is started.
+        /// Runs a shim and never returns if this process was started as one. A program that uses the `process`, `oci`
+        /// or `containerd` runtime must call this first in `main`, before it starts any thread.
         pub fn run_shim_if_invoked() {
             phalanx_containerd::add();
             phalanx_runtime::shim::run_shim_if_invoked();
         }
     }
 
-    /// The runtime `process`.
+    /// The `process` runtime.
     #[cfg(feature = "containerd")]
     pub mod process {
         pub use phalanx_runtime::process::*;
 
-        /// Where [`run_shim_if_invoked`](super::shim::run_shim_if_invoked) was once.
+        /// The former location of `run_shim_if_invoked`.
         #[doc(hidden)]
         pub mod shim {
             pub use phalanx_runtime::process::shim::*;
@@ -76,4 +127,7 @@ pub use cluster::embedded::{
     Cluster, ClusterBuilder, ClusterError, LogOptions, NodeFailure, NodeInfo, Watch, WatchEvent,
 };
 pub use runtime::task::{TaskContext, TaskRegistry};
+pub use scheduler::profiles::Candidate;
+#[doc(hidden)]
+#[allow(deprecated)]
 pub use scheduler::profiles::Offer;

@@ -54,18 +54,22 @@ const FIELDS: [&str; 13] = [
 const WEIGHT_MAX: i64 = 1_000_000;
 
 /// An embedding program's scoring function: `None` rejects the node, and otherwise the score is 0 to 100.
-pub type Choice = Arc<dyn Fn(&Offer<'_>) -> Option<u8> + Send + Sync>;
+pub type Choice = Arc<dyn Fn(&Candidate<'_>) -> Option<u8> + Send + Sync>;
 
 /// A pod and a candidate node that has passed all filters, as a [`Choice`] function sees them.
 #[derive(Clone, Copy, Debug)]
-pub struct Offer<'a> {
+pub struct Candidate<'a> {
     pub(super) pod: &'a PodInfo,
     pub(super) node: &'a NodeFacts,
     pub(super) room: &'a Room,
     pub(super) special: &'a Special,
 }
 
-impl Offer<'_> {
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Candidate`")]
+pub type Offer<'a> = Candidate<'a>;
+
+impl Candidate<'_> {
     pub fn pod(&self) -> &str {
         &self.pod.name
     }
@@ -152,7 +156,7 @@ impl Profile {
     }
 
     /// The result of the profile's function, if it has one. A panic rejects the node and does not crash the scheduler.
-    pub(super) fn choose(&self, offer: &Offer<'_>) -> Option<u8> {
+    pub(super) fn choose(&self, offer: &Candidate<'_>) -> Option<u8> {
         let Some(choice) = &self.choice else { return Some(0) };
         catch_unwind(AssertUnwindSafe(|| choice(offer))).unwrap_or_else(|_| {
             tracing::error!(
@@ -339,7 +343,7 @@ profiles:
     fn a_function_chooses_among_the_nodes_that_will_do() {
         let on = |name: &str, disk: &str| with(node(name, "2", 9), "/metadata/labels/disk", json!(disk));
         let mut snapshot = cluster(&[on("a", "hdd"), on("b", "ssd"), on("c", "ssd"), on("d", "none")]);
-        let choice: Choice = Arc::new(|offer: &Offer<'_>| match offer.node_labels().get("disk")?.as_str() {
+        let choice: Choice = Arc::new(|offer: &Candidate<'_>| match offer.node_labels().get("disk")?.as_str() {
             "none" => panic!("no disk"),
             "ssd" if offer.free_cpu_milli() >= 2000 => Some(100),
             "ssd" => Some(50),
@@ -392,7 +396,7 @@ profiles:
             node
         };
         // The node that the pod fills.
-        let choice: Choice = Arc::new(|offer: &Offer<'_>| {
+        let choice: Choice = Arc::new(|offer: &Candidate<'_>| {
             let left = offer.free("example.com/gpu") - offer.asked("example.com/gpu");
             (offer.free("absent") == 0).then_some(if left == 0 { 100 } else { 0 })
         });

@@ -618,7 +618,7 @@ async fn a_runtime_class_leads_to_the_runtime_that_is_its_handler() {
 #[tokio::test]
 async fn pods_go_where_a_function_of_the_program_says() {
     let builder = Cluster::builder().nodes(2).task("serve", serve);
-    let second = |offer: &phalanx::Offer<'_>| (offer.node() == "n2").then_some(100);
+    let second = |offer: &phalanx::Candidate<'_>| (offer.node() == "n2").then_some(100);
     let cluster = builder.scheduler("second", second).start().await.expect("started");
     let pod = |name: &str, scheduler: &str| {
         format!(

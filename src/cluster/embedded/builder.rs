@@ -14,7 +14,7 @@ use crate::launcher::node_set::{self, Impossible, NODES_MAX, Turn};
 use crate::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError};
 use crate::member::containers::DefaultRuntime;
 use crate::membership::check_name;
-use phalanx_controllers::{Offer, Profile};
+use phalanx_controllers::{Candidate, Profile};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_runtime::process::ProcessRuntime;
@@ -156,7 +156,7 @@ impl ClusterBuilder {
     pub fn scheduler(
         mut self,
         name: impl AsRef<str>,
-        choice: impl Fn(&Offer<'_>) -> Option<u8> + Send + Sync + 'static,
+        choice: impl Fn(&Candidate<'_>) -> Option<u8> + Send + Sync + 'static,
     ) -> Self {
         self.settings.profiles.push(Profile::choosing(name.as_ref(), Arc::new(choice)));
         self

@@ -1,7 +1,7 @@
 //! Filters and scores nodes with the function of an embedding program's profile. See [`crate::profiles`].
 
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
-use crate::profiles::Offer;
+use crate::profiles::Candidate;
 
 pub const PLUGIN: Plugin = Plugin {
     name: "Choice",
@@ -22,7 +22,7 @@ pub const PLUGIN: Plugin = Plugin {
 
 fn choose(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> Option<u8> {
     let at = node as usize;
-    let offer = Offer { pod, node: &snapshot.nodes[at], room: &snapshot.room[at], special: &snapshot.special[at] };
+    let offer = Candidate { pod, node: &snapshot.nodes[at], room: &snapshot.room[at], special: &snapshot.special[at] };
     snapshot.profiles.get(pod.profile).choose(&offer)
 }
 
