@@ -167,7 +167,7 @@ impl Drop for Cluster {
 }
 
 #[test]
-fn without_a_cluster_each_command_says_what_to_do() {
+fn commands_without_a_cluster_suggest_a_fix() {
     let dir = tempfile::tempdir().expect("tempdir");
     std::fs::write(dir.path().join("file"), "").expect("written");
     for verb in ["status", "down", "chaos kill n1"] {
@@ -204,7 +204,7 @@ fn without_a_cluster_each_command_says_what_to_do() {
 }
 
 #[test]
-fn where_a_single_member_is_up_begins_nothing_and_people_are_told_what_starts_it() {
+fn up_rejects_member_directory_and_errors_name_the_start_command() {
     let place = tempfile::tempdir().expect("tempdir");
     for (name, server_id) in [("s", Some(1)), ("a", None)] {
         let member = MemberRecord { name: name.into(), server_id, agent: true, ..MemberRecord::default() };
@@ -239,7 +239,7 @@ fn where_a_single_member_is_up_begins_nothing_and_people_are_told_what_starts_it
 }
 
 #[test]
-fn a_command_means_the_cluster_whose_kubeconfig_the_shell_names() {
+fn commands_use_the_cluster_selected_by_kubeconfig_variable() {
     let place = tempfile::tempdir().expect("tempdir");
     for (dir, file, node) in
         [(".phalanx", "cluster.json", "near"), ("c2", "cluster.json", "far"), ("m", "node.json", "")]
@@ -287,7 +287,7 @@ fn a_command_means_the_cluster_whose_kubeconfig_the_shell_names() {
 }
 
 #[test]
-fn who_names_a_missing_kubeconfig_is_told_where_that_of_the_cluster_is() {
+fn missing_kubeconfig_error_points_to_local_cluster() {
     let place = tempfile::tempdir().expect("tempdir");
     std::fs::create_dir(place.path().join(".phalanx")).expect("made");
     std::fs::write(place.path().join(".phalanx/kubeconfig"), "").expect("written");
@@ -303,7 +303,7 @@ fn who_names_a_missing_kubeconfig_is_told_where_that_of_the_cluster_is() {
 }
 
 #[test]
-fn a_kubeconfig_that_cannot_be_used_is_named() {
+fn invalid_kubeconfig_error_names_the_file() {
     let dir = tempfile::tempdir().expect("tempdir");
     let write = |file: &str, text: &[u8]| std::fs::write(dir.path().join(file), text).expect("written");
     write("text", b"just text\nand more\n");
@@ -324,7 +324,7 @@ fn a_kubeconfig_that_cannot_be_used_is_named() {
 }
 
 #[test]
-fn a_manifest_that_is_none_is_refused_before_the_server_is_asked() {
+fn invalid_manifest_is_rejected_before_contacting_server() {
     let dir = tempfile::tempdir().expect("tempdir");
     let write = |file: &str, text: &[u8]| std::fs::write(dir.path().join(file), text).expect("written");
     write("empty.yaml", b"");
@@ -443,7 +443,7 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_failure_and_a_full_output_is() {
+fn broken_pipe_is_ignored_but_full_output_device_fails() {
     let cluster = Cluster::up("1");
     for line in ["get ns -o yaml", "tree", "status", "api-resources", "completions bash"] {
         let args: Vec<&str> = line.split(' ').collect();
@@ -495,7 +495,7 @@ fn a_directory_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn what_the_kernel_keeps_of_an_ended_node_is_named_with_what_removes_it() {
+fn leftover_kernel_state_is_reported_with_cleanup_command() {
     if !nix::unistd::geteuid().is_root() {
         assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
         return eprintln!("skipped: only root's nodes have anything of the machine");
@@ -531,7 +531,7 @@ fn what_the_kernel_keeps_of_an_ended_node_is_named_with_what_removes_it() {
 }
 
 #[test]
-fn no_cluster_begins_in_plain_text_for_a_slip_in_what_is_to_be_encrypted() {
+fn invalid_encryption_config_prevents_startup() {
     let cluster = Cluster(tempfile::tempdir().expect("tempdir"));
     let up = "up --detach --runtime process --nodes 1";
     cluster.write("encryption.yaml", "resource: [secrets]\n");
@@ -542,7 +542,7 @@ fn no_cluster_begins_in_plain_text_for_a_slip_in_what_is_to_be_encrypted() {
 }
 
 #[test]
-fn a_closed_terminal_leaves_nothing_running_of_a_cluster_in_the_foreground() {
+fn closing_terminal_stops_foreground_cluster() {
     let cluster = Cluster(tempfile::tempdir().expect("tempdir"));
     // The test runner may ignore the signal, and a child would inherit that.
     let mut command = Command::new("env");
@@ -563,7 +563,7 @@ fn a_closed_terminal_leaves_nothing_running_of_a_cluster_in_the_foreground() {
 }
 
 #[test]
-fn who_is_interrupted_before_it_is_done_ends_as_shells_expect() {
+fn interrupted_command_exits_as_shells_expect() {
     let tell = |child: &Child, signal: Signal| {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(child.id().cast_signed()), signal).expect("told");
     };
@@ -599,7 +599,7 @@ fn who_is_interrupted_before_it_is_done_ends_as_shells_expect() {
 }
 
 #[test]
-fn ctrl_c_is_an_orderly_end_of_up_also_while_it_adds_simulated_nodes() {
+fn ctrl_c_stops_up_gracefully_while_adding_simulated_nodes() {
     let cluster = Cluster(tempfile::tempdir().expect("tempdir"));
     let line = ["up", "--runtime", "process", "--nodes", "1", "--nodes-simulated", "2000", "--dir"];
     let mut up = phalanx(cluster.dir(), &line);
@@ -673,7 +673,7 @@ fn request(token: &JoinToken, ahead_s: i64) -> JoinRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_clock_token_or_key_lets_nobody_in_and_takes_no_name() {
+async fn join_with_bad_clock_token_or_key_fails_and_reserves_no_name() {
     let cluster = Cluster::up("1");
     let (token, ended) = (cluster.token(600).await, cluster.token(0).await);
     let two_hours = 7_200;
@@ -703,7 +703,7 @@ async fn a_wrong_clock_token_or_key_lets_nobody_in_and_takes_no_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_with_garbage_keep_nobody_out() {
+async fn garbage_from_untrusted_clients_does_not_block_valid_ones() {
     const SILENT: usize = 40;
     const SLOW_JOINS: usize = 100;
     /// The limit on concurrent join requests.

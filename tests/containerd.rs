@@ -237,7 +237,7 @@ fn script(name: &str, image: &str, script: &str) -> Value {
 }
 
 #[test]
-fn a_pod_of_containerd_is_a_pod_as_any_and_leaves_nothing_behind() {
+fn containerd_pod_works_normally_and_is_cleaned_up() {
     let Some((mut world, containerd)) = with_containerd() else { return };
     let socket = containerd.socket();
     start_node(&mut world, &containerd);
@@ -409,7 +409,7 @@ fn what_it_uses_and_may_use(world: &World) {
 }
 
 #[test]
-fn pods_run_on_when_their_containerd_hangs_or_dies_and_exclusive_ones_end_with_their_agent() {
+fn pods_survive_containerd_failure_but_exclusive_pods_stop_with_agent() {
     let Some((mut world, mut containerd)) = with_containerd() else { return };
     start_node(&mut world, &containerd);
     // Unique command lines reveal a container that runs twice.
@@ -564,7 +564,7 @@ fn digest(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn containerd_fetches_with_credentials_what_the_policy_lets_through_and_removes_what_nobody_needs() {
+fn containerd_pulls_with_credentials_enforces_policy_and_collects_images() {
     let Some((mut world, containerd)) = with_containerd() else { return };
     let images = world.node_dir(0).join("images");
     start_node(&mut world, &containerd);

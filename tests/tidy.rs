@@ -89,7 +89,7 @@ fn the_list_of_spawns_leaves_no_room_for_new_ones() {
 }
 
 #[test]
-fn the_table_of_behaviours_names_tests_that_exist() {
+fn behavior_table_names_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
     walk(root, root, &mut sources);
@@ -107,7 +107,7 @@ fn the_table_of_behaviours_names_tests_that_exist() {
 
 /// Cargo looks for no programs there by itself: most files share one, for each links the whole of Phalanx.
 #[test]
-fn what_lies_in_tests_belongs_to_a_program() {
+fn every_test_file_belongs_to_a_test_binary() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
     walk(root, &root.join("tests"), &mut sources);
@@ -559,7 +559,7 @@ fn passes(path: &str, text: &str) {
 }
 
 #[test]
-fn a_long_file_without_an_excuse_is_found() {
+fn tidy_detects_long_file_without_justification() {
     let long = |header: &str| format!("{header}\n{}", "fn f() {}\n".repeat(LINES_MAX));
     finds("src/api/x.rs", &long("//! X."), LINES_MAX + 1, "801 lines");
     finds("tests/x.rs", &long("//! X."), LINES_MAX + 1, "801 lines");
@@ -599,7 +599,7 @@ fn a_layer_that_uses_one_below_it_is_found() {
 }
 
 #[test]
-fn a_hidden_dependency_that_shows_is_found() {
+fn tidy_detects_exposed_private_dependency() {
     finds("src/api/x.rs", "//! X.\nuse actix::Addr;\n", 2, "`actix` is named outside");
     finds("transport/src/x.rs", "//! X.\nfn f(_: openraft::Raft) {}\n", 2, "`openraft` is named outside");
     passes("actors/src/x.rs", "//! X.\nuse actix::Addr;\n");
@@ -648,7 +648,7 @@ fn an_unsupervised_task_or_thread_is_found() {
 }
 
 #[test]
-fn what_is_not_finished_is_found() {
+fn tidy_detects_unfinished_code() {
     for word in FORBIDDEN {
         finds("src/api/x.rs", &format!("//! X.\nfn f() {{ {word}) }}\n"), 2, word);
         passes("src/api/x.rs", &format!("//! X. No {word}.\nconst X: &str = \"\\\"{word}\"; // {word}\n"));
@@ -656,13 +656,13 @@ fn what_is_not_finished_is_found() {
 }
 
 #[test]
-fn a_path_of_a_machine_in_a_document_is_found() {
+fn tidy_detects_local_path_in_document() {
     finds("docs/x.md", "# X\nSee `/tmp/x`.\n", 2, "/tmp/");
     passes("docs/x.md", "# X\nSee `~/.kube/config`.\n");
 }
 
 #[test]
-fn a_link_that_leads_nowhere_is_found() {
+fn tidy_detects_broken_link() {
     finds("docs/x.md", "# X\nSee [y](y.md).\n", 2, "`y.md` leads nowhere");
     finds("docs/x.md", "# X\nSee [y](#y) and [X](#x).\n", 2, "`#y` leads nowhere");
     passes("docs/x.md", "# What's up?\nSee [it](#whats-up), [the map](../ARCHITECTURE.md), [a picture](x.png).\n");

@@ -104,7 +104,7 @@ mod tests {
 
     /// The size matters because the result of every `ask` can hold an `Exit`.
     #[test]
-    fn an_exit_is_no_larger_than_the_place_of_a_panic() {
+    fn exit_is_no_larger_than_its_panic_payload() {
         assert_eq!(size_of::<Exit>(), size_of::<(String, Option<String>)>());
     }
 }

@@ -334,7 +334,7 @@ mod tests {
 
     /// A snapshot of the tree may have to wait for an actor's lock.
     #[test]
-    fn who_starts_does_not_wait_for_who_looks_at_the_tree() {
+    fn starting_an_actor_does_not_block_on_tree_inspection() {
         let registry = Arc::new(Registry::default());
         registry.observe();
         let slow = enter(&registry, 1, "slow");

@@ -89,13 +89,13 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_one_order_and_another_seed_another() {
+    fn the_seed_determines_the_order() {
         assert_eq!(turns(1), turns(1));
         assert_ne!(turns(1), turns(2));
     }
 
     #[test]
-    fn nobody_passes_for_ever() {
+    fn no_actor_is_skipped_forever() {
         for seed in 0..100 {
             let schedule = Schedule::new(seed);
             for actor in 0..20 {

@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deadline_holds_also_when_the_candidate_is_busy_or_gone() {
+    fn the_deadline_is_enforced_when_the_candidate_is_busy_or_gone() {
         simulate(0, |sim| async move {
             let (subtree, now) = (pid(), Instant::now());
             let (deadline, watched) = watch::channel(None);
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subtree_that_has_ended_is_not_killed() {
+    fn an_exited_subtree_is_not_killed() {
         simulate(0, |sim| async move {
             let subtree = pid();
             let (deadline, watched) = watch::channel(Some(Instant::now() + Duration::from_secs(1)));

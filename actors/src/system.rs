@@ -703,7 +703,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_names_the_actor_that_has_the_thread() {
+    fn a_heartbeat_names_the_actor_running_on_the_thread() {
         let heartbeat = Heartbeat::default();
         let (pid, child) = (Pid::new(7, "a".into(), Mailbox::NONE), Pid::new(8, "a/b".into(), Mailbox::NONE));
         assert_eq!(heartbeat.look(), (0, None));

@@ -220,7 +220,7 @@ mod tests {
     const HEADER: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn a_traceparent_is_read_and_written_as_the_recommendation_says() {
+    fn traceparent_is_parsed_and_formatted_per_the_w3c_spec() {
         let trace: Trace = HEADER.parse().expect("the recommendation's own example");
         assert_eq!(trace.trace_id(), 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736);
         assert_eq!(trace.span_id(), 0x00f0_67aa_0ba9_02b7);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_traceparent_is_refused() {
+    fn an_invalid_traceparent_is_rejected() {
         let zero_trace = HEADER.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32));
         let zero_span = HEADER.replace("00f067aa0ba902b7", &"0".repeat(16));
         let upper = HEADER.to_uppercase();
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_uuid_has_a_trace_that_everybody_knows() {
+    fn a_trace_is_derived_deterministically_from_a_uuid() {
         let trace = Trace::of_uuid("4bf92f35-77b3-4da6-a3ce-929d0e0e4736").expect("a UUID");
         assert_eq!(trace.to_string(), "00-4bf92f3577b34da6a3ce929d0e0e4736-a3ce929d0e0e4736-01");
         for text in ["", "n1", "4BF92F35-77B3-4DA6-A3CE-929D0E0E4736", "00000000-0000-0000-0000-000000000000"] {
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_ends_also_with_a_panic_and_gives_back_the_one_around_it() {
+    fn a_scope_restores_the_outer_scope_even_on_panic() {
         let (outer, inner) = (Trace::root(), Trace::root());
         outer.scope(|| {
             assert!(std::panic::catch_unwind(|| inner.scope(|| std::panic::resume_unwind(Box::new("out")))).is_err());
@@ -284,14 +284,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_read_is_written_so_that_it_reads_the_same(text in "[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-.*)?") {
+        fn a_parsed_traceparent_round_trips(text in "[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-.*)?") {
             if let Ok(trace) = text.parse::<Trace>() {
                 prop_assert_eq!(trace.to_string().parse::<Trace>(), Ok(trace));
             }
         }
 
         #[test]
-        fn no_text_is_too_odd_to_be_refused_in_order(text in "\\PC{0,80}") {
+        fn parsing_arbitrary_text_never_panics(text in "\\PC{0,80}") {
             let _ = text.parse::<Trace>();
         }
     }

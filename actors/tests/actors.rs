@@ -19,7 +19,7 @@ async fn pair(log: &Log) -> (System, Ref<Probe>, Ref<Probe>) {
 }
 
 #[tokio::test]
-async fn a_monitor_fires_exactly_once_also_for_the_dead() {
+async fn a_monitor_fires_exactly_once_even_for_a_dead_actor() {
     let log = Log::default();
     let (system, a, b) = pair(&log).await;
     a.ask(Do::Monitor(b.pid())).await.expect("asked");
@@ -34,7 +34,7 @@ async fn a_monitor_fires_exactly_once_also_for_the_dead() {
 }
 
 #[tokio::test]
-async fn a_linked_actor_dies_along_unless_it_traps_exits() {
+async fn a_linked_actor_also_exits_unless_it_traps_exits() {
     let log = Log::default();
     let (system, a, b) = pair(&log).await;
     a.ask(Do::Link(b.pid())).await.expect("linked");
@@ -59,7 +59,7 @@ async fn a_linked_actor_dies_along_unless_it_traps_exits() {
 }
 
 #[tokio::test]
-async fn a_full_mailbox_refuses_tells_and_makes_senders_wait() {
+async fn a_full_mailbox_rejects_tell_and_blocks_send() {
     let log = Log::default();
     let system = System::builder("t").arbiters(2).build().expect("system");
     let spec = SupervisorSpec::new("s", Strategy::OneForOne).child(probe("a", &log).mailbox(3));
@@ -84,7 +84,7 @@ async fn a_full_mailbox_refuses_tells_and_makes_senders_wait() {
 }
 
 #[tokio::test]
-async fn an_ask_ends_with_the_exit_of_an_actor_that_dies() {
+async fn ask_fails_with_the_exit_reason_when_the_actor_dies() {
     let log = Log::default();
     let (system, a, _b) = pair(&log).await;
     let error = a.ask(Do::Panic).await.expect_err("dies");
@@ -96,7 +96,7 @@ async fn an_ask_ends_with_the_exit_of_an_actor_that_dies() {
 }
 
 #[tokio::test]
-async fn a_panic_in_drop_while_a_panic_unwinds_ends_the_actor_only() {
+async fn a_panic_in_drop_during_unwinding_terminates_only_the_actor() {
     let log = Log::default();
     let system = system();
     let (own, count) = (log.clone(), Arc::new(AtomicU64::new(0)));
@@ -116,7 +116,7 @@ async fn a_panic_in_drop_while_a_panic_unwinds_ends_the_actor_only() {
 }
 
 #[tokio::test]
-async fn an_actors_own_subtree_ends_before_it_and_takes_it_along_when_it_gives_up() {
+async fn an_owned_subtree_exits_before_its_owner_and_escalates_when_it_gives_up() {
     let log = Log::default();
     let (system, a, b) = pair(&log).await;
     let inner = log.clone();
@@ -136,7 +136,7 @@ async fn an_actors_own_subtree_ends_before_it_and_takes_it_along_when_it_gives_u
 }
 
 #[test]
-fn a_flooded_actor_leaves_its_neighbours_their_turns() {
+fn a_flooded_actor_does_not_starve_other_actors() {
     const MESSAGES: u64 = 200_000;
     // One thread makes this deterministic: between two replies, the flooded actor gets at most two turns of 128
     // messages.
@@ -167,7 +167,7 @@ fn a_flooded_actor_leaves_its_neighbours_their_turns() {
 }
 
 #[tokio::test]
-async fn a_task_that_sends_without_end_leaves_others_of_its_thread_their_turns() {
+async fn a_task_sending_in_a_loop_does_not_starve_its_thread() {
     // The mailbox never fills, so the sender yields only through its cooperative budget.
     let log = Log::default();
     let system = system();
@@ -206,7 +206,7 @@ impl Handler<Wait> for Later {
 }
 
 #[tokio::test]
-async fn an_answer_may_come_later_or_never() {
+async fn a_reply_can_be_deferred_or_dropped() {
     let system = system();
     let spec = SupervisorSpec::new("s", Strategy::OneForOne).child(ChildSpec::actor("l", || Later));
     system.start(spec).await.expect("started");
@@ -219,7 +219,7 @@ async fn an_answer_may_come_later_or_never() {
 }
 
 #[tokio::test]
-async fn a_killed_system_asks_nobody_and_its_threads_end() {
+async fn killing_a_system_skips_graceful_stop_and_its_threads_exit() {
     let log = Log::default();
     let (system, a, b) = pair(&log).await;
     system.kill();
@@ -230,7 +230,7 @@ async fn a_killed_system_asks_nobody_and_its_threads_end() {
 }
 
 #[tokio::test]
-async fn a_dropped_system_ends_its_actors() {
+async fn dropping_a_system_terminates_its_actors() {
     let log = Log::default();
     let (system, a, _b) = pair(&log).await;
     drop(system);
@@ -238,7 +238,7 @@ async fn a_dropped_system_ends_its_actors() {
 }
 
 #[test]
-fn a_local_system_needs_no_thread_and_a_local_set() {
+fn a_local_system_runs_on_the_current_thread_and_requires_a_local_set() {
     assert!(matches!(System::builder("t").local().build(), Err(BuildError::NoLocalSet)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
     tokio::task::LocalSet::new().block_on(&runtime, async {
@@ -255,7 +255,7 @@ fn a_local_system_needs_no_thread_and_a_local_set() {
 }
 
 #[tokio::test]
-async fn two_supervisors_of_one_name_do_not_run_together() {
+async fn two_supervisors_with_the_same_name_cannot_run_together() {
     let log = Log::default();
     let (system, ..) = pair(&log).await;
     let error = system.start(SupervisorSpec::new("s", Strategy::OneForOne)).await.expect_err("taken");
@@ -287,7 +287,7 @@ impl Handler<Taken> for OneAtATime {
 }
 
 #[test]
-fn an_actor_that_waits_leaves_its_messages_in_the_mailbox_and_can_be_stopped_meanwhile() {
+fn a_waiting_actor_leaves_messages_queued_and_can_be_stopped() {
     testkit::explore(0..20, |sim| async move {
         let child = ChildSpec::actor("it", || OneAtATime(Vec::new())).mailbox(3);
         sim.system().start(SupervisorSpec::new("s", Strategy::OneForOne).child(child)).await.expect("started");
@@ -310,7 +310,7 @@ fn an_actor_that_waits_leaves_its_messages_in_the_mailbox_and_can_be_stopped_mea
 }
 
 #[tokio::test]
-async fn a_system_that_has_ended_holds_nothing_of_its_specifications() {
+async fn a_terminated_system_releases_its_specs() {
     for (watchdog, kill) in [(false, true), (false, false), (true, true), (true, false)] {
         let builder = System::builder("t");
         let builder = if watchdog { builder.watchdog(Duration::from_secs(600)) } else { builder };

@@ -8,7 +8,7 @@ mod pipeline;
 mod pool;
 
 #[tokio::test]
-async fn a_pool_loses_one_job_with_a_crash_and_no_worker() {
+async fn a_pool_crash_loses_one_job_but_no_worker() {
     let lines = pool::run().await.expect("runs");
     assert_eq!(lines[..2], ["the root of 16 is 4", "the root of 25 is 5"]);
     assert!(lines[2].starts_with("no root of -1: the actor ended before it answered: panic"), "{lines:?}");
@@ -19,7 +19,7 @@ async fn a_pool_loses_one_job_with_a_crash_and_no_worker() {
 }
 
 #[tokio::test]
-async fn the_source_of_a_pipeline_is_as_slow_as_its_last_stage() {
+async fn a_pipeline_applies_backpressure_from_its_last_stage_to_the_source() {
     let lines = pipeline::run().await.expect("runs");
     let taken: u64 = lines[0].rsplit(' ').next().and_then(|word| word.parse().ok()).expect("a number");
     // The remaining items are held by the other two stages or by three mailboxes of four. One more may be taken but not
@@ -30,7 +30,7 @@ async fn the_source_of_a_pipeline_is_as_slow_as_its_last_stage() {
 }
 
 #[tokio::test]
-async fn a_connection_that_crashes_costs_one_client() {
+async fn a_connection_crash_affects_only_one_client() {
     let lines = connections::run().await.expect("runs");
     let expected = [
         "client 0 sends 20, gets 20",

@@ -49,7 +49,7 @@ fn pids<M: Message>(members: &[Member<M>]) -> Vec<Pid> {
 }
 
 #[test]
-fn members_are_in_the_order_of_their_joins_and_as_often_as_they_joined() {
+fn members_are_listed_in_join_order_once_per_join() {
     explore(0..10, |sim| async move {
         let group = sim.system().group::<Job>("g");
         let (a, b) = (probe(&sim, "a").await, probe(&sim, "b").await);
@@ -67,7 +67,7 @@ fn members_are_in_the_order_of_their_joins_and_as_often_as_they_joined() {
 }
 
 #[test]
-fn who_ends_has_left_all_its_groups_before_anyone_learns_of_its_end() {
+fn an_actor_leaves_all_groups_before_its_exit_is_observable() {
     explore(0..50, |sim| async move {
         let (g, h) = (sim.system().group::<Job>("g"), sim.system().group::<Job>("h"));
         let a = probe(&sim, "a").await;
@@ -104,7 +104,7 @@ fn a_restarted_member_that_joins_when_it_starts_is_a_member_again() {
 }
 
 #[test]
-fn a_watch_tells_each_join_and_each_leave_exactly_once_whoever_does_it_when() {
+fn a_watch_reports_each_join_and_leave_exactly_once() {
     explore(0..50, |sim| async move {
         let group = sim.system().group::<Job>("g");
         let early = probe(&sim, "early").await;
@@ -146,7 +146,7 @@ fn a_watch_tells_each_join_and_each_leave_exactly_once_whoever_does_it_when() {
 }
 
 #[test]
-fn a_watch_that_nobody_reads_stays_small_and_still_tells_all_that_matters() {
+fn an_unread_watch_stays_small_and_still_reports_relevant_changes() {
     simulate(0, |sim| async move {
         let group = sim.system().group::<Job>("g");
         let (a, b) = (probe(&sim, "a").await, probe(&sim, "b").await);
@@ -182,7 +182,7 @@ fn a_watch_is_woken_by_the_next_change() {
 }
 
 #[test]
-fn one_in_turn_is_told_and_who_is_full_or_ended_is_passed_over() {
+fn round_robin_tell_skips_full_and_exited_members() {
     explore(0..20, |sim| async move {
         let group = sim.system().group::<Job>("g");
         assert_eq!(group.tell_one(Job(0)), Err(SendError::NoProc));
@@ -211,7 +211,7 @@ fn one_in_turn_is_told_and_who_is_full_or_ended_is_passed_over() {
 }
 
 #[test]
-fn all_are_told_and_one_in_turn_is_asked() {
+fn tell_broadcasts_to_all_members_and_ask_is_round_robin() {
     explore(0..10, |sim| async move {
         let jobs = sim.system().group::<Job>("g");
         let (mut a, mut b) = (probe(&sim, "a").await, probe(&sim, "b").await);
@@ -240,7 +240,7 @@ fn all_are_told_and_one_in_turn_is_asked() {
 }
 
 #[test]
-fn a_group_is_gone_when_nobody_is_in_it_or_holds_it() {
+fn a_group_is_removed_when_it_has_no_members_or_handles() {
     simulate(0, |sim| async move {
         let a = probe(&sim, "a").await;
         sim.system().group::<Job>("g").join(&a.actor()).expect("joins");
@@ -272,7 +272,7 @@ impl Receive<Job> for Elsewhere {
 }
 
 #[test]
-fn receivers_elsewhere_are_members_as_long_as_their_membership_is_held() {
+fn remote_receivers_are_members_while_their_membership_is_held() {
     simulate(0, |sim| async move {
         let group = sim.system().group::<Job>("g");
         let (_, mut watch) = group.watch();
@@ -289,7 +289,7 @@ fn receivers_elsewhere_are_members_as_long_as_their_membership_is_held() {
 }
 
 #[test]
-fn members_that_come_and_go_on_many_threads_are_each_told_once() {
+fn concurrent_joins_and_leaves_are_each_reported_once() {
     // Real threads, so that joins, exits and watches race.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
     runtime.block_on(async {
@@ -328,7 +328,7 @@ impl Handler<Job> for Crashing {
 }
 
 #[test]
-fn what_an_actor_does_not_take_is_given_back_whole() {
+fn an_undelivered_message_is_returned_intact() {
     // Real threads, so that the mailbox closes while messages are being sent.
     const THREADS: u32 = 3;
     const JOBS: u32 = 2_000;

@@ -153,7 +153,7 @@ fn row(system: &System, path: &str) -> ActorInfo {
 }
 
 #[test]
-fn an_observer_sees_messages_and_busy_time_by_type_and_nobody_else_does() {
+fn message_counts_and_busy_time_by_type_are_visible_only_to_an_observer() {
     simulated(|system| async move {
         let slow = slow(&system).await;
         slow.ask(Quick(1)).await.expect("handled");
@@ -197,7 +197,7 @@ impl Handler<Block> for Slow {
 }
 
 #[tokio::test]
-async fn an_observer_sees_how_old_the_oldest_message_of_a_queue_is_and_what_is_handled_now() {
+async fn an_observer_sees_the_oldest_message_age_and_the_current_message() {
     let system = crate::support::system();
     let observer = system.observe();
     let slow = slow(&system).await;
@@ -233,7 +233,7 @@ async fn an_observer_sees_how_old_the_oldest_message_of_a_queue_is_and_what_is_h
 }
 
 #[test]
-fn messages_that_are_never_handled_leave_the_queue_of_an_observed_actor_too() {
+fn unhandled_messages_also_leave_the_queue_of_an_observed_actor() {
     simulated(|system| async move {
         let observer = system.observe();
         let slow = slow(&system).await;
@@ -262,7 +262,7 @@ fn messages_that_are_never_handled_leave_the_queue_of_an_observed_actor_too() {
 }
 
 #[test]
-fn messages_that_are_pushed_out_or_left_behind_leave_the_queue_of_an_observed_actor_too() {
+fn evicted_and_abandoned_messages_also_leave_the_queue_of_an_observed_actor() {
     simulated(|system| async move {
         let _observer = system.observe();
         let child = ChildSpec::actor("slow", || Slow).mailbox(2).overflow(Overflow::DropOldest).keep_mailbox();
@@ -289,7 +289,7 @@ fn messages_that_are_pushed_out_or_left_behind_leave_the_queue_of_an_observed_ac
 // ---- the past ------------------------------------------------------------------------------------------------------------------
 
 #[test]
-fn the_last_exits_are_kept_with_their_place_and_age() {
+fn recent_exits_are_kept_with_their_location_and_age() {
     simulated(|system| async move {
         let log = Log::default();
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).unlimited().child(probe("a", &log));
@@ -322,7 +322,7 @@ fn the_last_exits_are_kept_with_their_place_and_age() {
 }
 
 #[test]
-fn a_row_of_a_node_that_knows_less_can_be_read() {
+fn actor_info_from_an_older_version_deserializes() {
     let old = r#"{"path":"a","kind":"Worker","type_name":"T","state":"Running","id":1,"uptime_ms":2,"restarts":3,
         "last_exit":"Shutdown","queue_len":4,"queue_max":5,"messages":6}"#;
     let row: ActorInfo = serde_json::from_str(old).expect("read");
@@ -403,7 +403,7 @@ impl metrics::Recorder for Recorder {
 }
 
 #[test]
-fn metrics_are_recorded_on_demand_and_counters_never_fall() {
+fn metrics_are_recorded_on_demand_and_counters_never_decrease() {
     simulated(|system| async move {
         let recorder = Recorder::default();
         let log = Log::default();

@@ -55,7 +55,7 @@ impl Drop for Bomb {
 }
 
 #[test]
-fn a_panic_in_a_stream_a_tick_or_a_signal_is_the_exit_with_its_place() {
+fn a_panic_in_a_stream_tick_or_signal_exits_with_its_location() {
     simulated(|system| async move {
         let supervisor = supervisor(&system).await;
         let victim = any(&system, &supervisor, "victim").await.pid();
@@ -96,7 +96,7 @@ fn a_panic_in_a_stream_a_tick_or_a_signal_is_the_exit_with_its_place() {
 }
 
 #[test]
-fn a_call_on_exit_that_panics_keeps_nobody_else_from_learning_of_the_end() {
+fn a_panicking_exit_callback_does_not_block_other_exit_notifications() {
     simulated(|system| async move {
         let supervisor = supervisor(&system).await;
         let victim = supervisor.start_child(ChildSpec::actor("victim", || Any)).await.expect("up");
@@ -117,7 +117,7 @@ fn a_call_on_exit_that_panics_keeps_nobody_else_from_learning_of_the_end() {
 }
 
 #[test]
-fn what_a_tick_or_a_stream_holds_may_panic_in_drop_while_it_panics() {
+fn a_drop_panic_in_a_panicking_tick_or_stream_keeps_the_first_panic() {
     simulated(|system| async move {
         let supervisor = supervisor(&system).await;
         let codes: [Code; 2] = [
@@ -148,7 +148,7 @@ fn what_a_tick_or_a_stream_holds_may_panic_in_drop_while_it_panics() {
 }
 
 #[test]
-fn a_stream_is_asked_for_one_item_at_a_time_tells_its_end_once_and_ends_with_its_actor() {
+fn a_stream_is_polled_item_by_item_reports_its_end_once_and_stops_with_its_actor() {
     simulated(|system| async move {
         let supervisor = supervisor(&system).await;
         let reader = any(&system, &supervisor, "reader").await;
@@ -189,7 +189,7 @@ impl Drop for Dropped {
 }
 
 #[test]
-fn an_endless_stream_leaves_its_actor_its_messages_and_can_be_cancelled() {
+fn an_endless_stream_does_not_starve_the_mailbox_and_can_be_cancelled() {
     simulated(|system| async move {
         let supervisor = supervisor(&system).await;
         let reader = any(&system, &supervisor, "reader").await;
@@ -308,7 +308,7 @@ fn two_panics_of_actix() {
 /// Reruns this test in a child process where one actor panics twice, and returns the exit status.
 fn process(whose: &str) -> std::process::ExitStatus {
     let test = std::env::current_exe().expect("this test");
-    let name = "panics::two_panics_at_once_abort_plain_actix_and_are_an_exit_here";
+    let name = "panics::a_double_panic_aborts_plain_actix_but_is_only_an_exit_here";
     // Disable core dumps, since the process may abort.
     let output = Command::new("sh")
         .args(["-c", "ulimit -c 0; exec \"$0\" \"$@\""])
@@ -323,7 +323,7 @@ fn process(whose: &str) -> std::process::ExitStatus {
 }
 
 #[test]
-fn two_panics_at_once_abort_plain_actix_and_are_an_exit_here() {
+fn a_double_panic_aborts_plain_actix_but_is_only_an_exit_here() {
     const SIGABRT: i32 = 6;
     match std::env::var(WHOSE).as_deref() {
         Ok(whose) => {

@@ -97,7 +97,7 @@ async fn the_exit_of_a_remote_pid_reaches_all_its_watchers_and_links_once() {
 }
 
 #[tokio::test]
-async fn a_remote_pid_that_exited_for_another_reason_is_no_such_process_to_those_who_come_later() {
+async fn late_watchers_of_an_exited_remote_pid_get_no_such_process() {
     local(async {
         let (system, log) = scene().await;
         let (pid, remote_pid, _) = remote_pid();
@@ -113,7 +113,7 @@ async fn a_remote_pid_that_exited_for_another_reason_is_no_such_process_to_those
 }
 
 #[tokio::test]
-async fn what_is_asked_of_a_remote_pid_is_handed_to_its_proxy() {
+async fn operations_on_a_remote_pid_are_forwarded_to_its_proxy() {
     local(async {
         let (system, _log) = scene().await;
         let (pid, remote_pid, asked) = remote_pid();
@@ -139,7 +139,7 @@ async fn what_is_asked_of_a_remote_pid_is_handed_to_its_proxy() {
 }
 
 #[tokio::test]
-async fn a_link_from_elsewhere_is_one_like_any_other_and_is_not_reported_back() {
+async fn an_incoming_remote_link_acts_like_a_local_one_and_is_not_echoed_back() {
     local(async {
         let (system, log) = scene().await;
         let (pid, remote_pid, asked) = remote_pid();
@@ -163,7 +163,7 @@ async fn a_link_from_elsewhere_is_one_like_any_other_and_is_not_reported_back() 
 }
 
 #[tokio::test]
-async fn a_remote_pid_lives_as_long_as_somebody_refers_to_it_and_its_proxy_is_dropped_with_it() {
+async fn a_remote_pid_and_its_proxy_are_dropped_with_the_last_reference() {
     local(async {
         let (system, _log) = scene().await;
         let (pid, remote_pid, asked) = remote_pid();
@@ -182,7 +182,7 @@ async fn a_remote_pid_lives_as_long_as_somebody_refers_to_it_and_its_proxy_is_dr
 }
 
 #[tokio::test]
-async fn a_call_on_exit_comes_once_or_never() {
+async fn an_exit_callback_runs_at_most_once() {
     local(async {
         let (system, _log) = scene().await;
         let a = system.whereis("t/a").expect("runs");
@@ -204,7 +204,7 @@ async fn a_call_on_exit_comes_once_or_never() {
 }
 
 #[tokio::test]
-async fn an_actor_is_found_whatever_its_type_and_is_no_other() {
+async fn find_returns_any_actor_and_downcasts_only_to_its_own_type() {
     local(async {
         struct Other;
         impl Actor for Other {}

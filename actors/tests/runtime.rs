@@ -82,7 +82,7 @@ fn an_interval_ticks_exactly_once_a_minute_for_an_hour_of_simulated_time() {
 }
 
 #[test]
-fn an_interval_and_a_timer_without_end_never_come() {
+fn an_interval_or_timer_with_maximum_duration_never_fires() {
     simulated(|system| async move {
         let any = any(&system).await;
         run(&any, |ctx| {
@@ -201,7 +201,7 @@ async fn panics_in_every_drop_at_once_neither_abort_the_process_nor_lose_an_aske
 }
 
 #[test]
-fn a_panic_in_the_drop_of_one_actor_is_not_laid_to_its_neighbours() {
+fn a_panic_in_drop_is_not_attributed_to_other_actors() {
     simulated(|system| async move {
         struct Owner(#[allow(dead_code)] Bomb);
         impl Actor for Owner {
@@ -224,7 +224,7 @@ fn a_panic_in_the_drop_of_one_actor_is_not_laid_to_its_neighbours() {
 }
 
 #[test]
-fn a_kill_that_comes_with_the_end_of_a_subtree_waits_for_nothing() {
+fn a_kill_right_after_a_subtree_exits_does_not_hang() {
     simulated(|system| async move {
         let any = any(&system).await;
         let (tx, rx) = tokio::sync::oneshot::channel();
@@ -239,7 +239,7 @@ fn a_kill_that_comes_with_the_end_of_a_subtree_waits_for_nothing() {
 }
 
 #[tokio::test]
-async fn a_panic_in_a_future_a_timer_or_a_factory_is_the_exit_with_its_place() {
+async fn a_panic_in_a_future_timer_or_factory_exits_with_its_location() {
     let log = Log::default();
     let system = system();
     let spec = SupervisorSpec::new("s", Strategy::Dynamic).unlimited();
@@ -277,7 +277,7 @@ impl Actor for Fragile {
 }
 
 #[test]
-fn a_panic_in_started_is_a_start_that_fails_and_one_in_a_restart_is_tried_again() {
+fn a_panic_in_started_fails_the_start_and_is_retried_on_restart() {
     simulated(|system| async move {
         let (panics, left) = counter();
         let child = ChildSpec::actor("a", move || Fragile(panics.clone()));
@@ -302,7 +302,7 @@ fn a_panic_in_started_is_a_start_that_fails_and_one_in_a_restart_is_tried_again(
 }
 
 #[test]
-fn a_panic_in_the_handler_of_what_a_timer_sends_is_the_exit_with_its_place() {
+fn a_panic_in_a_timer_message_handler_exits_with_its_location() {
     simulated(|system| async move {
         let any = any(&system).await;
         run(&any, |ctx| {
@@ -319,7 +319,7 @@ fn a_panic_in_the_handler_of_what_a_timer_sends_is_the_exit_with_its_place() {
 }
 
 #[tokio::test]
-async fn what_is_stopped_before_it_started_runs_neither_started_nor_stopping() {
+async fn an_actor_stopped_before_start_runs_neither_started_nor_stopping() {
     let log = Log::default();
     let system = system();
     let supervisor = system.start(SupervisorSpec::new("s", Strategy::Dynamic)).await.expect("started");
@@ -361,7 +361,7 @@ impl Handler<Watch> for Watcher {
 }
 
 #[tokio::test]
-async fn a_monitor_taken_back_reports_nothing_even_if_it_was_on_its_way() {
+async fn a_cancelled_monitor_reports_nothing_even_if_already_in_flight() {
     let log = Log::default();
     let system = System::builder("t").arbiters(2).build().expect("system");
     let (downs, seen) = counter();
@@ -386,7 +386,7 @@ async fn a_monitor_taken_back_reports_nothing_even_if_it_was_on_its_way() {
 }
 
 #[test]
-fn subscribers_see_each_start_exit_and_restart_and_who_lags_is_told() {
+fn subscribers_see_each_start_exit_and_restart_and_are_notified_of_lag() {
     simulated(|system| async move {
         let log = Log::default();
         let mut events = system.subscribe();
@@ -475,7 +475,7 @@ fn a_supervisor_is_found_by_its_path_and_not_taken_for_an_actor() {
 }
 
 #[test]
-fn a_panic_in_drop_spoils_an_end_in_order() {
+fn a_panic_in_drop_turns_a_normal_exit_into_a_panic_exit() {
     simulated(|system| async move {
         struct Full(#[allow(dead_code)] Bomb);
         impl Actor for Full {}
@@ -489,7 +489,7 @@ fn a_panic_in_drop_spoils_an_end_in_order() {
 }
 
 #[test]
-fn two_subtrees_of_one_name_end_their_owner_with_a_sentence() {
+fn duplicate_subtree_names_terminate_the_owner_with_a_clear_error() {
     simulated(|system| async move {
         let any = any(&system).await;
         run(&any, |ctx| {
@@ -503,7 +503,7 @@ fn two_subtrees_of_one_name_end_their_owner_with_a_sentence() {
 }
 
 #[test]
-fn two_children_of_one_id_and_a_taken_path_are_refused_with_a_sentence() {
+fn duplicate_child_ids_and_paths_are_rejected_with_a_clear_error() {
     simulated(|system| async move {
         let log = Log::default();
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).child(probe("a", &log)).child(probe("a", &log));
@@ -521,7 +521,7 @@ fn two_children_of_one_id_and_a_taken_path_are_refused_with_a_sentence() {
 }
 
 #[tokio::test]
-async fn a_hundred_thousand_dynamic_children_start_end_and_are_forgotten() {
+async fn a_hundred_thousand_dynamic_children_start_exit_and_are_forgotten() {
     let (starts, seen) = counter();
     let system = system();
     let supervisor = system.start(SupervisorSpec::new("s", Strategy::Dynamic).unlimited()).await.expect("started");
@@ -547,7 +547,7 @@ async fn a_hundred_thousand_dynamic_children_start_end_and_are_forgotten() {
 }
 
 #[tokio::test]
-async fn after_an_unlink_no_exit_signal_comes_also_if_it_was_on_its_way() {
+async fn unlink_suppresses_an_exit_signal_already_in_flight() {
     let system = System::builder("t").arbiters(2).build().expect("system");
     let any = any(&system).await;
     let others = SupervisorSpec::new("others", Strategy::Dynamic);
@@ -593,7 +593,7 @@ impl Handler<Watch> for Again {
 }
 
 #[tokio::test]
-async fn who_watches_the_dead_again_and_again_leaves_others_their_turns_and_can_be_stopped() {
+async fn repeatedly_monitoring_a_dead_actor_starves_no_one_and_can_be_stopped() {
     let (log, system) = (Log::default(), system());
     let (downs, seen) = counter();
     let again = ChildSpec::actor("again", move || Again { downs: downs.clone() });

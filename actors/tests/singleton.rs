@@ -176,7 +176,7 @@ fn candidate(system: &System) -> Named<Singleton> {
 }
 
 #[test]
-fn one_of_two_runs_it_and_the_other_takes_over_when_its_node_stops_or_dies() {
+fn one_of_two_nodes_runs_the_singleton_and_the_other_takes_over_on_stop_or_crash() {
     explore(0..20, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
         let a = node(&sim, "a", &table, &stage).await;
@@ -206,7 +206,7 @@ fn one_of_two_runs_it_and_the_other_takes_over_when_its_node_stops_or_dies() {
 }
 
 #[test]
-fn a_holder_that_is_cut_off_has_stopped_before_another_starts_and_waits_when_it_is_back() {
+fn a_partitioned_holder_stops_before_another_starts_and_waits_after_healing() {
     explore(0..20, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
         let a = node(&sim, "a", &table, &stage).await;
@@ -227,7 +227,7 @@ fn a_holder_that_is_cut_off_has_stopped_before_another_starts_and_waits_when_it_
 }
 
 #[test]
-fn a_slow_lease_is_kept_as_long_as_its_answers_come_in_time() {
+fn a_slow_lease_is_kept_while_renewals_arrive_in_time() {
     explore(0..20, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
         table.0.lock().delay = Duration::from_millis(300);
@@ -238,7 +238,7 @@ fn a_slow_lease_is_kept_as_long_as_its_answers_come_in_time() {
 }
 
 #[test]
-fn a_lease_that_is_taken_away_kills_it_at_once() {
+fn a_revoked_lease_kills_the_singleton_immediately() {
     explore(0..20, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
         let a = node(&sim, "a", &table, &stage).await;
@@ -256,7 +256,7 @@ fn a_lease_that_is_taken_away_kills_it_at_once() {
 }
 
 #[test]
-fn who_stands_down_answers_when_nothing_runs_there_and_another_takes_over() {
+fn stand_down_returns_after_the_singleton_stops_and_another_node_takes_over() {
     explore(0..20, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
         let a = node(&sim, "a", &table, &stage).await;
@@ -275,7 +275,7 @@ fn who_stands_down_answers_when_nothing_runs_there_and_another_takes_over() {
 }
 
 #[test]
-fn who_stands_down_for_ever_is_a_candidate_no_more_and_lives() {
+fn standing_down_forever_ends_candidacy_but_keeps_the_candidate_alive() {
     explore(0..4, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
         let a = node(&sim, "a", &table, &stage).await;
@@ -288,7 +288,7 @@ fn who_stands_down_for_ever_is_a_candidate_no_more_and_lives() {
 }
 
 #[test]
-fn a_crash_of_the_singleton_is_its_own_supervisors_matter_and_one_that_gives_up_its_candidates() {
+fn a_singleton_crash_restarts_under_the_same_lease_and_escalates_when_repeated() {
     explore(0..20, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
         let a = node(&sim, "a", &table, &stage).await;
@@ -307,7 +307,7 @@ fn a_crash_of_the_singleton_is_its_own_supervisors_matter_and_one_that_gives_up_
 }
 
 #[test]
-fn a_lease_too_short_to_stop_in_is_an_error_that_says_so() {
+fn a_lease_shorter_than_the_stop_timeout_is_a_clear_error() {
     struct Short;
     impl Lease for Short {
         fn acquire(&self) -> BoxFuture<'static, Result<Grant, LeaseError>> {
@@ -329,7 +329,7 @@ fn a_lease_too_short_to_stop_in_is_an_error_that_says_so() {
 }
 
 #[test]
-fn whatever_is_cut_slowed_killed_or_moved_at_most_one_runs_and_one_does_afterwards() {
+fn at_most_one_singleton_runs_under_any_fault_and_one_runs_afterwards() {
     const NAMES: [&str; 3] = ["a", "b", "c"];
     explore(0..60, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());

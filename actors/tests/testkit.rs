@@ -116,7 +116,7 @@ async fn read_while_written(sim: Sim, mended: bool) {
 }
 
 #[test]
-fn a_race_is_found_within_a_hundred_seeds_and_its_seed_gives_the_same_history_again() {
+fn a_race_is_found_within_a_hundred_seeds_and_its_seed_reproduces_it() {
     let racy = |sim| read_while_written(sim, false);
     let failure = first_failure(0..100, racy).expect("the race is found");
     assert!(failure.message.contains("a value that was replaced"), "{failure}");
@@ -127,7 +127,7 @@ fn a_race_is_found_within_a_hundred_seeds_and_its_seed_gives_the_same_history_ag
 }
 
 #[test]
-fn the_mended_code_passes_with_every_seed() {
+fn the_fixed_code_passes_with_every_seed() {
     explore(0..300, |sim| read_while_written(sim, true));
 }
 
@@ -202,7 +202,7 @@ fn arrivals(seed: u64) -> (Vec<Number>, u64) {
 }
 
 #[test]
-fn the_order_between_senders_is_the_seeds_and_within_one_sender_always_kept() {
+fn the_seed_orders_different_senders_and_per_sender_order_is_preserved() {
     let mut orders = std::collections::HashSet::new();
     for seed in 0..20 {
         let (seen, fingerprint) = arrivals(seed);
@@ -280,7 +280,7 @@ impl Actor for Clock {
 }
 
 #[test]
-fn advance_runs_all_that_is_due_in_order_and_stands_still_exactly_there() {
+fn advance_runs_due_timers_in_order_and_stops_at_the_exact_time() {
     explore(0..20, |sim| async move {
         let mut probe = Probe::<At>::start(sim.system(), "probe").await;
         let to = probe.recipient();
@@ -304,7 +304,7 @@ fn advance_runs_all_that_is_due_in_order_and_stands_still_exactly_there() {
 }
 
 #[test]
-fn a_test_that_waits_for_what_never_comes_fails_instead_of_hanging() {
+fn a_deadlocked_test_fails_instead_of_hanging() {
     let failure = first_failure(0..1, |_| std::future::pending()).expect("fails");
     assert!(failure.message.contains("waits for something that never comes"), "{failure}");
     let short = || Simulation::new(0).limit(Duration::from_secs(5)).run(|_| tokio::time::sleep(Duration::from_secs(6)));
@@ -356,7 +356,7 @@ fn a_probe_sees_messages_downs_and_exit_signals_in_order_and_answers() {
 }
 
 #[test]
-fn an_expectation_that_is_not_met_names_its_line_and_what_came_instead() {
+fn a_failed_expectation_reports_its_line_and_the_actual_value() {
     let waits = |sim: Sim| async move {
         Probe::<Number>::start(sim.system(), "probe").await.expect_message().await;
     };
@@ -381,7 +381,7 @@ fn an_expectation_that_is_not_met_names_its_line_and_what_came_instead() {
 }
 
 #[test]
-fn a_failure_that_does_not_come_again_is_called_what_it_is() {
+fn a_non_reproducible_failure_is_reported_as_nondeterministic() {
     let message = |panic: Box<dyn std::any::Any + Send>| *panic.downcast::<String>().expect("a text");
     let runs = std::cell::Cell::new(0);
     let fickle = || {

@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_keeps_its_time_and_gets_one_where_nobody_knows_it() {
+    fn a_condition_keeps_its_transition_time_unless_changed_or_missing() {
         let status = |ready: &str, since: Value| -> NodeStatus {
             let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": since});
             serde_json::from_value(json!({"conditions": [condition]})).unwrap()
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_that_somebody_wrote_on_a_node_stays_until_he_takes_it_away() {
+    fn a_user_added_node_resource_stays_until_the_user_removes_it() {
         let status = |capacity: Value, allocatable: Value| -> NodeStatus {
             serde_json::from_value(json!({"capacity": capacity, "allocatable": allocatable})).unwrap()
         };

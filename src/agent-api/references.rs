@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_names_what_it_uses_and_a_mirror_names_nothing() {
+    fn a_pod_references_the_objects_it_uses_and_a_mirror_pod_none() {
         let found = references(&pod(&json!({})));
         let named = |kind: Referred| -> Vec<&str> {
             found.iter().filter(|(of, _)| *of == kind).map(|(_, name)| name.as_str()).collect()
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_refers_to_the_api_is_found() {
+    fn every_reference_to_an_api_object_is_found() {
         for (field, ..) in FIELDS {
             let spec = json!({"volumes": [{"name": "v", "projected": {"sources": [{field: {"a": 1}}]}}]});
             assert_eq!(api_reference(&spec), Some(field));

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn no_field_of_32_bits_takes_more() {
+    fn int32_fields_reject_larger_values() {
         let too_much = i64::from(i32::MAX) + 1;
         let mut tried = 0;
         for (id, ty) in schema::types() {
@@ -282,14 +282,14 @@ mod tests {
 
     /// A driver compares the stored object with its desired one, and writes again if they differ.
     #[test]
-    fn what_a_driver_denies_of_a_device_is_kept() {
+    fn false_device_fields_from_a_driver_are_preserved() {
         let device =
             json!({"name": "gpu-0", "allNodes": false, "allowMultipleAllocations": false, "bindsToNode": false});
         assert_eq!(conformed("resource.v1.Device", device.clone()), Ok(device));
     }
 
     #[test]
-    fn what_is_asked_for_has_no_parts_below_a_thousandth() {
+    fn resource_lists_are_rounded_up_to_milli_units() {
         let asked = json!({"requests": {"cpu": "0.30000000000000004", "memory": "400m"}, "limits": {"cpu": 0.0001, "a/b": "100u"}});
         let stored = json!({"requests": {"cpu": "301m", "memory": "400m"}, "limits": {"cpu": "1m", "a/b": "1m"}});
         assert_eq!(conformed("core.v1.ResourceRequirements", asked), Ok(stored));

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_go_reads_is_read() {
+    fn times_accepted_by_go_are_parsed() {
         for (text, stored) in [
             ("9999-12-31T23:59:59Z", "9999-12-31T23:59:59Z"),
             ("0001-01-01T00:00:00Z", "0001-01-01T00:00:00Z"),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_go_refuses_is_refused_in_its_words() {
+    fn times_rejected_by_go_get_the_same_error_message() {
         let unfit = |text: &str, rest: &str, element: &str| {
             format!("parsing time {text:?} as {LAYOUT:?}: cannot parse {rest:?} as {element:?}")
         };

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deployment_gets_its_strategy_and_its_template() {
+    fn a_deployment_gets_strategy_and_template_defaults() {
         let deployment = defaulted(
             json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}, "spec": {
             "strategy": {"rollingUpdate": {"maxSurge": 1}}, "selector": {"matchLabels": {"a": "b"}},

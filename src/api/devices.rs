@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_that_makes_no_sense_says_why() {
+    fn an_invalid_expression_reports_the_reason() {
         assert!(Selector::compile("device.drivers == ''").unwrap_err().contains("undefined field"));
         assert_eq!(Selector::compile("device.driver").unwrap_err(), "must evaluate to bool");
     }

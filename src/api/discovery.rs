@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_older_documents_list_resources_and_subresources() {
+    fn legacy_discovery_lists_resources_and_subresources() {
         let kinds = Kinds::builtin();
         let apps = api_resource_list(&kinds, "apps", "v1").expect("served");
         let resources = apps["resources"].as_array().expect("a list");

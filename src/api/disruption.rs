@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_down_already_counts() {
+    fn already_unavailable_pods_count_against_the_budget() {
         assert_eq!(allowed(json!({"minAvailable": 1}), 3), 1);
         assert_eq!(allowed(json!({"minAvailable": 2}), 3), 0);
         assert_eq!(allowed(json!({"minAvailable": "50%"}), 3), 0);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_being_evicted_is_not_counted_on() {
+    fn a_pod_being_evicted_does_not_count_as_healthy() {
         let (now, pods) = (Timestamp::UNIX_EPOCH, [pod("a", true), pod("b", true)]);
         let allowed = |budget: &Object, pods: &[Object], now: Timestamp| {
             count(budget, pods.iter().map(Member::of), 2, now).allowed()
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_for_the_pods_that_it_selects() {
+    fn a_budget_applies_only_to_the_pods_it_selects() {
         let budget = |selector: Value| json!({"spec": {"selector": selector}});
         assert!(is_for(&budget(json!({})), &pod("a", true)), "an empty selector is for all");
         assert!(is_for(&budget(json!({"matchLabels": {"app": "web"}})), &pod("a", true)));

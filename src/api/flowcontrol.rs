@@ -145,7 +145,7 @@ mod tests {
     use crate::{Kinds, set_defaults, validate_create};
 
     #[test]
-    fn each_is_valid_and_each_schema_has_its_level() {
+    fn default_objects_are_valid_and_each_flow_schema_has_its_priority_level() {
         let (kinds, levels, schemas) = (Kinds::builtin(), levels(), schemas());
         for object in levels.iter().chain(&schemas) {
             let mut object = object.clone();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_without_its_level_says_so() {
+    fn a_flow_schema_reports_a_missing_priority_level() {
         let (schema, now) = (&schemas()[0], jiff::Timestamp::UNIX_EPOCH);
         let found = judged(schema, &levels(), now).expect("news");
         assert_eq!(found["status"]["conditions"][0]["status"], "False");

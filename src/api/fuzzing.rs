@@ -358,27 +358,27 @@ mod tests {
     }
 
     #[test]
-    fn objects_whose_types_fit_get_an_answer() {
+    fn well_typed_objects_never_panic() {
         hold(super::objects, 300, 600);
     }
 
     #[test]
-    fn bodies_of_any_bytes_get_an_answer() {
+    fn arbitrary_bodies_never_panic() {
         hold(super::bodies, 300, 60);
     }
 
     #[test]
-    fn patches_of_all_types_get_an_answer_and_make_little_of_little() {
+    fn arbitrary_patches_never_panic_and_have_bounded_output() {
         hold(super::patches, 300, 300);
     }
 
     #[test]
-    fn selectors_of_any_words_get_an_answer() {
+    fn arbitrary_selectors_never_panic() {
         hold(super::selectors, 800, 12);
     }
 
     #[test]
-    fn expressions_of_any_words_get_an_answer_within_their_budget() {
+    fn arbitrary_expressions_never_panic_and_stay_within_budget() {
         hold(super::expressions, 800, 24);
     }
 }

@@ -177,14 +177,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_duplicate_keys_the_last_wins_and_all_are_named() {
+    fn the_last_duplicate_key_wins_and_all_duplicates_are_reported() {
         let (value, duplicates) = parse(br#"{"a": [{"b": 1, "b": {"c": 2, "c": 3}}], "a": 4}"#).expect("JSON");
         assert_eq!(value, serde_json::json!({"a": 4}));
         assert_eq!(duplicates, ["a[0].b", "a[0].b.c", "a"]);
     }
 
     #[test]
-    fn what_is_not_too_deep_can_be_read() {
+    fn json_within_the_depth_limit_is_parsed() {
         for depth in [1, DEPTH_MAX, DEPTH_MAX + 1, 2 * DEPTH_MAX] {
             let value = (0..depth).fold(Value::Null, |value, _| Value::Array(vec![value]));
             let text = serde_json::to_vec(&value).expect("JSON");

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_object_has_metadata_of_the_system_and_no_status_of_its_writer() {
+    fn create_sets_system_metadata_and_drops_the_submitted_status() {
         let mut object = deployment(2);
         object["status"] = json!({"replicas": 9});
         object["metadata"]["resourceVersion"] = "7".into();
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_write_neither_takes_content_away_nor_adds_any() {
+    fn a_status_write_neither_removes_nor_adds_other_fields() {
         let (kinds, old) = created(deployment(2));
         let mut new = json!({"kind": "Other", "metadata": old["metadata"], "data": {"k": "v"}, "status": null});
         prepare_update(kinds.of(&old).expect("served"), "status", &old, &mut new, now());
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_write_brings_the_metadata_of_its_writer() {
+    fn a_status_write_applies_the_submitted_metadata() {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}});
         for (object, labels) in [(node, json!({"x": "y"})), (deployment(2), Value::Null)] {
             let (kinds, old) = created(object);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_approval_brings_conditions_and_the_metadata_of_its_writer() {
+    fn an_approval_applies_the_submitted_conditions_and_metadata() {
         let spec = json!({"signerName": "example.com/own"});
         let (kinds, old) = created(json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
             "metadata": {"name": "r"}, "spec": spec}));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_keeps_the_priority_that_was_found_for_it() {
+    fn a_pod_keeps_its_resolved_priority() {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": []}});
         let (kinds, mut old) = created(pod.clone());
         old["spec"]["priority"] = 2_000_001_000.into();

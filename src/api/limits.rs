@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_says_nothing_gets_what_the_range_says() {
+    fn a_container_without_resources_gets_the_limit_range_defaults() {
         let ranges = [range(
             json!({"type": "Container", "default": {"cpu": "1", "memory": "1Gi"}, "defaultRequest": {"cpu": "100m"}}),
         )];
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_and_too_much_are_refused_in_kubernetes_words() {
+    fn values_outside_the_limit_range_are_rejected_with_kubernetes_messages() {
         let refused = |limit: Value, object: &Object| check(object, &[range(limit)]).expect_err("refused");
         let big = pod(&[
             json!({"requests": {"memory": "1Gi"}, "limits": {"memory": "2Gi"}}),

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_the_format_says() {
+    fn times_are_serialized_in_the_specified_format() {
         let seconds =
             [-62_167_219_200, -62_167_219_201, -1, 0, 951_782_399, 1_700_000_000, 1_735_689_599, 253_402_207_200];
         for second in seconds {

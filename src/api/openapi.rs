@@ -388,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_say_what_kubectl_needs_for_apply_and_explain() {
+    fn documents_contain_what_kubectl_needs_for_apply_and_explain() {
         let kinds = Kinds::builtin();
         let index = index(&kinds);
         assert!(
@@ -426,7 +426,7 @@ mod tests {
 
     /// Generated clients reject objects that lack a required field, and reviews are sent without metadata.
     #[test]
-    fn no_object_has_to_have_metadata() {
+    fn metadata_is_never_a_required_field() {
         let kinds = Kinds::builtin();
         let reviews = document(&kinds, "apis/authorization.k8s.io/v1").expect("served");
         let review = &reviews["components"]["schemas"]["io.k8s.api.authorization.v1.SelfSubjectAccessReview"];
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_of_a_document_is_in_it() {
+    fn every_reference_resolves_within_its_document() {
         let kinds = Kinds::builtin();
         for path in ["api/v1", "apis/apps/v1", "apis/coordination.k8s.io/v1"] {
             let document = document(&kinds, path).expect("served");

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_null_or_anything_is_any_value() {
+    fn nullable_and_preserve_unknown_schemas_become_untyped() {
         let mut schema = json!({"type": "object", "required": ["a", "b"], "properties": {
             "a": {"type": "string", "nullable": true}, "b": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"c": {}}},
         }});

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_worth_what_its_class_says() {
+    fn a_pod_gets_the_priority_of_its_class() {
         let class = json!({"metadata": {"name": "high"}, "value": 5, "preemptionPolicy": "Never"});
         let mut new = pod(json!({"priority": 0, "preemptionPolicy": PREEMPT}));
         admit(&mut new, &class, true).expect("admitted");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_class_users_cannot_make_a_pod_worth_more_and_stored_templates_go_on() {
+    fn priority_without_a_class_is_rejected_from_users_but_kept_for_stored_templates() {
         let mut own = pod(json!({"priority": 9}));
         assert!(admit(&mut own.clone(), &Value::Null, true).is_err());
         admit(&mut own, &Value::Null, false).expect("a template of before classes were there");
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_default_classes_the_least_counts() {
+    fn the_lowest_of_several_default_classes_wins() {
         let class = |name: &str, value: i64, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default});
         let classes = [class("a", 9, true), class("b", 3, true), class("c", 1, false)];
         assert_eq!(global_default(&classes).map(meta::name), Some("b"));

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_pod_asks_for_as_a_whole_decides() {
+    fn pod_level_resources_determine_the_qos_class() {
         let equal = json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "1", "memory": "1Gi"}});
         let some = json!({"requests": {"cpu": "100m"}});
         let of = |whole: &Value, container: &Value| {

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_quantity_gets_kubernetes_text() {
+    fn an_invalid_quantity_gets_the_kubernetes_error_message() {
         assert_eq!(Quantity::parse("lots"), Err(QuantityError::Format));
         assert_eq!(Quantity::parse(""), Err(QuantityError::Format));
         assert_eq!(Quantity::parse("1.2.3"), Err(QuantityError::Number));

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_take_their_place_and_what_they_ask_for() {
+    fn usage_includes_object_counts_and_requested_resources() {
         let amounts = |kind_name: &str, object: &Object| -> Vec<String> {
             usage(&kind(kind_name), object).iter().map(|(name, amount)| format!("{name}={amount}")).collect()
         };
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_in_kubernetes_words() {
+    fn exceeding_a_quota_is_rejected_with_the_kubernetes_message() {
         let pods = kind("pods");
         let asking = pod(json!({"requests": {"cpu": "1"}}));
         let more = |quota: &Object| counted(quota, &usage(&pods, &asking));
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_charged_while_a_quota_is_counted_stays() {
+    fn usage_charged_during_a_recount_is_kept() {
         let at = |revision: &str, used: &str| {
             let mut quota = quota(json!({"pods": "9"}), json!({"pods": used}));
             quota["metadata"]["resourceVersion"] = revision.into();
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn scopes_say_which_pods_are_meant() {
+    fn scopes_select_the_pods_a_quota_applies_to() {
         let (pods, idle) = (kind("pods"), pod(json!({})));
         let scoped = |spec: Value| is_for(&json!({"spec": spec}), &pods, &idle);
         assert!(scoped(json!({})) && scoped(json!({"scopes": ["BestEffort", "NotTerminating"]})));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_counts_for_each_class_of_attributes_that_it_names() {
+    fn a_claim_counts_for_each_volume_attributes_class_it_references() {
         let claims = kind("pvc");
         let plain = json!({"spec": {}});
         let changing = json!({"spec": {"volumeAttributesClassName": "gold"}, "status": {"currentVolumeAttributesClassName": "silver"}});

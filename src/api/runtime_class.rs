@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_what_its_class_says() {
+    fn a_pod_inherits_the_settings_of_its_runtime_class() {
         let gpu = json!({"key": "gpu", "operator": "Exists"});
         let class = class(json!({
             "handler": "vm", "overhead": {"podFixed": {"cpu": "250m", "memory": "64Mi"}},
@@ -146,14 +146,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_of_a_runtime_of_our_own_waits_for_a_node_that_has_it() {
+    fn a_pod_with_a_phalanx_runtime_requires_a_node_that_has_it() {
         let pod = admitted(json!({}), &named_as_its_handler("oci")).unwrap();
         assert_eq!(pod["spec"]["nodeSelector"], json!({"runtime.phalanx.dev/oci": "true"}));
         assert!(pod["metadata"].get("annotations").is_none());
     }
 
     #[test]
-    fn a_pod_that_contradicts_its_class_is_refused_in_kubernetes_words() {
+    fn a_pod_conflicting_with_its_runtime_class_is_rejected_with_kubernetes_messages() {
         let refused = |spec: Value, class: &Object| admitted(spec, class).unwrap_err();
         let none = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
         assert_eq!(refused(json!({"overhead": {"cpu": "1"}}), &class(json!({}))), none);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gives_a_pod_another_runtime_than_its_class() {
+    fn a_pod_cannot_override_the_runtime_of_its_class() {
         let wished = json!({"metadata": {"annotations": {HANDLER: "process"}}, "spec": {}});
         let mut pod = wished.clone();
         admit(&mut pod, &Value::Null).unwrap();

@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_label_selector_says_what_is_missing() {
+    fn an_invalid_label_selector_reports_what_is_missing() {
         let message = |text: &str| LabelSelector::parse(text).expect_err("broken").message;
         assert_eq!(message("a in (b"), "unable to parse requirement: found '', expected: ',' or ')'");
         assert_eq!(message("a b"), "unable to parse requirement: found 'b', expected: in, notin, =, ==, !=, gt, lt");

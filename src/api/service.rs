@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_wants_an_address_and_node_ports_by_its_type() {
+    fn service_type_determines_the_need_for_a_cluster_ip_and_node_ports() {
         let plain = defaulted(json!({"ports": [{"port": 80}]}));
         assert_eq!(wants(&plain), Wants { cluster_ips: vec![Family::IPv4], ..Wants::default() });
         let headless = defaulted(json!({"clusterIP": "None", "selector": {"a": "b"}}));
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_one_number_share_their_node_port() {
+    fn ports_with_the_same_number_share_a_node_port() {
         let mut dns = defaulted(json!({"type": "NodePort", "ports": [
             {"name": "u", "port": 53, "protocol": "UDP"}, {"name": "t", "port": 53}, {"name": "m", "port": 9153},
         ]}));
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_does_not_name_them_keeps_address_and_node_ports() {
+    fn an_update_that_omits_cluster_ip_and_node_ports_keeps_them() {
         let mut old = defaulted(json!({"type": "NodePort", "ports": [{"name": "h", "port": 80}]}));
         add_cluster_ip(&mut old, "10.96.0.7".parse().unwrap());
         set_node_port(&mut old, 0, 30007);
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_the_families_that_it_wants_and_the_cluster_has() {
+    fn a_service_gets_the_requested_ip_families_that_the_cluster_supports() {
         let (both, one) = ([Family::IPv4, Family::IPv6], [Family::IPv4]);
         let fitted = |spec: Value, cluster: &[Family]| {
             let mut service = defaulted(spec);
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_address_comes_and_goes_with_the_policy() {
+    fn the_secondary_cluster_ip_follows_the_ip_family_policy() {
         let both = [Family::IPv4, Family::IPv6];
         let mut service = defaulted(json!({"ports": [{"port": 80}]}));
         add_cluster_ip(&mut service, "10.96.0.7".parse().unwrap());

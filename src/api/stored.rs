@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_told_as_if_it_had_been_read_and_written() {
+    fn serving_stored_bytes_equals_parsing_and_reserializing() {
         let odd = "}]{[,:\\\"\n\u{1}ü\\";
         let inner = json!({"resourceVersion": "5", odd: [odd, [], {}, -1.5e3, null, true]});
         let all = json!({"name": odd, "managedFields": [inner], "uid": "u"});
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_found_where_it_is_a_whole_text() {
+    fn a_name_matches_only_a_complete_json_string() {
         let stored = json!({"metadata": {"name": "a"}, "spec": {"nodeName": "n1.x", "odd": "a\"b"}}).to_string();
         for (name, may_be) in [("n1.x", true), ("n1", false), ("1.x", false), ("a\"b", true), ("", true)] {
             assert_eq!(may_say(stored.as_bytes(), name), may_be, "{name}");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn text_of_another_form_is_left_to_others() {
+    fn non_canonical_json_is_not_handled_by_the_fast_path() {
         let known = r#"{"kind":"A","metadata":{"name":"a","resourceVersion":"1"}}"#;
         let unsorted = r#"{"kind":"A","apiVersion":"v1","metadata":{}}"#;
         let unsorted_within = r#"{"metadata":{"name":"a","labels":{}}}"#;

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_split_and_know_their_lines() {
+    fn documents_are_split_with_their_line_numbers() {
         let text = "# first\n\napiVersion: v1\nkind: A\n---\n# nothing\n---\n\nkind: B\ntext: |\n  ---\n  x\n--- \n{\"kind\": \"C\"}\n";
         let documents = documents(text).expect("good YAML");
         let kinds: Vec<_> = documents.iter().map(|(doc, line)| (doc["kind"].clone(), *line)).collect();
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_the_line_of_the_whole_text_and_the_document() {
+    fn errors_report_the_absolute_line_and_the_document() {
         let error =
             documents("kind: A\n---\nkind: B\nmetadata:\n  name: x\n   labels: {}\n").expect_err("bad indentation");
         assert_eq!(error.document, 2);
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn all_ways_to_write_a_value_mean_what_they_mean_to_kubectl() {
+    fn all_value_notations_parse_as_in_kubectl() {
         for (text, means) in [
             ("!!str 123", json!("123")),
             ("!!int \"3\"", json!(3)),
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_without_a_fraction_are_whole_ones() {
+    fn numbers_without_a_fraction_are_integers() {
         let text = "a: 3.0\nb: 1e2\nc: -2.\nd: 1.50\ne: 1_000\nf: 08\ng: '3.0'\nh: 1e300\n";
         let numbers = json!({"a": 3, "b": 100, "c": -2, "d": 1.5, "e": 1000, "f": 8, "g": "3.0", "h": 1e300});
         assert_eq!(value(text).expect("good YAML"), numbers);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_windows_are_read() {
+    fn windows_files_are_parsed() {
         let plain = "kind: A\ntext: |\n  Zürich\n  x\n---\nkind: B\n";
         let wanted = documents(plain).expect("good YAML");
         let windows = plain.replace('\n', "\r\n");
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn large_lists_are_read_and_aliases_that_explode_are_not() {
+    fn large_lists_are_parsed_and_alias_bombs_are_rejected() {
         // A short text with more values than the parser's default limit of 250,000.
         let item = format!("- {{kind: A, data: [{}]}}\n", ["a"; 97].join(","));
         let many = documents(&format!("kind: List\nitems:\n{}", item.repeat(2_500))).expect("much, but good");
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_markers_with_comments_are_no_content() {
+    fn comments_and_commented_document_markers_are_not_content() {
         let remarks = "# a remark\n".repeat(100);
         let text = format!(
             "{remarks}---   # the first\n{remarks}a:\n{remarks}  b: c\n--- # nothing\n{remarks}...\n---\na: d\n"

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_read_as_it_is_meant() {
+    fn the_overload_table_is_parsed_correctly() {
         let said = |name: &str| -> Vec<String> {
             let (_, all) = overloads(name).expect(name);
             let args = |one: &Overload| one.args.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");

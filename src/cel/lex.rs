@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_word_is_refused_where_it_stands() {
+    fn an_invalid_token_is_rejected_with_its_position() {
         for (text, at) in [
             ("a @", 2),
             ("'a", 0),

@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn operators_bind_as_everywhere() {
+    fn operators_have_standard_precedence() {
         for (text, tree) in [
             ("1 + 2 * 3 - 4", "_-_(_+_(1 _*_(2 3)) 4)"),
             ("a && b || c && !d", "or(and(a b) and(c !_(d)))"),
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_expression_says_where() {
+    fn a_syntax_error_reports_its_position() {
         for (text, at, why) in [
             ("", 0, "unexpected '<EOF>'"),
             ("a +", 3, "unexpected '<EOF>'"),
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_makes_a_tree_that_is_higher_than_a_stack() {
+    fn no_input_produces_a_tree_deep_enough_to_overflow_the_stack() {
         let times = |n: usize, text: &str| text.repeat(n);
         for text in [
             times(40_000, "("),

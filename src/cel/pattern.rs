@@ -112,7 +112,7 @@ fn repeats(after: &str) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn expressions_mean_what_they_mean_in_go() {
+    fn regexes_match_as_in_go() {
         for (pattern, value, found) in [
             (r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", "web-1", true),
             (r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", "Web", false),

@@ -44,7 +44,7 @@ fn holds(all: &[&str]) {
 }
 
 #[test]
-fn rules_of_the_documentation_and_of_real_definitions_hold() {
+fn rules_from_the_documentation_and_real_crds_pass() {
     holds(&[
         "self.spec.minReplicas <= self.spec.replicas && self.spec.replicas <= self.spec.maxReplicas",
         "'app' in self.spec.labels",
@@ -91,7 +91,7 @@ fn rules_of_the_documentation_and_of_real_definitions_hold() {
 }
 
 #[test]
-fn kubernetes_libraries_do_what_their_documentation_says() {
+fn kubernetes_libraries_match_their_documentation() {
     holds(&[
         "[1, 2, 3].isSorted() && !['b', 'a'].isSorted() && [1, 3].max() == 3 && [1, 2, 2].lastIndexOf(2) == 2",
         "[1, 2, 3].includes(2) && 'a'.includes('a')",
@@ -121,7 +121,7 @@ fn kubernetes_libraries_do_what_their_documentation_says() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_in_the_words_of_kubernetes() {
+fn compile_errors_use_kubernetes_messages() {
     for (text, why) in [
         ("self.spec.foo", "ERROR: <input>:1:10: undefined field 'foo'\n | self.spec.foo\n | .........^"),
         ("foo == 1", "undeclared reference to 'foo' (in container '')"),
@@ -150,7 +150,7 @@ fn what_makes_no_sense_is_refused_in_the_words_of_kubernetes() {
 }
 
 #[test]
-fn what_fails_at_a_run_says_so_in_the_words_of_kubernetes() {
+fn runtime_errors_use_kubernetes_messages() {
     for (text, why) in [
         ("object.spec.missing == 1", "no such key: missing"),
         ("self.spec.set[5] == 'a'", "index out of bounds: 5"),
@@ -166,7 +166,7 @@ fn what_fails_at_a_run_says_so_in_the_words_of_kubernetes() {
 }
 
 #[test]
-fn changes_of_objects_and_questions_about_permissions_are_for_those_who_declare_them() {
+fn mutation_and_authorizer_libraries_are_available_only_when_declared() {
     struct Only;
     impl Authorizer for Only {
         fn check(&self, question: &Question) -> Decision {
@@ -212,7 +212,7 @@ fn changes_of_objects_and_questions_about_permissions_are_for_those_who_declare_
 }
 
 #[test]
-fn no_expression_takes_more_than_its_budget() {
+fn no_expression_exceeds_its_cost_budget() {
     let many = "[1,2,3,4,5,6,7,8,9,10]";
     let mut nested = "true".to_owned();
     for n in 0..12 {
@@ -246,7 +246,7 @@ fn no_expression_takes_more_than_its_budget() {
 
 /// Intermediate values can share one part many times and be deeply nested.
 #[test]
-fn no_value_or_type_is_larger_than_what_can_be_looked_through() {
+fn exponentially_large_values_and_types_hit_the_cost_limit() {
     let shared =
         |last: &str| format!("optional.of([1]){}.optMap(x, {last}).hasValue()", ".optMap(x, [x, x])".repeat(40));
     for last in ["x == x", "'%s'.format([x]) == ''", "[x].indexOf(x) == 0", "x in [x]", "dyn(x).flatten(60) == []"] {
@@ -270,7 +270,7 @@ fn no_value_or_type_is_larger_than_what_can_be_looked_through() {
 
 /// The highest tree that parses can be planned, run and dropped on an ordinary thread's stack.
 #[test]
-fn the_highest_tree_has_room() {
+fn the_deepest_allowed_tree_fits_on_the_stack() {
     let high = usize::from(parse::HEIGHT_MAX) - 8;
     for text in [
         format!("{}1{} == 1", "(0 + ".repeat(high), ")".repeat(high)),
@@ -284,7 +284,7 @@ fn the_highest_tree_has_room() {
 }
 
 #[test]
-fn fields_have_names_that_expressions_can_say() {
+fn field_names_are_escaped_for_use_in_expressions() {
     for (name, escaped) in [
         ("a", Some("a")),
         ("a.b-c/d", Some("a__dot__b__dash__c__slash__d")),
@@ -302,7 +302,7 @@ fn fields_have_names_that_expressions_can_say() {
 
 /// CEL's own keywords can be used only in escaped form.
 #[test]
-fn reserved_words_are_names_of_fields_escaped_or_not() {
+fn reserved_words_work_as_field_names_escaped_or_not() {
     let own: Json = RESERVED.iter().map(|word| (*word, json!(word))).collect();
     let declared =
         Declared::default().with("self", Type::object("all", RESERVED.map(|word| (word.to_owned(), Type::String))));
@@ -323,7 +323,7 @@ proptest::proptest! {
 
     /// Any input produces a result or an error quickly, without a panic.
     #[test]
-    fn words_in_any_order_do_no_harm(words in proptest::collection::vec(proptest::sample::select(&[
+    fn arbitrary_token_sequences_never_panic(words in proptest::collection::vec(proptest::sample::select(&[
         "self", ".", "spec", "(", ")", "[", "]", "{", "}", ",", ":", "?", "1", "-", "+", "*", "/", "%", "'a'", "1.5", "2u", "==", "<", "&&", "||",
         "!", "in", "x", "all", "map", "filter", "has", "size", "set", "items", "labels", "replicas", "optMap", "orValue", "null", "b'a'", "duration",
     ][..]), 1..24)) {
@@ -333,7 +333,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_cost_is_estimated_by_the_loops_over_what_is_given() {
+fn cost_is_estimated_from_loops_over_the_inputs() {
     let cost = |text: &str| {
         let program = Program::compile(text, &declared()).expect(text);
         program.cost(&|path: &[String]| match path.iter().map(String::as_str).collect::<Vec<_>>()[..] {

@@ -422,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schema_says_what_expressions_see() {
+    fn the_schema_determines_the_types_expressions_see() {
         let schema = json!({"type": "object", "properties": {
             "spec": {"type": "object", "properties": {
                 "replicas": {"type": "integer"}, "ratio": {"type": "number"}, "until": {"type": "string", "format": "date-time"},
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_types_become_known_and_never_hold_themselves() {
+    fn type_variables_are_inferred_and_never_recursive() {
         let mut params = Params::new(0);
         let (a, b) = (params.new_type(), params.new_type());
         assert!(params.agree(&Type::list(a.clone()), &Type::list(Type::Int)));
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn what_did_not_agree_is_forgotten_and_endless_types_end() {
+    fn failed_unification_is_rolled_back_and_huge_types_exhaust_the_budget() {
         let mut params = Params::new(0);
         let (a, b) = (params.new_type(), params.new_type());
         let pair = |one: &Type, other: &Type| Type::map(one.clone(), other.clone());

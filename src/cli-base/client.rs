@@ -680,7 +680,7 @@ mod tests {
 
     /// In-memory connections cannot be upgraded, so each attempt fails. The error shows which method was used.
     #[tokio::test]
-    async fn who_may_not_get_a_connection_asks_to_create_one() {
+    async fn a_forbidden_websocket_get_is_retried_as_post() {
         let refusal = async |get: StatusCode, post: StatusCode| {
             let answer = |code: StatusCode, said: &'static str| move || std::future::ready((code, said));
             let exec = axum::routing::get(answer(get, "by GET")).post(answer(post, "by POST"));
@@ -718,7 +718,7 @@ users: [{name: eve, user: {client-certificate: /nowhere/eve.crt, client-key: /no
     }
 
     #[test]
-    fn the_life_of_the_present_users_certificate_is_known_before_anybody_is_asked() {
+    fn client_certificate_validity_is_known_before_any_request() {
         let ca = phalanx_security::Authority::create("c").expect("an authority");
         let identity = ca.issue_client("u", &["g".into()]).expect("a client");
         let (cluster, server) = ("c", "https://h:1");

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_as_long_as_its_cells_say() {
+    fn line_width_matches_the_rendered_line() {
         for row in [vec!["NAME", "STATUS", "AGE"], vec!["a", "b"], vec!["alone"], Vec::new()] {
             let cell_widths: Vec<usize> = row.iter().map(|cell| cell.len()).collect();
             assert_eq!(line_width(&cell_widths), align(&[row]).trim_end().len());

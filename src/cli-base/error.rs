@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_server_refuses_is_said_as_kubectl_says_it() {
+    fn server_errors_are_formatted_like_kubectl() {
         let body = br#"{"kind":"Status","message":"pods \"nope\" not found","reason":"NotFound","code":404}"#;
         let error = CliError::from_answer(404, body);
         assert_eq!(error.to_string(), "Error from server (NotFound): pods \"nope\" not found");
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn who_trusts_an_authority_of_before_is_not_told_to_start_a_cluster() {
+    fn an_outdated_ca_error_does_not_suggest_starting_a_cluster() {
         let said =
             |server: &str, why: &str| CliError::Unreachable { server: server.into(), why: why.into() }.to_string();
         for why in ["BadSignature", "UnknownIssuer"] {
@@ -257,13 +257,13 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_no_status_is_cut_to_one_line() {
+    fn a_non_status_response_is_truncated_to_one_line() {
         let error = CliError::from_answer(502, b"\n<html>\nbad gateway\n");
         assert_eq!(error.to_string(), "Error from server (HTTP 502): <html>");
     }
 
     #[test]
-    fn an_error_is_said_with_its_causes() {
+    fn an_error_is_printed_with_its_causes() {
         let missing = phalanx_sys::files::read_to_string("/nowhere/at/all".as_ref()).expect_err("no such file");
         assert_eq!(
             CliError::new(missing).to_string(),
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_interrupted_ends_as_shells_expect_and_who_fails_with_1() {
+    fn an_interrupt_exits_with_the_shell_convention_and_a_failure_with_1() {
         let interrupted = CliError::interrupted(130);
         assert_eq!((interrupted.to_string().as_str(), interrupted.exit_code()), ("interrupted", 130));
         let others = [CliError::new("no"), CliError::Reported, CliError::Exit(7), CliError::BrokenPipe];
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_pipe_is_told_apart() {
+    fn a_broken_pipe_is_recognized() {
         let error = CliError::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert!(matches!(error, CliError::BrokenPipe));
     }

@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_for_no_format_is_told_all_that_there_are() {
+    fn an_unknown_output_format_lists_all_valid_formats() {
         let command = Global::augment_args(clap::Command::new("phalanx"));
         let said = command.try_get_matches_from(["phalanx", "-o", "jason"]).expect_err("no format").to_string();
         for format in ["yaml", "wide", "name"].into_iter().chain(FORMATS) {
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_is_the_flags_then_the_environments_then_the_kubeconfigs_then_the_nearest() {
+    fn directory_precedence_is_flag_then_env_then_kubeconfig_then_nearest() {
         let p = |s: &str| Some(PathBuf::from(s));
         assert_eq!(choose_directory(p("/f"), p("/e"), p("/k"), true, p("/h")), PathBuf::from("/f"));
         assert_eq!(choose_directory(None, p("/e"), p("/k"), true, p("/h")), PathBuf::from("/e"));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_kubeconfig_in_the_directory_of_a_cluster_or_a_member_names_that() {
+    fn only_a_single_kubeconfig_in_a_cluster_or_member_directory_implies_that_directory() {
         let place = tempfile::tempdir().expect("a directory");
         let [cluster, member, other] = ["c", "m", "o"].map(|name| place.path().join(name));
         for (dir, file) in [(&cluster, "cluster.json"), (&member, "node.json"), (&other, "kubeconfig")] {
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_means_another_cluster_unless_its_kubeconfig_lies_in_the_directory() {
+    fn a_kubeconfig_flag_outside_the_directory_selects_another_cluster() {
         let place = tempfile::tempdir().expect("a directory");
         let dir = place.path().to_owned();
         std::fs::write(dir.join("cluster.json"), "{}").expect("written");
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn who_works_at_home_finds_the_default_cluster_again() {
+    fn the_default_cluster_is_found_from_the_home_directory() {
         let (home, project) = (tempfile::tempdir().expect("a home"), tempfile::tempdir().expect("a project"));
         let [own, other] = [&home, &project].map(|dir| dir.path().join(".phalanx"));
         assert!(!has_own(&own, Some(home.path())), "nothing is there");
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_list_of_kubeconfigs_the_first_that_exists_takes_what_is_new_or_else_the_last() {
+    fn new_entries_go_to_the_first_existing_kubeconfig_or_else_the_last() {
         let files = listed(OsStr::new("a::b:c"));
         assert_eq!(files, ["a", "b", "c"].map(PathBuf::from));
         assert_eq!(takes_new(files.clone(), |file| file != Path::new("a")), PathBuf::from("b"));

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_is_for_the_same_cluster_and_user() {
+    fn a_self_invocation_inherits_the_cluster_and_user_flags() {
         let (kubeconfig, context, impersonate) = (Some("/k".into()), Some("c".into()), Some("jane".into()));
         let global = Global { kubeconfig, context, impersonate, ..Global::default() };
         let command = call(&["get", "pods"], &global).expect("a command");

@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_a_revision_a_time_or_a_span() {
+    fn a_point_in_time_is_a_revision_a_timestamp_or_a_duration() {
         assert_eq!(moment("1234"), Ok("1234".to_owned()));
         assert_eq!(moment("2026-01-31T13:00:00+01:00"), Ok("2026-01-31T12:00:00Z".to_owned()));
         let before = Timestamp::now();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_goes_back_and_keeps_what_the_cluster_knows_of_it() {
+    fn rolling_back_an_object_keeps_its_cluster_managed_fields() {
         let now = json!({
             "metadata": {"name": "a", "uid": "u", "resourceVersion": "9", "managedFields": [], "labels": {"new": "1"},
                 "annotations": {"deployment.kubernetes.io/revision": "3", "mine": "2", MADE: "true"}},
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_keeps_the_addresses_and_ports_that_it_was_given() {
+    fn a_service_keeps_its_allocated_ips_and_ports() {
         let service = |address: &str, given: u16, chosen: u16| {
             let ports = json!([
                 {"name": "a", "port": 80, "protocol": "TCP", "nodePort": given},
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_has_the_token_of_the_account_that_is_there_now() {
+    fn a_secret_keeps_the_token_of_the_current_service_account() {
         let secret = |uid: &str, data: Value| {
             let metadata = json!({"name": "a", "annotations": {ACCOUNT: "robot", ACCOUNT_UID: uid}});
             json!({"apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE, "metadata": metadata, "data": data})
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_pods_stay_as_an_autoscaler_has_asked_for() {
+    fn replicas_set_by_an_autoscaler_are_kept() {
         let now = |manager: &str| {
             let entries = json!([
                 {"manager": "kubectl", "fieldsV1": {"f:spec": {"f:template": {}}}},
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_anew_is_not_bound_to_what_its_former_self_was() {
+    fn a_recreated_object_drops_references_to_its_old_uid() {
         let then = json!({
             "kind": "Job",
             "metadata": {"name": "a", "uid": "u1", "resourceVersion": "4", "finalizers": ["orphan"], "labels": {"a": "b"}},

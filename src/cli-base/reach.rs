@@ -406,7 +406,7 @@ contexts:
     }
 
     #[test]
-    fn a_server_is_checked_as_the_file_says_unless_told_otherwise() {
+    fn tls_verification_follows_the_kubeconfig_unless_overridden() {
         let cluster = |flags: &str| over(flags).expect(flags).0;
         let data = "eA==";
         assert_eq!(cluster("-s h:2"), serde_json::json!({"server": "https://h:2", "certificate-authority-data": data}));
@@ -422,7 +422,7 @@ contexts:
     }
 
     #[test]
-    fn who_shows_a_token_is_nobody_else() {
+    fn the_token_flag_replaces_other_credentials() {
         let user = |flags: &str| over(flags).expect(flags).1;
         assert_eq!(user("--token new"), serde_json::json!({"token": "new"}));
         assert_eq!(user("--user other"), serde_json::json!({"token": "t"}));
@@ -436,7 +436,7 @@ contexts:
     }
 
     #[test]
-    fn warnings_are_errors_for_who_wants_that() {
+    fn warnings_are_errors_when_requested() {
         let (strict, other) = (reach("--warnings-as-errors"), reach("--request-timeout 1m"));
         assert!(strict.check_warnings(Ok(())).is_ok());
         for reach in [&strict, &other] {

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_worded_as_describe_words_them() {
+    fn times_are_formatted_as_in_kubectl_describe() {
         assert_eq!(long_time(&json!("2026-11-23T02:48:39Z")), "Mon, 23 Nov 2026 02:48:39 +0000");
         assert_eq!(long_time(&Value::Null), "<unset>");
     }
@@ -221,14 +221,14 @@ mod tests {
     }
 
     #[test]
-    fn a_program_may_have_blanks_in_its_name() {
+    fn a_quoted_program_name_may_contain_spaces() {
         assert_eq!(words("code --wait"), ["code", "--wait"]);
         assert_eq!(words("  '/my editor/e' -c \"a 'b'\" '' x$(y)"), ["/my editor/e", "-c", "a 'b'", "", "x$(y)"]);
         assert!(words(" ").is_empty());
     }
 
     #[test]
-    fn a_terminal_gets_no_commands_of_others() {
+    fn untrusted_text_cannot_send_terminal_escape_sequences() {
         assert_eq!(harmless("a\u{1b}[2Jb\rc"), "a^[[2Jb\\rc");
         assert!(matches!(harmless("a\tü\n"), Cow::Borrowed("a\tü\n")));
     }

@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_are_told_who_holds_it_up_and_what_is_left_to_do() {
+    fn output_names_the_nodes_blocking_ca_rotation_and_the_remaining_steps() {
         let response = json!({"waits": {"n2": "it is lost", "w1": "no"}, "earlier": [], "lost": ["n2"]});
         let held_up = waits(&response);
         assert_eq!(held_up, "n2: it is lost; w1: no");
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_breaks_it_off_hears_that_it_is_not_done() {
+    async fn interrupting_ca_rotation_reports_that_it_is_incomplete() {
         let interrupted = interruptible(std::future::ready(130), std::future::pending()).await;
         assert!(matches!(interrupted, Err(CliError::Interrupted(_, 130))), "{interrupted:?}");
         assert!(interruptible(std::future::pending(), std::future::ready(Ok(()))).await.is_ok());
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_how_long_old_tokens_count() {
+    fn output_shows_how_long_old_tokens_stay_valid() {
         let until = token_outcome(&json!({"until": "2030-01-02T00:00:00Z", "behind": {}, "lost": []}));
         assert!(until.ends_with("the old ones are valid until 2030-01-02T00:00:00Z"), "{until}");
         let now = token_outcome(&json!({"until": null, "behind": {"n3": "late"}, "lost": []}));

@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_keys_are_named_and_of_many_their_number() {
+    fn a_few_keys_are_listed_and_many_are_counted() {
         let keys: Vec<String> = (0..30).map(|n| format!("k{n}")).collect();
         let message = |count: usize| unconfirmed(keys[..count].iter().map(String::as_str));
         assert_eq!(message(0), "");

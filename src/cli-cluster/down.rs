@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_pods_are_named_while_they_end_and_of_many_their_number() {
+    fn a_few_terminating_pods_are_listed_and_many_are_counted() {
         let pods = |count: u64| -> Vec<Ending> {
             let pod = |n| Ending { namespace: "default".into(), name: format!("p{n}"), grace_seconds: n };
             (1..=count).map(pod).collect()

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_lacks_the_key_hears_first_that_no_secret_can_be_read() {
+    fn a_missing_key_is_reported_first_as_making_secrets_unreadable() {
         let response = |lacks: Value| {
             let trouble = "/c/encryption.yaml: /key: No such file";
             shown(&json!({"prefixes": ["/registry/secrets/"], "key": "aa", "lacksKey": lacks, "trouble": trouble}))
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_what_is_encrypted_what_comes_next_and_what_is_lost() {
+    fn output_shows_encrypted_resources_next_steps_and_lost_data() {
         assert!(shown(&json!({"prefixes": [], "key": null})).starts_with("Nothing is encrypted; "));
         let all = json!({"prefixes": ["/registry/secrets/", "/registry/example.com/widgets/"], "key": "aa", "next": null,
                          "without": [], "encrypted": 12, "behind": 0, "closed": {}, "removed": []});

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_at_a_glance() {
+    fn sizes_are_human_readable() {
         let all = [0, 999, 1_000, 99_949, 99_950, 999_499, 999_500, 4_400_000, 12_345_678_901, 5_000_000_000_000];
         let read = all.map(size);
         let expected =

@@ -79,7 +79,7 @@ mod tests {
     use phalanx_security::join::MemberRecord;
 
     #[tokio::test]
-    async fn on_the_machine_of_an_agent_the_kubeconfig_says_who_is_asked() {
+    async fn on_an_agent_machine_the_kubeconfig_selects_the_server() {
         let place = tempfile::tempdir().expect("a directory");
         let dir = NodeDir(place.path().to_owned());
         let member = MemberRecord { name: "w1".to_owned(), agent: true, ..MemberRecord::default() };

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_pod_has_ended_and_several_have() {
+    fn the_terminated_pods_message_is_pluralized() {
         assert_eq!(ended(1, 0), "1 pod has terminated; the machine can be powered off");
         assert_eq!(ended(2, 0), "2 pods have terminated; the machine can be powered off");
         assert_eq!(ended(2, 1), "1 of 2 pods has terminated; 1 did not terminate in time");

@@ -204,7 +204,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_node_that_does_not_answer_is_shown_with_what_is_known() {
+    fn an_unresponsive_node_is_shown_with_its_known_state() {
         let text = render(&json!({"nodes": [
             {"name": "n1", "roles": ["server", "agent"], "leader": true, "state": "Ready", "pods": 4, "leaseAgeMs": 12, "pid": 7,
              "address": "127.0.0.1:1", "incarnation": 3, "fenced": false},
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_which_cluster_it_is_and_scripts_begin_with_the_table() {
+    fn the_cluster_header_is_shown_only_in_interactive_mode() {
         let status = json!({"cluster": "shop", "nodes": [{"name": "n1"}]});
         let first = |is_interactive| shown(&status, "in /c", is_interactive).lines().next().map(str::to_owned);
         assert_eq!(first(true).as_deref(), Some("Cluster shop in /c"));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_node_of_up_that_does_not_run_it_is_said_once_what_starts_it() {
+    fn a_stopped_node_of_up_gets_one_start_hint() {
         let node = |name: &str| json!({"name": name, "state": "Lost", "running": false, "answers": null});
         let nodes = json!([node("n3"), node("n4")]);
         let servers =
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_a_single_server_that_is_down_it_is_said_what_starts_it() {
+    async fn a_stopped_single_server_gets_a_start_hint() {
         let place = tempfile::tempdir().expect("a directory");
         let global = Global { dir: Some(place.path().to_owned()), ..Global::default() };
         assert_eq!(down(&global).await, None, "nobody knows what was there");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_to_remove_a_node_while_that_cannot_be_done() {
+    fn node_removal_is_not_suggested_while_it_is_impossible() {
         let [off, gone] = [json!({"name": "n2", "answers": false}), json!({"name": "n3", "castOut": true})];
         let removes = |servers: Value| {
             let text = render(&json!({"nodes": [off, gone], "servers": servers}));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn how_to_have_a_server_back_is_said_once() {
+    fn the_server_recovery_hint_is_shown_once() {
         let node = |name: &str, pid: Option<i64>| json!({"name": name, "answers": false, "pid": pid});
         for spare in [-1, 0, 1] {
             let (voters, silent) = (["n1", "n2", "n3"], ["n3"]);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_copy_of_a_server_sends_nobody_to_the_others() {
+    fn a_stale_server_copy_does_not_report_other_servers_as_unresponsive() {
         let copy = json!({"name": "n3", "answers": true, "keptOut": "an older copy"});
         let text = render(&json!({"nodes": [{"name": "n1", "answers": false}, copy], "servers": null}));
         assert!(text.ends_with("\nn3 is kept out of the cluster: an older copy"), "{text}");
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_to_start_a_server_of_before_a_restore() {
+    fn starting_a_pre_restore_server_is_not_suggested() {
         let gone = json!({"name": "n2", "roles": ["agent"], "state": "Lost", "answers": false, "castOut": true});
         let text = render(&json!({"nodes": [gone]}));
         let remark = text.lines().last().expect("a remark");
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_shut_down_is_not_merely_ready() {
+    fn a_shut_down_node_is_not_shown_as_just_ready() {
         let node = |name: &str, shut_down: bool| json!({"name": name, "state": "Ready", "shutDown": shut_down});
         let text = render(&json!({"nodes": [node("n1", false), node("n2", true), node("n3", true)]}));
         let states: Vec<&str> =
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_on_purpose_are_told_with_what_ends_them() {
+    fn injected_faults_are_shown_with_how_to_heal_them() {
         let text = render(&json!({"nodes": [
             {"name": "n1", "state": "Ready", "cutOff": false, "delayMs": 0},
             {"name": "n2", "state": "Lost", "cutOff": true, "delayMs": 0},
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_another_user_are_not_called_frozen() {
+    fn nodes_of_another_user_are_not_reported_as_frozen() {
         let node = |name: &str| json!({"name": name, "state": "Unknown", "answers": null, "hidden": true, "pid": 9});
         let text = render(&json!({"nodes": [node("n1"), node("n2")]}));
         assert!(!text.contains("frozen") && !text.contains("NotAnswering"), "{text}");

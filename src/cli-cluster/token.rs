@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_that_no_other_machine_can_use_is_told_of() {
+    fn a_token_unusable_from_other_machines_produces_a_warning() {
         let said = |api: &str, transport: &str| {
             let (token, _) = JoinToken::create(api, "", TokenRole::Agent, 0);
             loopback_warning(&token.render(), &MemberRecord { transport: transport.into(), ..MemberRecord::default() })

@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn children_hang_below_their_parents_in_the_order_given() {
+    fn children_are_listed_under_their_parents_in_order() {
         assert_eq!(
             names(&["agent", "agent/pods", "store", "agent/pods/b", "agent/pods/a", "store/raft"]),
             ["├─ agent", "│  └─ pods", "│     ├─ b", "│     └─ a", "└─ store", "   └─ raft"]
@@ -286,12 +286,12 @@ mod tests {
     }
 
     #[test]
-    fn a_subtree_stands_at_the_top_with_its_whole_path() {
+    fn a_subtree_root_is_shown_with_its_full_path() {
         assert_eq!(names(&["agent/pods", "agent/pods/a"]), ["└─ agent/pods", "   └─ a"]);
     }
 
     #[test]
-    fn a_path_selects_what_lies_at_or_below_it() {
+    fn a_path_selects_itself_and_its_descendants() {
         let all = || vec![actor("a"), actor("a/b"), actor("a/b/c"), actor("a/bc")];
         let paths = |path| below(all(), path).into_iter().map(|a| a.path).collect::<Vec<_>>();
         assert_eq!(paths("a/b"), ["a/b", "a/b/c"]);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_aligned_and_a_node_that_cannot_be_asked_is_named() {
+    fn rows_are_aligned_and_an_unreachable_node_is_reported() {
         let mut crashed = actor("a");
         crashed.restarts = 2;
         crashed.last_exit = Some(Exit::Panic { message: "x".repeat(100), location: None });
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_is_read_as_the_server_writes_it() {
+    fn the_server_response_format_is_parsed() {
         let json = serde_json::json!({"nodes": [{"node": "n1", "error": null, "actors": [actor("a")]},
             {"node": "n2", "error": "gone", "actors": []}]});
         let answer: Answer = serde_json::from_value(json).expect("read");

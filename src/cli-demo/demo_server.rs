@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_says_who_answers_and_counts() {
+    async fn responses_name_the_pod_and_count_requests() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address");
         let args = DemoServerArgs { ip: address.ip(), port: 0, pod: "web-1".into(), node: "n1".into() };

@@ -118,7 +118,7 @@ mod tests {
     use crate::discovery::tests::some;
 
     #[test]
-    fn only_what_is_asked_for_is_listed() {
+    fn only_resources_matching_the_filters_are_listed() {
         let chosen = |flags: &str| {
             let line = format!("phalanx api-resources{flags}");
             let cli = crate::tests::Cli::try_parse_from(line.split(' ')).expect("parsed");

@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflicts_are_said_in_one_line() {
+    fn conflicts_are_reported_in_one_line() {
         let one = "Apply failed with 1 conflict: conflict with \"kubectl\" using v1: .data.a";
         assert_eq!(conflicts(one), one);
         let two = "Apply failed with 3 conflicts: conflicts with \"a\":\n- .data.x\n- .data.y\nconflicts with \"b\":\n- .data.z";

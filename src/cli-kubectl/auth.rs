@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_shown_with_what_is_known_of_them() {
+    fn a_user_is_shown_with_all_known_attributes() {
         let rows = whoami(&json!({"username": "eve", "groups": ["devs"], "extra": {"a": ["b"]}}));
         let cells: Vec<String> = rows.iter().map(|row| row.join("|")).collect();
         assert_eq!(cells, ["ATTRIBUTE|VALUE", "Username|eve", "Groups|[devs]", "Extra: a|[b]"]);

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_a_share_or_a_quantity() {
+    fn a_target_is_a_percentage_or_a_quantity() {
         assert_eq!(aim("cpu", "80%").expect("a share")["averageUtilization"], 80);
         assert_eq!(aim("memory", "500Mi").expect("a quantity")["averageValue"], "500Mi");
         for target in ["0%", "x%", "many"] {

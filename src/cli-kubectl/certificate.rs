@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_decided_once() {
+    fn a_csr_is_approved_or_denied_only_once() {
         let now: Timestamp = "2026-11-23T02:49:20.5Z".parse().expect("time");
         let request = json!({"metadata": {"name": "eve"}, "status": {}});
         let approved = decided(&request, "Approved", now).expect("not yet");

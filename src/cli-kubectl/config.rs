@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_is_changed_or_made() {
+    fn a_context_is_updated_or_created() {
         let mut config = config();
         let namespace = |name: &str| [("cluster", None), ("user", None), ("namespace", Some(name.to_owned()))];
         assert!(!set_context(&mut config, "a", namespace("shop")));
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_and_users_come_and_go() {
+    fn clusters_and_users_can_be_added_and_deleted() {
         let (dir, mut config) = (tempfile::tempdir().expect("a directory"), config());
         let ca = dir.path().join("ca.crt");
         std::fs::write(&ca, "x").expect("written");
@@ -633,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_may_say_who_somebody_is() {
+    fn a_user_can_use_an_exec_credential_plugin() {
         let plugin = |command: Option<&str>, env: &[&str]| Plugin {
             exec_command: command.map(str::to_owned),
             exec_env: env.iter().map(|pair| (*pair).to_owned()).collect(),
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_not_shown_and_one_context_stands_alone() {
+    fn view_redacts_secrets_and_can_minify_to_one_context() {
         let mut config = config();
         without_secrets(&mut config);
         assert_eq!(config["users"][0]["user"], json!({"token": "REDACTED", "client-key-data": "DATA+OMITTED"}));

@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_in_a_container_has_a_pod_before_its_colon() {
+    fn a_container_path_has_the_pod_name_before_the_colon() {
         let place = |namespace, pod, path| Some(Remote { namespace, pod, path });
         assert_eq!(remote("web:/tmp/a:b"), place(None, "web", "/tmp/a:b"));
         assert_eq!(remote("pod/web:a"), place(None, "web", "a"));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_breaks_off_goes_on_and_where_it_was() {
+    fn only_an_interrupted_copy_is_retried_and_resumes_at_its_offset() {
         assert!(is_broken(&CliError::new(session::BROKE_OFF)));
         assert!(!is_broken(&CliError::new("tar exited with code 2: a: No such file or directory")));
 

@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_make_a_container() {
+    fn flags_build_the_debug_container() {
         let made = container(&args("phalanx debug web --image i:1 -it -c look --target main --env A=b -- sh -c ls"));
         let expected = json!({
             "name": "look", "image": "i:1", "targetContainerName": "main",
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_on_a_node_sees_the_machine_unless_it_is_to_be_harmless() {
+    fn a_node_debug_pod_has_host_access_unless_restricted() {
         let container = json!({"name": "c", "image": "i"});
         let general = on_node("n1", &container, Profile::General);
         assert_eq!((&general["spec"]["nodeName"], &general["spec"]["hostPID"]), (&json!("n1"), &json!(true)));
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_has_the_pods_containers_and_the_new_one_or_another_command() {
+    fn a_pod_copy_adds_the_debug_container_or_changes_a_command() {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": "web", "labels": {"app": "web"}, "ownerReferences": [{}], "uid": "u"},
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_comes_behind_those_that_looked_before() {
+    fn a_new_ephemeral_container_is_appended_after_existing_ones() {
         let named = |names: &[&str]| -> Value { names.iter().map(|name| json!({"name": name})).collect() };
         let spec = json!({"ephemeralContainers": named(&["one", "two"])});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": spec});
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_say_more_of_the_container() {
+    fn a_file_can_customize_the_debug_container() {
         let container = json!({"name": "look", "image": "i", "env": [{"name": "A", "value": "b"}]});
         let more = "{env: [{name: C, value: d}], securityContext: {runAsUser: 0}}";
         let made = customized(&container, more).expect("merged");
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_cannot_begin_is_not_waited_for() {
+    fn a_container_that_cannot_start_is_not_waited_for() {
         let pod = |state: Value| json!({"status": {"ephemeralContainerStatuses": [{"name": "c", "state": state}]}});
         assert_eq!(progressed(&pod(json!({"waiting": {"reason": "ContainerCreating"}})), "c"), None);
         assert_eq!(progressed(&pod(json!({"running": {}})), "c"), Some(Progressed::Runs));

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_gets_time_unless_force_says_otherwise() {
+    fn a_pod_gets_a_grace_period_unless_forced() {
         for (flags, grace_s) in [
             ("", None),
             (" --grace-period 0", Some(1)),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_object_that_nobody_has_changed_for_long_is_watched_until_it_is_gone() {
+    async fn a_long_unchanged_object_is_watched_until_deleted() {
         let client =
             crate::tests::compacted_server(json!({"metadata": {"name": "a", "uid": "1", "resourceVersion": "5"}}));
         let resource = crate::discovery::tests::some().resolve("po").expect("pods").clone();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_not_deleted_where_less_or_nothing_is_meant() {
+    fn raw_delete_rejects_selector_dry_run_and_similar_flags() {
         let path = "phalanx delete --raw /api/v1/namespaces/a/pods";
         assert!(args(path).raw.is_some());
         for flag in ["-l a=b", "--field-selector a=b", "--dry-run=client", "--interactive", "--cascade orphan"] {

@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_not_shown_and_its_change_is() {
+    fn secret_values_are_masked_but_changes_are_shown() {
         let secret = |a: &str| {
             let metadata = json!({"name": "a", "annotations": {LAST_APPLIED: "c2VjcmV0"}});
             json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"a": a, "b": "c2FtZQ=="}})

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_only_if_nothing_is_lost_unasked() {
+    fn a_pod_is_evicted_only_if_any_loss_was_allowed_by_flags() {
         let owned = |kind: &str| json!({"metadata": {"ownerReferences": [{"kind": kind, "controller": true}]}});
         let plain = args("phalanx drain n1");
         let all = args("phalanx drain n1 --force --ignore-daemonsets --delete-emptydir-data");
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_can_begin_on_the_drained_node_alone_is_found() {
+    fn a_pod_that_can_only_run_on_the_drained_node_is_detected() {
         let pod = |maker: &str, volume: &str, message: &str| {
             let maker = json!({"kind": "StatefulSet", "uid": maker, "controller": true});
             let scheduled = json!({"type": "PodScheduled", "status": "False", "message": message});
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pod_that_is_gone_or_ends_counts_as_evicted() {
+    fn only_a_deleted_or_terminating_pod_counts_as_evicted() {
         let refused = |code: u16, message: &str| {
             answer_of(&Err(CliError::Server { code, reason: String::new(), message: message.to_owned() }))
         };

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_edit_is_what_differs_from_before() {
+    fn an_edit_is_the_diff_from_the_original() {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}});
         let before = format!("{HELP}{}", text::yaml(&object).expect("yaml"));
         assert_eq!(changed(&object, &before, &before).expect("same"), None);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_editor_that_ends_lines_in_its_own_way_changes_nothing() {
+    fn changed_line_endings_are_not_an_edit() {
         let data =
             json!({"lines": "a\nb\n", "windows": "a\r\nb", "no": "no", "n": "010", "blank": " x \n\n", "t": "\ta"});
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": data});
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_reads_an_editor_with_quotes_or_backslashes() {
+    fn an_editor_command_with_quotes_or_backslashes_runs_through_a_shell() {
         assert_eq!(words(" code  --wait"), ["code", "--wait"]);
         assert_eq!(words(r"/my\editor"), [r"/my\editor"]);
         for editor in [r"/my\ editor/e --wait", "'/my editor/e' -c \"a 'b'\""] {
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_typed_outlives_an_error() {
+    fn edits_are_preserved_after_an_error() {
         let file = || tempfile::NamedTempFile::new().expect("a file");
         let (untouched, typed) = (file(), file());
         std::fs::write(typed.path(), "work").expect("written");

@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_events_say_how_often_and_since_when() {
+    fn repeated_events_show_their_count_and_first_time() {
         let now: Timestamp = "2026-11-23T02:49:20Z".parse().expect("time");
         let event = json!({"count": 16, "firstTimestamp": "2026-11-23T02:48:49Z", "lastTimestamp": "2026-11-23T02:48:52Z",
             "type": "Normal", "reason": "R", "involvedObject": {"kind": "Pod", "name": "x"}, "message": "m\n"});
@@ -212,13 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_was_shown_is_told_from_a_newer_one() {
+    fn newer_events_are_detected_by_numeric_resource_version() {
         let of = |version: &str| json!({"metadata": {"resourceVersion": version}});
         assert!(is_newer(&of("10"), "9") && !is_newer(&of("9"), "9") && !is_newer(&of("9"), "10"));
     }
 
     #[tokio::test]
-    async fn a_server_that_does_not_remember_the_last_event_is_asked_for_what_came_since() {
+    async fn following_events_recovers_from_a_compacted_resource_version() {
         let event = json!({"metadata": {"name": "a", "resourceVersion": "5"}});
         let mut emitted = Vec::new();
         let emit = |event: &Value| {

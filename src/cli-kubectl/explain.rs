@@ -259,14 +259,14 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_explained_with_those_below() {
+    fn a_field_is_explained_with_its_subfields() {
         let expected = "KIND:       Pod\nVERSION:    v1\n\nFIELD: containers <[]Container>\n\n\nDESCRIPTION:\n    Its containers.\n    One.\n    \nFIELDS:\n  policy\t<string>\n  enum: A, B\n    <no description>\n\n  within\t<Container>\n    <no description>\n\n";
         assert_eq!(explain(&["spec", "containers"], false).as_deref(), Ok(expected));
         assert_eq!(explain(&["spec", "nope"], false), Err("field \"nope\" does not exist".to_owned()));
     }
 
     #[test]
-    fn possible_values_stand_below_each_other_and_a_few_in_a_line() {
+    fn enum_values_are_listed_vertically_and_a_few_inline() {
         let shown = explain(&["spec", "containers", "policy"], false).expect("explained");
         let expected = "FIELD: policy <string>\nENUM:\n    A\n    B\n\nDESCRIPTION:\n    <empty>\n    \n";
         assert!(shown.ends_with(expected), "{shown}");
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn all_fields_are_shown_and_a_type_within_itself_once() {
+    fn recursive_output_shows_all_fields_and_expands_a_recursive_type_once() {
         let shown = explain(&[], true).expect("explained");
         let expected = "FIELDS:\n  spec\t<PodSpec>\n    containers\t<[]Container> -required-\n      policy\t<string>\n      enum: A, B\n      within\t<Container>\n    nodeSelector\t<map[string]string>\n    since\t<string>\n";
         assert!(shown.ends_with(expected), "{shown}");

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_is_fetched_also_behind_a_redirect() {
+    fn fetching_a_manifest_follows_redirects() {
         let (url, serving) =
             serve(vec![answer("302 Found", "Location: /b.yaml\r\n", ""), answer("200 OK", "", "kind: A\n")]);
         assert_eq!(get(&url).expect("fetched"), b"kind: A\n");
@@ -145,14 +145,14 @@ mod tests {
     }
 
     #[test]
-    fn redirects_in_a_circle_end() {
+    fn a_redirect_loop_terminates() {
         let (url, serving) = serve(vec![answer("302 Found", "Location: /a.yaml\r\n", ""); 11]);
         assert_eq!(get(&url).expect_err("a circle").to_string(), format!("{url}: more than 10 redirects"));
         serving.join().expect("served");
     }
 
     #[test]
-    fn what_is_no_manifest_is_said_with_its_url() {
+    fn a_non_manifest_response_is_reported_with_its_url() {
         let page = answer("200 OK", "Content-Type: text/html; charset=utf-8\r\n", "<html>");
         for (sent, says) in
             [(answer("404 Not Found", "", "no"), "the server returned 404 Not Found"), (page, "this is an HTML page")]
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn manifests_come_over_https_or_from_here() {
+    fn manifests_are_fetched_only_over_https_or_from_localhost() {
         let url = |url: &str| Url::parse(url).expect("a URL");
         let may = |address: &str| is_secure(&url(address));
         assert!(may("https://example.com/a.yaml") && may("http://localhost:1/a") && may("http://[::1]:1/a"));

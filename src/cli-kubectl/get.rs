@@ -529,13 +529,13 @@ mod tests {
     }
 
     #[test]
-    fn tables_show_priority_0_and_wide_ones_all() {
+    fn tables_show_priority_0_columns_and_wide_tables_show_all() {
         assert_eq!(lines("phalanx get po", false, Output::Text), "NAME   RESTARTS\na      0\n");
         assert_eq!(lines("phalanx get po", false, Output::Wide), "NAME   RESTARTS   IP\na      0          10.0.0.1\n");
     }
 
     #[tokio::test]
-    async fn a_watch_goes_on_where_it_was_though_nothing_has_happened_for_long() {
+    async fn a_watch_resumes_after_a_long_idle_period() {
         let server = axum::Router::new().fallback(|uri: axum::http::Uri| {
             let parameters = uri.query().unwrap_or_default().to_owned();
             let at = |version: &str| json!({"metadata": {"resourceVersion": version}});
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_object_lacks_is_left_blank() {
+    fn missing_values_are_left_blank() {
         let resources = some();
         let resource = resources.resolve("po").expect("pods");
         let mut printer = Printer::new(resource, false, &args("phalanx get po"), Output::Text);
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_happened_stands_before_each_object() {
+    fn the_watch_event_type_is_the_first_column() {
         let resources = some();
         let resource = resources.resolve("po").expect("pods");
         let mut printer = Printer::new(resource, false, &args("phalanx get po -A -w"), Output::Text);
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn a_go_template_may_stand_in_a_flag_of_its_own() {
+    fn a_go_template_can_be_given_in_its_own_flag() {
         let wanted = Output::Template(Template::of("go-template={{.a}}").expect("a template"));
         for line in ["phalanx get po --template {{.a}}", "phalanx get po -o go-template --template={{.a}}"] {
             let cli = crate::tests::Cli::try_parse_from(line.split(' ')).expect("parsed");
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_no_table_still_has_name_and_age() {
+    fn a_non_table_response_still_shows_name_and_age() {
         let resources = some();
         let resource = resources.resolve("po").expect("pods");
         let mut printer = Printer::new(resource, false, &args("phalanx get po"), Output::Text);

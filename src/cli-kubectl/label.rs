@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_resources_until_the_first_change() {
+    fn arguments_are_resources_until_the_first_label_change() {
         let (what, changes) = split(&words("pods a b x=y z-")).expect("split");
         assert_eq!(what, ["pods", "a", "b"]);
         assert_eq!(changes, [("x".into(), Some("y".into())), ("z".into(), None)]);

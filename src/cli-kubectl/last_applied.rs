@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_note_alone_changes_and_needs_a_place() {
+    fn the_patch_changes_only_the_annotation_and_needs_valid_metadata() {
         let object = json!({"metadata": {"name": "a", "labels": {"x": "y"}}});
         let patch = noting(&three_way::with_last_applied(&object)).expect("a patch");
         let note = patch["metadata"]["annotations"][LAST_APPLIED].as_str().expect("a text");

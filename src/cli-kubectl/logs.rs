@@ -319,14 +319,14 @@ mod tests {
     use serde_json::json;
 
     #[tokio::test]
-    async fn lines_are_cut_across_chunks_and_the_last_needs_no_line_feed() {
+    async fn lines_are_split_across_chunks_and_the_last_needs_no_newline() {
         let chunks = ["a\nb", "c\r\nd"].map(|c| Ok(bytes::Bytes::from_static(c.as_bytes())));
         let lines: Vec<String> = lines(futures::stream::iter(chunks)).map(|l| l.expect("line")).collect().await;
         assert_eq!(lines, ["a", "bc", "d"]);
     }
 
     #[test]
-    fn containers_are_all_the_one_named_or_the_default() {
+    fn container_selection_is_all_named_or_default() {
         let pod = json!({"metadata": {"name": "p"}, "spec": {
             "initContainers": [{"name": "i"}], "containers": [{"name": "a"}, {"name": "b"}]}});
         let of = |pod: &Value, line: &str| {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_lines_are_some_or_all() {
+    fn tail_selects_some_or_all_lines() {
         let tail = |line: &str| {
             let args = <Line as clap::Parser>::try_parse_from(line.split(' ')).expect("understood").args;
             tail(&args).map_err(|error| error.to_string())
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_of_nothing_is_none() {
+    fn a_zero_limit_means_no_limit() {
         let source = Source { namespace: "n".into(), pod: "p".into(), container: "c".into() };
         let path = |line: &[&str]| {
             let args =

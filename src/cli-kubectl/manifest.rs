@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_document_is_named_with_line_and_column_and_hides_no_other() {
+    fn a_broken_document_reports_line_and_column_and_others_still_parse() {
         let text = format!("{POD}---\napiVersion: v1\nkind: [Pod\nmetadata: x\n---\n{POD}");
         let documents = split("f.yaml", &text);
         assert_eq!(documents.len(), 3);
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn names_with_commas_between_are_several_unless_there_is_such_a_file() {
+    fn comma_separated_file_names_are_split_unless_that_file_exists() {
         let dir = tempfile::tempdir().expect("a directory");
         let one = dir.path().join("a,b");
         let one = one.to_str().expect("UTF-8");
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_as_windows_writes_them() {
+    fn windows_encoded_files_are_read() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let wide: Vec<u8> = "\u{feff}a: ü".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in ["a: ü".as_bytes(), "\u{feff}a: ü".as_bytes(), wide.as_slice()] {
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_without_kind_says_so() {
+    fn a_document_without_kind_is_reported() {
         let documents = split("f.yaml", "apiVersion: v1\nmetadata: {name: a}\n");
         let error = documents[0].as_ref().expect_err("no kind").to_string();
         assert_eq!(error, "f.yaml: document 1, line 1, column 1: kind not set");
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_choose_among_the_objects_of_manifests() {
+    fn a_label_selector_filters_manifest_objects() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let text = format!("{POD}---\n{}---\nx: [", POD.replace("name: a", "name: b, labels: {app: web}"));
         std::fs::write(file.path(), text).expect("written");
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn verbs_that_take_manifests_alone_take_labels_with_them_alone() {
+    fn manifest_only_verbs_accept_a_selector_only_with_manifests() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' ')).map(|cli| cli.command);
         for verb in ["apply", "create", "diff"] {
             let parsed = parse(&format!("phalanx {verb} -f web.yaml -l app=web"));
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_nowhere_needs_no_name() {
+    fn non_persisted_kinds_need_no_name() {
         let mut resources = some();
         let review = |kind: &str, namespaced| Resource {
             group: "authorization.k8s.io".to_owned(),

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_go_by_numbers_quantities_and_texts() {
+    fn objects_sort_by_numbers_quantities_and_strings() {
         let mut items = vec![json!({"n": 10, "q": "1Gi"}), json!({"n": 9, "q": "900Mi"}), json!({"t": "x"})];
         sort(&mut items, "{.n}", |item| item).expect("sorted");
         assert_eq!(items[0]["t"], "x");

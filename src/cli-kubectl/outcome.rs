@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn who_owns_the_fields_may_be_said() {
+    fn the_field_manager_can_be_specified() {
         let named = Trial { field_manager: Some("me"), ..Trial::default() };
         assert_eq!(named.parameters("edit"), "?fieldManager=me");
         assert_eq!(Trial::default().parameters("edit"), "?fieldManager=phalanx-edit");
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_name_is_shown_as_kubectl_shows_it() {
+    fn an_unnamed_object_is_printed_as_in_kubectl() {
         let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"});
         let shown = |form| Trial::default().shown(&Resource::of(&review), review.clone(), "created", form);
         let display = "selfsubjectaccessreview.authorization.k8s.io/<unknown>";
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_printed_apart() {
+    fn multiple_objects_are_printed_with_separators() {
         for (form, second) in [(Output::Yaml, "---\na: b\n"), (Output::Json, "a: b\n")] {
             let mut outcomes = Outcomes::new(Trial::default(), form);
             assert_eq!(outcomes.apart("a: b\n".to_owned()), "a: b\n");
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_keeps_no_other_from_its_turn_unless_all_would_fail() {
+    fn one_failure_does_not_stop_other_objects_unless_all_would_fail() {
         let mut outcomes = Outcomes::new(Trial::default(), Output::Text);
         assert_eq!(outcomes.had(Ok(1)).expect("had"), Some(1));
         assert!(outcomes.are_good());

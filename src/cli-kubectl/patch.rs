@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_operation_that_does_not_fit_is_found() {
+    fn the_failing_patch_operation_is_identified() {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}});
         let moved = json!({"op": "move", "from": "/data/k", "path": "/data/l"});
         let patch =

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_is_the_one_named_the_annotations_or_the_first() {
+    fn container_precedence_is_flag_then_annotation_then_first() {
         let mut pod = json!({"metadata": {"name": "p"}, "spec": {"initContainers": [{"name": "i"}],
             "containers": [{"name": "a"}, {"name": "b"}], "ephemeralContainers": [{"name": "debugger"}]}});
         let of = |pod: &Value, named: &str| container(pod, named, true).map(str::to_owned).map_err(|e| e.to_string());
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_code_is_that_of_the_first_end_that_is_new() {
+    fn the_exit_code_comes_from_the_first_new_termination() {
         let pod = |last: Value, now: Value| {
             let other = json!({"name": "b", "state": {"terminated": {"containerID": "9", "exitCode": 9}}});
             json!({"status": {"containerStatuses": [other, {"name": "a", "lastState": last, "state": now}]}})
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_pods_one_that_serves_is_chosen() {
+    fn a_ready_pod_is_preferred_among_several() {
         let pod = |name: &str, phase: &str, ready: &str, leaves: Option<&str>| {
             json!({"metadata": {"name": name, "deletionTimestamp": leaves},
                 "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]}})

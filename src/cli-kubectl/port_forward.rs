@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_the_pods_or_what_the_services_leads_to() {
+    fn a_port_resolves_to_the_pod_port_or_the_service_target_port() {
         let pod = json!({"kind": "Pod", "metadata": {"name": "web-1"}, "spec": {"containers": [
             {"ports": [{"name": "dns", "containerPort": 53, "protocol": "UDP"}, {"name": "http", "containerPort": 8080}]}]}});
         let service = |address: &str| {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn localhost_is_both_its_addresses() {
+    fn localhost_means_both_ipv4_and_ipv6_loopback() {
         let words = |line: &str| addresses(&line.split(',').map(str::to_owned).collect::<Vec<_>>());
         let (four, six) = (IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST));
         assert_eq!(words("localhost"), [(four, true), (six, false)]);

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_of_this_machine_are_listened_at() {
+    fn the_proxy_listens_only_on_local_addresses() {
         assert!(own("127.0.0.1").is_ok() && own("::1").is_ok());
         for text in ["0.0.0.0", "::", "192.0.2.1", "localhost"] {
             assert!(own(text).is_err(), "{text}");
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_else_can_open_the_socket_and_no_file_goes_for_it() {
+    async fn the_unix_socket_is_private_and_never_replaces_an_existing_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let (path, file) = (dir.path().join("api.sock"), dir.path().join("file"));
         let _listener = socket(&path).expect("a socket");

@@ -157,7 +157,7 @@ mod tests {
     use crate::discovery::tests::some;
 
     #[test]
-    fn only_kinds_that_are_named_may_go() {
+    fn only_listed_kinds_are_pruned() {
         let plurals = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             allowed(&some(), &names).map(|all| all.into_iter().map(|kind| kind.plural).collect::<Vec<_>>())
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_somebody_has_applied_is_left_over() {
+    fn only_previously_applied_objects_are_pruned() {
         let by =
             |manager: &str, operation: &str| json!({"managedFields": [{"manager": manager, "operation": operation}]});
         for (metadata, expected) in [

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_leads_to_no_other_server() {
+    fn a_raw_path_cannot_target_another_server() {
         assert_eq!(path("/readyz?verbose").ok(), Some("/readyz?verbose"));
         for text in ["//example.org/x", "https://example.org", "readyz", ""] {
             assert!(path(text).is_err(), "{text}");

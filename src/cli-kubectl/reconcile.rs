@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_keeps_what_it_has_unless_that_is_to_go() {
+    fn a_role_keeps_extra_permissions_unless_removal_is_requested() {
         let (present, wanted) = (role(json!([rule("get"), rule("list")])), role(json!([rule("get"), rule("watch")])));
         let plan = Plan::of(Some(&present), &wanted, false);
         assert_eq!(
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_of_a_gathering_role_are_added_and_its_rules_left_to_the_cluster() {
+    fn an_aggregated_role_gains_selectors_and_its_rules_are_left_to_the_cluster() {
         let gathers = |labels: &[&str]| {
             let selectors: Vec<Value> = labels.iter().map(|label| json!({"matchLabels": { *label: "1" }})).collect();
             json!({"kind": "ClusterRole", "metadata": {"name": "r"}, "aggregationRule": {"clusterRoleSelectors": selectors}, "rules": []})
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_gets_subjects_and_is_made_anew_for_another_role() {
+    fn a_binding_gains_subjects_and_is_recreated_when_its_role_changes() {
         let binding = |role: &str, names: &[&str]| {
             let subjects: Vec<Value> = names.iter().map(|name| json!({"kind": "User", "name": name})).collect();
             json!({"kind": "RoleBinding", "metadata": {"name": "b"}, "roleRef": {"name": role}, "subjects": subjects})

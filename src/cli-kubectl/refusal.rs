@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_is_named_once() {
+    fn an_error_message_names_the_object_only_once() {
         let what = "Deployment \"web\"";
         for (message, said) in [
             (
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_a_wrong_type_is_said_with_its_field() {
+    fn a_type_error_is_reported_with_its_field() {
         let says = |found: &str, field: &str, wanted: &str| {
             decoding(&format!(
                 "X in version \"v1\" cannot be handled as a X: json: cannot unmarshal {found} into Go struct field {field} of type {wanted}"

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_others_write_meanwhile_is_looked_at_again() {
+    async fn a_conflicting_write_is_reread_and_retried() {
         let object = |version: &str, data: &str| {
             let metadata = json!({"name": "a", "resourceVersion": version});
             json!({"metadata": metadata, "data": data})

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_rollout_that_has_stood_still_for_long_is_watched() {
+    async fn a_long_stalled_rollout_can_be_watched() {
         let web = json!({"metadata": {"name": "web", "resourceVersion": "5", "generation": 1}});
         let (client, resources) = (crate::tests::compacted_server(web.clone()), crate::discovery::tests::some());
         let (deployments, progress) = (resources.resolve("deploy").expect("a type"), Progress::start("Waiting"));

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_make_a_pod() {
+    fn flags_build_the_pod() {
         let args = args(
             "phalanx run a --image i:1 --port 80 --env X=a=b --privileged --restart Never --overrides {\"spec\":{\"hostNetwork\":true}} -- sleep 1",
         );
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exit_code_is_that_of_the_container_when_it_is_not_started_again() {
+    fn the_container_exit_code_is_returned_when_it_is_not_restarted() {
         let of = |policy: &str, phase: &str, state: Value| {
             let statuses = json!([{"name": "side", "state": {"running": {}}}, {"name": "a", "state": state}]);
             let status = json!({"phase": phase, "containerStatuses": statuses});
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_command_that_fails_each_time_is_not_waited_for_for_ever() {
+    async fn a_crash_looping_command_is_not_waited_for_forever() {
         let status = json!({"name": "a", "state": {"terminated": {"exitCode": 1}}});
         let status = json!({"phase": "Running", "containerStatuses": [status]});
         let pod = json!({"metadata": {"name": "a"}, "spec": {"restartPolicy": "OnFailure"}, "status": status});

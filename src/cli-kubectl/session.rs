@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_path_names_all_that_the_command_needs() {
+    fn the_request_path_contains_all_command_parameters() {
         let command = ["sh".to_owned(), "-c".to_owned(), "a b&c".to_owned()];
         let path = path("ns", "web", "", Some(&command), &Wanted { stdin: true, tty: false });
         let expected =
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_command_is_its_exit_code_or_why_it_never_ran() {
+    fn a_session_ends_with_the_exit_code_or_the_start_error() {
         use phalanx_api::Status;
         let of = |status: Status| exit_code(&serde_json::to_value(status).expect("JSON"));
         assert_eq!(of(Status::of_exit_code(0)).expect("ended"), 0);

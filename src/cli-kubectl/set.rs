@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_may_stand_between_the_objects_and_what_is_set() {
+    fn flags_may_appear_between_objects_and_values() {
         for line in
             ["set image deploy --all *=x:2", "set selector svc -l app=web track=stable", "set sa deploy --all robot"]
         {
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn new_variables_come_behind_those_to_which_they_refer() {
+    fn new_env_vars_come_after_those_they_reference() {
         let variable = |name: &str, value: &str| json!({"name": name, "value": value});
         let mut object = deployment();
         object["apiVersion"] = "apps/v1".into();

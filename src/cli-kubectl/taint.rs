@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_nodes_until_the_first_taint() {
+    fn arguments_are_nodes_until_the_first_taint() {
         let (what, changes) = split(&words("node n1 a=b:NoSchedule c-")).expect("split");
         assert_eq!(what, ["node", "n1"]);
         assert_eq!(changes[0], Change::Set(json!({"key": "a", "value": "b", "effect": "NoSchedule"})));

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_applied_by_itself_goes_to_who_applies_now() {
+    fn client_side_apply_fields_move_to_the_current_field_manager() {
         let client =
             entry("kubectl-client-side-apply", "Update", noted(json!({"f:data": {".": {}, "f:a": {}, "f:old": {}}})));
         let own = entry("phalanx", "Apply", json!({"f:data": {"f:a": {}, "f:b": {}}}));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_and_what_is_below_it_are_both_kept() {
+    fn merging_field_sets_keeps_a_field_and_its_subfields() {
         let mut fields = json!({"f:a": {}, "f:b": {"f:c": {}}});
         let more = json!({"f:a": {"f:x": {}}, "f:b": {}});
         if let (Some(fields), Some(more)) = (fields.as_object_mut(), more.as_object()) {

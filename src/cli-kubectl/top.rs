@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_shown_with_their_share_and_those_that_are_silent_last() {
+    fn nodes_show_usage_percentages_and_nodes_without_metrics_come_last() {
         let node = |name: &str| json!({"metadata": {"name": name}, "status": {"allocatable": usage("2", "1Gi")}});
         let metrics = [json!({"metadata": {"name": "b"}, "usage": usage("299000001n", "524287Ki")})];
         let rows = node_rows(&metrics, &[node("a"), node("b")], None, "allocatable");
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_uses_what_its_containers_use_together() {
+    fn pod_usage_is_the_sum_of_its_containers() {
         let pod = |name: &str, cpu: &str| {
             let containers =
                 [("x", cpu), ("y", "400000n")].map(|(name, cpu)| json!({"name": name, "usage": usage(cpu, "1536Ki")}));

@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_is_as_wanted_or_not() {
+    fn wait_conditions_are_evaluated_against_an_object() {
         let pod = json!({"metadata": {"uid": "1", "generation": 2}, "status": {"phase": "Running",
             "conditions": [{"type": "Ready", "status": "True"}, {"type": "Old", "status": "True", "observedGeneration": 1}]}});
         for (wanted, is_met) in [

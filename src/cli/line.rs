@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn every_verb_takes_them_and_those_that_have_such_a_flag_keep_their_own() {
+    fn connection_flags_work_on_every_verb_without_shadowing_its_own_flags() {
         command().debug_assert();
         let read = |text: &str| parse(text.split(' ').map(Into::into).collect());
         for text in [
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_may_be_told_its_value() {
+    fn a_boolean_flag_accepts_an_explicit_value() {
         let line = "phalanx delete pod a --ignore-not-found=true --all-namespaces=False --force=false --wait=false";
         let Ok(Command::Delete(args)) = read(line) else { panic!("not understood") };
         assert!(args.ignore_not_found && !args.all_namespaces && !args.force && !args.wait);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn so_may_one_that_is_a_letter() {
+    fn a_short_boolean_flag_accepts_an_explicit_value() {
         let Ok(Command::Get(args)) = read("phalanx get pods -n=1 -Aw=false -l=a=1 --no-headers=true") else {
             panic!("not understood")
         };
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_may_say_what_is_so_anyway_and_nothing_else() {
+    fn compatibility_flags_accept_only_their_default_value() {
         for (line, is_understood) in [
             ("phalanx apply -f a --overwrite --openapi-patch=true", true),
             ("phalanx get pods --server-print=true -o name --allow-missing-template-keys", true),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_behind_two_dashes_is_not_ours() {
+    fn arguments_after_a_double_dash_are_passed_through() {
         let Ok(Command::Run(args)) = read("phalanx run a --image i --command=true -- x --command=true") else {
             panic!("not understood")
         };

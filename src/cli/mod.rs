@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_below_no_heading_of_others() {
+    fn options_do_not_inherit_an_unrelated_help_heading() {
         let command = Cli::command();
         let server = command.find_subcommand("server").expect("the command");
         let heading = |id: &str| {
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_run_by_flags_and_others_are_changed_by_words() {
+    fn server_takes_either_run_flags_or_a_subcommand() {
         let server = |line: &[&str]| match Cli::try_parse_from([&["phalanx", "server"][..], line].concat()) {
             Ok(Cli { command: Command::Server(args), .. }) => Ok(args.command.is_some()),
             Ok(_) => panic!("another command"),
@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_every_command_may_stand_before_or_after_it() {
+    fn global_flags_may_come_before_or_after_the_command() {
         let before = Cli::try_parse_from(["phalanx", "-n", "a", "-o", "json", "get", "pods"]).expect("parsed");
         let after = Cli::try_parse_from(["phalanx", "get", "pods", "-n", "a", "-o", "json"]).expect("parsed");
         for cli in [before, after] {
@@ -642,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_that_cannot_be_understood_exits_with_2_and_help_with_0() {
+    fn a_usage_error_exits_with_2_and_help_with_0() {
         for (line, code) in [
             (&["phalanx", "frobnicate"][..], 2),
             (&["phalanx", "scale", "deploy/web"][..], 2),

@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_in_a_deep_directory_answers_and_refuses() {
+    async fn a_socket_in_a_deep_directory_returns_results_and_errors() {
         let (_root, dir) = deep();
         let server = tokio::spawn(serve(listen(&dir).expect("listen"), |request| async move {
             match request {
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_does_not_know_a_command_yet_is_named() {
+    async fn a_node_that_does_not_support_a_command_is_named_in_the_error() {
         let (_root, dir) = deep();
         let listener = listen(&dir).expect("listen");
         // Every version parses requests this way.
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_is_at_no_moment_open_to_others() {
+    async fn the_socket_is_never_accessible_to_other_users() {
         let (_root, dir) = deep();
         let (path, is_over) = (dir.admin_socket(), AtomicBool::new(false));
         let (made, seen) = std::thread::scope(|scope| {
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn somebody_elses_node_is_not_taken_for_one_that_hangs() {
+    async fn a_node_of_another_user_is_not_mistaken_for_a_hung_one() {
         if !nix::unistd::geteuid().is_root() {
             return;
         }
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn garbage_gets_an_answer_and_the_next_caller_is_served() {
+    async fn a_malformed_request_gets_a_response_and_the_next_caller_is_served() {
         let (_root, dir) = deep();
         let server = tokio::spawn(serve(listen(&dir).expect("listen"), |_| async { AdminResponse::Ok(json!(1)) }));
         let (_open, short) = short_path(&dir.admin_socket()).expect("path");
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_is_frozen_is_given_up_after_a_second_whatever_it_is_asked() {
+    async fn any_request_to_a_frozen_node_times_out_after_a_second() {
         let (_root, dir, _listener) = frozen();
         let grace = ShutdownGrace { total_s: 600, critical_s: 0 };
         let token = AdminRequest::Token { role: TokenRole::Agent, ttl_s: 1 };
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_several_one_that_is_frozen_and_one_that_refuses_hold_up_nobody() {
+    async fn a_frozen_or_refusing_node_does_not_block_requests_to_others() {
         let (_root, frozen, _listener) = frozen();
         let serving = |value: Option<u32>| {
             let (root, dir) = deep();
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_cut_off_is_not_believed_where_another_one_refuses() {
+    async fn an_error_from_a_connected_node_is_preferred_over_one_from_a_partitioned_node() {
         let answered = CancellationToken::new();
         let serving = |fenced: bool, says: &'static str| {
             let ((root, dir), answered) = (deep(), answered.clone());

@@ -222,7 +222,7 @@ mod tests {
     const ONE: &str = r#"{"apiVersion":"v1","kind":"Secret","metadata":{"name":"one","namespace":"default"}}"#;
 
     #[test]
-    fn resources_are_named_as_people_name_them() {
+    fn resources_can_be_given_by_their_common_names() {
         let names = ["secrets", "cm", "deployments.apps", "widgets.example.com", "*"].map(str::to_owned);
         assert_eq!(
             prefixes(&names).expect("known")[..5],
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_server_encrypts_as_its_file_says_and_says_what_is_lost_without_the_key() {
+    async fn a_server_encrypts_as_configured_and_reports_what_is_lost_without_the_key() {
         let world = World::new();
         let dir = world.config("n1", TokenRole::Server, None).dir;
         let n1 = world.found("n1").await;
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_server_starts_with_those_of_its_keys_that_can_be_had() {
+    async fn a_server_starts_with_the_keys_that_are_available() {
         let world = World::new();
         let dir = world.config("n1", TokenRole::Server, None).dir;
         let n1 = world.found("n1").await;
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_slip_in_the_file_keeps_only_new_servers_from_starting_and_shows_in_the_status() {
+    async fn a_config_error_blocks_only_new_servers_and_appears_in_the_status() {
         let world = World::new();
         let dir = world.config("n1", TokenRole::Server, None).dir;
         std::fs::create_dir(&dir.0).expect("made");

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_another_tool_is_read_with_its_paths_and_documents() {
+    fn a_kubeconfig_from_another_tool_is_read_with_its_paths_and_documents() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("config");
         let text = "
@@ -165,7 +165,7 @@ contexts:
     }
 
     #[test]
-    fn several_files_are_one_and_the_first_to_say_something_counts() {
+    fn multiple_files_are_merged_and_the_first_value_wins() {
         let dir = tempfile::tempdir().expect("a directory");
         let files = ["a", "b"].map(|name| dir.path().join(name).join("config"));
         let texts = [
@@ -211,10 +211,10 @@ contexts: [{name: second, context: {cluster: other, user: me}}]
 
     /// Runs in a child process with a proxy in its environment.
     #[tokio::test]
-    async fn a_cluster_is_reached_through_its_own_proxy_and_not_through_that_of_the_environment() {
+    async fn the_cluster_proxy_setting_is_used_instead_of_the_environment_proxy() {
         const PROXY: &str = "HTTPS_PROXY";
         if std::env::var_os(PROXY).is_none() {
-            let name = "a_cluster_is_reached_through_its_own_proxy_and_not_through_that_of_the_environment";
+            let name = "the_cluster_proxy_setting_is_used_instead_of_the_environment_proxy";
             let mut behind = std::process::Command::new(std::env::current_exe().expect("this test"));
             let output = behind.arg(name).env(PROXY, "http://proxy.example:3128").output().expect("run");
             let said = String::from_utf8_lossy(&output.stdout);
@@ -238,7 +238,7 @@ contexts:
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_line() {
+    fn errors_include_the_line_number() {
         for (text, line) in [("clusters: ]", "line 1"), ("kind: Config\n---\nclusters: 3\n", "line 3")] {
             let error = parse(text).expect_err("no kubeconfig").to_string();
             assert!(error.contains(line), "{error}");

@@ -686,7 +686,7 @@ mod tests {
 
     // Paused time makes the timeouts expire at once.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_hangs_at_its_start_is_given_up_and_named_with_its_log() {
+    async fn a_node_that_hangs_at_startup_times_out_and_is_reported_with_its_log() {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = place.path().join("c");
         let binary = Some(node_program(place.path(), "echo going to hang >&2; exec sleep 600"));
@@ -713,7 +713,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_ends_at_its_start_says_why() {
+    async fn a_node_that_exits_at_startup_reports_why() {
         let place = tempfile::tempdir().expect("tempdir");
         let binary = Some(node_program(place.path(), "echo error: no luck >&2"));
         let failed = LocalCluster::up(UpOptions { dir: place.path().join("c"), binary, ..options(1, 1) }, |_| ()).await;
@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_whose_log_takes_nothing_says_why_all_the_same() {
+    async fn a_node_with_an_unwritable_log_still_reports_why_it_failed() {
         let place = tempfile::tempdir().expect("tempdir");
         let script = "echo INFO begins >&2; echo '{\"ready\": false, \"why\": \"no room\"}'";
         let binary = Some(node_program(place.path(), script));
@@ -730,7 +730,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_a_full_disk_keeps_from_saying_why_is_not_a_riddle() {
+    fn a_silent_startup_failure_on_a_full_disk_is_explained() {
         for free in [0, LOG_ROOM_BYTES - 1] {
             let why = silent_exit(Some(free));
             assert!(why.ends_with("too full to log the reason; free up space there"), "{why}");
@@ -739,7 +739,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_are_told_where_traces_go_whenever_they_start() {
+    async fn nodes_get_the_trace_endpoint_on_every_start() {
         let place = tempfile::tempdir().expect("tempdir");
         let (dir, traces) = (place.path().join("c"), Some("http://127.0.0.1:4318".to_owned()));
         let binary = node_program(place.path(), "echo \"error: called with $*\" >&2");
@@ -753,7 +753,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cluster_has_another_runtime_from_the_start_at_which_one_is_named() {
+    async fn a_new_runtime_takes_effect_from_the_start_that_specifies_it() {
         let place = tempfile::tempdir().expect("tempdir");
         // This index has no pod range, so the cleanup does not touch the machine's network.
         let member = MemberRecord { name: "n1".into(), index: u32::MAX, ..Default::default() };
@@ -770,7 +770,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_cannot_be_is_refused_with_the_flag_to_change() {
+    fn an_invalid_cluster_config_is_rejected_with_the_flag_to_change() {
         for (nodes, servers, says) in [
             (0, 1, "--nodes must be 1 to 64, not 0"),
             (65, 1, "--nodes must be 1 to 64, not 65"),
@@ -789,7 +789,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_of_a_failed_start_is_its_error_line_of_this_start() {
+    fn a_failed_start_reports_the_error_line_of_the_current_start() {
         let dir = tempfile::tempdir().expect("tempdir");
         let log = dir.path().join("log");
         let before = "error: of an earlier start\n";

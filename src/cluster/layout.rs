@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_named_before_anything_begins_there() {
+    fn a_full_disk_is_reported_before_startup() {
         let refused = |free| refuse_full_disk(Path::new("/c"), free);
         assert!([None, Some(RESERVE_BYTES)].into_iter().all(|free| refused(free).is_ok()));
         let why = refused(Some(RESERVE_BYTES - 1)).expect_err("full").to_string();
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn every_boot_gets_a_higher_number_also_where_the_last_one_is_lost() {
+    fn the_boot_number_increases_even_if_the_last_one_is_lost() {
         let dir = tempfile::tempdir().expect("tempdir");
         let here = NodeDir(dir.path().join("n1"));
         let boots = |now_s: i64| [0; 2].map(|_| here.next_incarnation(now_s).expect("counted"));

@@ -512,7 +512,7 @@ mod tests {
     use crate::pki::renewal::tests::{World, eventually, token};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_start_that_is_given_up_half_way_leaves_nothing_running() {
+    async fn a_start_cancelled_midway_leaves_nothing_running() {
         let world = World::new();
         let server = world.found("n1").await;
         let (transport, join) = (&server.shared().transport, token(&server, TokenRole::Server, 1).await);

@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_may_pass_is_tried_until_its_time_is_over() {
+    async fn transient_errors_are_retried_until_the_deadline() {
         assert_eq!(tried(Ok(7)).await, (Ok(7), 3));
         assert_eq!(tried(Err(10)).await, (Err(10), 3), "for good");
         assert_eq!(tried(Err(3)).await, (Err(3), 4), "at 0, 40, 80 and 120 ms");

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_embedded_as_they_lie_here_and_without_a_time() {
+    fn embedded_pages_match_the_source_files_and_have_no_timestamp() {
         for page in PAGES {
             let text = read(Path::new(env!("CARGO_MANIFEST_DIR")), page.name).expect("the page");
             assert!(page.text() == text, "{}", page.name);
@@ -134,7 +134,7 @@ mod tests {
 
     /// Each additional request could be aborted by a network change.
     #[test]
-    fn one_script_asks_for_all_modules_in_one_answer() {
+    fn one_script_loads_all_modules_in_one_response() {
         assert_eq!(PAGES[0].text().matches("<script").count(), 1);
         let all = page("/console/all.js").expect("the page").text();
         let modules = PAGES.iter().map(|page| page.name).filter(|name| name.ends_with(".js"));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_page_names_is_embedded() {
+    fn every_asset_a_page_references_is_embedded() {
         let mut count = 0;
         for page in PAGES {
             let text = page.text();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn text_never_becomes_markup_and_nothing_comes_from_elsewhere() {
+    fn text_is_never_rendered_as_markup_and_no_external_resource_is_loaded() {
         let forbidden = [
             "innerHTML",
             "outerHTML",
@@ -192,7 +192,7 @@ mod tests {
 
     /// Runs the JavaScript tests if node is installed. The page tests load the bundle, as browsers do.
     #[test]
-    fn the_modules_do_what_their_tests_say() {
+    fn the_javascript_module_tests_pass() {
         let all = Path::new(env!("OUT_DIR")).join("all.mjs");
         fs::write(&all, page("/console/all.js").expect("the page").text()).expect("room for it");
         for test in ["core_test.mjs", "terminal_test.mjs", "pages_test.mjs"] {

@@ -182,20 +182,20 @@ mod tests {
     }
 
     #[test]
-    fn the_loopback_interface_is_answered_for_in_the_words_of_its_version() {
+    fn the_loopback_result_uses_the_format_of_the_requested_cni_version() {
         let made = add(json!({"cniVersion": "0.3.1", "type": LOOPBACK})).unwrap();
         assert_eq!(made["ips"], json!([{"interface": 0, "address": "127.0.0.1/8", "version": "4"}]));
     }
 
     #[test]
-    fn what_is_not_phalanxs_is_refused() {
+    fn requests_not_belonging_to_phalanx_are_rejected() {
         assert!(add(json!({"type": PLUGIN})).unwrap_err().contains("does not belong to Phalanx"));
         assert!(add(json!({"type": PLUGIN, "runtimeConfig": {ANNOTATIONS: {ADDRESS: "ten"}}})).is_err());
         assert!(answer("MAKE", &Value::Null, "", "").is_err());
     }
 
     #[test]
-    fn containerd_says_where_plugins_are_in_one_word_or_several() {
+    fn the_plugin_directory_is_read_from_containerd_as_a_string_or_a_list() {
         let both = Some((PathBuf::from("/etc/cni"), PathBuf::from("/opt/cni")));
         assert_eq!(directories(&json!({"cni": {"confDir": "/etc/cni", "binDir": "/opt/cni"}})), both);
         assert_eq!(directories(&json!({"cni": {"confDir": "/etc/cni", "binDirs": ["/opt/cni", "/b"]}})), both);

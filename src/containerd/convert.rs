@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_has_the_address_and_the_group_that_the_node_gave_it() {
+    fn a_sandbox_has_the_address_and_cgroup_assigned_by_the_node() {
         let made = sandbox(&pod(), "/agent", false);
         assert_eq!(made.annotations[ADDRESS], "10.244.1.7");
         assert_eq!(made.linux.unwrap().cgroup_parent, "/phalanx/containerd-0a/burstable/podu1");
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_as_confined_as_the_node_says() {
+    fn a_container_gets_the_confinement_specified_by_the_node() {
         let made = made(User::default(), Privileges { no_new_privileges: true, ..Default::default() }, &pod()).unwrap();
         assert_eq!(made.command, ["sh", "-c"]);
         assert_eq!((&*made.mounts[0].host_path, &*made.mounts[0].container_path), ("/staged", "/data"));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_device_is_given_to_a_container_whose_root_is_the_machines() {
+    fn a_block_device_is_passed_only_to_a_container_without_a_user_namespace() {
         let disk = BlockVolume { source: "/dev/sdb".into(), path: "/dev/xvda".into(), read_only: true };
         let isolation = Isolation { block_volumes: vec![disk], ..Isolation::default() };
         let made = |of: &SandboxSpec| container(&ContainerSpec::default(), &isolation, of, &[], None, "/agent");
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_root_who_must_not_be() {
+    fn run_as_non_root_is_enforced() {
         let of = |image: &str, uid: Option<u32>| {
             let user = User { image: image.to_owned(), uid, never_root: true, ..User::default() };
             made(user, Privileges::default(), &pod()).map(drop)
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_stands_beside_a_user() {
+    fn setting_a_group_also_sets_a_user() {
         let of = |image: &str| {
             let user = User { image: image.to_owned(), gid: Some(9), ..User::default() };
             let made = made(user, Privileges::default(), &pod()).unwrap();
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_told_as_containerd_saw_it() {
+    fn container_exit_is_reported_as_containerd_saw_it() {
         let ended = |exit_code: i32, reason: &str| {
             exit(&ContainerStatus {
                 exit_code,

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_unused_image_goes_first_and_none_that_somebody_may_need() {
+    fn the_least_recently_used_image_is_removed_first_and_needed_ones_never() {
         let image = |id: &str, pinned: bool| Image {
             id: id.to_owned(),
             repo_tags: vec![format!("r.example/{id}:1")],

@@ -442,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_brings_it_has_it_by_its_name() {
+    fn adding_the_runtime_registers_it_by_name() {
         add();
         add();
         assert_eq!(added::runtime().map(|runtime| runtime.name()), Some(NAME));

@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_breaks_off_is_silence() {
+    async fn a_health_check_that_never_completes_counts_as_no_response() {
         let begun = std::future::pending::<Result<(), Status>>();
         assert!(is_no_response(&health_check(begun).await.expect_err("it never ends")));
         assert!(health_check(std::future::ready(Ok(()))).await.is_ok());

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_said_once_it_is_all_there() {
+    fn an_exit_status_is_parsed_only_once_complete() {
         let said = br#"{"status":"Failure","message":"m","details":{"causes":[{"reason":"ExitCode","message":"7"}]}}"#;
         assert_eq!(exit(said).map(|exit| exit.code), Some(7));
         assert_eq!(exit(&said[..20]), None);

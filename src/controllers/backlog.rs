@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lacks_something_comes_first_and_the_rest_in_small_turns() {
+    fn urgent_objects_come_first_and_the_rest_in_small_batches() {
         let mut backlog = Backlog::default();
         let calm = 3 * SORTED_AT_ONCE;
         for number in 0..calm {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_to_which_something_happens_waits_for_no_other() {
+    fn an_object_with_a_new_event_skips_the_backlog() {
         let mut backlog = Backlog::default();
         for number in 0..1_000 {
             backlog.named(format!("calm-{number}").into());

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_and_went_before_the_answer_is_not_kept() {
+    fn an_object_created_and_deleted_before_the_write_response_is_not_cached() {
         let mut index = Index::default();
         index.applied(&pod("a", "1", 5, Some("rs")));
         index.deleted(&pod("a", "1", 6, Some("rs")));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_old_object_leaves_the_new_one_of_that_name() {
+    fn deleting_an_old_object_keeps_a_new_one_with_the_same_name() {
         let mut index = Index::default();
         index.applied(&pod("a", "2", 9, None));
         index.deleted(&pod("a", "1", 8, None));

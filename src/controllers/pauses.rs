@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_is_replaced_at_once_and_the_others_more_and_more_slowly() {
+    fn the_first_replacement_is_immediate_and_later_ones_back_off() {
         let at = |second: i64| Timestamp::from_second(1_800_000_000 + second).unwrap();
         let (set, mut pauses) = (Key::from("default/d"), Pauses::default());
         let mut replace = |second| pauses.replace(&set, "n", at(second));

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_leaves_more_when_it_allows_more_or_less_is_used() {
+    fn quota_headroom_grows_when_the_limit_rises_or_usage_falls() {
         let before = quota(json!({"pods": "2", "cpu": "1500m"}), json!({"pods": "2", "cpu": "1"}));
         let after = |hard, used| leaves_more(&before, &quota(hard, used));
         assert!(after(json!({"pods": "3", "cpu": "1500m"}), json!({"pods": "2", "cpu": "1"})), "it was raised");

@@ -286,7 +286,7 @@ async fn a_deployment_becomes_ready_pods_spread_over_the_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_its_undo_and_scaling_reach_what_is_asked_for() {
+async fn rollout_undo_and_scaling_reach_the_desired_state() {
     let cluster = Cluster::start(3).await;
     cluster.create::<Deployment>(deployment("web", 4)).await;
     cluster.rolled_out("web", "nginx:1").await;
@@ -306,7 +306,7 @@ async fn a_rollout_its_undo_and_scaling_reach_what_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recreate_ends_all_old_pods_before_the_first_new_one() {
+async fn recreate_terminates_all_old_pods_before_the_first_new_one() {
     let cluster = Cluster::start(2).await;
     let mut manifest = deployment("web", 3);
     manifest["spec"]["strategy"] = json!({"type": "Recreate"});
@@ -368,7 +368,7 @@ async fn the_pods_of_a_dead_node_are_replaced_on_others_and_it_can_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_that_fits_nowhere_says_why_and_is_placed_when_that_changes() {
+async fn an_unschedulable_pod_reports_why_and_is_scheduled_when_possible() {
     let cluster = Cluster::start(2).await;
     let pod = json!({
         "metadata": {"name": "picky"},
@@ -392,7 +392,7 @@ async fn a_pod_that_fits_nowhere_says_why_and_is_placed_when_that_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_that_is_worth_more_takes_the_place_of_one_that_its_budget_lets_go() {
+async fn a_higher_priority_pod_preempts_one_whose_disruption_budget_allows_it() {
     let cluster = Cluster::start(1).await;
     let pod = |name: &str, priority: i32| {
         let containers = json!([{"name": "c", "image": "x", "resources": {"requests": {"cpu": "2"}}}]);
@@ -417,7 +417,7 @@ async fn a_pod_that_is_worth_more_takes_the_place_of_one_that_its_budget_lets_go
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_has_nobody_else_go_for_a_pod_while_others_leave_for_it() {
+async fn a_new_leader_preempts_no_more_pods_while_earlier_victims_terminate() {
     // More nodes than one preemption search compares, and no pod ever terminates.
     let cluster = Cluster::start(40).await;
     assert_eq!(cluster.control.stop().await, Exit::Shutdown);
@@ -444,7 +444,7 @@ async fn a_new_leader_has_nobody_else_go_for_a_pod_while_others_leave_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_no_execute_taint_drives_pods_away_when_their_toleration_ends() {
+async fn a_no_execute_taint_evicts_pods_when_their_toleration_expires() {
     let cluster = Cluster::start(1).await;
     let pod = |name: &str, tolerations: Value| json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "x"}], "tolerations": tolerations}});
     cluster.create::<Pod>(pod("plain", json!([]))).await;
@@ -488,7 +488,7 @@ async fn a_deployment_whose_reconciler_panics_is_retried_and_others_are_not_dist
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn losing_leadership_stops_everything_promptly_and_a_new_term_goes_on() {
+async fn losing_leadership_stops_all_controllers_promptly_and_a_new_term_resumes() {
     let cluster = Cluster::start(3).await;
     cluster.create::<Deployment>(deployment("web", 4)).await;
     cluster.ready_pods(4).await;
@@ -565,7 +565,7 @@ async fn pods_find_the_api_and_its_certificate_in_every_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_ingress_says_once_what_is_wrong_with_it() {
+async fn an_ingress_problem_is_reported_once() {
     let cluster = Cluster::start(1).await;
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let tls = json!([{"hosts": ["a.example"], "secretName": "web-tls"}]);
@@ -597,7 +597,7 @@ async fn an_ingress_says_once_what_is_wrong_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_mended_of_an_ingress_while_nobody_led_is_called_over_by_the_next_leader() {
+async fn an_ingress_fixed_while_leaderless_is_reported_resolved_by_the_next_leader() {
     let cluster = Cluster::start(1).await;
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let annotations = json!({"nginx.ingress.kubernetes.io/ssl-redirect": "yes"});
@@ -660,7 +660,7 @@ async fn a_pod_waits_for_its_claim_and_follows_its_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_secret_for_the_token_of_an_account_is_filled_and_goes_with_the_account() {
+async fn a_service_account_token_secret_is_populated_and_deleted_with_the_account() {
     let cluster = Cluster::start(0).await;
     cluster.create::<ServiceAccount>(json!({"metadata": {"name": "robot"}})).await;
     for (name, account) in [("key", "robot"), ("lost", "nobody")] {
@@ -691,7 +691,7 @@ async fn a_secret_for_the_token_of_an_account_is_filled_and_goes_with_the_accoun
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bootstrap_token_goes_when_it_has_ended_and_no_other_does() {
+async fn only_expired_bootstrap_tokens_are_deleted() {
     let cluster = Cluster::start(0).await;
     for (id, end) in [("bbbbbb", "9001-01-01T00:00:00Z"), ("aaaaaa", "2001-01-01T00:00:00Z")] {
         let secret = json!({"metadata": {"name": id}, "type": BOOTSTRAP_TOKEN_TYPE, "stringData": {"expiration": end}});
@@ -705,7 +705,7 @@ async fn a_bootstrap_token_goes_when_it_has_ended_and_no_other_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_role_that_gathers_others_has_their_rules_for_as_long_as_they_are() {
+async fn an_aggregated_role_has_the_rules_of_its_sources_while_they_exist() {
     let cluster = Cluster::start(0).await;
     let label = "rbac.authorization.k8s.io/aggregate-to-view";
     let rules = json!([{"apiGroups": ["example.com"], "resources": ["things"], "verbs": ["get"]}]);

@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kind_without_a_field_is_watched_once_for_all_who_ask() {
+    async fn a_kind_without_a_field_selector_shares_one_watch_among_subscribers() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_slow_to_take_what_there_is_keeps_no_news_from_others_and_misses_none() {
+    async fn a_subscriber_slow_on_the_initial_list_blocks_no_others_and_misses_no_events() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_waits_until_it_is_looked_at_or_given_up() {
+    fn an_object_counts_as_queued_until_reconciled_or_dropped() {
         let collector = Metrics::default();
         let passes = Passes::of(&collector, "jobs");
         let (looked_at, given_up) = (passes.wait(), passes.wait());

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_made_for_an_object_is_its_own_and_nobody_elses() {
+    async fn create_own_is_idempotent_and_rejects_an_object_of_another_owner() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_namespace_that_is_going_is_the_end_of_the_work() {
+    fn only_a_terminating_namespace_error_is_final() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "ConfigMap").unwrap();
         let going = Status::namespace_terminating(kind, "a", "n");
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_may_not_be_made_are_refused_and_those_that_stay_are_not() {
+    fn failed_create_maps_to_refused_and_failed_delete_to_failed() {
         let error = |reason| ReconcileError::from(Failure { reason, message: "no".to_owned() });
         assert_eq!(error("FailedCreate"), ReconcileError::Refused("no".to_owned()));
         assert_eq!(error("FailedDelete"), ReconcileError::Failed("no".to_owned()));

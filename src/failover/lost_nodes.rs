@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_back_has_pods_when_no_later_leader_takes_it_for_lost() {
+    fn a_returning_node_gets_pods_only_after_its_lost_mark_is_cleared() {
         let mut marks = Marks::new(["n3".to_owned()]);
         assert!(marks.back("n2"), "nobody has ever lost it");
         assert_eq!(marks.begin(), None);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_node_that_comes_and_goes_the_newest_word_is_written_last() {
+    fn the_latest_state_of_a_flapping_node_is_written_last() {
         let mut marks = Marks::default();
         marks.lost("n3", 5);
         assert_eq!(begun(&mut marks), [("n3".to_owned(), Some(5))]);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_written_or_not_is_written_again() {
+    fn a_write_with_an_unknown_outcome_is_retried() {
         let mut marks = Marks::new(["n3".to_owned()]);
         assert!(!marks.back("n3"));
         assert_eq!(begun(&mut marks), [("n3".to_owned(), None)]);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_back_does_not_wait_for_the_mark_of_a_lost_one() {
+    fn clearing_a_lost_mark_takes_priority_over_writing_a_new_one() {
         let mut marks = Marks::new(["n3".to_owned()]);
         marks.lost("n1", 1);
         assert!(!marks.back("n3"));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_left_is_not_back() {
+    fn a_removed_node_is_not_reported_as_back() {
         let mut marks = Marks::new(["n3".to_owned(), "n4".to_owned()]);
         marks.lost("n5", 1);
         marks.forget("n5");
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn many_nodes_are_written_in_several_turns() {
+    fn many_nodes_are_written_in_several_batches() {
         let mut marks = Marks::default();
         for node in 0..=BATCH_NODES {
             marks.lost(&node.to_string(), 1);

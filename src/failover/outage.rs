@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn evictions_stop_while_many_are_silent_and_their_time_begins_again_afterwards() {
+    fn evictions_pause_during_a_mass_outage_and_their_timers_restart_afterwards() {
         let (mut outages, at) = cluster();
         outages.observe(&lost(0), at(0));
         outages.observe(&lost(3), at(1));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_zone_is_braked_and_nodes_that_are_known_to_be_dead_do_not_count() {
+    fn a_zone_outage_pauses_evictions_and_confirmed_dead_nodes_do_not_count() {
         let (mut outages, at) = cluster();
         outages.observe(&lost(0), at(0));
         outages.observe(&lost(1), at(0));
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_replicas_come_for_one_node_at_a_time_only_under_the_brake() {
+    fn extra_replicas_are_limited_to_one_node_at_a_time_only_while_evictions_are_paused() {
         let (mut outages, at) = cluster();
         for number in [0, 3] {
             outages.observe(&lost(number), at(0));

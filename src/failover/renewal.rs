@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_the_leader_fences_no_node_and_a_late_one_none_that_needs_its_lease() {
+    fn a_leader_change_fences_no_node_and_a_slow_one_spares_nodes_needing_their_lease() {
         const USUAL_MS: Millis = 270;
         const LATE_MS: Millis = 370;
         let fenced = |is_needed: bool, silent_ms: Millis| {
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_from_far_away_count_and_who_asks_often_does_not_ask_everybody() {
+    fn high_latency_grants_count_and_frequent_renewals_are_not_broadcast() {
         const END: Millis = 3_000;
         for is_needed in [false, true] {
             let mut done = change(is_needed, 100, END, END);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_begins_is_asked_at_once_whatever_was_asked_a_moment_ago() {
+    fn a_new_leader_is_asked_immediately_despite_a_recent_request() {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         settle(&mut r, 300);
         let leads = |begins| RenewalEvent::Leader { leader: "n2".into(), term: 2, begins };
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_its_lease_passed_on_asks_every_server_until_the_leader_answers_itself() {
+    fn a_node_with_a_relayed_lease_asks_all_servers_until_the_leader_answers_directly() {
         let mut r = passed_at(400);
         assert_eq!(r.held_until(), Some(840));
         let (seq, asks_all) = ask(&mut r, 550);
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_extends_a_lease_that_is_held_and_revives_none() {
+    fn a_promise_extends_a_held_lease_but_does_not_revive_an_expired_one() {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         r.need(true);
         settle(&mut r, 0);
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_asks_everybody_then_the_leader_alone() {
+    fn a_new_node_asks_all_servers_and_then_only_the_leader() {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         assert_eq!(r.on_event(RenewalEvent::Tick, 0), [RenewalAction::RenewAll { seq: 1 }]);
         assert!(r.fenced(), "not held before it is granted");
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fence_falls_at_the_time_to_live_after_the_last_granted_request() {
+    fn a_node_is_fenced_one_ttl_after_its_last_granted_request() {
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         settle(&mut r, 900);
         let mut fenced_at = None;
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_rests_until_the_very_moment_at_which_something_is_due() {
+    fn a_node_sleeps_exactly_until_its_next_deadline() {
         for is_needed in [false, true] {
             let mut r = Renewal::new(LeaseTimes::default(), 0);
             r.need(is_needed);
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_quorum_answers_late_asks_itself_again_before_its_time() {
+    fn a_leader_with_a_slow_quorum_renews_its_own_lease_early() {
         let own = |seq, heard| RenewalEvent::Granted { leader: "n1".into(), term: 1, seq, heard: Some(heard) };
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         r.on_event(RenewalEvent::Tick, 1_000);
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_clocks_stood_still_hears_that_it_was_replaced_and_one_that_knows_is_not_fenced_again() {
+    fn a_node_whose_clocks_paused_learns_it_was_replaced_and_is_not_fenced_twice() {
         let lapsed = |times| RenewalEvent::Lapsed { term: 1, times };
         let mut r = Renewal::new(LeaseTimes::default(), 0);
         settle(&mut r, 900);

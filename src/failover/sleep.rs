@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sleep_is_counted_once_and_a_late_look_takes_nothing_back() {
+    fn sleep_is_counted_once_and_a_stale_reading_does_not_reduce_it() {
         let sleep = Sleep::after(100);
         assert_eq!([100, 5_100, 4_000, 5_101].map(|all_ms| sleep.observe(all_ms)), [0, 5_000, 5_000, 5_001]);
         sleep.share(true);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wakes_up_is_told_so_for_a_while() {
+    fn a_wakeup_is_reported_within_the_given_window() {
         const LONG_MS: Millis = 3_600_000;
         let sleep = Sleep::begin();
         assert!(!sleep.has_woken_within(LONG_MS));

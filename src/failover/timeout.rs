@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn it_follows_round_trip_and_jitter_within_its_range() {
+    fn the_timeout_follows_rtt_and_jitter_within_its_range() {
         let times = LeaseTimes::default();
         assert_eq!(Timeout::default().ms(&times, 0), times.ttl_ms, "nothing is measured yet");
         let (mut quiet, now) = after(&[150]);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_false_alarm_raises_it_for_a_while_and_a_long_outage_only_doubles_it() {
+    fn a_false_alarm_raises_the_timeout_temporarily_and_a_long_outage_only_doubles_it() {
         let times = LeaseTimes::default();
         for (gap, expected) in [(1_100, 2_200), (4_000, 5_000), (60_000, 500)] {
             let (mut timeout, mut now) = after(&[150]);

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_removes_only_fenced_pods_and_evicts_others_when_kubernetes_would() {
+    fn an_unresponsive_node_loses_fenced_pods_and_others_on_the_kubernetes_timeline() {
         let lost = |pod: &Pod| fate(pod, |_| ());
         assert_eq!(lost(&exclusive("false")), Some((Action::Evict, 300)));
         assert_eq!(lost(&tolerating(Some(20))), Some((Action::Evict, 20)));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_brake_stops_evictions_and_proof_of_death_skips_every_wait() {
+    fn the_outage_brake_stops_evictions_and_confirmed_death_skips_all_waits() {
         let braked = |pod: &Pod| fate(pod, |node| node.evictable_since = None);
         assert_eq!([braked(&tolerating(Some(1))), braked(&exclusive("true"))], [None, Some((Action::Remove, 0))]);
         let dead = |pod: &Pod| fate(pod, |node| node.is_dead = true);

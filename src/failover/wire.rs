@@ -177,7 +177,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_datagram_survives_the_wire() {
+    fn a_datagram_round_trips() {
         for datagram in [
             LeaseDatagram::Grant { term: 7, seq: u64::MAX },
             LeaseDatagram::Probed { node: "n1".into(), reached: false },
@@ -189,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_is_no_datagram_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn garbage_is_rejected_without_panicking(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = LeaseDatagram::decode(&bytes);
         }
     }

@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn others_learn_who_asks_from_this_server_alone() {
+    fn aggregated_server_gets_user_identity_only_from_this_server() {
         let mut headers = HeaderMap::new();
         for name in ["x-remote-user", "x_remote_group", "x-remote-extra-scopes", "authorization", "impersonate-user"] {
             headers.insert(HeaderName::from_static(name), HeaderValue::from_static("system:admin"));
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_never_answered_is_unavailable_and_not_unknown() {
+    fn aggregated_api_that_never_responded_is_unavailable_not_unknown() {
         let others = Others(vec![Arc::new(Api { remote: remote(), discovered: None })]);
         let (kinds, query) = (Kinds::builtin(), Query::default());
         assert_eq!(others.list(&kinds, "/apis/g.example/v1").unwrap_err().code, 503);

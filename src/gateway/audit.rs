@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_is_recorded_as_far_as_the_policy_wants() {
+    async fn request_is_logged_at_the_audit_policy_level() {
         assert!(recorded("{level: None}", 201, json!({})).await.is_empty());
 
         let events = recorded("{level: Metadata}", 201, json!({})).await;
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_may_name_its_request() {
+    fn client_may_set_the_audit_id() {
         let of = |id: &str| id_of(&HeaderMap::from_iter([(ID.parse().unwrap(), id.parse().unwrap())]));
         assert_eq!(of("mine"), "mine");
         assert_eq!(id_of(&HeaderMap::new()).len(), 36);
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_lacks_is_counted_from_the_start_where_there_is_a_log() {
+    fn dropped_events_metric_starts_at_zero_only_when_auditing_is_enabled() {
         let (dir, figures) = (tempfile::tempdir().unwrap(), Metrics::default());
         let file = dir.path().join("policy.yaml");
         let open = || figures.record(|| Audit::open(&file, dir.path())).unwrap();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_policy_is_told_and_none_is_none() {
+    fn invalid_policy_file_is_an_error_and_missing_file_disables_auditing() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("policy.yaml");
         assert!(Audit::open(&file, dir.path()).unwrap().is_none());

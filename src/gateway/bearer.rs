@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_comes_in_its_header_or_from_a_browser_as_a_protocol() {
+    fn token_is_read_from_header_or_websocket_subprotocol() {
         let of = |name: HeaderName, value: &str| {
             let headers: HeaderMap = [(name, value.parse().expect("a value"))].into_iter().collect();
             token(&headers)

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_gzip_says_so() {
+    fn gzip_support_is_detected_from_accept_encoding() {
         let wants = |accepts: &'static str| {
             let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(accepts))]);
             is_wanted(&Method::GET, &headers)
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_long_answers_of_this_server_are_compressed() {
+    async fn only_large_local_responses_are_compressed() {
         let long = "[\"object\"]".repeat(20_000);
         let places = Semaphore::new(1);
         let packed = answer(respond::of(200, respond::JSON, long.clone()), &places).await;

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_shown_as_kubernetes_shows_it() {
+    fn exec_options_match_kubernetes_format() {
         let query = Query::parse(Some("command=ls&command=-l&container=c&stdout=true&tty=false"));
         let wanted = json!({
             "apiVersion": "v1", "kind": "PodExecOptions", "command": ["ls", "-l"], "container": "c", "stdout": true,

@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_are_sent_packed_to_who_reads_that_and_else_as_text() {
+    async fn pages_are_compressed_only_for_clients_that_accept_it() {
         let (packed_head, packed) = asked("gzip, deflate, br").await;
         let (plain_head, plain) = asked("identity").await;
         assert_eq!(packed_head[header::CONTENT_ENCODING], "gzip");

@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_groups_are_found_from_the_beginning() {
+    fn root_paths_list_all_api_groups() {
         let paths = paths(&Kinds::builtin());
         let has = |path: &str| paths["paths"].as_array().unwrap().iter().any(|known| known == path);
         assert!(["/api/v1", "/apis/apps", "/apis/apps/v1", "/version"].into_iter().all(has), "{paths}");
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_told_from_objects_by_their_paths() {
+    fn document_paths_are_distinguished_from_object_paths() {
         for path in ["/version", "/api", "/api/v1/", "/apis", "/apis/apps", "/apis/apps/v1", "/openapi/v3/apis/apps/v1"]
         {
             assert!(may_have(path), "{path}");

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_service_is_a_number_a_name_or_its_only_one() {
+    fn service_port_resolves_by_number_name_or_as_the_only_port() {
         let single = service(json!({"ports": [{"port": 80}]}));
         for (service, port, name) in [
             (&two_ports(), "80", "http"),
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_leads_to_its_pods_that_are_ready_and_to_what_people_wrote() {
+    fn service_resolves_to_ready_pods_and_manual_endpoints() {
         let pod = |name: &str, namespace: &str, ready: bool| {
             let target = json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": name});
             json!({"addresses": ["10.0.0.1"], "conditions": {"ready": ready}, "targetRef": target})
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_objects_name_leads_to_a_machine_itself() {
+    fn addresses_from_objects_never_resolve_to_loopback() {
         for (address, fine) in [
             ("192.0.2.7", true),
             ("2001:db8::1", true),

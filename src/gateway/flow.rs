@@ -334,7 +334,7 @@ mod tests {
         Ask::Resource { verb: "list", group: "", resource: "pods", subresource: "", namespace: "a", name: "" };
 
     #[tokio::test(start_paused = true)]
-    async fn who_floods_the_server_waits_and_others_do_not() {
+    async fn flooding_client_is_queued_and_others_are_not() {
         let (flow, flood, other) = (Flow::default(), user("flood"), user("other"));
         let mut places = Vec::new();
         // A request without a seat waits until one is released, which never happens here.
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_without_its_level_takes_nobody_their_place() {
+    fn flow_schema_with_missing_priority_level_is_ignored() {
         let (flow, mut schemas) = (Flow::default(), flowcontrol::schemas());
         let level = |schemas: &[Object]| {
             flow.arrange(schemas, &flowcontrol::levels());
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_leads_looks_for_what_may_be_missing() {
+    fn leader_checks_for_missing_default_flow_control_objects() {
         let begun = Instant::now();
         let after = |pauses: u32| begun + RESTORE_PAUSE * pauses;
         let mut upkeep = Upkeep::begun(begun);
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_has_more_streams_than_are_free() {
+    fn streams_per_user_are_limited_by_free_capacity() {
         let (flow, flood, other) = (Flow::default(), user("flood"), user("other"));
         let places: Vec<Place> = std::iter::from_fn(|| flow.stream(&flood).ok()).collect();
         assert_eq!(places.len(), STREAMS_MAX / 2);

@@ -93,7 +93,7 @@ mod tests {
     ];
 
     #[test]
-    fn requests_of_any_words_are_taken_apart() {
+    fn arbitrary_requests_parse_without_panic() {
         let mut random = StdRng::seed_from_u64(13);
         for _ in 0..4_000 {
             let count = random.random_range(0..16);

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_election_is_waited_for_and_who_has_lost_the_majority_says_so() {
+    async fn health_check_waits_for_election_and_reports_lost_quorum() {
         let office = |leader, is_self| Leadership { leader, is_self, ..Leadership::default() };
         let leads = Sender::new(office(Some(1), true));
         assert!(is_led(leads.subscribe(), pending()).await, "it may have no lease yet");
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_has_begun_is_ready_once_it_has_what_was_written_before() {
+    async fn started_server_is_ready_once_caught_up_with_earlier_writes() {
         let follows = Sender::new(Leadership { leader: Some(2), ..Leadership::default() });
         for (has_all, lacked) in [(true, None), (false, Some(PAST))] {
             assert_eq!(lacks(follows.subscribe(), ready(()), ready(has_all)).await, lacked);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_says_what_it_lacks_and_each_check_can_be_asked_for() {
+    fn failed_checks_are_listed_and_each_can_be_queried_individually() {
         let told = |path: &str, query: &str, is_led: bool| {
             report(path, &Query::parse(Some(query)), (!is_led).then_some(LEADER))
         };

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_of_the_past_leads_to_the_path_behind_it() {
+    fn history_path_prefix_is_stripped_to_the_api_path() {
         let take = |method: Method, path: &str| {
             let mut uri: Uri = path.parse().unwrap();
             taken(&method, &mut uri).map(|past| (past, uri.to_string())).map_err(|status| status.http_code())

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_is_impersonated_wholly_and_each_part_of_it_is_a_right() {
+    fn impersonation_is_all_or_nothing_and_each_attribute_is_authorized() {
         assert_eq!(of(&[("accept", "*/*")]), Ok(None));
         for headers in [&[(GROUP, "a")][..], &[("impersonate-extra-scopes", "a")], &[(USER, "")], &[(UID, "a")]] {
             assert_eq!(of(headers), Err(400), "{headers:?}");

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_claim_is_told_once_and_what_is_no_claim_is_not() {
+    fn each_pvc_is_reported_once_and_other_volumes_are_not() {
         let claimed =
             json!({"name": "v", "pvcRef": {"name": "data", "namespace": "d"}, "usedBytes": 7, "capacityBytes": 9});
         let pod = json!({"volume": [claimed, {"name": "tmp", "usedBytes": 1}]});
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_becomes_what_prometheus_reads() {
+    fn summary_converts_to_prometheus_format() {
         let time = "1970-01-01T00:00:07Z";
         let used = |more: Value| {
             let mut used = json!({

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_with_one_container_means_that_one_whatever_begins_before_it() {
+    fn single_container_is_the_default_regardless_of_init_containers() {
         let pod = |containers: &[&str]| {
             let containers: Vec<Value> = containers.iter().map(|name| json!({"name": name})).collect();
             let spec = json!({

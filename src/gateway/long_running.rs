@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_ends_with_the_key_that_has_signed_it_and_with_no_other() {
+    fn token_is_invalidated_only_with_its_own_signing_key() {
         let believed = HashSet::from(["new".to_owned(), "earlier".to_owned()]);
         let is_ended = |key: Option<&str>| {
             let proof = Proof::Token(Bonds { objects: Vec::new(), key: key.map(Arc::from) });
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_goes_on_for_long_ends_with_what_its_sender_has_shown() {
+    async fn long_running_request_ends_when_its_credentials_become_invalid() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));

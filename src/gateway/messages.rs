@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_become_messages_of_the_protocol() {
+    fn chunks_become_protocol_messages() {
         let text = |text: &str| Message::Text(text.to_owned().into());
         let piece = Bytes::from_static(b"{\"a\":1}\n{}\n");
         assert_eq!(messages(Form::Binary, &piece), [Message::Binary(piece.clone())]);

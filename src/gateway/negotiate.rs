@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_list_is_that_of_its_value() {
+    fn serialized_list_matches_its_json_value() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("apps", "v1", "Deployment").expect("served");
         let form = form(&HeaderMap::new(), &Query::default()).expect("JSON");

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_names_an_object_for_who_lists_and_for_nobody_else() {
+    fn selector_names_an_object_only_for_list_requests() {
         for (line, name) in [
             ("GET namespaces/a/secrets?fieldSelector=metadata.name%3Ds", "s"),
             ("GET namespaces/a/secrets?watch=1&fieldSelector=metadata.name%3Ds", "s"),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_every_node_may_and_what_only_for_itself() {
+    fn permissions_common_to_all_nodes_and_limited_to_own_node() {
         for line in [
             "GET services",
             "GET services?watch=1",
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_depends_on_the_pods_of_the_node() {
+    fn permissions_that_depend_on_the_nodes_pods() {
         let named = |kind: Referred, name: &str| Rule::Named(kind, name.to_owned());
         for (line, rule) in [
             ("GET namespaces/a/secrets/s", named(Referred::Secret, "s")),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_may() {
+    fn requests_denied_to_every_node() {
         for line in [
             "GET secrets",
             "GET namespaces/a/secrets",

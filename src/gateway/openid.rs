@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_find_the_keys_also_where_the_servers_answer_on_their_own_machine_alone() {
+    fn jwks_uri_uses_service_name_when_advertise_address_is_local() {
         for (advertise, host) in [
             ("192.0.2.1:6443", "192.0.2.1:6443"),
             ("api.example.com:6443", "api.example.com:6443"),

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_other_sites_read_and_do_no_more() {
+    fn cross_site_requests_are_read_only() {
         let upgrade = ("upgrade", "websocket");
         for (origin, expected) in [
             ("https://k8s.example:6443", true),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_browser_says_of_the_site_counts_more_than_names() {
+    fn sec_fetch_site_takes_precedence_over_origin() {
         for (site, expected) in [("same-origin", true), ("none", true), ("same-site", false), ("cross-site", false)] {
             for origin in ["https://k8s.example:6443", "https://portal.example"] {
                 assert_eq!(may("POST", &[("sec-fetch-site", site), ("origin", origin)]), expected, "{site} {origin}");

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_from_programs() {
+    fn human_clients_are_distinguished_from_programs() {
         let wants = |name: &'static str, value: &'static str, uri: &'static str| {
             let value = HeaderValue::from_static(value);
             let headers = HeaderMap::from_iter([(HeaderName::from_static(name), value)]);

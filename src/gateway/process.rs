@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_figure_is_a_line_that_begins_with_its_name() {
+    fn each_metric_line_starts_with_its_name() {
         let text = text(1_230_000_000, 4096, Some(7), None);
         let figures: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
         assert_eq!(
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_younger_than_its_machine_and_has_files() {
+    fn process_starts_after_boot_and_has_open_files() {
         let text = process_metrics();
         let value = |name: &str| -> f64 {
             let line =

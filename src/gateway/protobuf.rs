@@ -74,7 +74,7 @@ mod tests {
     const MAP: &str = "{\"apiVersion\":\"v1\",\"kind\":\"ConfigMap\",\"metadata\":{}}";
 
     #[tokio::test]
-    async fn only_who_takes_nothing_else_gets_protobuf() {
+    async fn protobuf_is_used_only_if_client_accepts_nothing_else() {
         for (accept, wanted) in [
             (MEDIA_TYPE, true),
             ("application/vnd.kubernetes.protobuf;as=PartialObjectMetadata;g=meta.k8s.io;v=v1", true),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn events_come_after_their_lengths() {
+    fn watch_events_are_length_prefixed() {
         let line = "{\"type\":\"ADDED\",\"object\":{\"apiVersion\":\"v1\",\"kind\":\"ConfigMap\",\"metadata\":{}}}\n";
         let one = events(line.as_bytes());
         let length = u32::from_be_bytes(one[..4].try_into().unwrap());

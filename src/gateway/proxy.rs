@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_behind_the_proxy_never_sees_how_a_client_shows_who_it_is() {
+    fn client_credentials_are_not_forwarded_to_the_backend() {
         let mut asked = headers(&[
             ("authorization", "Bearer secret"),
             ("impersonate-user", "jane"),
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_pages_in_plain_text_are_read() {
+    fn only_complete_uncompressed_html_is_rewritten() {
         let html = ("content-type", "Text/HTML; charset=utf-8");
         assert!(is_page(&headers(&[html])));
         for other in [

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_counted_by_what_they_ask_for() {
+    fn requests_are_counted_by_verb_and_resource() {
         let (figures, kinds) = (Metrics::default(), Kinds::builtin());
         let requests = Requests::of(&figures);
         let ask = |method: Method, path: &str, query: &str| {

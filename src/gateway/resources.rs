@@ -440,7 +440,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_url_can_ask_to_keep_dependents() {
+    fn query_parameter_can_orphan_dependents() {
         let propagation = |query| options_of(&Value::Null, &Query::parse(Some(query))).unwrap().propagation;
         assert_eq!(propagation("orphanDependents=true"), Some(Propagation::Orphan));
         assert_eq!(propagation("orphanDependents=false"), Some(Propagation::Background));
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_tried_only_if_the_body_or_the_url_says_so() {
+    fn delete_is_dry_run_only_if_body_or_query_requests_it() {
         let all = Query::parse(Some("dryRun=All"));
         let dry = |given: &Value, query: &Query| {
             options_of(given, query).map(|options| options.dry_run).map_err(|status| status.message)

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_are_quoted_and_never_more_than_a_client_takes() {
+    fn warnings_are_quoted_and_size_limited() {
         let shown = |warnings: &[String]| -> Vec<String> {
             let response = warn(page_not_found(), warnings);
             let each = response.headers().get_all(header::WARNING).iter();

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_about_nobody_or_about_two_things_is_none() {
+    fn review_without_subject_or_with_two_attribute_sets_is_invalid() {
         let fields = |spec: Value, namespace: Option<&str>| -> Vec<String> {
             let causes = access_causes(&spec, namespace).into_iter().chain(subject_causes(&spec));
             causes.map(|cause| cause.field).collect()

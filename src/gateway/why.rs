@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_asks_itself_as_who_asked_it_and_as_nobody_else() {
+    fn internal_requests_carry_only_the_callers_credentials() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("authorization", "Bearer a"),

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extended_header_says_more_than_the_header_and_any_byte() {
+    fn extended_header_overrides_header_and_allows_any_byte() {
         let long = "d/".repeat(200) + "f";
         let records = pax(&[
             ("path", long.as_bytes()),
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_or_too_long_is_an_error() {
+    fn corrupt_or_oversized_archive_is_an_error() {
         let refused = |tar: &[u8], why: &str| {
             let mut entries = Entries::new(tar);
             let error = std::iter::from_fn(|| entries.next().transpose()).find_map(Result::err);

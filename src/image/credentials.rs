@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_may_leave_all_to_helpers() {
+    fn config_may_use_only_credential_helpers() {
         for none in [
             "",
             "{}",
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_is_read_however_it_is_written() {
+    fn login_is_parsed_in_every_notation() {
         let read = |login: &str| {
             let file = format!(r#"{{"auths": {{"r.example": {login}}}}}"#);
             let all = Credentials::from_docker_config("file", file.as_bytes()).expect("a login");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_stand_for_parts_of_a_host_as_for_a_kubelet() {
+    fn host_wildcards_match_as_in_kubelet() {
         for (pattern, host, fits) in [
             ("*.dkr.ecr.*.amazonaws.com", "1234.dkr.ecr.eu-west-1.amazonaws.com", true),
             ("*.amazonaws.com", "1234.dkr.ecr.eu-west-1.amazonaws.com", false),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_go_to_the_registry_that_they_are_for_and_the_closest_first() {
+    fn credentials_match_their_registry_most_specific_first() {
         let registries = [
             "docker.io",
             "https://index.docker.io/v1/",

@@ -151,7 +151,7 @@ mod tests {
     use crate::fixture::{Fixture, digest};
 
     #[tokio::test]
-    async fn containerd_may_run_what_is_known_to_be_good_under_the_digest_that_it_has() {
+    async fn containerd_may_run_only_images_verified_for_its_digest() {
         let fixture = Fixture::new();
         let service = fixture.service();
         let kept = digest(b"an index that containerd has");

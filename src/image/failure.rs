@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_says_in_seconds_or_by_a_date_how_long_it_wants_to_be_left_alone() {
+    fn retry_after_is_parsed_as_seconds_or_date() {
         let now = Timestamp::from_second(784_111_777).expect("a time");
         for (after, seconds) in [
             ("120", 120),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_says_whether_to_ask_again_and_why_there_is_nothing() {
+    fn response_determines_retryability_and_failure_reason() {
         let error =
             |code: &str, message: &str| format!(r#"{{"errors": [{{"code": "{code}", "message": "{message}"}}]}}"#);
         let none = String::new;

@@ -277,7 +277,7 @@ void _start(void) {
     }
 
     #[test]
-    fn what_cannot_be_an_image_says_why_and_leaves_nothing() {
+    fn invalid_image_input_is_reported_without_leftovers() {
         let dir = tempfile::tempdir().expect("a directory");
         let out = dir.path().join("out");
         let fails = |program: &Path, name: &str, why: &str| {

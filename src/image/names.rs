@@ -153,7 +153,7 @@ mod tests {
     use crate::{ImageError, full_name};
 
     #[test]
-    fn a_name_that_is_none_says_what_is_wrong_with_it() {
+    fn invalid_name_error_explains_the_problem() {
         let digits = "0123456789abcdef".repeat(4);
         for (name, why) in [
             ("BusyBox", "repository name (library/BusyBox) must be lowercase"),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn no_fault_is_found_with_a_good_name() {
+    fn valid_names_are_accepted() {
         let digits = "0123456789abcdef".repeat(4);
         for (name, full) in [
             ("busybox", "docker.io/library/busybox:latest"),
@@ -231,7 +231,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
         #[test]
-        fn a_name_is_what_the_pattern_of_the_distribution_project_makes_of_it(
+        fn name_parsing_matches_the_distribution_regex(
             name in "([a1.:_-]{1,4}/)?[a1][a1._/-]{0,5}(:[a1._-]{1,2})?",
         ) {
             prop_assert_eq!(super::read(&name).ok(), name.parse::<Reference>().ok(), "{}", name);

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_in_pieces_are_read_to_their_end() {
+    fn multi_part_compressed_layers_are_read_completely() {
         let pieces = [vec![b'a'; 300_000], b"b".to_vec(), (0..=255).cycle().take(100_000).collect()];
         let all = pieces.concat();
         assert_eq!(read(all.clone()).expect("plain"), all);

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_may_leave_out_what_is_usual() {
+    fn config_may_omit_default_platform_fields() {
         let read = |text: Value| configuration(text.to_string().as_bytes()).map_err(|error| error.to_string());
         for sparse in [
             json!({}),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_runs_what_each_of_its_kind_can_and_that_the_best_first() {
+    fn compatible_platforms_are_ordered_best_first() {
         for (machine, expected) in [
             ("amd64", &["amd64", "amd64/v1", "x86_64", "386"][..]),
             (
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_for_this_machine_comes_before_those_that_do_not_say() {
+    fn matching_platform_is_preferred_over_unspecified() {
         let digest = |n: usize| format!("sha256:{n:064}");
         let entry = |n: usize, platform: Value, kind: &str| {
             let mut entry = json!({"mediaType": kind, "digest": digest(n), "size": 1, "platform": platform});

@@ -170,7 +170,7 @@ mod tests {
     use crate::signature::signer::Signer;
 
     #[test]
-    fn a_star_is_a_part_or_the_rest_and_never_another_host() {
+    fn wildcard_matches_a_segment_or_suffix_but_never_another_host() {
         for (pattern, name, expected) in [
             ("*", "docker.io/library/web", true),
             ("docker.io/*", "docker.io/library/web", true),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_that_fits_counts_and_a_refusal_says_why() {
+    fn first_matching_rule_wins_and_denial_has_a_reason() {
         let key = Signer::ed25519().pem().replace('\n', "\n        ");
         let text = format!(
             "
@@ -221,7 +221,7 @@ rules:
     }
 
     #[test]
-    fn a_policy_that_is_not_understood_allows_nothing() {
+    fn invalid_policy_denies_everything() {
         for text in [
             "",
             "rules: [{images: ['*'], signedby: []}]",

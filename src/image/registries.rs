@@ -293,7 +293,7 @@ configs:
     }
 
     #[test]
-    fn what_k3s_takes_means_the_same_here_or_is_named() {
+    fn k3s_options_are_supported_or_reported_as_unsupported() {
         let text = "
 mirrors:
   docker.io:
@@ -323,7 +323,7 @@ configs:
     }
 
     #[test]
-    fn the_log_is_told_once_for_each_state_of_the_file() {
+    fn logs_once_per_change_of_the_file() {
         let last_warned = AtomicU64::default();
         let is_news = |text| Registries::parse("f", text).expect("whole").news(&last_warned).is_some();
         let states = ["auths: {}", "auths: {}", "auths: {a: {}}", "mirrors: {}", "mirrors: {}", "auths: {}"];
@@ -332,7 +332,7 @@ configs:
 
     /// In k3s, a registry without endpoints is one whose images the nodes share with each other.
     #[test]
-    fn a_file_of_k3s_with_empty_sections_is_read_from_any_program() {
+    fn k3s_file_with_empty_sections_is_read_in_any_encoding() {
         let dir = tempfile::tempdir().expect("a directory");
         for text in [
             "mirrors:\nconfigs:\n",
@@ -350,7 +350,7 @@ configs:
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_in_one_line() {
+    fn invalid_config_is_rejected_in_one_line() {
         for (text, why) in [
             ("mirrors: {a: {endpoint: ['ftp://b']}}", "https://"),
             ("mirrors: {a: {endpoint: ['https://b/path']}}", "only a host and a port"),

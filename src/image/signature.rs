@@ -304,7 +304,7 @@ mod tests {
     use crate::digest_of;
 
     #[test]
-    fn a_signature_holds_for_its_digest_and_key_alone() {
+    fn signature_verifies_only_for_its_digest_and_key() {
         let (ours, other) = (digest_of(b"ours").expect("SHA-256"), digest_of(b"other").expect("SHA-256"));
         for (signer, untrusted) in [(Signer::p256(), Signer::ed25519()), (Signer::ed25519(), Signer::p256())] {
             let key = PublicKey::parse(&signer.pem()).expect("a key");
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_holds_for_its_digest_and_key_and_only_if_it_says_signed() {
+    fn bundle_verifies_only_for_its_digest_and_key_and_signature_type() {
         let (ours, other) = (digest_of(b"ours").expect("SHA-256"), digest_of(b"other").expect("SHA-256"));
         let one = |bundle: String| match Bundle::parse(bundle.as_bytes()) {
             Bundle::Statements(mut signatures) => signatures.remove(0),
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_may_sign_the_manifest_itself_which_speaks_for_no_other_image() {
+    fn bundle_may_sign_the_manifest_but_covers_no_other_image() {
         let other = digest_of(b"other").expect("SHA-256");
         // A manifest that also looks like a simple signing payload for another image.
         let text = Signer::p256().sign(other.as_ref()).text.replacen('{', r#"{"schemaVersion": 2, "layers": [], "#, 1);
@@ -379,7 +379,7 @@ mod tests {
 
     /// Made with OpenSSL: `openssl dgst -sha256 -sign`.
     #[test]
-    fn keys_of_rsa_sign_too() {
+    fn rsa_keys_are_supported() {
         let key = "-----BEGIN PUBLIC KEY-----
 MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEArupGARZGYoIB93CVBKT8
 x6MJDkTmjhdjjUTDzLJ4fjUKlfFy6GiT55FArP0eAgC0rFjJZtTGLt2GIn0c/ICD
@@ -401,7 +401,7 @@ lwIDAQAB
     }
 
     #[test]
-    fn keys_of_p384_sign_too() {
+    fn p384_keys_are_supported() {
         use ring::signature::{ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
         let random = ring::rand::SystemRandom::new();
         let pair = EcdsaKeyPair::generate_pkcs8(&ECDSA_P384_SHA384_ASN1_SIGNING, &random).expect("random");
@@ -421,7 +421,7 @@ lwIDAQAB
     }
 
     #[test]
-    fn what_is_no_key_says_what_one_is() {
+    fn invalid_key_error_describes_the_expected_format() {
         let pem = Signer::p256().pem();
         let cut = pem.replacen("MFk", "MFo", 1);
         for wrong in ["", "ssh-ed25519 AAAA", &cut, "-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----\n"] {

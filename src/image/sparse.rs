@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_before_the_content_is_read_in_whole_blocks_and_has_an_end() {
+    fn leading_sparse_map_is_block_aligned_and_bounded() {
         let text = |lines: &str| [lines.as_bytes(), &vec![0; 512 - lines.len() % 512][..], b"content"].concat();
         let map = |text: &[u8]| {
             let mut records = Records::default();

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_counts_for_the_service_that_its_label_names_now() {
+    fn slice_belongs_to_the_service_in_its_current_label() {
         let mut catalog = Catalog::default();
         let touched = catalog.apply([slice("s", "web", json!([ready("10.0.0.1")])), service("web", json!({}))]);
         assert_eq!(touched.services, BTreeSet::from([shop("web")]));
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pods_of_a_dead_node_are_where_nobody_answers() {
+    fn endpoints_on_a_dead_node_are_unreachable() {
         let node = |taints| {
             let spec =
                 json!({"podCIDR": "10.1.3.0/24", "podCIDRs": ["10.1.3.0/24", "fd00::300/120"], "taints": taints});
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_in_a_replacement_is_touched_too() {
+    fn replace_marks_removed_services_as_changed() {
         let mut catalog = Catalog::default();
         catalog.apply([service("a", json!({})), slice("s", "b", json!([]))]);
         let Change::Applied(key, object) = service("c", json!({})) else { unreachable!() };

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_port_is_open_as_long_as_there_is_the_service() {
+    async fn health_port_is_open_while_the_service_exists() {
         // The port was free a moment ago. If another test has taken it since, it will release it.
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let mut catalog = Catalog::default();

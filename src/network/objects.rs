@@ -196,7 +196,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_what_nodes_need_is_kept_also_in_lists() {
+    fn objects_and_lists_are_trimmed_to_fields_nodes_need() {
         let pod = FOLLOWED.iter().find(|row| row.kind == "Pod").unwrap();
         let reduced = pod.reduce(&json!({
             "apiVersion": "v1", "kind": "Pod",

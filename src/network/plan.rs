@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_have_disjoint_parts_until_the_range_is_used_up() {
+    fn nodes_get_disjoint_subnets_until_the_range_is_exhausted() {
         let plan = ClusterNetwork::default();
         assert_eq!(plan.check(), Ok(()));
         assert_eq!(plan.node(0).unwrap().to_string(), "10.244.0.0/24");
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn each_pod_has_an_ipv6_address_at_the_same_place_of_its_range() {
+    fn pod_ipv6_address_has_the_same_offset_as_its_ipv4_address() {
         let plan = ClusterNetwork::parse(Some("10.244.0.0/14,fd00:10:244::/64"), Some("10.96.0.0/12,fd00:10:96::/108"));
         let plan = plan.unwrap();
         assert_eq!(plan.node_v6(1).unwrap().to_string(), "fd00:10:244::100/120");
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_cannot_work_are_refused_with_what_to_change() {
+    fn invalid_ranges_are_rejected_with_a_suggested_fix() {
         for (pods, services, says) in [
             ("10.244.0.0", "10.96.0.0/12", "\"10.244.0.0\" is not an address range"),
             ("fd00::/64", "10.96.0.0/12", "\"fd00::/64\" is not an address range"),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_that_were_told_nothing_have_room_beside_each_other() {
+    fn default_ranges_of_clusters_do_not_overlap() {
         let all: Vec<ClusterNetwork> = ClusterNetwork::usual().collect();
         assert_eq!(all[0], ClusterNetwork::default());
         for (at, one) in all.iter().enumerate() {
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_of_one_machine_have_nothing_in_common() {
+    fn clusters_on_one_host_share_nothing() {
         let one = ClusterNetwork::default();
         let apart = ClusterNetwork::parse(Some("10.50.0.0/16"), Some("10.51.0.0/16")).unwrap();
         let half = ClusterNetwork::parse(Some("10.50.0.0/16"), None).unwrap();

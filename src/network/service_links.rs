@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_and_the_api_server_are_told_in_kubernetes_words() {
+    fn service_env_vars_match_kubernetes_format() {
         let all = text(variables(&catalog(), "shop", true, |_| None));
         assert_eq!(
             all[..14],
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_address_takes_the_place_of_the_services_own() {
+    fn announced_address_replaces_cluster_ip() {
         let at: SocketAddr = "127.255.1.2:40080".parse().unwrap();
         let all = text(variables(&catalog(), "shop", true, |name| (name == "shop/my-web:http").then_some(at)));
         for line in [

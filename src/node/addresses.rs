@@ -248,7 +248,7 @@ mod tests {
     use crate::disk::Layout;
 
     #[test]
-    fn a_pod_on_the_hosts_network_has_the_address_of_its_node_and_others_keep_theirs() {
+    fn only_host_network_pods_get_the_node_address() {
         let dir = tempfile::tempdir().unwrap();
         let assignments = Arc::new(Assignments::load(Layout::new(dir.path().to_owned())).unwrap());
         for (uid, ip) in [("host", None), ("process", Some("127.1.0.1")), ("isolated", Some("10.50.3.7"))] {
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_kept_by_its_pod_rests_after_it_and_the_range_can_be_full() {
+    fn address_is_stable_per_pod_reused_after_delay_and_can_run_out() {
         let mut all = Addresses::new(PodNetwork { base: "127.7.0.0".parse().unwrap(), prefix: 29 });
         all.keep("old", "127.7.0.2".parse().unwrap());
         let first = all.assign("a").unwrap();

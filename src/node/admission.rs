@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_counted_as_a_kubelet_counts_it_and_said_in_its_words() {
+    fn capacity_check_and_messages_match_kubelet() {
         let other = asking(json!({"cpu": "1500m", "memory": "512Mi"}));
         let (reason_, message) = judge(&asking(json!({"cpu": "501m"})), &[&other], &[]).unwrap_err();
         assert_eq!(reason_, "OutOfcpu");
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_its_devices_fails_in_a_kubelets_words() {
+    fn pod_without_its_devices_fails_with_kubelet_message() {
         let gpus = |count: &str| asking(json!({"example.com/gpu": count}));
         assert_eq!(judge(&gpus("1"), &[&gpus("1")], &[]), Ok(()));
         let (reason, message) = judge(&gpus("2"), &[&gpus("1")], &[]).unwrap_err();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_and_ports_are_looked_at() {
+    fn admission_checks_labels_and_ports() {
         let at = |disk: &str| pod(json!({"containers": [], "nodeSelector": {"disk": disk}}));
         assert_eq!(reason(&at("ssd"), &[], &[]), "admitted");
         assert_eq!(reason(&at("tape"), &[], &[]), "NodeAffinity");
@@ -212,7 +212,7 @@ mod tests {
 
     /// The pod's controller recreates it, possibly on another node.
     #[test]
-    fn what_this_machine_cannot_be_is_refused_before_it_begins() {
+    fn pod_unsupported_by_this_machine_is_rejected_before_start() {
         let with = |fields: Value| {
             let mut spec = json!({"containers": [{"name": "c"}]});
             spec.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_short_takes_nobody_but_who_copes() {
+    fn node_under_pressure_admits_only_tolerating_pods() {
         let (modest, careless) = (asking(json!({"memory": "1Mi"})), asking(json!({})));
         let critical = pod(json!({"containers": [], "priority": 2_000_001_000}));
         assert_eq!(reason(&modest, &[], &[Pressure::Memory]), "admitted");

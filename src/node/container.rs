@@ -440,7 +440,7 @@ mod tests {
     use phalanx_runtime::process::ProcessRuntime;
 
     #[tokio::test]
-    async fn a_container_is_lost_when_it_can_run_no_more_though_nobody_can_say_what_became_of_it() {
+    async fn container_is_lost_when_it_cannot_run_and_its_outcome_is_unknown() {
         let place = tempfile::tempdir().unwrap();
         let (runtime, spec) = (ProcessRuntime::with_binary("/bin/phalanx".into()), place.path().join("spec.json"));
         let found = async |gives_up: bool| find(&runtime, place.path(), false, || gives_up).await;
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_waits_for_a_kubelets_reasons() {
+    fn waiting_reasons_match_kubelet() {
         let image = |reason| RuntimeError::Waiting { reason, message: "m".into() };
         for (error, reason, pauses) in [
             (RuntimeError::Config("m".into()), "CreateContainerConfigError", [500, 1_000]),
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_lacks_is_told_once() {
+    fn missing_dependency_is_reported_once() {
         assert_eq!(failure("ContainerCreating", "MountVolume.SetUp failed"), None);
         assert_eq!(failure("CreateContainerConfigError", "secret \"s\" not found"), Some("secret \"s\" not found"));
         assert_eq!(failure("ErrImagePull", "not found"), Some("ErrImagePull"));

@@ -83,14 +83,14 @@ mod tests {
     }
 
     #[test]
-    fn ten_minutes_of_running_start_over() {
+    fn backoff_resets_after_ten_minutes_of_running() {
         let mut crash = CrashLoop { restarts: 7 };
         assert_eq!(crash.ended(CrashLoopTimes::default(), Duration::from_secs(599)).as_secs(), 300);
         assert_eq!(crash.ended(CrashLoopTimes::default(), Duration::from_secs(600)).as_secs(), 0);
     }
 
     #[test]
-    fn durations_read_as_in_go() {
+    fn durations_are_formatted_as_in_go() {
         for (ms, text) in
             [(0, "0s"), (300, "300ms"), (10_000, "10s"), (1_500, "1.5s"), (160_000, "2m40s"), (3_600_000, "1h0m0s")]
         {

@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_known_whether_an_exclusive_pod_is_among_them_also_after_a_restart() {
+    fn presence_of_exclusive_pod_is_known_after_restart() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path().to_owned());
         let kept = Assignments::load(layout.clone()).unwrap();
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_agent_was_writing_when_it_was_killed_does_not_stay() {
+    fn partial_writes_of_a_killed_agent_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path().to_owned());
         Assignments::load(layout.clone()).unwrap();
@@ -529,14 +529,14 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_takes_no_status_of_a_pod_that_has_done_its_work() {
+    fn completed_pod_status_survives_power_loss() {
         let synced = |phase: &str| outlives_power(&PodStatus { phase: Some(phase.to_owned()), ..PodStatus::default() });
         assert!(synced("Succeeded") && synced("Failed"));
         assert!(!synced("Pending") && !synced("Running") && !outlives_power(&PodStatus::default()));
     }
 
     #[test]
-    fn names_that_leave_the_directory_are_refused() {
+    fn names_that_escape_the_directory_are_rejected() {
         assert!(is_path_safe(&pod("u-1", "c")));
         for wrong in [pod("../u", "c"), pod("", "c"), pod("u", "../../etc"), pod("u", ".."), pod("a/b", "c")] {
             assert!(!is_path_safe(&wrong));

@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_no_environment_can_hold_is_named() {
+    fn invalid_env_value_is_named_in_the_error() {
         let binary = Some(BTreeMap::from([("store".to_owned(), vec![1, 0, 2])]));
         let sources = HashMap::from([((SourceKind::Secret, "sec".to_owned()), binary)]);
         let pod = pod(json!({"name": "c", "envFrom": [{"prefix": "KEY_", "secretRef": {"name": "sec"}}]}));
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_is_no_text_comes_as_it_is() {
+    fn binary_secret_is_passed_unchanged() {
         let binary = Some(BTreeMap::from([("key".to_owned(), vec![0x80])]));
         let sources = HashMap::from([((SourceKind::Secret, "sec".to_owned()), binary)]);
         let pod = pod(json!({"name": "c", "envFrom": [{"prefix": "#@!", "secretRef": {"name": "sec"}}],
@@ -442,7 +442,7 @@ mod tests {
 
     /// Covers a resized pod and an ephemeral container.
     #[test]
-    fn resources_are_those_that_the_container_holds_now() {
+    fn resource_fields_use_current_allocation() {
         let pod = pod(json!({"name": "c", "resources": {"limits": {"cpu": "1"}}}));
         let field = ResourceFieldSelector { resource: "limits.cpu".into(), ..ResourceFieldSelector::default() };
         for name in ["c", "debugger"] {
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_in_kubernetes_words_unless_optional() {
+    fn missing_reference_gives_kubernetes_error_unless_optional() {
         for (source, error) in [
             (json!({"configMapKeyRef": {"name": "none", "key": "k"}}), "configmap \"none\" not found"),
             (json!({"secretKeyRef": {"name": "nope", "key": "k"}}), "secret \"nope\" not found"),

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_means_what_it_means_to_a_shell() {
+    fn env_file_is_parsed_like_a_shell() {
         let text = "# made by init\n  A='1' # one\n\nB='two\n lines'\t# and a comment\nC=''\nD= # nothing\nE='$A #x'\n";
         for (name, value) in [
             ("A", Some("1")),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_shell_would_read_otherwise_is_refused() {
+    fn syntax_a_shell_would_interpret_differently_is_rejected() {
         for (text, why) in [
             ("A=1", "line 1: the value must be in single quotes"),
             ("A=", "line 1: the value must be in single quotes"),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_in_its_volume_alone() {
+    fn env_file_is_read_only_within_its_volume() {
         let dir = tempfile::tempdir().unwrap();
         let (volume, outside) = (dir.path().join("volume"), dir.path().join("outside"));
         std::fs::create_dir(&volume).unwrap();

@@ -79,7 +79,7 @@ mod tests {
     use crate::disk::Layout;
 
     #[tokio::test(start_paused = true)]
-    async fn who_stops_waits_for_room_on_the_disk_for_how_the_pods_have_ended() {
+    async fn shutdown_waits_for_disk_space_to_save_final_pod_statuses() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path().to_owned());
         let assignments = Assignments::load(layout.clone()).unwrap();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_told_to_end_at_once_is_given_no_time_later() {
+    fn immediate_stop_is_not_extended_by_later_grace_period() {
         let halt = Halt::default();
         let mut seen = vec![(halt.is_ordered(), halt.is_at_once())];
         for at_once in [false, true, false] {

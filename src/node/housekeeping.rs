@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dead_runs_go_when_room_is_short_and_what_nobody_knows_when_an_agent_starts() {
+    async fn gc_removes_dead_runs_on_low_disk_and_unknown_pods_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path().to_owned());
         let first = Assignments::load(layout.clone()).unwrap();

@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_of_a_pod_lies_with_its_class() {
+    fn pod_cgroup_is_under_its_qos_class() {
         let group = |qos: &str| sandbox(&pod(json!({"containers": []}), qos), &place()).unwrap().cgroup;
         assert_eq!(group("Burstable"), Path::new("phalanx/n1/burstable/podu1"));
         assert_eq!(group("Guaranteed"), Path::new("phalanx/n1/podu1"));
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_says_more_than_its_pod_about_privileges() {
+    fn container_security_context_overrides_the_pods() {
         let spec = json!({
             "containers": [],
             "securityContext": {"runAsUser": 5, "runAsNonRoot": true, "fsGroup": 9, "supplementalGroups": [9, 3],
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_the_name_that_it_asks_for() {
+    fn pod_gets_its_requested_hostname() {
         let name = |spec: Value| {
             let mut all = json!({"containers": []});
             all.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_node_does_not_have_is_refused() {
+    fn features_the_node_lacks_are_rejected() {
         let refused = |context: Value, machine| secured(context, machine).unwrap_err();
         let (none, all) = (Machine::default(), Machine { selinux: true, apparmor: true, root: true });
         let apparmor = json!({"appArmorProfile": {"type": "RuntimeDefault"}});
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_on_this_machine_keeps_no_pod_from_starting() {
+    fn settings_irrelevant_on_this_host_do_not_block_pod_start() {
         let context = json!({"seLinuxOptions": {"type": "spc_t", "level": "s0:c1,c2"},
             "windowsOptions": {"runAsUserName": "ContainerUser"}, "procMount": "Default"});
         assert_eq!(secured(context, Machine::default()), secured(json!({}), Machine::default()));
@@ -610,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_runs_under_its_own_profile_of_apparmor_or_its_pods() {
+    fn container_uses_own_apparmor_profile_or_the_pods() {
         let machine = Machine { apparmor: true, root: true, ..Machine::default() };
         let profile = |name: &str| json!({"type": "Localhost", "localhostProfile": name});
         let spec = json!({"securityContext": {"appArmorProfile": profile("of-the-pod")}, "containers": []});
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_has_its_volumes_where_the_pod_mounts_nothing() {
+    fn image_volumes_apply_where_the_pod_mounts_nothing() {
         let mut image = serde_json::to_value(image()).unwrap();
         let named =
             ["/data", "cache/", "/data/deep", "/mine", "/mine/below", "/other/below", "/", "/sys/fs/cgroup", "/a/../b"];

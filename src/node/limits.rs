@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_become_what_a_kubelet_writes() {
+    fn limits_convert_to_kubelet_cgroup_values() {
         let resources = |resources: Value, qos: &str| {
             of(&pod(json!({"containers": [{"name": "c", "resources": resources}]}), qos), 0)
         };
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_room_for_what_runs_before_its_containers() {
+    fn pod_limits_account_for_init_containers() {
         let limited = |memory: &str, policy: Option<&str>| json!({"name": "a", "restartPolicy": policy, "resources": {"limits": {"memory": memory}}});
         let memory = |init: Value| group(json!({"containers": [limited("10Mi", None)], "initContainers": init})).2;
         assert_eq!(memory(json!([limited("99Mi", None)])), Some(99 << 20));
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_may_be_limited_as_a_whole() {
+    fn pod_level_limits_apply() {
         let containers = json!([{"name": "a", "resources": {"requests": {"cpu": "1", "memory": "100Mi"}, "limits": {"memory": "150Mi"}}},
             {"name": "b"}]);
         let shared = json!({"requests": {"cpu": "2", "memory": "300Mi"}, "limits": {"cpu": "4", "memory": "500Mi"}});
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_does_not_go_before_those_that_it_serves() {
+    fn sidecar_is_not_killed_before_the_containers_it_serves() {
         let asks = |name: &str, memory: &str| json!({"name": name, "resources": {"requests": {"memory": memory}}});
         let sidecar = json!({"name": "s", "restartPolicy": "Always"});
         let mut spec = json!({"containers": [asks("a", "200Mi"), asks("b", "300Mi")], "initContainers": [sidecar]});

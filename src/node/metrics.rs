@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn starts_are_counted_by_what_a_container_is_to_its_pod() {
+    fn starts_are_counted_by_container_type() {
         let registry = Metrics::default();
         let counts = Counts::of(&registry);
         counts.started(Part::Main, 0);

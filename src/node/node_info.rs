@@ -437,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_of_the_memory_are_found_by_their_whole_names() {
+    fn meminfo_fields_match_by_full_name() {
         let text = "MemTotal:       24683724 kB\nMemFree:        21412780 kB\nHugePages_Total:       0\n";
         let found = ["MemTotal", "MemFree", "Mem", "MemAvailable"].map(|field| bytes_in(text, field));
         assert_eq!(found, [Some(24_683_724 * 1024), Some(21_412_780 * 1024), None, None]);
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_that_stays_as_it_was_keeps_its_time() {
+    fn unchanged_condition_keeps_its_transition_time() {
         let status = |second: i64, disk: &str| -> NodeStatus {
             let at = kube_time(Timestamp::from_second(second).expect("a time"));
             let condition = |kind: &str, status: &str| NodeCondition {

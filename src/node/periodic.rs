@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_is_told_once_and_by_run() {
+    fn loss_is_reported_once_per_run() {
         let mut losses = Losses::default();
         let mut look = |run: &str, kills| {
             let found = losses.since(vec![(("u".to_owned(), "c".to_owned()), run.to_owned(), kills)]);

@@ -729,7 +729,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_are_told_what_a_kubelet_tells_of_an_image() {
+    fn image_events_match_kubelet() {
         let told = |image: &str, error: ImageError| {
             let Trouble { event, told, message } = Trouble::of(image, &error);
             (error.reason(), event, told, message)

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_listens_soon_is_ready_soon() {
+    fn fast_starting_server_becomes_ready_quickly() {
         let ready = changes(ProbeKind::Readiness, times(0, 10, 1, 3), |ms| ms >= 40, 30_000);
         assert_eq!(ready.len(), 1);
         assert!((40..=80).contains(&ready[0].0), "{ready:?}");
@@ -211,14 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn liveness_fails_after_its_threshold_and_is_not_asked_again() {
+    fn liveness_fails_at_threshold_and_stops_probing() {
         let seen = changes(ProbeKind::Liveness, times(2, 3, 1, 3), |ms| ms < 9_000, 1_000_000);
         assert_eq!(seen, [(17_000, false)]);
         assert_eq!(changes(ProbeKind::Liveness, times(0, 1, 1, 1), |_| true, 20_000), []);
     }
 
     #[test]
-    fn a_slow_starter_has_threshold_times_period_and_extra_tries_do_not_count() {
+    fn startup_probe_allows_threshold_times_period_ignoring_extra_tries() {
         let dead = changes(ProbeKind::Startup, times(0, 10, 1, 3), |_| false, 1_000_000);
         assert_eq!(dead, [(20_000, false)]);
         let alive = changes(ProbeKind::Startup, times(0, 10, 1, 3), |ms| ms > 15_000, 1_000_000);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_that_cannot_be_made_counts_for_nothing() {
+    fn probe_that_cannot_run_is_not_counted() {
         let mut state = ProbeState::new(ProbeKind::Liveness, times(0, 10, 1, 2), None);
         assert_eq!(state.result(false, Duration::ZERO).changed, None);
         for tick in 1..9 {
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_numbers_that_a_probe_may_have_are_only_long() {
+    fn maximum_probe_settings_do_not_overflow() {
         let largest = Some(i32::MAX);
         let probe = Probe {
             initial_delay_seconds: largest,
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_threshold_wants_successes_in_a_row() {
+    fn success_threshold_requires_consecutive_successes() {
         let seen = changes(ProbeKind::Readiness, times(0, 1, 3, 1), |ms| ms != 1_000, 10_000);
         assert_eq!(seen, [(4_000, true)]);
     }

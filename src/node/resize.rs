@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resize_is_granted_where_it_fits_and_until_then_nothing_changes() {
+    fn resize_is_granted_when_it_fits_and_changes_nothing_before() {
         let mut web = assignment("web", "1", 0);
         assert_eq!(settle(&[web.clone()], &node(), at(0)), []);
         web.renew(pod("web", "3", 0));
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_resized_as_a_whole_where_it_is_limited_so() {
+    fn pod_level_resources_are_resized() {
         let with = |cpu: &str| {
             let mut pod = (*pod("web", "1", 0)).clone();
             let shared = json!({"requests": {"cpu": cpu}, "limits": {"cpu": "4"}});
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_fits_is_infeasible_and_what_may_fit_later_is_deferred() {
+    fn resize_is_infeasible_if_it_never_fits_and_otherwise_deferred() {
         let (mut web, other) = (assignment("web", "1", 0), assignment("other", "2", 0));
         web.renew(pod("web", "5", 0));
         let mut infeasible = settle(&[web, other.clone()], &node(), at(0)).remove(0);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_important_pod_is_served_first_and_less_is_always_granted() {
+    fn resizes_go_by_priority_and_shrinking_is_always_granted() {
         let mut all = [assignment("a", "1", 0), assignment("b", "1", 5), assignment("c", "2", 0)];
         all[0].renew(pod("a", "2", 0));
         all[1].renew(pod("b", "2", 5));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_resource_that_changes_decides_about_a_restart() {
+    fn only_changed_resources_trigger_a_restart() {
         let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"},
             {"resourceName": "cpu", "restartPolicy": "NotRequired"}]);
         let container: Container = serde_json::from_value(json!({"name": "c", "resizePolicy": policy})).unwrap();

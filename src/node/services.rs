@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn policies_hold_for_a_pod_before_its_address_is_known_and_after_it_is_forgotten() {
+    async fn policies_apply_before_pod_address_is_known_and_after_it_is_removed() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
             return eprintln!("skipped: a packet filter needs root");
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn policies_and_services_are_known_after_a_power_cut_where_nobody_can_tell_them() {
+    async fn policies_and_services_are_restored_after_power_loss_without_server() {
         let dir = tempfile::tempdir().unwrap();
         let agent = || {
             let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
@@ -658,7 +658,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_full_disk_has_not_taken_is_written_once_there_is_room() {
+    async fn write_is_retried_after_disk_full() {
         let dir = tempfile::tempdir().unwrap();
         let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
         let agent = Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap();
@@ -685,7 +685,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_soon_on_disk_unless_writing_takes_long() {
+    fn changes_are_persisted_promptly_unless_writes_are_slow() {
         let pause_ms = |write_ms| pause_after(Duration::from_millis(write_ms)).as_millis();
         assert_eq!([0, 5, 20, 100, 60_000].map(pause_ms), [100, 100, 400, 2_000, 2_000]);
     }

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn critical_pods_end_last_and_each_has_what_is_left_for_its_group() {
+    fn critical_pods_stop_last_within_their_groups_remaining_time() {
         let pods = [assignment("dns", 2_000_000_000, 60), assignment("web", 0, 5), assignment("db", 1_000, 60)];
         let split = |total_s, critical_s| {
             let [ordinary, critical] = groups(&pods, ShutdownGrace { total_s, critical_s });

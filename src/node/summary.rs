@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interfaces_are_read_as_the_kernel_writes_them() {
+    fn interface_stats_are_parsed_from_kernel_format() {
         let text = "Inter-|   Receive                                                |  Transmit
  face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed
     lo:     120       2    0    0    0     0          0         0      120       2    0    0    0     0       0          0
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_a_process_has_its_number() {
+    fn process_container_reports_its_pid() {
         let mut run = Run::default();
         let told = |run: &Run| {
             let mut summary = container_summary("c", run, None);
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn pressure_is_told_in_nanoseconds() {
+    fn pressure_is_reported_in_nanoseconds() {
         let text = "some avg10=1.50 avg60=0.20 avg300=0.00 total=12\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=3\n";
         let expected = json!({
             "some": {"avg10": 1.5, "avg60": 0.2, "avg300": 0.0, "total": 12_000},

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_log_is_its_last_lines_without_times() {
+    fn log_tail_is_last_lines_without_timestamps() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         assert_eq!(log_end(&path), None);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_log_is_text_however_long_its_lines_are() {
+    fn log_tail_is_valid_text_for_any_line_length() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let record = |tag: &str, text: &str| format!("2026-12-17T16:00:00.000000000Z stderr {tag} {text}\n");

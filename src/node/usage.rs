@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_used_between_two_looks_is_a_rate() {
+    fn rate_is_computed_between_two_samples() {
         let answer = between(&sample(100, "a", 0, 5_000), &sample(110, "a", 0, 10_000));
         assert_eq!(answer.window_ms, 10_000);
         assert_eq!(answer.machine, Usage { cpu_nanocores: 500_000_000, memory_bytes: MIB });
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_went_back_and_a_clock_that_was_set_give_no_nonsense() {
+    fn counter_reset_and_clock_jump_give_no_bogus_rates() {
         assert_eq!(millicores(&sample(100, "a", 0, 5_000), &sample(200, "a", 0, 4_000)), Some(20));
         assert_eq!(millicores(&sample(100, "a", 0, 1_000), &sample(50, "a", 0, 5_000)), Some(100));
         assert_eq!(millicores(&sample(100, "a", 60, 1_000), &sample(50, "a", 60, 5_000)), None, "it starts tomorrow");
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_hour_of_the_machine_is_kept() {
+    fn last_hour_of_node_usage_is_kept() {
         let mut moments = Moments::default();
         let counters = |cpu_s: u64| Counters { cpu_ns: cpu_s * 1_000_000_000, memory_bytes: MIB };
         // Half a CPU, sampled every ten seconds for two hours.
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_is_no_work() {
+    fn idle_and_iowait_are_not_busy_time() {
         let stat = "cpu  100 10 20 5000 300 3 4 50 0 0\ncpu0 1 2 3 4\nctxt 1\nbtime 2\nprocesses 3\n";
         let stat = KernelStats::from_read(stat.as_bytes(), &LocalSystemInfo).unwrap();
         assert_eq!(busy_ns(&stat), Some(137 * NS_PER_TICK));

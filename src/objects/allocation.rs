@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_low_band_is_given_last_and_everything_is_given() {
+    fn low_band_is_allocated_last_and_whole_range_is_usable() {
         let pool = Pool::addresses("10.0.0.0/26".parse().unwrap());
         let mut rng = rand::rngs::StdRng::seed_from_u64(7);
         let mut taken = BTreeSet::new();

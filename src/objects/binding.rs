@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_bound_in_its_text_as_it_is_bound_when_it_is_read() {
+    fn binding_serialized_pod_matches_binding_decoded_pod() {
         let kinds = Kinds::builtin();
         let (kind, place) = (kinds.by_kind("", "v1", "Pod").expect("a kind"), place());
         for pod in pods() {
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_gets_what_its_binding_says_unless_no_user_could_give_it_that() {
+    fn binding_is_applied_unless_no_user_could_set_those_values() {
         let kinds = Kinds::builtin();
         let (kind, pod) = (kinds.by_kind("", "v1", "Pod").expect("a kind"), pods().remove(0));
         let with = |metadata: Value| Binding { metadata, ..binding("u") };
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_may_not_be_bound_is_left_to_who_knows_why() {
+    fn unbindable_pod_is_left_to_the_full_binding_path() {
         let changed = |pointer: &str, field: &str, value: Value| {
             let mut pod = pods().remove(0);
             pod.pointer_mut(pointer).expect("a part")[field] = value;

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_the_form_of_a_token_is_looked_up() {
+    fn only_well_formed_tokens_are_looked_up() {
         assert_eq!(parts("abcdef.0123456789abcdef"), Some(("abcdef", "0123456789abcdef")));
         for other in ["", "abcdef", "abcdef.0123", "ABCDEF.0123456789abcdef", "a/../f.0123456789abcdef", "a.b.c"] {
             assert_eq!(parts(other), None, "{other}");
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_counts_until_its_end_for_what_it_is_for() {
+    fn token_is_valid_for_its_usages_until_expiry() {
         let now = Timestamp::from_second(1_000_000_000).unwrap();
         let of = |data: &[(&str, &str)]| groups(&secret(data), "abcdef", "0123456789abcdef", now);
         assert_eq!(of(&[]).unwrap(), ["system:bootstrappers"]);

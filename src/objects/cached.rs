@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn few_objects_stay_decoded_and_of_many_the_last_ones() {
+    fn small_cache_stays_decoded_and_large_one_keeps_most_recent() {
         let copies = Cache::with(10, 3);
         put(&copies, 0..10);
         assert_eq!(decoded(&copies).len(), 10);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_hold_stays_until_they_let_go_of_it() {
+    fn objects_stay_decoded_while_referenced() {
         let copies = Cache::with(0, 2);
         put(&copies, 0..2);
         let held = copies.get("0").unwrap().decoded();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_replaced_or_removed_is_held_no_more_though_others_have_looked_at_it() {
+    fn replaced_or_removed_objects_are_released_even_after_reads() {
         let copies = Cache::with(0, 2);
         let all: Vec<Arc<CacheEntry>> = (0..9).map(kept).collect();
         let states: Vec<Weak<CacheEntry>> = all.iter().map(Arc::downgrade).collect();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_again_stays_decoded() {
+    fn object_that_cannot_be_decoded_again_stays_decoded() {
         let copies = Cache::with(0, 1);
         let mut selected = kept(0);
         Arc::get_mut(&mut selected).unwrap().stored.value = "".into();
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_takes_the_place_of_the_one_before() {
+    fn put_replaces_the_previous_version() {
         let copies = Cache::with(0, 9);
         assert!(copies.put("a/b", kept(1)).is_none());
         assert_eq!(copies.put("a/b", kept(2)).unwrap().stored.mod_revision, 1);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_made_first_is_first_and_what_was_made_together_stays_together() {
+    fn objects_are_ordered_by_creation_and_batches_stay_together() {
         let copies = Cache::default();
         for (number, (name, created_s)) in [("y/b-1", 7), ("x/c", 3), ("x/a", 9), ("z/b-0", 7)].into_iter().enumerate()
         {

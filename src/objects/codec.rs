@@ -225,14 +225,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_server_is_told_from_faults_of_its_store() {
+    fn server_shutdown_is_distinguished_from_store_errors() {
         assert!(is_closed(&store_status(StoreError::Closed)) && is_closed(&watch_status(WatchError::Closed)));
         let reason = "the disk is gone".to_owned();
         assert!(!is_closed(&store_status(StoreError::Corrupt { server: 1, reason })));
     }
 
     #[test]
-    fn clients_repeat_by_themselves_only_what_another_server_may_do() {
+    fn clients_auto_retry_only_errors_another_server_may_handle() {
         let reason = || "r".to_owned();
         for (error, is_repeated) in [
             (StoreError::Closed, true),
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_the_object_without_its_revision_and_nothing_else() {
+    fn stored_object_omits_only_its_revision() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "ConfigMap").expect("a kind");
         let inner = json!({"resourceVersion": "5"});
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_an_object_says_its_name() {
+    fn object_key_contains_its_name() {
         let kinds = Kinds::builtin();
         for (kind, namespace) in [("ConfigMap", "b"), ("Node", "")] {
             let kind = kinds.by_kind("", "v1", kind).expect("a kind");
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_the_pods_of_a_node_need_not_read_the_others() {
+    fn filtering_pods_by_node_skips_decoding_others() {
         let kinds = Kinds::builtin();
         let pods = kinds.by_kind("", "v1", "Pod").expect("a kind");
         for (selector, node, may_be) in [
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outline_says_who_an_object_is_and_whether_it_goes() {
+    fn outline_has_object_identity_and_deletion_state() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "ConfigMap").expect("a kind");
         let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "o"});

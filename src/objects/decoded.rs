@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_as_it_was_is_not_made_again() {
+    fn only_unchanged_values_are_served_from_cache() {
         let (decoded, mut made) = (Decoded::default(), 0);
         let mut makes = |read: &[KeyValue]| {
             let before = made;
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_no_more_than_its_bound_and_no_errors() {
+    fn cache_is_bounded_and_does_not_store_errors() {
         let decoded = Decoded::default();
         let refused = decoded.of(&[kv("/a", "1", 1)], || Err::<(), _>(Status::internal("damaged")));
         assert!(refused.is_err() && decoded.0.lock().is_empty());

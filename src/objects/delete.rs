@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_delete_gives_a_pod_its_grace() {
+    fn first_delete_sets_the_grace_period() {
         let own = |seconds: i64| json!({"nodeName": "n1", "terminationGracePeriodSeconds": seconds});
         for (spec, phase, asked, grace) in [
             (own(45), "Running", None, 45),
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grace_longer_than_time_ends_with_it() {
+    fn huge_grace_period_saturates() {
         let mut pod = pod(json!({"nodeName": "n1", "terminationGracePeriodSeconds": i64::MAX}), "Running");
         let (until, grace) = deleted(&mut pod, None, 0);
         assert!(until > 1_000_000_000 && grace == i64::MAX);

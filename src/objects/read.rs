@@ -431,7 +431,7 @@ mod tests {
     use crate::tests::{Cluster, config_map};
 
     #[test]
-    fn a_list_goes_on_for_five_minutes_and_then_as_it_is_now() {
+    fn continue_token_pins_revision_for_five_minutes_then_reads_latest() {
         let first = Timestamp::from_second(1_700_000_000).unwrap();
         let after = |seconds| Timestamp::from_second(first.as_second() + seconds).unwrap();
         let token = render_continue(7, "default/a\0".to_owned(), first.as_second()).unwrap();
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_list_from_memory_goes_on_at_a_server_that_is_behind_the_first() {
+    async fn cached_list_continues_on_a_lagging_server() {
         let cluster = Cluster::start().await;
         let (kind, next) = (cluster.kind("configmaps"), cluster.registry.store().revision() + 1);
         let token = render_continue(next, "default/a\0".to_owned(), Timestamp::now().as_second()).unwrap();

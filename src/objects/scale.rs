@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_selector_is_written_as_requests_have_it() {
+    fn selector_is_formatted_in_query_syntax() {
         let among = json!({"key": "c", "operator": "In", "values": ["e", "d"]});
         assert_eq!(selector_text(&json!({"matchLabels": {"a": "b"}, "matchExpressions": [among]})), "a=b,c in (d,e)");
         assert_eq!(selector_text(&json!({"app": "web"})), "app=web");

@@ -85,7 +85,7 @@ async fn next(watch: &mut ObjectWatch) -> ObjectEvent {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_is_created_once_and_a_write_of_the_same_changes_nothing() {
+async fn object_is_created_once_and_identical_write_is_a_no_op() {
     let cluster = Cluster::start().await;
     let created = cluster.create(config_map("a", json!({"k": "v"}))).await.unwrap();
     assert_eq!(meta::namespace(&created), "default");
@@ -115,7 +115,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_version_conflicts_and_writers_without_one_all_win() {
+async fn stale_version_conflicts_and_unconditional_writes_all_succeed() {
     let cluster = Cluster::start().await;
     let first = cluster.create(config_map("a", json!({}))).await.unwrap();
     cluster.patch("cm", "a", json!({"data": {"x": "1"}})).await.unwrap();
@@ -169,7 +169,7 @@ async fn a_dry_run_answers_like_a_write_and_stores_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_created_in_a_namespace_that_is_missing_or_going() {
+async fn create_fails_in_missing_or_terminating_namespace() {
     let cluster = Cluster::start().await;
     let mut lost = config_map("a", json!({}));
     lost["metadata"]["namespace"] = "nope".into();
@@ -197,7 +197,7 @@ async fn nothing_is_created_in_a_namespace_that_is_missing_or_going() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_priority_classes_of_the_system_outlive_all_others() {
+async fn system_priority_classes_outlive_all_others() {
     let cluster = Cluster::start().await;
     let mine = json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "mine"}});
     cluster.create(mine).await.unwrap();
@@ -260,7 +260,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_a_list_fit_together_whatever_is_written_meanwhile() {
+async fn list_pages_are_consistent_under_concurrent_writes() {
     let cluster = Cluster::start().await;
     for n in 0..7 {
         let mut object = config_map(&format!("c{n}"), json!({}));
@@ -303,7 +303,7 @@ async fn pages_of_a_list_fit_together_whatever_is_written_meanwhile() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_can_go_on_when_its_first_page_is_history() {
+async fn list_can_continue_after_its_first_page_is_outdated() {
     let cluster = Cluster::start().await;
     for name in ["a", "b", "c"] {
         cluster.create(config_map(name, json!({}))).await.unwrap();
@@ -327,7 +327,7 @@ async fn a_list_can_go_on_when_its_first_page_is_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_tells_when_an_object_begins_and_ceases_to_match() {
+async fn watch_reports_objects_that_start_and_stop_matching() {
     let cluster = Cluster::start().await;
     let kind = cluster.kind("cm");
     let before = cluster.store_revision();
@@ -365,7 +365,7 @@ async fn a_watch_tells_when_an_object_begins_and_ceases_to_match() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_follows_a_node_hears_when_its_pods_come_and_go_and_of_no_others() {
+async fn node_watch_reports_only_that_nodes_pods() {
     let cluster = Cluster::start().await;
     let kind = cluster.kind("pod");
     let field = FieldSelector::parse(&kind, "spec.nodeName=n1").unwrap();
@@ -389,7 +389,7 @@ async fn who_follows_a_node_hears_when_its_pods_come_and_go_and_of_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_is_bound_once_and_only_the_pod_that_was_meant() {
+async fn pod_is_bound_once_and_only_the_intended_pod() {
     let cluster = Cluster::start().await;
     let labels = json!({"topology.kubernetes.io/zone": "z1", "other": "x"});
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1", "labels": labels}});
@@ -431,7 +431,7 @@ async fn a_pod_is_bound_once_and_only_the_pod_that_was_meant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn statuses_are_written_together_and_equal_ones_not_at_all() {
+async fn statuses_are_batched_and_unchanged_ones_skipped() {
     let cluster = Cluster::start().await;
     let created = cluster.create(pod("a")).await.unwrap();
     let kind = cluster.kind("pod");
@@ -459,7 +459,7 @@ async fn statuses_are_written_together_and_equal_ones_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_informer_ends_with_the_present_state_though_history_was_dropped() {
+async fn informer_reaches_current_state_after_compaction() {
     let cluster = Cluster::start().await;
     cluster.create(config_map("early", json!({}))).await.unwrap();
     let options = InformerOptions { namespace: Some("default".to_owned()), ..InformerOptions::default() };
@@ -543,7 +543,7 @@ async fn repeated_events_are_counted_in_one_object() {
 }
 
 #[tokio::test]
-async fn what_still_waits_is_told_when_nobody_records_any_more() {
+async fn pending_events_are_flushed_when_recorders_are_dropped() {
     let cluster = Cluster::start().await;
     let about = ObjectRef::of(&cluster.create(pod("a")).await.unwrap());
     Recorder::start(cluster.registry.clone()).record(&about, EventType::Normal, "Started", "started", "kubelet");
@@ -558,7 +558,7 @@ async fn what_still_waits_is_told_when_nobody_records_any_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_happens_once_to_many_objects_is_told_in_one_entry_of_the_log() {
+async fn events_for_many_objects_share_one_log_entry() {
     let cluster = Cluster::start().await;
     let recorder = Recorder::start(cluster.registry.clone());
     let told = ["a", "b"].map(|name| {
@@ -587,7 +587,7 @@ async fn what_happens_once_to_many_objects_is_told_in_one_entry_of_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_remembered_of_a_pod_stays_with_who_answers_for_it() {
+async fn pod_history_is_kept_on_its_controlling_owner() {
     let cluster = Cluster::start().await;
     let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": {
         "metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "nginx"}]}}});
@@ -676,7 +676,7 @@ async fn scale_is_a_view_of_the_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_patch_that_makes_no_object_of_its_kind_is_named_as_what_is_wrong() {
+async fn patch_producing_an_invalid_object_is_blamed_in_the_error() {
     let cluster = Cluster::start().await;
     let labels = json!({"a": "b"});
     let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "nginx"}]}});
@@ -708,7 +708,7 @@ async fn a_patch_that_makes_no_object_of_its_kind_is_named_as_what_is_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_objects_decide_about_a_new_one() {
+async fn admission_of_new_object_depends_on_other_objects() {
     let cluster = Cluster::start().await;
     let mut robot = pod("r");
     robot["spec"]["serviceAccountName"] = "robot".into();
@@ -763,7 +763,7 @@ async fn other_objects_decide_about_a_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_events_go_into_one_entry_of_the_log_and_each_has_its_answer() {
+async fn new_events_share_one_log_entry_with_individual_results() {
     let cluster = Cluster::start().await;
     let event = |name: &str, namespace: &str| {
         let about = json!({"kind": "Pod", "name": "a", "namespace": namespace});

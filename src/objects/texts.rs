@@ -106,7 +106,7 @@ mod tests {
     use phalanx_store::{Store, Txn};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn texts_say_what_objects_do() {
+    async fn serialized_results_match_decoded_objects() {
         let cluster = Cluster::start().await;
         let (registry, kind, namespace) = (&cluster.registry, &cluster.kind("configmap"), Some("default"));
         let options = WriteOptions { by_user: true, ..WriteOptions::default() };

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_nodes_with_a_place_are_known() {
+    fn only_nodes_with_topology_are_tracked() {
         let place = |labels: Value| place_in(json!({"metadata": {"labels": labels}}).to_string().as_bytes());
         assert_eq!(
             (place(json!({"kubernetes.io/hostname": "n"})), place(Value::Null), place_in(b"{")),

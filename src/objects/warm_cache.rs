@@ -183,7 +183,7 @@ mod tests {
     use crate::{DeleteOptions, Informer, InformerOptions, WriteOptions};
 
     #[test]
-    fn of_what_changes_often_the_last_state_is_read() {
+    fn frequently_changed_object_is_read_at_its_latest_state() {
         let kv = |key: &str, revision| KeyValue {
             key: key.into(),
             value: Default::default(),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_informer_takes_what_is_at_hand_and_believes_nothing_old() {
+    async fn informer_reuses_warm_cache_but_discards_stale_entries() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));

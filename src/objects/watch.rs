@@ -305,7 +305,7 @@ mod tests {
     use crate::tests::{Cluster, config_map};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_was_there_takes_no_memory_of_its_own_until_it_is_told() {
+    async fn initial_events_are_not_copied_until_sent() {
         let cluster = Cluster::start().await;
         let (kind, namespace) = (cluster.kind("cm"), Some("default"));
         let mut made = Vec::new();

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_made_where_its_driver_has_room() {
+    fn volume_is_provisioned_where_its_driver_has_capacity() {
         let mut view = VolumeView::default();
         let class =
             json!({"metadata": {"name": "disks"}, "provisioner": "d", "volumeBindingMode": "WaitForFirstConsumer"});

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_has_its_name_from_the_pod_or_from_what_was_made_for_it() {
+    fn claim_name_comes_from_pod_spec_or_generated_claim() {
         let claims = json!([
             {"name": "shared", "resourceClaimName": "gpus"},
             {"name": "own", "resourceClaimTemplateName": "gpu"},

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_where_each_of_its_claims_finds_a_volume() {
+    fn pod_is_placed_where_each_claim_finds_a_volume() {
         let by_hand = class(NO_PROVISIONER, Value::Null);
         let free = volumes(&[("a1", "1Gi"), ("a2", "5Gi"), ("b1", "5Gi"), ("c1", "1Gi"), ("c2", "1Gi")]);
         assert_eq!(nodes(&free, &["1Gi"], &by_hand), "abc");
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_made_where_their_class_says() {
+    fn volumes_are_provisioned_in_their_class_topology() {
         let free = volumes(&[("a1", "1Gi")]);
         assert_eq!(nodes(&free, &["1Gi"], &class("x", Value::Null)), "abc");
         let on_b = json!([{"matchLabelExpressions": [{"key": "host", "values": ["b"]}]}]);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_has_a_claim_is_free_no_more() {
+    fn claimed_volume_is_no_longer_free() {
         let mut free = volumes(&[("a1", "1Gi")]);
         let mut taken = free.0["a1"].volume.clone();
         taken.metadata.name = Some("a1".to_owned());
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_tells_volumes_apart() {
+    fn selector_filters_volumes() {
         let volume: PersistentVolume = serde_json::from_value(
             json!({"metadata": {"labels": {"disk": "ssd"}}, "spec": {"storageClassName": "disks",
                 "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}}}),

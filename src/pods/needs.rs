@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_needs_what_its_containers_ask_for() {
+    fn pod_requests_derive_from_container_requests() {
         let needs = |mut spec: Value, container: Value| {
             let mut containers = json!([{"name": "c"}]);
             containers[0].as_object_mut().unwrap().extend(container.as_object().unwrap().clone());

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_labels_stand_for_the_pods_own_values() {
+    fn label_keys_resolve_to_the_pods_own_values() {
         let one = |field: &str| {
             let term = json!({"topologyKey": "k", "labelSelector": {}, (field): ["hash", "absent"]});
             let whom = apart(term).apart.remove(0).whom;
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_constraint_leaves_out_is_as_in_kubernetes() {
+    fn omitted_constraint_fields_use_kubernetes_defaults() {
         let constraint = json!({"maxSkew": 2, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"});
         let spread = peer("a", json!({}), json!({"topologySpreadConstraints": [constraint]})).spread.remove(0);
         assert_eq!((spread.max_skew, spread.min_domains, spread.required), (2, 1, true));

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_pod_asks_for_counts_before_what_its_containers_do() {
+    fn pod_level_requests_override_container_requests() {
         let asked = |resources: Value, container: Value| -> String {
             let spec =
                 json!({"resources": resources, "containers": [{"name": "c", "resources": {"requests": container}}]});

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_of_the_order_decides_when_all_before_it_are_equal() {
+    fn each_ordering_rule_breaks_ties_of_earlier_rules() {
         let plain = pod("plain", &[]);
         let status = |restarts: i32| json!([{"name": "c", "image": "i", "imageID": "", "ready": true, "restartCount": restarts}]);
         let rules = [
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_was_stopped_with_its_node_if_nothing_of_it_failed_by_itself() {
+    fn pod_counts_as_stopped_with_its_node_if_nothing_failed_by_itself() {
         let is_stopped = |ends: &[(i32, &str)]| {
             let container = |(code, reason): &(i32, &str)| {
                 json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0,
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_on_a_crowded_node_goes_first() {
+    fn pod_on_crowded_node_is_deleted_first() {
         let alone = pod("alone", &[("/spec/nodeName", json!("m"))]);
         let crowded = pod("crowded", &[]);
         let sibling = pod("sibling", &[]);

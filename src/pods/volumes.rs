@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_where_a_volume_is_left_for_its_claim() {
+    fn pod_is_placed_where_a_volume_is_free_for_its_claim() {
         let mut view = view(claim(json!({"storageClassName": "disks"}), "Pending"));
         let class = json!({"metadata": {"name": "disks"}, "provisioner": NO_PROVISIONER, "volumeBindingMode": "WaitForFirstConsumer"});
         let class = serde_json::from_value(class).unwrap();
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_volume_says_where_the_pod_goes() {
+    fn bound_volume_constrains_pod_placement() {
         let mut view = view(claim(json!({"volumeName": "pv"}), "Bound"));
         assert!(view.needs(&pod()).waits.is_some(), "the volume has not been seen yet");
         let terms = json!([{"matchExpressions": [{"key": "host", "operator": "In", "values": ["a"]}]}]);

@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_a_users_by_name_or_number() {
+    fn id_ranges_match_user_by_name_or_uid() {
         let text = "other:100000:65536\nme:165536:65536\n1000:231072:10\nempty:5:0\n";
         let range = |name: Option<&str>, uid| range_of(text, name, Uid::from_raw(uid));
         assert_eq!(range(Some("me"), 1), Some((165_536, 65_536)));

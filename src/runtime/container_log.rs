@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_compressed_but_the_newest_and_read_as_before() {
+    fn rotated_files_except_newest_are_compressed_and_stay_readable() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let mut log = LogFile::open(&path, Rotation { file_bytes_max: 2_000, files_max: 4 });
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_cannot_be_written_are_counted_and_the_log_says_so() {
+    fn dropped_lines_are_counted_and_noted_in_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("missing").join("0.log");
         let mut log = LogFile::open(&path, Rotation::default());

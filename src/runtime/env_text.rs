@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_comes_back_as_it_was() {
+    fn every_value_round_trips() {
         let all: Vec<u8> = (0..=255).collect();
         let last = "\u{10ff7f}\u{10ff80}\u{10ffff}";
         for value in

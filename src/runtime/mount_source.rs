@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_made_as_the_volume_is_or_named() {
+    fn missing_path_is_created_like_the_volume_or_reported() {
         let (_dir, volume) = volume();
         std::fs::set_permissions(&volume, std::fs::Permissions::from_mode(0o2777)).unwrap();
         let missing = below(&volume, "logs/web", false).unwrap_err();
@@ -214,7 +214,7 @@ mod tests {
 
     /// A container swaps a directory for a link to the host's files, as fast as it can.
     #[test]
-    fn a_swap_between_check_and_use_wins_nothing() {
+    fn swap_between_check_and_use_has_no_effect() {
         let (_dir, volume) = volume();
         let (trap, outside) = (volume.join("trap"), volume.parent().unwrap().join("host"));
         symlink("../host", &trap).unwrap();
@@ -249,7 +249,7 @@ mod tests {
 
     /// Runs in a mount namespace that ends with the test's thread.
     #[test]
-    fn what_was_found_is_what_is_mounted() {
+    fn resolved_source_is_the_one_mounted() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
             return eprintln!("skipped: mounting needs root");

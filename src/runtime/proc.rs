@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_is_alive_and_another_with_its_number_is_not() {
+    fn process_is_alive_and_one_with_reused_pid_is_not() {
         let me = stat(std::process::id() as i32).unwrap();
         assert!(is_alive(me.pid, me.start_ticks));
         assert!(!is_alive(me.pid, me.start_ticks + 1));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_below_a_process_is_counted_with_what_it_started() {
+    fn usage_includes_descendant_processes() {
         let mut child = std::process::Command::new("sh").args(["-c", "sleep 60 & wait"]).spawn().unwrap();
         let pid = child.id().cast_signed();
         while children(pid).is_empty() {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_has_its_path_as_it_is_and_an_odd_one_hides_no_other() {
+    fn mount_paths_are_exact_and_odd_entry_hides_no_other() {
         let text = b"40 22 0:51 / /a\\040b/\\134v rw,relatime shared:1 - nfs4 s:/x rw\n\
             41 22 0:52 / /\xff rw - tmpfs  rw\n\
             no mount\n\

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_that_the_c_library_keeps_for_itself_is_heard_again() {
+    fn libc_reserved_signal_is_no_longer_ignored() {
         const KEPT: i32 = 32;
         let is_ignored = || {
             let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_or_no_signal_is_an_error() {
+    fn dead_process_or_invalid_signal_is_an_error() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = child.id() as i32;
         assert_eq!(send(pid, 99).unwrap_err().raw_os_error(), Some(libc::EINVAL));

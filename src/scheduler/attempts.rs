@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_are_counted_by_their_result_and_nobody_waits_without_a_scheduler() {
+    fn attempts_are_counted_by_result_and_none_pending_without_scheduler() {
         let collector = Metrics::default();
         let attempts = Attempts::of(&collector);
         attempts.scheduled.count(Instant::now());

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_lets_go_what_it_allows_and_only_counts_for_its_own() {
+    fn budget_limits_disruptions_of_its_own_pods_only() {
         let mut budgets = Budgets::default();
         let counted = |allowed: i32| budget("b", json!({"disruptionsAllowed": allowed, "observedGeneration": 2}));
         budgets.upsert(&counted(2));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_that_nobody_has_counted_gives_one_until_it_refuses() {
+    fn stale_budget_allows_one_eviction_until_it_rejects() {
         let mut budgets = Budgets::default();
         budgets.upsert(&budget("b", json!({"disruptionsAllowed": 5, "observedGeneration": 1})));
         assert_eq!(may_go(&budgets, &pod("a", "web")), 1);

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gang_waits_for_all_of_its_pods_and_says_so() {
+    fn gang_waits_for_all_its_pods_and_reports_it() {
         let mut snapshot = cluster(&[node("a", "4", 9)]);
         let waits = snapshot.place_gang(&members("train", 4, 2)).unwrap_err();
         let why = "0/1 nodes are available: its gang \"train\" begins with 4 pods at once, and 2 are there.";
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_gangs_one_runs_and_the_other_holds_nothing() {
+    fn of_two_competing_gangs_one_runs_and_the_other_reserves_nothing() {
         let mut snapshot = cluster(&[node("a", "2", 9), node("b", "2", 9)]);
         let (one, other) = (members("one", 3, 3), members("other", 3, 3));
         assert!(snapshot.place_gang(&one).is_ok());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn others_go_for_a_whole_gang_or_stay() {
+    fn preemption_for_a_gang_is_all_or_nothing() {
         let (mut snapshot, gang) = crowded(2);
         let waits = snapshot.place_gang(&gang).unwrap_err();
         assert_eq!(waits.needs, 2);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_kept_for_a_gang_until_the_last_has_gone_for_it() {
+    fn capacity_is_reserved_for_gang_until_last_victim_is_gone() {
         for (first, last) in [("cheap-a", "cheap-b"), ("cheap-b", "cheap-a")] {
             let (mut snapshot, gang) = crowded(2);
             assert!(snapshot.place_gang(&gang).is_err());
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_the_place_of_a_lost_pod_begins_alone() {
+    fn replacement_gang_member_is_scheduled_alone() {
         let mut snapshot = cluster(&[node("a", "9", 9)]);
         for (at, phase) in ["Running", "Succeeded", "Failed"].into_iter().enumerate() {
             snapshot.upsert_pod(&in_phase(member(&format!("p{at}"), "train", 3), "a", phase));
@@ -325,7 +325,7 @@ mod tests {
         /// In any order of events, a gang has at least its minimum size or no pods, and a rejected gang leaves no
         /// state.
         #[test]
-        fn no_gang_is_ever_half_there(
+        fn gang_is_never_partially_scheduled(
             nodes in prop::collection::vec(0u32..5, 1..5),
             gangs in prop::collection::vec((1usize..6, 0usize..3), 1..8),
         ) {

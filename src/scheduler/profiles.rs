@@ -329,7 +329,7 @@ profiles:
     }
 
     #[test]
-    fn profiles_prefer_other_nodes_side_by_side() {
+    fn concurrent_profiles_prefer_different_nodes() {
         let mut snapshot = cluster(&[node("a", "4", 9), node("b", "4", 9)]);
         snapshot.set_profiles(Profiles::of(read(PACKING).expect("read")));
         let mut names = |scheduler: &str| -> Vec<String> {
@@ -340,7 +340,7 @@ profiles:
     }
 
     #[test]
-    fn a_function_chooses_among_the_nodes_that_will_do() {
+    fn scoring_function_chooses_among_feasible_nodes() {
         let on = |name: &str, disk: &str| with(node(name, "2", 9), "/metadata/labels/disk", json!(disk));
         let mut snapshot = cluster(&[on("a", "hdd"), on("b", "ssd"), on("c", "ssd"), on("d", "none")]);
         let choice: Choice = Arc::new(|offer: &Candidate<'_>| match offer.node_labels().get("disk")?.as_str() {
@@ -359,7 +359,7 @@ profiles:
 
     /// The configuration that `kube-scheduler --write-config-to` writes.
     #[test]
-    fn what_kubernetes_has_by_default_may_be_said() {
+    fn kubernetes_defaults_may_be_set_explicitly() {
         let config = r"
 profiles:
 - schedulerName: default-scheduler
@@ -411,7 +411,7 @@ profiles:
     }
 
     #[test]
-    fn what_cannot_be_set_is_named() {
+    fn unsupported_setting_is_named_in_the_error() {
         let fault = |profile: &str| read(&format!("profiles: [{profile}]")).expect_err("refused");
         let says = "the profile \"x\": plugins.filter cannot be set: the filters are the same for every pod";
         assert_eq!(fault("{schedulerName: x, plugins: {filter: {disabled: [{name: NodePorts}]}}}"), says);
@@ -428,7 +428,7 @@ profiles:
     }
 
     #[test]
-    fn what_would_mean_nothing_is_refused_as_kubernetes_refuses_it() {
+    fn meaningless_config_is_rejected_as_in_kubernetes() {
         for (config, says) in [
             ("profiles: {a: b}", "profiles must be a list"),
             ("profile: []", "there is no field \"profile\", only apiVersion, kind, "),

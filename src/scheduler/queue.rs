@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_during_backoff_is_taken_up_when_the_backoff_ends() {
+    fn change_during_backoff_is_handled_when_backoff_ends() {
         let mut queue = Queue::new();
         queue.add(pod("a", 0));
         queue.pop(1, 0);
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_was_tried_with_other_needs_is_another_one_when_it_has_the_old_ones_again() {
+    fn pod_is_retried_when_its_requirements_revert() {
         let mut queue = Queue::new();
         queue.add(pod("a", 0));
         let mut waits = queue.pop(1, 0).remove(0);
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_of_one_template_hold_it_once() {
+    fn pods_of_one_template_share_it() {
         let mut queue = Queue::new();
         let labelled = |uid: &str, value: &str| {
             let labels = [("app".to_owned(), value.to_owned())].into();
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gang_comes_out_together_wherever_its_pods_wait() {
+    fn gang_is_popped_together_from_all_queues() {
         let mut queue = Queue::new();
         let member = |uid: &str, gang: &str| {
             let labels = [("phalanx.dev/gang".to_owned(), gang.to_owned())].into();
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_goes_on_is_no_failure() {
+    fn unfinished_search_is_not_a_failure() {
         let mut queue = Queue::new();
         queue.add(pod("a", 0));
         for turn in 0..9 {
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_never_out_twice_at_once() {
+    fn pod_is_never_in_flight_twice() {
         let mut queue = Queue::new();
         queue.add(pod("a", 0));
         assert_eq!(queue.pop(1, 0).len(), 1);

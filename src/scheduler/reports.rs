@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_news_are_told() {
+    fn only_changes_are_reported() {
         let (mut reports, uid) = (Reports::default(), Arc::<str>::from("a"));
         let mut told = |report: Report| {
             let is_news = reports.is_news(&uid, &report);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_changed_pod_does_not_say_yet_is_due_again_at_once() {
+    fn report_is_retried_immediately_after_pod_update_conflict() {
         let (mut reports, uid) = (Reports::default(), Arc::from("a"));
         let next = |reports: &mut Reports| {
             let (uid, report) = reports.take_next()?;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_has_its_place_is_called_refused_no_more() {
+    fn scheduled_pod_is_no_longer_reported_unschedulable() {
         let (mut reports, uid) = (Reports::default(), Arc::from("a"));
         reports.say(&uid, report("claim not found", "", Some("n1")));
         let (_, refusal) = reports.take_next().unwrap();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_says_since_when_it_waits_and_for_which_node() {
+    fn pod_reports_wait_start_and_nominated_node() {
         let first = report("full", "", None).on(Pod::default(), Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(report("full", "", None).on(first.clone(), Timestamp::UNIX_EPOCH), None);
         let later = Timestamp::from_second(9).unwrap();

@@ -149,7 +149,7 @@ mod tests {
     use crate::core::tests::{cluster, info, node, pod};
 
     #[test]
-    fn a_curve_has_straight_lines_between_its_points() {
+    fn curve_interpolates_linearly() {
         let shape =
             json!([{"utilization": 0, "score": 0}, {"utilization": 50, "score": 10}, {"utilization": 100, "score": 5}]);
         let points = points(&shape).unwrap();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_says_it_has_endless_devices_is_compared_like_others() {
+    fn node_with_unbounded_devices_is_scored_like_others() {
         let mut endless = node("a", "8", 9);
         endless["status"]["allocatable"]["example.com/gpu"] = json!("7E");
         let requests = json!({"requests": {"example.com/gpu": "1"}});
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_strategy_is_rejected() {
         for bad in [
             json!({"type": "Best"}),
             json!({"type": "MostAllocated", "resources": [{"weight": 1}]}),

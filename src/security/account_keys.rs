@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_key_signs_and_those_before_are_believed_until_their_time_is_over() {
+    fn newest_key_signs_and_older_keys_verify_until_expiry() {
         let first = AccountKeys::read(&new_key()).expect("as all versions have written it");
         let second = AccountKeys::read(&first.followed_by(&new_key(), 0, DAY_S).expect("written")).expect("read");
         let text = second.followed_by(&new_key(), 100, 10).expect("written");
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn at_once_none_is_believed_that_was_there_before() {
+    fn immediate_rotation_revokes_all_previous_keys() {
         let first = AccountKeys::read(&new_key()).expect("a key");
         let second = AccountKeys::read(&first.followed_by(&new_key(), 0, DAY_S).expect("written")).expect("read");
         let pem = new_key();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_versions_read_the_key_that_signs() {
+    fn older_versions_read_the_signing_key() {
         let first = AccountKeys::read(&new_key()).expect("a key");
         let text = first.followed_by(&new_key(), 0, DAY_S).expect("written");
         let (all, one) = (AccountKeys::read(&text).expect("read"), AccountKey::from_pem(&text).expect("read"));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_not_more_and_more_of_them() {
+    fn number_of_keys_stays_bounded() {
         let mut keys = AccountKeys::read(&new_key()).expect("a key");
         for now_s in 0.. {
             match keys.followed_by(&new_key(), now_s, DAY_S) {

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_of_windows_are_read_and_an_empty_section_opens_nothing() {
+    async fn windows_files_are_parsed_and_empty_section_decrypts_nothing() {
         let place = tempfile::tempdir().expect("tempdir");
         let (path, key) = (place.path().join("encryption.yaml"), place.path().join("key"));
         let write = |path: &Path, text: &str| {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_left_of_a_command_that_hangs() {
+    async fn hung_command_is_cleaned_up() {
         let place = tempfile::tempdir().expect("tempdir");
         let pipe = place.path().join("pipe");
         assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("run").success());
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_key_says_where_and_why() {
+    async fn invalid_key_reports_location_and_reason() {
         for (source, why) in [
             ("file: /does/not/exist", "/does/not/exist: "),
             ("env: PHALANX_NO_SUCH_KEY", "$PHALANX_NO_SUCH_KEY: the variable is not set in the server's environment"),

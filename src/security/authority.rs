@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_machine_of_a_name_has_a_certificate_that_begins_after_all_of_the_last_one() {
+    fn reused_node_name_gets_certificate_starting_after_all_previous_ones() {
         let ca = Authority::create("t").expect("authority");
         let csr = NodeRequest::generate().and_then(|request| request.csr_pem()).expect("csr");
         let begins_s = |issued: IssuedCertificate| {
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_authority_signs_again_and_its_key_is_private() {
+    fn saved_ca_can_sign_after_reload_and_its_key_is_private() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().expect("tempdir");
         let ca = Authority::create("t").expect("authority");
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_valid_now_and_end() {
+    fn certificates_are_valid_now_and_expire() {
         let ca = Authority::create("t").expect("authority");
         let id = ca.issue_client("u", &[]).expect("client");
         let (from, to) = certificate_window(&id.chain().expect("chain")[0]).expect("window");

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_signed_as_in_the_examples_of_aws() {
+    fn request_signatures_match_aws_examples() {
         assert_eq!(
             signature("GET", "/test.txt", &[], &[("range", "bytes=0-9")], NOTHING),
             "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41"
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_plain_letter_is_encoded_once() {
+    fn special_characters_are_encoded_once() {
         assert_eq!(encoded_path("/a b/ü+%"), "/a%20b/%C3%BC%2B%25");
         assert_eq!(encoded_query(&[("b", "/"), ("a", "1 2")]), "a=1%202&b=%2F");
         assert_eq!(checksum(b""), "47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=");

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whenever_its_writer_ends_a_certificate_is_found_with_its_key() {
+    fn certificate_and_key_stay_paired_when_writer_is_killed() {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
         // In this test, a key matches the certificate with the same number.

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_certificate_has_the_names_of_the_last_and_is_for_its_node_alone() {
+    fn renewed_certificate_keeps_names_and_is_only_for_its_node() {
         let ca = Authority::create("t").expect("ca");
         let (_, chain) = node(&ca, "w1");
         let given = GivenCertificate::read(&chain, ca.cert_pem()).expect("ours");
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_moves_while_its_clock_is_behind_has_a_certificate_that_counts_later() {
+    fn server_moved_with_clock_behind_gets_certificate_that_is_valid_later() {
         let ca = Authority::create("t").expect("ca").by_clock(Arc::new(Unset));
         let (_, chain) = node(&Authority::from_pem(ca.cert_pem(), ca.key_pem()).expect("ca"), "n1");
         let given = GivenCertificate::read(&chain, ca.cert_pem()).expect("ours");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_is_in_no_group_of_nodes_and_stays_out_of_it() {
+    fn witness_never_gets_the_nodes_group() {
         let ca = Authority::create("t").expect("ca");
         let csr = NodeRequest::generate().and_then(|request| request.csr_pem()).expect("csr");
         let first = ca.sign_witness_after(0, &csr, "w", &["w.node.t.phalanx".into()]).expect("signed");
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_another_cluster_of_the_same_name_counts_for_nothing() {
+    fn certificate_of_another_cluster_with_same_name_is_rejected() {
         let (ours, theirs) = (Authority::create("t").expect("ca"), Authority::create("t").expect("ca"));
         let (_, chain) = node(&theirs, "w1");
         let error = GivenCertificate::read(&chain, ours.cert_pem()).expect_err("foreign").to_string();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_a_certificate_without_its_key_is_not_its_holder() {
+    fn certificate_without_its_key_does_not_authenticate() {
         let ca = Authority::create("t").expect("ca");
         let (request, chain) = node(&ca, "w1");
         let given = GivenCertificate::read(&chain, ca.cert_pem()).expect("ours");

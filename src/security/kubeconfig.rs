@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_starts_renews_what_it_owns_and_nothing_that_people_have_written() {
+    fn startup_renews_own_entries_and_keeps_user_edits() {
         let (old, new) = (Authority::create("t").expect("ca"), Authority::create("t").expect("ca"));
         let identity = |ca: &Authority| ca.issue_client(ADMIN_USER, &[ADMIN_GROUP.into()]).expect("client");
         let text = |ca: &Authority, server: &str, identity: &ClientIdentity| {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_cluster_misses_in_its_kubeconfig_is_added_and_what_somebody_has_replaced_is_not() {
+    fn missing_kubeconfig_entries_are_added_and_replaced_ones_kept() {
         let ca = Authority::create("t").expect("ca");
         let identity = ca.issue_client(ADMIN_USER, &[ADMIN_GROUP.into()]).expect("client");
         let config = Kubeconfig { cluster: "t", server: "https://n1:1", ca_pem: ca.cert_pem(), identity: &identity };
@@ -316,7 +316,7 @@ users: [{name: t-admin, user: {client-certificate: me.crt, client-key: me.key}}]
     }
 
     #[test]
-    fn each_server_has_a_context_for_as_long_as_it_is_one() {
+    fn each_current_server_has_a_context() {
         let ca = Authority::create("t").expect("ca");
         let identity = ca.issue_client(ADMIN_USER, &[ADMIN_GROUP.into()]).expect("client");
         let config = Kubeconfig { cluster: "t", server: "https://n1:1", ca_pem: ca.cert_pem(), identity: &identity };
@@ -345,7 +345,7 @@ users: [{name: t-admin, user: {client-certificate: me.crt, client-key: me.key}}]
     }
 
     #[test]
-    fn a_context_of_somebodys_own_stays_whatever_it_is_called() {
+    fn user_context_is_kept_regardless_of_name() {
         let own = json!({"name": "t@dev", "context": {"cluster": "t", "user": "anna"}});
         let config = json!({
             "clusters": [{"name": "t", "cluster": {"server": "https://n1:1"}}],
@@ -356,7 +356,7 @@ users: [{name: t-admin, user: {client-certificate: me.crt, client-key: me.key}}]
     }
 
     #[test]
-    fn a_file_of_another_cluster_or_none_at_all_is_left_alone() {
+    fn foreign_or_invalid_file_is_left_unchanged() {
         let (ours, theirs) = (Authority::create("t").expect("ca"), Authority::create("t").expect("ca"));
         let identity = theirs.issue_client(ADMIN_USER, &[ADMIN_GROUP.into()]).expect("client");
         let config = Kubeconfig { cluster: "t", server: "https://h:1", ca_pem: theirs.cert_pem(), identity: &identity };

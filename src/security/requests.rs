@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_who_it_says_for_as_long_as_it_wants_and_nobody_of_the_clusters_own() {
+    fn client_gets_requested_identity_and_lifetime_but_no_system_identity() {
         let ca = Authority::create("t").expect("authority");
         let issued = ca.sign_client(&request("eve", "devs"), Some(3_600)).expect("signed");
         let given = GivenCertificate::read(&issued.chain_pem, ca.cert_pem()).expect("ours");
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_key_may_do_what_was_asked_for_and_nothing_else_is_signed() {
+    fn client_certificate_has_only_requested_usages_and_others_are_rejected() {
         let (ca, csr) = (Authority::create("t").expect("authority"), request("eve", ""));
         for (usages, signs, enciphers) in [
             (&["client auth"][..], false, false),

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn each_root_has_its_secrets_and_the_one_that_signs_comes_first() {
+    fn each_root_has_its_secrets_and_signing_root_is_first() {
         let day = |day: u64| -> Clock { Arc::new(Day(day)) };
         let (begin, second, takeover) = (day(10_000), day(12_500), day(12_900));
         let one = Roots::of(&Authority::create_by_clock("t", begin.clone()).expect("ca"));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn another_root_takes_the_place_of_all_others_step_by_step_and_after_any_interruption() {
+    fn root_rotation_proceeds_in_steps_and_resumes_after_interruption() {
         let clock: Clock = Arc::new(Day(12_500));
         let old = Roots::of(&Authority::create_by_clock("t", Arc::new(Day(10_000))).expect("ca"));
         let two = old.next("t", &clock).expect("made").expect("it is time");
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_that_was_in_a_hurry_and_took_years_is_not_done_when_it_is_alone() {
+    fn expedited_rotation_is_not_complete_when_old_root_merely_expires() {
         let day = |day: u64| -> Clock { Arc::new(Day(day)) };
         let (begin, end) = (day(12_500), day(13_700));
         let old = Roots::of(&Authority::create_by_clock("t", day(10_000)).expect("ca"));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_earlier_versions_have_written_is_in_no_hurry() {
+    fn roots_from_older_versions_are_not_expedited() {
         let one = Roots::of(&Authority::create("t").expect("ca"));
         let mut written = serde_json::to_value(&one).expect("JSON");
         written[0].as_object_mut().expect("a root").remove("atOnce").expect("the field");

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_is_opened_by_its_passphrase_alone() {
+    fn sealed_data_opens_only_with_its_passphrase() {
         for length in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES] {
             let text: Vec<u8> = (0..length).map(|at| at as u8).collect();
             let sealed = sealed(&text);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn no_piece_can_be_changed_moved_or_left_out() {
+    fn chunks_cannot_be_modified_reordered_or_dropped() {
         let whole = sealed(&vec![7; 3 * PIECE_BYTES]);
         let piece = PIECE_BYTES + TAG_BYTES;
         let at = |number: usize| HEAD_BYTES + number * piece;

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_by_its_own_cluster_until_it_ends() {
+    fn token_is_accepted_by_its_own_cluster_until_expiry() {
         let key = AccountKey::from_pem(&AccountKey::generate_pem().expect("a key")).expect("a key");
         let later = jiff::Timestamp::now().as_second() + 600;
         let token = key.sign(&claims(later)).expect("signed");
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_a_secret_is_no_other_and_the_published_key_reads_both() {
+    fn secret_token_is_a_distinct_kind_and_published_key_verifies_both() {
         let key = AccountKey::from_pem(&AccountKey::generate_pem().expect("a key")).expect("a key");
         let account = NamedUid { name: "robot".to_owned(), uid: "u".to_owned() };
         let given = SecretClaims::new("default", "robot-token", &account);
@@ -394,7 +394,7 @@ mod tests {
 
     /// The example in RFC 7515, appendix A.3, which shows interoperability with other implementations.
     #[test]
-    fn signatures_are_those_of_the_standard() {
+    fn signatures_match_the_standard() {
         let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).expect("base64url");
         let (x, y) = ("f83OJ3D2xF1Bg8vub9tLe1gHMzV76e8Tus9uPHvRVEU", "x_FEzRu9m36HLN_tue659LNpXW6pCyStikYjKIWI5a0");
         let public = [vec![4], decode(x), decode(y)].concat();

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_or_foreign_token_is_named_as_such() {
+    fn truncated_or_foreign_token_is_reported_as_such() {
         let (token, _) = JoinToken::create("127.0.0.1:6443", "ab", TokenRole::Agent, 100);
         let text = token.render();
         assert_eq!(JoinToken::parse(&text[..text.len() - 3]), Err(TokenError::Malformed("cut off or mistyped")));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_false_expired_or_weaker_token_is_refused() {
+    fn forged_expired_or_weaker_token_is_rejected() {
         let (token, record) = JoinToken::create("h:1", "ab", TokenRole::Agent, 100);
         assert_eq!(record.admit(&token.secret, TokenRole::Agent, 99), Ok(()));
         assert_eq!(record.admit("guess", TokenRole::Agent, 99), Err(TokenError::Unknown));

@@ -168,13 +168,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_earlier_agent_asks_for_versions_alone() {
+    fn older_agent_requests_only_versions() {
         let asked: Request = phalanx_api::typed(br#"{"sourceVersions":{"of":[]}}"#).expect("read");
         assert!(matches!(asked, Request::SourceVersions { tokens: false, .. }));
     }
 
     #[test]
-    fn an_earlier_agent_has_made_no_directory_that_it_would_tell_of() {
+    fn older_agent_reports_no_created_directories() {
         let asked = br#"{"claimedVolume":{"namespace":"default","claim":"data"}}"#;
         let asked: Request = phalanx_api::typed(asked).expect("read");
         assert!(matches!(asked, Request::ClaimedVolume { made: false, .. }));

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_answered_for_a_follower_that_was_not_asked_or_lacks_what_it_was_asked_for() {
+    fn no_response_is_faked_for_unasked_or_lagging_follower() {
         let mut agreement = Agreement::default();
         let (first, next) = (Vote::new_committed(2, LEADER), Vote::new_committed(3, LEADER));
         let search = |agreement: &mut Agreement, leader, prev| {

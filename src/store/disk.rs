@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn with_little_room_nothing_new_comes_and_everything_may_go() {
+    fn low_disk_space_rejects_new_data_and_allows_deletes() {
         let mut state = State::new(HistoryLimits::default());
         state.apply(&command([Txn::put("a", "1")]));
         let new = command([Txn::create("b", "1")]);
@@ -111,13 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_counts_nothing_is_not_taken_for_a_full_one() {
+    fn disk_reporting_no_capacity_is_not_treated_as_full() {
         assert_eq!(["/proc/self", "/nowhere/at/all"].map(|dir| free_bytes(Path::new(dir))), [None; 2]);
         assert!(free_bytes(Path::new(env!("CARGO_MANIFEST_DIR"))).is_some());
     }
 
     #[test]
-    fn a_file_that_is_forgotten_is_read_again_whole() {
+    fn file_dropped_from_page_cache_reads_back_intact() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         forget_cached(&path);

@@ -35,14 +35,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_larger_the_state_the_more_log_is_between_two_snapshots_of_it() {
+    fn snapshot_interval_grows_with_state_size() {
         let of_mib = |state: u64| log_bytes(state << 20, u64::MAX) >> 20;
         assert_eq!([0, 100, 200, 500, 1_000, 9_000].map(of_mib), [64, 64, 100, 250, 500, 1_024]);
         assert_eq!([0, 200, 1_000, 9_000].map(|mib: u64| asks(mib << 20)), [1, 1, 7, 16]);
     }
 
     #[test]
-    fn a_disk_with_little_room_has_less_log() {
+    fn low_disk_space_shortens_the_log() {
         let with_free = |state: u64, free: u64| log_bytes(state << 20, free << 20) >> 20;
         assert_eq!(
             [(9_000, 13_000), (9_000, 100), (100, 0)].map(|(state, free)| with_free(state, free)),

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_snapshot_that_has_come_is_not_written_over_by_who_sends_it_again() {
+    async fn received_snapshot_is_not_overwritten_by_a_resend() {
         let dir = tempfile::tempdir().unwrap();
         let [part, first, second] = ["one.part", "1.tmp", "2.tmp"].map(|name| dir.path().join(name));
         let body = |bytes: &'static [u8]| -> SnapshotBody { Box::new(bytes) };

@@ -675,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_snapshot_that_was_lost_is_soon_sent_again_and_a_large_one_has_its_time() {
+    fn snapshot_resend_timeout_scales_with_size() {
         let seconds = |bytes| snapshot_timeout(bytes).as_secs();
         assert_eq!([0, 1 << 20, 1 << 30].map(seconds), [5, 9, 4_101]);
     }

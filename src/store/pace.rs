@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usual_machines_have_the_usual_timings_and_slow_ones_more_time_for_a_vote() {
+    fn slow_machines_get_longer_vote_timeouts_and_others_the_defaults() {
         let of =
             |sync_ms, way_ms| ElectionTimings::for_pace(Duration::from_millis(sync_ms), Duration::from_millis(way_ms));
         for (sync_ms, way_ms) in [(0, 0), (5, 1), (30, 10)] {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_measured_and_nothing_stays_there() {
+    fn disk_measurement_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         assert!(sync_time(dir.path()).unwrap() < Duration::from_secs(60));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_is_what_was_written_and_its_value_is_not_copied() {
+    fn entry_round_trips_without_copying_its_value() {
         for (mod_revision, key) in
             [(0, ""), (255, "/a"), (256, "\u{E000}/\u{10FFFF}"), (1 << 41, "/b"), (u64::MAX, "/c")]
         {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_has_each_key_once_and_in_the_order_of_texts() {
+    fn set_keys_are_unique_and_sorted() {
         let mut texts = ["b", "a", "a\0", "a/b", "\u{D7FF}", "\u{E000}", "\u{10000}", "aa", ""];
         let mut set: BTreeSet<ByKey> = texts.iter().map(|key| ByKey(Packed::new(key, b"old", 1, 1, 1))).collect();
         texts.sort_unstable();

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chance_follows_from_a_seed_where_there_is_one() {
+    fn randomness_is_deterministic_when_seeded() {
         let config = Config { election_timeout_min: 1_000, election_timeout_max: 1_000_000_000, ..Config::default() };
         let draw = || [(); 4].map(|()| config.new_rand_election_timeout::<RaftRuntime>());
         assert_ne!(draw(), draw());

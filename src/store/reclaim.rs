@@ -75,7 +75,7 @@ mod tests {
     use crate::{HistoryLimits, Txn};
 
     #[test]
-    fn what_was_deleted_leaves_memory_after_a_while_and_short_history_stays() {
+    fn deleted_data_is_eventually_freed_and_short_history_is_kept() {
         let replica = Replica::new(State::new(HistoryLimits::default()));
         let (mut reclaimer, begin, mut seq) = (Reclaimer::default(), Instant::now(), 0);
         let mut apply = |txn: Txn| {

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_certainly_did_not_happen_is_tried_until_the_time_is_over_and_the_last_reason_is_told() {
+    fn unapplied_request_is_retried_until_deadline_and_returns_last_error() {
         for mut tries in [write(), Tries::of_repeatable()] {
             for miss in [Miss::NoLeader, Refusal::NotLeader { leader: Some(2) }.into(), unreachable()] {
                 tries.missed(miss).unwrap();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_may_have_been_applied_is_never_said_to_have_failed() {
+    fn possibly_applied_write_is_never_reported_as_failed() {
         let refused = || StoreError::Invalid { reason: "too large".to_owned() };
         for miss in [lost(), Refusal::Undecided.into(), Miss::Alone, Miss::WrongAnswer] {
             let mut tries = write();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn each_try_without_an_answer_gives_the_next_one_more_time() {
+    fn each_timed_out_attempt_extends_the_next_timeout() {
         let mut tries = write();
         let minute = 60 * LEFT;
         let mut given = Vec::new();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_repeated_has_no_unknown_outcome() {
+    fn idempotent_request_has_no_unknown_outcome() {
         let mut tries = Tries::of_repeatable();
         tries.missed(Miss::Alone).unwrap();
         let reason = "the other servers did not answer in time".to_owned();

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_bit_may_be_wrong_and_what_earlier_versions_wrote_is_read() {
+    fn bit_flips_are_detected_and_older_format_is_readable() {
         let value = ("key".to_owned(), vec![7_u8; 40], 9_u64);
         let row = encode(&value).unwrap();
         assert_eq!(decode::<(String, Vec<u8>, u64)>(&row).unwrap(), value);

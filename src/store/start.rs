@@ -386,7 +386,7 @@ mod tests {
     use crate::types::{CommittedLeaderId, LogId, SnapshotMeta, Vote};
 
     #[tokio::test]
-    async fn nothing_is_written_to_a_journal_of_which_the_directory_does_not_say_that_it_is_there() {
+    async fn journal_is_unused_until_the_directory_records_it() {
         let place = tempfile::tempdir().unwrap();
         let config = StoreConfig::new("test", 1, "s1", "memory", place.path(), MemoryNetwork::new().transport(1));
         let (log, _) = open(&config).unwrap();
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_server_starts_whose_log_was_not_made_to_the_end() {
+    async fn new_server_starts_with_incompletely_created_log() {
         let (place, faults) = (tempfile::tempdir().unwrap(), StoreFaults::default());
         // As redb leaves it on a full disk.
         let mut unmade = vec![0; 100_000];
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_the_disk_did_not_give_for_a_while_is_found_again() {
+    async fn temporarily_unreadable_snapshot_is_found_again() {
         let (place, faults) = (tempfile::tempdir().unwrap(), StoreFaults::default());
         let last = LogId::new(CommittedLeaderId { term: 1, node_id: 1 }, 5);
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership: Default::default() };

@@ -93,7 +93,7 @@ mod tests {
     use crate::types::{CommittedLeaderId, LogId, Vote};
 
     #[test]
-    fn entries_are_opened_by_who_has_the_key_and_by_nobody_else() {
+    fn entries_decrypt_only_with_the_key() {
         let id = |index| LogId::new(CommittedLeaderId { term: 1, node_id: 1 }, index);
         let request = RequestId { session: 1, seq: 1, oldest_open: 1 };
         let txns = Command::Txns { request, txns: [Txn::put("/secret", "open sesame")].into() };

@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_said_with_its_causes_and_each_of_them_once() {
+    fn error_prints_each_cause_once() {
         let error = layers(&["cannot start n1", "cannot write a.json: disk full", "disk full\n"]);
         assert_eq!(in_one_line(&error), "cannot start n1: cannot write a.json: disk full");
         assert_eq!(in_one_line(&layers(&["line one\n  line two"])), "line one line two");

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_whole_with_its_mode_and_nothing_stays_beside_it() {
+    fn file_is_replaced_atomically_with_its_mode_and_no_leftovers() {
         let place = tempfile::tempdir().expect("tempdir");
         let path = place.path().join("new/file");
         for (text, mode, survives) in [("one", 0o644, Survives::Process), ("2", 0o600, Survives::PowerCut)] {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_leaves_what_was_there() {
+    fn failure_keeps_the_original_file() {
         let place = tempfile::tempdir().expect("tempdir");
         let path = place.path().join("taken");
         fs::create_dir_all(path.join("by a directory")).expect("made");
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_process_has_not_finished_is_removed_and_nothing_else() {
+    fn only_partial_files_of_killed_process_are_removed() {
         let place = tempfile::tempdir().expect("tempdir");
         let kept = ["u1.json", "1-2.tmp", "mine.tmp", "u1.json.7-.tmp", "u1.json.7-x.tmp"];
         for name in kept.iter().chain(&["u1.json.7-0.tmp", "u1.status.json.4194304-12.tmp"]) {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_everybodys_that_anybody_can_read_or_change() {
+    fn world_readable_or_writable_file_is_detected() {
         let place = tempfile::tempdir().expect("tempdir");
         let path = place.path().join("secret");
         fs::write(&path, "hush").expect("written");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn writers_of_one_file_do_not_mix() {
+    fn concurrent_writers_do_not_interleave() {
         let place = tempfile::tempdir().expect("tempdir");
         let path = place.path().join("file");
         std::thread::scope(|scope| {

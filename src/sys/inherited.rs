@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_who_started_a_process_do_not_reach_those_that_it_starts() {
+    fn inherited_fds_do_not_leak_to_children() {
         let (file, _writer) = std::io::pipe().expect("a pipe");
         let number = file.as_raw_fd();
         // SAFETY: as above; the file is this test's own.

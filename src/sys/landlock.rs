@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_word_restricts_one_thing() {
+    fn each_keyword_sets_one_restriction() {
         let rules =
             Landlock::parse("read=/etc, /usr; write = /tmp;connect=443,5432;bind=none; scope=signals;").unwrap();
         let expected = Landlock {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_restrict_less_than_was_meant_is_refused() {
+    fn rules_that_would_restrict_less_than_intended_are_rejected() {
         for (text, why) in [
             ("", "restricts nothing"),
             ("scope=none", "restricts nothing"),

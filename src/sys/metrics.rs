@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_recorded_is_written_as_prometheus_reads_it() {
+    fn metrics_are_written_in_prometheus_format() {
         let figures = Metrics::default();
         let bound = figures.record(|| {
             metrics::describe_counter!("asked_total", "Questions\nasked");
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_one_process_count_apart_and_nothing_is_counted_outside() {
+    fn members_in_one_process_have_separate_metrics_and_none_outside() {
         let (one, other) = (Metrics::default(), Metrics::default());
         one.record(|| metrics::counter!("beats_total").increment(1));
         other.record(|| metrics::counter!("beats_total").increment(5));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_forgotten_leaves_room_for_its_next_series() {
+    fn forgotten_name_frees_capacity_for_its_next_series() {
         let figures = Metrics::default();
         let fill = |of: &'static str| {
             figures.record(|| {

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_encoded_comes_back_and_what_is_broken_stays() {
+    fn encoding_round_trips_and_malformed_input_is_kept() {
         for text in ["", "a b&c=d/é?#%+~", "100%"] {
             assert_eq!(decode(&encode(text)), text);
         }

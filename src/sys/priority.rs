@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_goes_first_and_what_it_starts_does_not_once_it_gives_that_up() {
+    fn member_gets_raised_priority_and_children_do_not_after_it_is_dropped() {
         let (me, nice) = (getpid(), |pid| getpriority_process(Some(pid)).expect("it lives"));
         let (may_compute, may_stay) = may();
         let (nice_before, score_before) = (nice(me), score(me));

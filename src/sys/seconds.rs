@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_people_write_can_be_added_to_a_time() {
+    fn any_user_duration_can_be_added_to_a_time() {
         assert_eq!([seconds(-1), seconds(0), seconds(30)].map(|of| of.as_secs()), [0, 0, 30]);
         for long in [seconds(i64::MAX), seconds(u64::MAX), seconds(i32::MAX)] {
             assert!(long.as_secs() > 50 * 365 * 24 * 3600);

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_not_use_what_is_another_users_is_told_so_and_what_to_do() {
+    fn access_to_another_users_files_reports_cause_and_fix() {
         let place = tempfile::tempdir().unwrap();
         let (dir, file, me) = (place.path(), place.path().join("not/yet"), fs::metadata(place.path()).unwrap().uid());
         let told = |me, path: &Path, kind: ErrorKind| refused(me, "write", path, &kind.into());

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_each_node_lacks_is_said_and_nothing_where_that_is_not_plain() {
+    fn per_node_problem_is_reported_only_when_clear() {
         let node = |name: &str, taint: Value| {
             let labels = json!({"gpu": "yes", "cores": "8"});
             json!({"metadata": {"name": name, "labels": labels}, "spec": {"taints": [taint]}})
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_counted_for_this_very_template_is_told() {
+    fn only_counts_for_the_current_template_are_reported() {
         let set = |observed: Value, desired: u32| {
             let status = json!({"observedGeneration": observed, "desiredNumberScheduled": desired});
             json!({"kind": "DaemonSet", "metadata": {"generation": 2}, "status": status})

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_lacks_something_and_does_not_say_why_is_a_reason_to_ask_for_the_servers() {
+    fn servers_are_queried_only_for_unexplained_problems() {
         let now: Timestamp = "2026-01-01T12:00:00Z".parse().unwrap();
         let pod = |phase: &str| {
             let ready = json!({"type": "Ready", "status": "True"});
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_told_who_has_to_have_room_and_nothing_where_others_are_missing() {
+    fn names_servers_needing_disk_space_unless_others_are_missing() {
         let told = |servers: Value| {
             let facts = Facts { others: [("Server", vec![servers])].into(), ..Facts::default() };
             finding(&facts).and_then(|finding| finding.help)

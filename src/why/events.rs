@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_told_in_one_line() {
+    fn event_is_formatted_on_one_line() {
         let now: Timestamp = "2026-11-23T02:49:20Z".parse().unwrap();
         let event = json!({"reason": "R", "message": "a\n b", "count": 3, "lastTimestamp": "2026-11-23T02:48:52Z"});
         assert_eq!(told(&event, now), "event R, 3 times, 28s ago: a b");

@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_why_pods_are_refused_does_not_ask_for_the_servers() {
+    fn servers_are_not_queried_when_pod_rejection_is_explained() {
         let asks = |conditions: Value| {
             let spec = json!({"replicas": 1, "selector": {"matchLabels": {"app": "db"}}});
             let (metadata, status) = (json!({"name": "db"}), json!({"conditions": conditions}));
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_whose_turn_comes_later_is_known_before_it_is_there() {
+    fn pending_stateful_set_pod_is_explained_before_it_exists() {
         let why = |pod: &str| {
             let path = format!("/api/v1/namespaces/shop/pods/{pod}");
             let asked = pin!(ask(&Ordered, &path)).poll(&mut Context::from_waker(Waker::noop()));
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_that_were_not_seen_are_called_by_their_plural() {
+    fn unseen_kinds_are_named_by_their_plural() {
         assert_eq!(
             ["NetworkPolicy", "IngressClass", "Node"].map(several),
             ["NetworkPolicies", "IngressClasses", "Nodes"]
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn last_words_are_the_last_lines_that_say_something() {
+    fn last_log_lines_skip_empty_lines() {
         assert_eq!(last_words("a\nb\n\n  c\nd\n\n").as_deref(), Some("b / c / d"));
         assert_eq!(last_words("\n \n"), None);
         let long = "ü".repeat(WORDS_CHARS_MAX + 9);

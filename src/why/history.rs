@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_has_survived_is_not_why_it_is_gone() {
+    fn survived_incident_is_not_blamed_for_pod_removal() {
         let said = |reason: &str| {
             let last = json!({"reason": reason, "message": "Pod a left"});
             gone(&Facts { past: vec![last], ..Facts::default() }).obstacle
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn the_morning_after_an_object_and_its_pods_still_know_what_happened() {
+    fn history_of_object_and_its_pods_is_available_the_next_day() {
         let remembered = vec![event(9, "web", "web-2"), event(1, "web", "web-1"), event(5, "db", "db-0")];
         let named = |kind: &str, name: &str| json!({"kind": kind, "metadata": {"name": name}});
         let now = "2026-01-01T08:00:09Z".parse().unwrap();

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_nobody_serves_says_who_is_to() {
+    fn unserved_ingress_names_the_expected_controller() {
         let other = said(&facts("other", json!([]), &[]));
         assert!(
             other.starts_with("It has no address yet: other.example/x, which serves the IngressClass other"),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complaint_counts_until_it_is_over() {
+    fn warning_applies_until_resolved() {
         let wrong = said(&facts("phalanx", json!([]), &["GoodCertificate", "BadCertificate"]));
         assert!(wrong.starts_with("It has no usable certificate: m.") && !wrong.contains('\n'), "{wrong}");
         let address = json!([{"ip": "192.0.2.1"}]);

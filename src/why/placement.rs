@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nodes_lack_is_one_sentence() {
+    fn node_rejections_are_summarized_in_one_sentence() {
         for (reasons, expected) in [
             (
                 "0/3 nodes are available: 1 node(s) had untolerated taint {dedicated: db}, 2 Insufficient memory.",
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_the_scheduler_says_of_several_nodes_is_known() {
+    fn every_scheduler_reason_has_singular_and_plural_text() {
         for (reason, one, many) in REFUSALS {
             assert_eq!((does(reason, true), does(reason, false)), (one.to_owned(), many.to_owned()));
         }

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_without_time_zones_says_so_and_blames_no_schedule() {
+    fn missing_time_zone_data_is_reported_without_blaming_the_schedule() {
         let says = |zone: &str| {
             let object = json!({"spec": {"schedule": "0 4 * * *", "timeZone": zone}});
             times(&object, &TimeZoneDatabase::none()).err().map(|finding| finding.says())

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn where_others_give_no_reason_there_is_no_hole() {
+    fn empty_reason_leaves_no_gap_in_message() {
         assert_eq!(because("It cannot start", "no\n room"), "It cannot start: no room.");
         assert_eq!(because("It cannot start", " \n"), "It cannot start.");
         assert_eq!(because("It is not ready", "Readiness probe failed: "), "It is not ready: Readiness probe failed.");
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_read_aloud() {
+    fn lists_are_joined_as_prose() {
         assert_eq!(listed::<&str>(&[]), "");
         assert_eq!([listed(&["a"]), listed(&["a", "b"]), listed(&["a", "b", "c"])], ["a", "a and b", "a, b and c"]);
         assert_eq!([counted(1_i64, "pod"), counted(0_usize, "pod")], ["1 pod", "0 pods"]);

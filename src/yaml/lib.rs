@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn types_are_read_as_the_parser_reads_them() {
+    fn types_deserialize_as_with_the_parser() {
         let text = "
 name: 'x'
 count: 200
@@ -185,7 +185,7 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
     }
 
     #[test]
-    fn a_section_with_nothing_in_it_is_an_empty_one() {
+    fn blank_section_is_treated_as_empty() {
         let text = "parts:\nothers: null\nany: ~\nnothing:\n";
         assert_eq!(read::<Setting>(text), Ok(Setting::default()));
         let others = read::<Setting>("others:\n  x:\n").expect_err("a part has a field");
@@ -200,7 +200,7 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
     }
 
     #[test]
-    fn a_text_means_the_same_however_it_was_saved() {
+    fn parsing_is_independent_of_how_the_file_was_saved() {
         let plain = "name: Zürich\nparts:\n- must: |\n    a\n    b\ncount: 3\n";
         let wanted = read::<Setting>(plain).expect("a setting");
         assert_eq!((&*wanted.name, &*wanted.parts[0].must, wanted.count), ("Zürich", "a\nb\n", 3));

@@ -2,7 +2,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_crashing_container_is_in_crash_loop_back_off_and_says_so() {
+async fn crashing_container_reports_crash_loop_back_off() {
     let node = Node::start().await;
     node.control.apply("crash", "u1", sh("exit 1"));
     let crashed = node
@@ -37,7 +37,7 @@ async fn the_back_off_ends_and_the_container_runs_again() {
 }
 
 #[tokio::test]
-async fn another_image_ends_the_back_off() {
+async fn image_change_resets_back_off() {
     let mut node = Node::stopped();
     (node.crash_loop.step, node.crash_loop.max) = (Duration::from_secs(3600), Duration::from_secs(3600));
     node.boot().await;

@@ -9,7 +9,7 @@ fn on_term(script: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_pod_that_others_hold_on_to_is_over_and_its_log_can_be_read() {
+async fn pod_with_finalizer_terminates_and_keeps_its_log() {
     let mut node = Node::start().await;
     node.control.apply("web", "u1", sh(&on_term("echo bye; exit 3")));
     node.control.ready("u1").await;
@@ -42,7 +42,7 @@ async fn a_pod_that_others_hold_on_to_is_over_and_its_log_can_be_read() {
 }
 
 #[tokio::test]
-async fn all_pre_stop_hooks_run_at_once_and_sidecars_are_asked_to_end_last() {
+async fn pre_stop_hooks_run_concurrently_and_sidecars_stop_last() {
     let node = Node::start().await;
     let order = node.dir.path().join("order");
     let says = |what: &str| format!("echo {what} >> {}", order.display());
@@ -72,7 +72,7 @@ async fn all_pre_stop_hooks_run_at_once_and_sidecars_are_asked_to_end_last() {
 }
 
 #[tokio::test]
-async fn a_pod_without_grace_is_asked_to_end_and_killed_two_seconds_later() {
+async fn pod_without_grace_period_gets_sigterm_then_sigkill_after_two_seconds() {
     let node = Node::start().await;
     let term = node.dir.path().join("term");
     node.control.apply("polite", "u1", sh(&on_term(&format!("echo term > {}; exit 0", term.display()))));
@@ -95,7 +95,7 @@ async fn a_pod_without_grace_is_asked_to_end_and_killed_two_seconds_later() {
 }
 
 #[tokio::test]
-async fn a_deleted_pod_is_ready_for_as_long_as_it_answers_and_any_grace_is_one() {
+async fn deleted_pod_stays_ready_while_probe_passes_with_any_grace_period() {
     let node = Node::start().await;
     let serves = node.dir.path().join("serves");
     std::fs::write(&serves, "").unwrap();
@@ -121,7 +121,7 @@ async fn a_deleted_pod_is_ready_for_as_long_as_it_answers_and_any_grace_is_one()
 }
 
 #[tokio::test]
-async fn pods_of_a_node_that_stops_have_their_own_grace_and_run_again_later() {
+async fn node_stop_honors_pod_grace_periods_and_pods_restart_later() {
     let mut node = Node::start().await;
     let saved = node.dir.path().join("saved");
     node.control.apply("db", "u1", sh(&on_term(&format!("sleep 0.5; echo saved > {}; exit 0", saved.display()))));
@@ -173,7 +173,7 @@ async fn pods_of_a_node_that_stops_have_their_own_grace_and_run_again_later() {
 }
 
 #[tokio::test]
-async fn a_pod_that_comes_to_a_node_that_stops_says_that_it_never_began_and_runs_when_the_node_is_back() {
+async fn pod_bound_to_stopping_node_waits_until_node_returns() {
     let mut node = Node::start().await;
     assert!(node.agent().halt(node.system(), false).is_empty());
     node.control.apply("late", "u1", policy(sh(SLEEP), "Never"));
@@ -189,7 +189,7 @@ async fn a_pod_that_comes_to_a_node_that_stops_says_that_it_never_began_and_runs
 }
 
 #[tokio::test]
-async fn a_node_that_nobody_hears_stops_without_waiting_and_tells_later_how_its_pods_ended() {
+async fn disconnected_node_stops_promptly_and_reports_pod_status_later() {
     let mut node = Node::start().await;
     node.control.apply("once", "u1", policy(sh(&on_term("exit 7")), "Never"));
     node.control.ready("u1").await;

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use super::*;
 
 #[tokio::test]
-async fn a_pod_that_goes_while_it_waits_for_the_lease_makes_room_for_the_next_of_its_name() {
+async fn pod_deleted_while_waiting_for_lease_frees_its_name() {
     let node = Node::start().await;
     node.control.apply_exclusive("db", "u1", sh(SLEEP));
     let is_known = |_: &Control| node.agent().layout().assignment("u1").exists().then_some(());
@@ -21,7 +21,7 @@ async fn a_pod_that_goes_while_it_waits_for_the_lease_makes_room_for_the_next_of
 }
 
 #[tokio::test]
-async fn a_pod_whose_object_is_gone_ends_at_once_however_that_is_heard() {
+async fn pod_stops_immediately_when_its_object_is_removed() {
     let node = Node::start().await;
     node.system().named::<SyncActor>("agent/sync").ask(Unfence).await.unwrap();
     let deaf = node.dir.path().join("deaf");
@@ -38,7 +38,7 @@ async fn a_pod_whose_object_is_gone_ends_at_once_however_that_is_heard() {
 }
 
 #[tokio::test]
-async fn a_pod_begins_again_on_a_node_that_is_short_of_something_and_takes_no_others() {
+async fn existing_pod_restarts_on_node_under_pressure() {
     let mut node = Node::start().await;
     node.system().named::<SyncActor>("agent/sync").ask(Unfence).await.unwrap();
     node.control.apply_exclusive("db", "u1", sh(SLEEP));
@@ -64,7 +64,7 @@ async fn a_pod_begins_again_on_a_node_that_is_short_of_something_and_takes_no_ot
 }
 
 #[tokio::test]
-async fn a_fenced_pod_is_not_ready_and_keeps_its_data_and_logs_until_it_is_removed() {
+async fn fenced_pod_is_unready_and_keeps_data_and_logs_until_removed() {
     let node = Node::start().await;
     let sync = node.system().named::<SyncActor>("agent/sync");
     sync.ask(Unfence).await.unwrap();
@@ -87,7 +87,7 @@ async fn a_fenced_pod_is_not_ready_and_keeps_its_data_and_logs_until_it_is_remov
 }
 
 #[tokio::test]
-async fn a_pod_with_its_own_lease_gets_sigterm_before_that_ends_and_runs_again_when_it_is_renewed() {
+async fn pod_gets_sigterm_before_its_lease_expires_and_restarts_on_renewal() {
     let node = Node::start().await;
     let signalled = node.dir.path().join("signalled");
     let script = format!("trap 'touch {}' TERM; touch armed; while :; do sleep 0.02; done", signalled.display());
@@ -108,7 +108,7 @@ async fn a_pod_with_its_own_lease_gets_sigterm_before_that_ends_and_runs_again_w
 }
 
 #[tokio::test]
-async fn a_fence_that_is_lifted_while_the_pod_runs_stops_nothing_any_more() {
+async fn lifting_fencing_keeps_running_pod_alive() {
     let mut node = Node::start().await;
     let (sync, lease) = (node.system().named::<SyncActor>("agent/sync"), node.agent().lease());
     lease.hold_until(u64::MAX >> 2);
@@ -154,7 +154,7 @@ impl Runtime for Held {
 }
 
 #[tokio::test]
-async fn a_container_that_begins_just_after_the_lease_has_lapsed_is_killed() {
+async fn container_started_after_lease_expiry_is_killed() {
     let held = Arc::new(Held { sim: SimRuntime::default(), begins: Semaphore::new(0), may_begin: Semaphore::new(0) });
     let mut node = Node::stopped();
     let config = AgentConfig { eviction: eviction::Settings::local(), ..AgentConfig::new("n1", node.dir.path()) };

@@ -8,7 +8,7 @@ fn step(name: &str, script: String) -> Value {
 }
 
 #[tokio::test]
-async fn containers_behind_a_post_start_hook_wait_for_its_end() {
+async fn later_containers_wait_for_post_start_hook() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
     let hook = |script: String| json!({"postStart": {"exec": {"command": ["sh", "-c", script]}}});
@@ -47,7 +47,7 @@ async fn a_probe_whose_program_is_missing_restarts_nothing() {
 }
 
 #[tokio::test]
-async fn a_container_has_a_restart_policy_of_its_own() {
+async fn container_restart_policy_overrides_pod_policy() {
     let node = Node::start().await;
     let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
     let own = |script: &str, more: Value| policy(sh_with(script, more), "Never");
@@ -68,7 +68,7 @@ async fn a_container_has_a_restart_policy_of_its_own() {
 }
 
 #[tokio::test]
-async fn all_containers_begin_anew_when_one_of_them_asks_for_it() {
+async fn restart_rule_restarts_all_containers() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
     let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [88]}}]);
@@ -107,7 +107,7 @@ async fn all_containers_begin_anew_when_one_of_them_asks_for_it() {
 }
 
 #[tokio::test]
-async fn a_pod_is_over_when_nothing_runs_beside_its_containers_any_more() {
+async fn pod_finishes_only_after_sidecars_and_ephemeral_containers_stop() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
     let on_term = format!("trap 'touch {dir}/flushed; exit 0' TERM");
@@ -125,7 +125,7 @@ async fn a_pod_is_over_when_nothing_runs_beside_its_containers_any_more() {
 }
 
 #[tokio::test]
-async fn a_pod_that_runs_takes_another_image_and_a_deadline() {
+async fn running_pod_accepts_new_image_and_deadline() {
     let node = Node::start().await;
     node.control.apply("web", "u1", sh_with(SLEEP, json!({"image": "shop:1"})));
     node.control.ready("u1").await;
@@ -140,7 +140,7 @@ async fn a_pod_that_runs_takes_another_image_and_a_deadline() {
 }
 
 #[tokio::test]
-async fn an_ephemeral_container_looks_into_a_pod_that_does_not_begin() {
+async fn ephemeral_container_runs_in_pod_that_cannot_start() {
     let node = Node::start().await;
     let mut spec = sh(SLEEP);
     spec["initContainers"] = json!([step("stuck", SLEEP.to_owned())]);

@@ -205,7 +205,7 @@ async fn a_pod_becomes_ready_and_a_killed_container_is_restarted_at_once() {
 }
 
 #[tokio::test]
-async fn the_node_registers_what_it_is() {
+async fn node_registers_its_properties() {
     let node = Node::start().await;
     let registered = node.control.until("registered", Control::node).await;
     let labels = registered.metadata.labels.unwrap();
@@ -221,7 +221,7 @@ async fn the_node_registers_what_it_is() {
 }
 
 #[tokio::test]
-async fn restart_policies_are_restart_types() {
+async fn restart_policies_decide_whether_containers_restart() {
     let node = Node::start().await;
     node.control.apply("ok", "ok", policy(sh("exit 0"), "Never"));
     node.control.apply("bad", "bad", policy(sh("exit 3"), "Never"));
@@ -237,7 +237,7 @@ async fn restart_policies_are_restart_types() {
 }
 
 #[tokio::test]
-async fn the_environment_comes_from_everywhere_and_what_is_missing_is_waited_for() {
+async fn environment_resolves_all_sources_and_waits_for_missing_ones() {
     let node = Node::start().await;
     node.control.secret("sec", json!({"TOKEN": "aHVzaA=="}));
     node.control.apply(
@@ -294,7 +294,7 @@ async fn the_environment_comes_from_everywhere_and_what_is_missing_is_waited_for
 }
 
 #[tokio::test]
-async fn what_cannot_run_says_why() {
+async fn pod_that_cannot_run_reports_the_reason() {
     let node = Node::start().await;
     node.control.apply("empty", "u1", json!({"containers": [{"image": "nginx"}]}));
     node.control.apply("alien", "u2", json!({"runtimeClassName": "gvisor", "containers": [{"command": ["true"]}]}));
@@ -342,7 +342,7 @@ async fn what_cannot_run_says_why() {
 }
 
 #[tokio::test]
-async fn init_containers_run_in_order_and_to_success() {
+async fn init_containers_run_in_order_until_they_succeed() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
     let step = |name: &str, script: String| json!({"name": name, "command": ["sh", "-c", script]});
@@ -378,7 +378,7 @@ async fn init_containers_run_in_order_and_to_success() {
 }
 
 #[tokio::test]
-async fn a_sidecar_runs_beside_the_others_and_ends_after_them() {
+async fn sidecar_runs_alongside_main_containers_and_stops_last() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
     // The sidecar records its exit, which must come after that of the main container.
@@ -402,7 +402,7 @@ async fn a_sidecar_runs_beside_the_others_and_ends_after_them() {
 }
 
 #[tokio::test]
-async fn an_ephemeral_container_joins_a_pod_that_runs_and_runs_once() {
+async fn ephemeral_container_runs_once_in_running_pod() {
     let node = Node::start().await;
     node.control.apply("web", "u1", sh(SLEEP));
     node.control.ready("u1").await;
@@ -430,7 +430,7 @@ async fn an_ephemeral_container_joins_a_pod_that_runs_and_runs_once() {
 }
 
 #[tokio::test]
-async fn readiness_gates_ready_and_a_failed_liveness_probe_restarts() {
+async fn readiness_probe_controls_ready_and_liveness_failure_restarts() {
     let node = Node::start().await;
     node.control.apply(
         "web",
@@ -546,7 +546,7 @@ async fn the_pre_stop_hook_runs_before_sigterm() {
 }
 
 #[tokio::test]
-async fn a_container_whose_post_start_hook_fails_ends_by_its_own_signal_and_begins_anew() {
+async fn failed_post_start_hook_sends_stop_signal_and_restarts_container() {
     let node = Node::start().await;
     let dir = node.dir.path().display().to_string();
     // Each hook waits until the container has installed its signal handler.
@@ -635,7 +635,7 @@ async fn an_exclusive_pod_runs_only_while_the_node_holds_its_lease() {
 }
 
 #[tokio::test]
-async fn an_exclusive_pod_that_was_over_before_the_lease_lapsed_does_not_run_again() {
+async fn finished_exclusive_pod_does_not_rerun_after_lease_expiry() {
     let node = Node::start().await;
     let sync = node.system().named::<SyncActor>("agent/sync");
     sync.ask(Unfence).await.unwrap();
@@ -676,7 +676,7 @@ async fn runs_as_another(node: &Node, before: i32) -> i32 {
 }
 
 #[tokio::test]
-async fn a_removed_pod_is_stopped_and_a_new_one_of_its_name_follows() {
+async fn removed_pod_stops_before_same_name_successor_starts() {
     let node = Node::start().await;
     node.control.apply("web", "u1", sh("trap '' TERM; while :; do sleep 0.05; done"));
     node.control.ready("u1").await;

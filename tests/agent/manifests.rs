@@ -31,7 +31,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn files_say_what_runs_before_there_is_a_control_plane() {
+async fn static_pods_run_without_control_plane() {
     let mut node = Node::stopped();
     node.control.cut();
     fs::create_dir(node.manifests()).unwrap();
@@ -72,7 +72,7 @@ async fn files_say_what_runs_before_there_is_a_control_plane() {
 }
 
 #[tokio::test]
-async fn a_static_pod_begins_again_when_its_machine_is_back() {
+async fn static_pod_restarts_after_reboot() {
     let mut node = Node::stopped();
     fs::create_dir(node.manifests()).unwrap();
     fs::write(node.manifests().join("web.yaml"), manifest("web", "exec sleep 1001")).unwrap();

@@ -21,7 +21,7 @@ fn requests(of: &ContainerStatus) -> (String, String) {
 }
 
 #[tokio::test]
-async fn a_resize_waits_for_room_over_the_death_of_its_agent_and_restarts_only_what_asks_for_it() {
+async fn deferred_resize_survives_agent_restart_and_honors_resize_policy() {
     let mut node = Node::stopped();
     node.tune = |config| {
         config.capacity = [("cpu".to_owned(), "3".to_owned()), ("memory".to_owned(), "4Gi".to_owned())].into();

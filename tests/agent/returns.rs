@@ -6,7 +6,7 @@ use phalanx::runtime::oci::OciRuntime;
 use super::*;
 
 #[tokio::test]
-async fn a_new_agent_adopts_running_containers_without_a_sign_in_their_status() {
+async fn restarted_agent_adopts_containers_without_status_change() {
     let mut node = Node::start().await;
     let probed = json!({"readinessProbe": probe("test -e ../../../go", 3)});
     std::fs::write(node.dir.path().join("go"), "").unwrap();
@@ -64,7 +64,7 @@ async fn a_container_that_cannot_be_found_for_a_moment_is_not_started_a_second_t
 }
 
 #[tokio::test]
-async fn what_ended_while_no_agent_ran_is_restarted_and_counted() {
+async fn container_that_exited_while_agent_was_down_is_restarted_and_counted() {
     let mut node = Node::start().await;
     node.control.apply("web", "u1", sh(SLEEP));
     node.control.apply("job", "u2", policy(sh("exec sleep 1000"), "Never"));
@@ -81,7 +81,7 @@ async fn what_ended_while_no_agent_ran_is_restarted_and_counted() {
 }
 
 #[tokio::test]
-async fn a_container_that_was_killed_with_who_held_it_says_with_whom() {
+async fn container_killed_with_its_shim_reports_the_cause() {
     let mut node = Node::start().await;
     for uid in ["u1", "u2"] {
         node.control.apply(uid, uid, sh(SLEEP));
@@ -103,7 +103,7 @@ async fn a_container_that_was_killed_with_who_held_it_says_with_whom() {
 }
 
 #[tokio::test]
-async fn a_pod_that_is_to_stop_and_whose_container_never_began_goes() {
+async fn terminating_pod_with_unstarted_container_is_removed() {
     let mut node = Node::start().await;
     let missing = json!({"envFrom": [{"configMapRef": {"name": "missing"}}]});
     node.control.apply("web", "u1", sh_with(SLEEP, missing));
@@ -121,7 +121,7 @@ async fn a_pod_that_is_to_stop_and_whose_container_never_began_goes() {
 }
 
 #[tokio::test]
-async fn without_a_control_plane_a_node_runs_on_and_the_next_snapshot_decides() {
+async fn node_runs_without_control_plane_and_reconciles_on_next_snapshot() {
     let mut node = Node::start().await;
     node.control.config_map("cm", json!({"A": "kept"}));
     let from_map = json!({"envFrom": [{"configMapRef": {"name": "cm"}}]});
@@ -159,7 +159,7 @@ fn isolating() -> Runtimes {
 }
 
 #[tokio::test]
-async fn pods_wait_where_they_cannot_be_isolated_any_more() {
+async fn pods_wait_when_isolation_becomes_unavailable() {
     let mut node = Node::start().await;
     node.control.apply("plain", "u0", sh(SLEEP));
     node.control.ready("u0").await;
@@ -183,7 +183,7 @@ async fn pods_wait_where_they_cannot_be_isolated_any_more() {
 }
 
 #[tokio::test]
-async fn plain_processes_run_on_where_new_pods_are_isolated() {
+async fn unisolated_pods_keep_running_when_isolation_is_enabled() {
     let mut node = Node::start().await;
     let mut on_host = sh(SLEEP);
     on_host["hostNetwork"] = true.into();
@@ -209,7 +209,7 @@ async fn plain_processes_run_on_where_new_pods_are_isolated() {
 }
 
 #[tokio::test]
-async fn a_pod_that_is_isolated_no_longer_has_an_address_at_which_it_can_listen() {
+async fn formerly_isolated_pod_gets_a_usable_address() {
     let mut node = Node::start().await;
     node.control.apply("web", "u1", sh("echo at $HOST; exec sleep 1000"));
     node.control.ready("u1").await;

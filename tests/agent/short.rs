@@ -12,7 +12,7 @@ fn reason(status: &k8s_openapi::api::core::v1::PodStatus) -> (&str, &str) {
 }
 
 #[tokio::test]
-async fn a_pod_over_its_limit_of_the_disk_is_evicted_within_seconds_and_stays_so() {
+async fn pod_over_ephemeral_storage_limit_is_evicted_permanently() {
     let mut node = Node::start().await;
     node.control.apply("neighbour", "u1", limited(SLEEP, "8Mi"));
     node.control.ready("u1").await;
@@ -41,7 +41,7 @@ async fn a_pod_over_its_limit_of_the_disk_is_evicted_within_seconds_and_stays_so
 }
 
 #[tokio::test]
-async fn short_of_memory_who_uses_more_than_it_asked_for_goes_first_and_nobody_comes() {
+async fn memory_pressure_evicts_pods_over_request_first_and_rejects_new_pods() {
     let mut node = Node::stopped();
     // A threshold above the machine's total memory.
     node.tune = |config| config.eviction = Settings::parse("memory.available<1Ei", "", "", "", "5m", 0).unwrap();
@@ -129,7 +129,7 @@ async fn a_pod_that_does_not_fit_is_refused_with_a_kubelets_reason() {
 }
 
 #[tokio::test]
-async fn a_pod_that_ends_on_a_full_disk_is_over_and_its_status_is_kept_once_there_is_room() {
+async fn pod_finishing_on_full_disk_has_status_persisted_later() {
     let node = Node::start().await;
     // Make writes to this file fail.
     let kept = node.dir.path().join("pods/u1.status.json");
@@ -142,7 +142,7 @@ async fn a_pod_that_ends_on_a_full_disk_is_over_and_its_status_is_kept_once_ther
 }
 
 #[tokio::test]
-async fn a_pod_that_comes_to_a_full_disk_is_found_by_a_later_agent_once_there_was_room() {
+async fn pod_assigned_on_full_disk_is_persisted_later() {
     let mut node = Node::start().await;
     // Make writes to this file fail.
     let kept = node.dir.path().join("pods/u1.json");

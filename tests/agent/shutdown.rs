@@ -4,7 +4,7 @@ use phalanx::node::ShutdownGrace;
 use super::{Node, SLEEP, alive, sh};
 
 #[tokio::test]
-async fn pods_end_in_the_order_of_their_priority_and_new_ones_are_refused() {
+async fn node_shutdown_stops_pods_by_priority_and_rejects_new_ones() {
     let mut node = Node::start().await;
     let order = node.dir.path().join("order");
     let says = |name: &str| {

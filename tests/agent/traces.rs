@@ -46,7 +46,7 @@ impl Subscriber for Steps {
 }
 
 #[tokio::test]
-async fn the_trace_of_a_pod_tells_how_its_container_became_ready() {
+async fn pod_trace_records_container_start_and_readiness() {
     let steps = Steps::default();
     // No other test in this binary sets a subscriber.
     tracing::subscriber::set_global_default(steps.clone()).unwrap();

@@ -79,7 +79,7 @@ fn a_cluster_that_encrypts_opens_with_its_key() {
 
 /// Store format 3.
 #[test]
-fn a_witness_goes_on_with_its_directory() {
+fn witness_resumes_from_old_directory() {
     let Some(witness) = unpacked("tests/formats/3/witness.tar.xz") else { return };
     let identity = std::fs::read_to_string(witness.dir().join("store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":3"), "{identity}");
@@ -100,7 +100,7 @@ fn a_witness_goes_on_with_its_directory() {
 
 /// Store format 4.
 #[test]
-fn what_only_the_journal_of_a_killed_server_has_is_there_again() {
+fn killed_server_recovers_writes_from_old_journal() {
     let Some(cluster) = unpacked("tests/formats/4/cluster.tar.xz") else { return };
     let identity = std::fs::read_to_string(cluster.dir().join("nodes/n1/store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":4"), "{identity}");
@@ -111,7 +111,7 @@ fn what_only_the_journal_of_a_killed_server_has_is_there_again() {
 }
 
 #[test]
-fn a_cluster_of_the_first_release_opens_whole() {
+fn first_release_cluster_opens_with_all_data() {
     let Some(cluster) = unpacked("../shared/formats/cluster-9cd00ce.tar.xz") else { return };
     cluster.must(&["up", "--detach"]);
     assert_eq!(cluster.all_ready()["nodes"].as_array().map(Vec::len), Some(3));
@@ -143,7 +143,7 @@ fn a_cluster_of_the_first_release_opens_whole() {
 }
 
 #[test]
-fn a_cluster_of_the_second_release_opens_whole_and_keeps_its_fencing() {
+fn second_release_cluster_opens_with_all_data_and_keeps_fencing() {
     let Some(cluster) = unpacked("../shared/formats/cluster-766813f2.tar.xz") else { return };
     cluster.must(&["up", "--detach"]);
     cluster.all_ready();

@@ -168,7 +168,7 @@ fn kill_when(store: &Path, archive: &Path, seen: impl Fn() -> bool) {
 }
 
 #[test]
-fn whoever_is_killed_over_an_image_leaves_nothing_that_does_harm_or_stays() {
+fn killed_image_load_leaves_no_corrupt_or_stale_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let (store, archive) = (dir.path().join("store"), dir.path().join("web.tar"));
     let layer = layer(8_000, 4_000);
@@ -199,7 +199,7 @@ fn whoever_is_killed_over_an_image_leaves_nothing_that_does_harm_or_stays() {
 }
 
 #[test]
-fn a_scan_names_packages_and_what_is_known_of_them_and_fails_when_asked_to() {
+fn image_scan_lists_vulnerabilities_and_fails_on_threshold() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = dir.path().join("store");
     let mut tar = tar::Builder::new(vec![]);

@@ -308,7 +308,7 @@ fn ends_alike(client: &Client, cluster: &Cluster) {
 }
 
 #[test]
-fn kubectl_gets_into_containers() {
+fn kubectl_exec_attach_and_port_forward_work() {
     let cluster = &with_pod();
     let Some(kubectl) = Client::kubectl(cluster) else { return };
     let older = Client { program: kubectl.program, flags: kubectl.flags.clone(), env: OLD_PROTOCOLS.to_vec() };
@@ -340,7 +340,7 @@ fn kubectl_gets_into_containers() {
 }
 
 #[test]
-fn this_program_gets_into_containers() {
+fn phalanx_exec_attach_and_port_forward_work() {
     let cluster = &with_pod();
     let phalanx = Client::phalanx(cluster);
     let echo = echo(cluster);

@@ -76,7 +76,7 @@ fn at_once(cluster: &Cluster, args: &[&str]) -> Output {
 }
 
 #[test]
-fn a_killed_node_is_lost_a_killed_leader_is_replaced_and_both_return() {
+fn killed_node_and_leader_are_detected_and_rejoin() {
     let cluster = Cluster::up(5, 3);
     let first = cluster.all_ready()["leader"].as_str().expect("a leader").to_owned();
 
@@ -97,7 +97,7 @@ fn a_killed_node_is_lost_a_killed_leader_is_replaced_and_both_return() {
 }
 
 #[test]
-fn a_node_cut_off_is_lost_and_fenced_and_back_when_healed() {
+fn partitioned_node_is_lost_and_fenced_until_healed() {
     let cluster = &Cluster::up(4, 3);
     cluster.all_ready();
     cluster.must(&["chaos", "partition", "n4"]);
@@ -126,7 +126,7 @@ fn a_leader_cut_off_is_replaced_by_the_majority() {
 }
 
 #[test]
-fn machines_that_are_gone_are_removed_and_told_so_when_they_come_back() {
+fn removed_members_are_rejected_when_they_return() {
     let cluster = &Cluster::up(4, 3);
     cluster.all_ready();
     assert!(cluster.refused(&["node", "remove", "n4"]).contains("n4 lives"));
@@ -167,7 +167,7 @@ fn a_stopped_cluster_resumes_with_its_members() {
 }
 
 #[test]
-fn a_frozen_server_holds_up_no_command_and_is_shown_as_such() {
+fn frozen_server_blocks_no_command_and_shows_in_status() {
     let cluster = &Cluster::with_nodes(3, 3);
     let frozen = cluster.all_ready()["leader"].as_str().expect("a leader").to_owned();
     cluster.apply(&format!(
@@ -260,7 +260,7 @@ fn servers_are_restarted_one_after_the_other_and_no_request_fails() {
 }
 
 #[test]
-fn what_waits_at_a_server_that_is_killed_goes_on_at_another_one() {
+fn open_requests_fail_over_when_server_is_killed() {
     let cluster = &Cluster::up(3, 3);
     cluster.all_ready();
     let make = |name: &str| {
@@ -287,7 +287,7 @@ fn what_waits_at_a_server_that_is_killed_goes_on_at_another_one() {
 }
 
 #[test]
-fn who_waits_since_nobody_leads_is_told_so() {
+fn clients_get_clear_error_without_a_leader() {
     let cluster = &Cluster::up(3, 3);
     cluster.all_ready();
     for node in ["n2", "n3"] {
@@ -331,7 +331,7 @@ fn who_waits_since_nobody_leads_is_told_so() {
 }
 
 #[test]
-fn a_first_start_that_was_killed_is_no_obstacle() {
+fn up_recovers_from_killed_first_start() {
     let cluster = Cluster::empty();
     let up = ["up", "--detach", "--runtime", "process", "--nodes", "2", "--servers", "2", "--dir"];
     let mut command = Command::new(PHALANX);
@@ -417,7 +417,7 @@ fn a_server_from_elsewhere_that_leads_speaks_for_all(cluster: &Cluster, server: 
 }
 
 #[test]
-fn a_server_that_was_killed_while_it_began_its_cluster_goes_on_with_it() {
+fn server_killed_during_bootstrap_resumes_its_cluster() {
     let cluster = Cluster::empty();
     let dir = cluster.dir().join("nodes/one");
     let start = || {
@@ -445,7 +445,7 @@ fn a_server_that_was_killed_while_it_began_its_cluster_goes_on_with_it() {
 }
 
 #[test]
-fn a_server_that_begins_where_up_has_been_is_the_one_to_ask_while_it_runs() {
+fn commands_prefer_running_server_in_former_up_directory() {
     let cluster = Cluster::up(1, 1);
     let remark = || String::from_utf8_lossy(&cluster.run(&["token", "create"]).stderr).into_owned();
     assert_eq!(remark(), "", "all of its nodes are on this machine");
@@ -562,7 +562,7 @@ fn a_machine_joins_with_a_token_and_a_false_one_is_refused() {
 }
 
 #[test]
-fn the_certificate_of_a_worker_opens_no_more_than_its_pods_need() {
+fn worker_certificate_grants_only_what_its_pods_need() {
     let cluster = &Cluster::up(2, 1);
     cluster.all_ready();
     let read = |path: &str| std::fs::read_to_string(cluster.dir().join(path)).expect("a file of the cluster");

@@ -276,7 +276,7 @@ fn down_stops_every_container_and_up_runs_them_again() {
 }
 
 #[test]
-fn a_pod_that_fits_nowhere_says_why_and_is_placed_when_it_fits() {
+fn unschedulable_pod_reports_why_and_is_scheduled_once_it_fits() {
     let cluster = &Cluster::with_nodes(2, 1);
     cluster.apply(&pod("picky", json!({"nodeSelector": {"disk": "ssd"}})));
     let why = "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector. \
@@ -367,7 +367,7 @@ fn a_deployment_is_rolled_out_undone_restarted_scaled_and_read_with_kubectl() {
 }
 
 #[test]
-fn a_look_at_the_top_shows_what_nodes_and_containers_use() {
+fn top_shows_node_and_container_usage() {
     let cluster = &Cluster::with_nodes(2, 1);
     // One pod that uses all the CPU it can get, and one that sleeps.
     let busy = json!({"nodeSelector": {"kubernetes.io/hostname": "n2"}, "containers": [
@@ -434,7 +434,7 @@ fn a_look_at_the_top_shows_what_nodes_and_containers_use() {
 }
 
 #[test]
-fn a_static_pod_needs_no_control_plane_and_is_only_shown_by_it() {
+fn static_pod_is_independent_of_control_plane_and_mirror_pod() {
     let cluster = &Cluster::with_nodes(2, 1);
     let file = cluster.dir().join("nodes/n2/manifests/web.yaml");
     let manifest = pod("web", json!({"runtimeClassName": "process"}));

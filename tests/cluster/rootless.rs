@@ -204,7 +204,7 @@ fn pod(name: &str, context: &Value) -> Value {
 }
 
 #[test]
-fn an_ordinary_user_has_pods_with_addresses_services_and_names() {
+fn rootless_pods_have_addresses_services_and_dns() {
     let Some(cluster) = Cluster::new() else { return };
     cluster.must(&["up", "--detach", "--nodes", "3", "--servers", "1"]);
     let layout = cluster.home().join("busybox");
@@ -299,7 +299,7 @@ fn an_ordinary_user_has_pods_with_addresses_services_and_names() {
 }
 
 #[test]
-fn limits_hold_for_an_ordinary_user_as_far_as_they_were_delegated_to_him() {
+fn rootless_limits_apply_for_delegated_controllers() {
     // Declared first so that it is dropped after the cluster.
     let Some(group) = Delegated::new("+memory +pids") else { return };
     let Some(cluster) = Cluster::new() else { return };

@@ -223,7 +223,7 @@ async fn linger(_: TaskContext) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_resumed_has_lost_no_node_while_it_ended() {
+async fn slow_shutdown_does_not_mark_nodes_lost() {
     let dir = tempfile::tempdir().expect("tempdir");
     let builder = || Cluster::builder().dir(dir.path()).task("linger", linger);
     let cluster = builder().nodes(2).start().await.expect("started");
@@ -239,7 +239,7 @@ async fn a_cluster_that_is_resumed_has_lost_no_node_while_it_ended() {
 }
 
 #[tokio::test]
-async fn a_client_reaches_it_as_any_kubernetes() {
+async fn standard_kubernetes_client_reaches_embedded_cluster() {
     let cluster = Cluster::builder().start().await.expect("started");
     cluster.apply(&config_map("seen", &[])).await.expect("applied");
     let client = cluster.client().await.expect("client");
@@ -323,7 +323,7 @@ fn is_finding(line: &str) -> bool {
 /// The recorded Kubernetes responses, real-world manifests and comparison tools are outside this repository, in
 /// `../shared`. The test is skipped without them.
 #[tokio::test]
-async fn it_answers_as_a_real_kubernetes_and_takes_real_manifests() {
+async fn responses_match_kubernetes_and_real_manifests_are_accepted() {
     let shared = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared");
     let python = || tokio::process::Command::new("python3");
     let has_yaml = python().args(["-c", "import yaml"]).output().await.is_ok_and(|output| output.status.success());
@@ -555,14 +555,14 @@ async fn processes_die_with_their_node_and_with_their_cluster() {
 /// A node runs the current executable as the shim of each container. If its `main` does not handle that, each shim
 /// would start another cluster, recursively.
 #[tokio::test]
-async fn a_program_that_was_started_to_hold_a_container_starts_no_cluster() {
+async fn program_started_as_shim_refuses_to_start_cluster() {
     const ALONE: &str = "PHALANX_TEST_ALONE";
     if std::env::var_os(ALONE).is_none() {
         let dir = tempfile::tempdir().expect("tempdir");
         std::fs::write(dir.path().join(SHIM_ERROR_FILE), "").expect("written");
         let mut program = std::process::Command::new(std::env::current_exe().expect("this test"));
         program.arg(SHIM_COMMAND).arg(dir.path()).env(ALONE, "1");
-        let name = "a_program_that_was_started_to_hold_a_container_starts_no_cluster";
+        let name = "program_started_as_shim_refuses_to_start_cluster";
         let output = program.args(["--exact", name]).output().expect("run");
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && said.contains("1 passed"), "{said}");
@@ -573,7 +573,7 @@ async fn a_program_that_was_started_to_hold_a_container_starts_no_cluster() {
 }
 
 #[tokio::test]
-async fn a_runtime_class_leads_to_the_runtime_that_is_its_handler() {
+async fn runtime_class_selects_runtime_by_handler() {
     let cluster = Cluster::builder().processes(env!("CARGO_BIN_EXE_phalanx")).start().await.expect("started");
     let class = |name: &str, handler: &str| {
         format!(
@@ -616,7 +616,7 @@ async fn a_runtime_class_leads_to_the_runtime_that_is_its_handler() {
 }
 
 #[tokio::test]
-async fn pods_go_where_a_function_of_the_program_says() {
+async fn custom_scheduler_function_places_pods() {
     let builder = Cluster::builder().nodes(2).task("serve", serve);
     let second = |offer: &phalanx::Candidate<'_>| (offer.node() == "n2").then_some(100);
     let cluster = builder.scheduler("second", second).start().await.expect("started");

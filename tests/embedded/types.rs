@@ -54,7 +54,7 @@ impl Metadata for Boat {
 }
 
 #[tokio::test]
-async fn objects_of_a_programs_own_type_and_of_other_programs_are_written_and_read() {
+async fn custom_types_and_go_serialized_objects_round_trip() {
     let cluster = Cluster::builder().start().await.expect("started");
     cluster.apply_yaml(BOATS).await.expect("applied");
     let mut boats = cluster.watch::<Boat>("default").await.expect("watched");

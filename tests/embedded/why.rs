@@ -235,7 +235,7 @@ async fn says(client: &Client, path: &str, expected: &str) {
 }
 
 #[tokio::test]
-async fn each_trouble_that_is_made_on_purpose_is_explained() {
+async fn why_explains_each_injected_problem() {
     let crash = |context: TaskContext| async move {
         context.log_error("no database");
         Err::<(), _>("no database")

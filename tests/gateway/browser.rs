@@ -109,7 +109,7 @@ async fn logs_and_events_come_over_a_websocket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_signs_tokens_is_told_to_accounts_and_administrators() {
+async fn token_issuer_discovery_is_served_to_accounts_and_administrators() {
     let server = Server::start().await;
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot"}});
     let kind = server.registry.kind_of(&account).unwrap();
@@ -137,7 +137,7 @@ async fn who_signs_tokens_is_told_to_accounts_and_administrators() {
 
 /// Clients send the terminal size first, and some programs query it as soon as they start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_begins_with_the_size_of_its_terminal() {
+async fn exec_starts_with_initial_terminal_size() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let exec = "/api/v1/namespaces/default/pods/p1/exec?command=look&command=0&stdout=true&tty=true";
@@ -149,7 +149,7 @@ async fn a_command_begins_with_the_size_of_its_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn terminals_are_for_who_may_and_not_for_pages_of_other_sites() {
+async fn exec_requires_permission_and_rejects_cross_origin_pages() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let exec = "/api/v1/namespaces/default/pods/p1/exec?command=greet&command=0&stdout=true";

@@ -35,7 +35,7 @@ async fn passes(session: &mut Command) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_python_client_has_its_session() {
+async fn python_client_works() {
     let Some(client) = place("PHALANX_PYTHON_CLIENT") else { return };
     let server = Server::start().await;
     server.node_and_pod().await;
@@ -47,7 +47,7 @@ async fn the_python_client_has_its_session() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_javascript_client_has_its_session() {
+async fn javascript_client_works() {
     let Some(client) = place("PHALANX_JAVASCRIPT_CLIENT") else { return };
     let server = Server::start().await;
     server.node_and_pod().await;
@@ -84,7 +84,7 @@ async fn session(program: PathBuf) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_kubectls_have_their_session() {
+async fn older_kubectl_versions_work() {
     let Some(programs) = place("PHALANX_KUBECTLS") else { return };
     join_all(std::env::split_paths(&programs).map(session)).await;
 }

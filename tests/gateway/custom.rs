@@ -31,7 +31,7 @@ async fn accept(client: &mut Client, definition: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_definition_is_served_from_the_moment_its_names_are_accepted() {
+async fn crd_is_served_once_its_names_are_accepted() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let index = client.get("/openapi/v3").await;
@@ -116,7 +116,7 @@ async fn a_definition_is_served_from_the_moment_its_names_are_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_definition_that_is_not_structural_is_refused_with_its_field() {
+async fn non_structural_crd_is_rejected_with_field_path() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let mut definition = definition();

@@ -16,7 +16,7 @@ fn config_map(name: &str, data: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_unknown_gets_more_than_health_and_the_door() {
+async fn anonymous_clients_reach_only_health_and_join() {
     let server = Server::start().await;
     let mut nobody = server.connect(None, "http/1.1").await.unwrap();
     for path in [
@@ -73,7 +73,7 @@ async fn nobody_unknown_gets_more_than_health_and_the_door() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_asks_why_pods_are_missing_hears_that_the_servers_have_no_room() {
+async fn why_reports_full_server_disks_for_missing_pods() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let sets = "/apis/apps/v1/namespaces/default/statefulsets";
@@ -89,7 +89,7 @@ async fn who_asks_why_pods_are_missing_hears_that_the_servers_have_no_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_goes_through_its_life_over_both_versions_of_http() {
+async fn object_lifecycle_works_over_http1_and_http2() {
     let server = Server::start().await;
     for alpn in ["http/1.1", "h2"] {
         let mut client = server.connect(Some(&server.admin()), alpn).await.unwrap();
@@ -117,7 +117,7 @@ async fn an_object_goes_through_its_life_over_both_versions_of_http() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn errors_are_kubernetes_own() {
+async fn api_errors_match_kubernetes() {
     let server = Server::start().await;
     let mut client = server.client().await;
     client.post(CONFIG_MAPS, &config_map("a", json!({}))).await;
@@ -228,7 +228,7 @@ async fn errors_are_kubernetes_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_ordered_for_an_object_means_no_other() {
+async fn subresource_body_must_match_object_in_url() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let mut client = server.client().await;
@@ -253,7 +253,7 @@ async fn what_is_ordered_for_an_object_means_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn numbers_below_zero_mean_what_they_mean_to_kubernetes() {
+async fn negative_parameters_behave_as_in_kubernetes() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let mut client = server.client().await;
@@ -295,7 +295,7 @@ async fn numbers_below_zero_mean_what_they_mean_to_kubernetes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_uses_a_kind_that_is_to_go_is_told_so() {
+async fn deprecated_kind_returns_warning() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let (all, one) = ("/api/v1/namespaces/default/endpoints", "/api/v1/namespaces/default/endpoints/e");
@@ -316,7 +316,7 @@ async fn who_uses_a_kind_that_is_to_go_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn priorities_that_every_cluster_has_come_back_when_they_are_deleted() {
+async fn built_in_flow_control_objects_are_restored_after_deletion() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let all = |plural: &str| format!("/apis/flowcontrol.apiserver.k8s.io/v1/{plural}");
@@ -346,7 +346,7 @@ async fn priorities_that_every_cluster_has_come_back_when_they_are_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_applied_object_is_made_merged_and_guarded() {
+async fn server_side_apply_creates_merges_and_detects_conflicts() {
     const APPLY: &[&str] = &["content-type: application/apply-patch+yaml"];
     let server = Server::start().await;
     let mut client = server.client().await;
@@ -388,7 +388,7 @@ async fn an_applied_object_is_made_merged_and_guarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_come_in_the_form_that_was_asked_for() {
+async fn responses_use_the_requested_format() {
     let server = Server::start().await;
     let mut client = server.client().await;
     client.post(CONFIG_MAPS, &config_map("a", json!({"x": "1"}))).await;
@@ -426,7 +426,7 @@ async fn answers_come_in_the_form_that_was_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_sends_each_event_at_once_and_ends_when_it_was_asked_to() {
+async fn watch_streams_events_immediately_and_honors_timeout() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let version = client.get(CONFIG_MAPS).await.json()["metadata"]["resourceVersion"].clone();
@@ -497,7 +497,7 @@ async fn logs_come_from_the_node_of_the_pod() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_and_giants_are_refused_and_the_server_lives_on() {
+async fn malformed_and_oversized_requests_are_rejected() {
     let server = Server::start().await;
     let mut client = server.client().await;
     // The client gets the error even while it is still sending. A broken pipe would hide the reason.
@@ -558,7 +558,7 @@ async fn answered(io: &mut (impl AsyncReadExt + Unpin), stream: u8) {
 
 /// Uses raw frames, because client libraries hide what breaks curl: a reset after the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_refused_over_http2_hears_it_at_once_and_may_end_what_he_sends() {
+async fn http2_rejection_is_immediate_and_does_not_reset_stream() {
     let server = Server::start().await;
     let mut io = tls(server.address, server.authority.cert_pem()).await;
     let length = |of: &[u8]| u8::try_from(of.len()).unwrap();
@@ -582,7 +582,7 @@ async fn who_is_refused_over_http2_hears_it_at_once_and_may_end_what_he_sends() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_who_keep_a_server_waiting_are_hung_up_on() {
+async fn slow_unauthenticated_clients_are_disconnected() {
     // Use one server per timeout, with all other timeouts long enough for a busy machine.
     let (long, short) = (2 * WAIT, Duration::from_millis(100));
     let patient = Patience { handshake: long, join: long, stranger: long };
@@ -624,7 +624,7 @@ async fn strangers_who_keep_a_server_waiting_are_hung_up_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_taken_port_is_told_in_one_line() {
+async fn port_in_use_gives_one_line_error() {
     let server = Server::start().await;
     let taken = server.address;
     let identity = server.admin();
@@ -636,7 +636,7 @@ async fn a_taken_port_is_told_in_one_line() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn discovery_is_served_whole_and_in_pieces() {
+async fn discovery_is_served_aggregated_and_per_group() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let v2 = "accept: application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json";
@@ -668,7 +668,7 @@ async fn discovery_is_served_whole_and_in_pieces() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_store_a_client_is_told_to_come_back() {
+async fn unavailable_store_asks_client_to_retry() {
     let server = Server::start().await;
     let mut client = server.client().await;
     server.stop_store().await;
@@ -682,7 +682,7 @@ async fn without_a_store_a_client_is_told_to_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_used_is_told_of_those_whose_nodes_answer() {
+async fn usage_metrics_cover_only_responsive_nodes() {
     let server = Server::start().await;
     let mut client = server.client().await;
     let groups = client.get("/apis").await.json();

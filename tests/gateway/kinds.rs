@@ -155,7 +155,7 @@ async fn round(server: &Server, kind: &Kind, mut object: Value) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_kind_takes_every_request_that_discovery_promises() {
+async fn every_kind_supports_all_advertised_verbs() {
     let server = Server::start().await;
     let mut rounds = Vec::new();
     // Skip reviews, which are not stored.

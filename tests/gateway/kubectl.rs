@@ -93,7 +93,7 @@ impl Kubectl {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_are_made_shown_and_changed_with_kubectl() {
+async fn kubectl_creates_shows_and_updates_objects() {
     let server = Server::start().await;
     let Some(kubectl) = Kubectl::of(&server).await else { return server.end().await };
     let manifest = kubectl.file("web.yaml", DEPLOYMENT);
@@ -163,7 +163,7 @@ async fn objects_are_made_shown_and_changed_with_kubectl() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_applies_for_kubectl() {
+async fn kubectl_server_side_apply_works() {
     let server = Server::start().await;
     let Some(kubectl) = Kubectl::of(&server).await else { return server.end().await };
     let first = kubectl.file("web.yaml", DEPLOYMENT);
@@ -196,7 +196,7 @@ async fn the_server_applies_for_kubectl() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_pods_logs_and_events_are_seen_with_kubectl() {
+async fn kubectl_shows_nodes_pods_logs_and_events() {
     let server = Server::start().await;
     let Some(kubectl) = Kubectl::of(&server).await else { return server.end().await };
     server.node_and_pod().await;
@@ -364,7 +364,7 @@ spec: {resourceAttributes: {verb: delete, resource: nodes}}
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn roles_are_made_and_asked_about_with_kubectl() {
+async fn kubectl_creates_roles_and_checks_access() {
     let server = Server::start().await;
     let Some(kubectl) = Kubectl::of(&server).await else { return server.end().await };
     kubectl.run("create serviceaccount robot").await;
@@ -429,7 +429,7 @@ async fn pods_are_debugged_and_evicted_with_kubectl() {
 
 /// Verifies strictly according to RFC 5280, as Python does since 3.13.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_strict_client_takes_the_certificate() {
+async fn strict_tls_client_accepts_server_certificate() {
     const ASK: &str = "
 import http.client, ssl, sys
 context = ssl.create_default_context(cafile=sys.argv[1])

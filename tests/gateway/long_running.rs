@@ -37,7 +37,7 @@ async fn ends(io: &mut TokioIo<hyper::upgrade::Upgraded>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_removed_node_has_open_ends_also_where_it_has_left_http() {
+async fn node_removal_closes_its_upgraded_connections() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let watch = format!("{DEFAULT}/pods?watch=1&fieldSelector=spec.nodeName%3Dn1");
@@ -56,7 +56,7 @@ async fn what_a_removed_node_has_open_ends_also_where_it_has_left_http() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_authority_ends_commands_and_connections_into_pods() {
+async fn ca_replacement_closes_exec_and_pod_connections() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let pod =
@@ -82,7 +82,7 @@ async fn another_authority_ends_commands_and_connections_into_pods() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_open_by_a_token_ends_when_its_key_is_refused() {
+async fn token_requests_end_when_signing_key_is_revoked() {
     let server = Server::start().await;
     let (mut admin, maps) = (server.client().await, format!("{DEFAULT}/configmaps"));
     let watch = format!("{maps}?watch=1");
@@ -117,7 +117,7 @@ async fn what_is_open_by_a_token_ends_when_its_key_is_refused() {
 
 /// As in Kubernetes, open requests continue, so a client that has renewed its certificate need not restart them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_ends_is_refused_from_the_next_request_on() {
+async fn expired_certificate_is_rejected_on_next_request() {
     let server = Server::start().await;
     let clock = Arc::new(Later::default());
     let config = server.config(Listen::Address("127.0.0.1:0".parse().unwrap()), &server.member("s2"));

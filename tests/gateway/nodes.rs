@@ -60,7 +60,7 @@ fn message(answer: &Answer) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_reads_what_its_pods_name_and_no_other_node_does() {
+async fn node_reads_only_objects_referenced_by_its_pods() {
     let server = two_nodes().await;
     let (mut n1, mut n2, mut n3) = (node(&server, "n1").await, node(&server, "n2").await, node(&server, "n3").await);
     let named = [
@@ -120,7 +120,7 @@ async fn a_node_reads_what_its_pods_name_and_no_other_node_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_writes_what_is_its_own() {
+async fn node_writes_only_its_own_objects() {
     let server = two_nodes().await;
     let (mut n1, mut n2) = (node(&server, "n1").await, node(&server, "n2").await);
     let label = |label: &str| json!({"metadata": {"labels": {label: "x"}}});
@@ -190,7 +190,7 @@ async fn a_node_writes_what_is_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_has_the_tokens_of_its_pods_and_with_them_nothing_more() {
+async fn node_gets_tokens_only_for_its_pods_without_extra_access() {
     let server = two_nodes().await;
     let (mut n1, mut n2) = (node(&server, "n1").await, node(&server, "n2").await);
     let uid = n2.get(&format!("{DEFAULT}/pods/p2")).await.json()["metadata"]["uid"].clone();
@@ -224,7 +224,7 @@ async fn a_node_has_the_tokens_of_its_pods_and_with_them_nothing_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_administrator_who_asks_as_somebody_else_is_refused_as_that_one() {
+async fn impersonating_administrator_has_only_target_permissions() {
     let server = two_nodes().await;
     let secret = format!("{DEFAULT}/secrets/key");
     let as_node =
@@ -249,7 +249,7 @@ async fn an_administrator_who_asks_as_somebody_else_is_refused_as_that_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_of_a_member_that_is_removed_end() {
+async fn member_removal_closes_its_connections() {
     let server = two_nodes().await;
     let (mut n1, mut n2) = (node(&server, "n1").await, node(&server, "n2").await);
     assert_eq!((n1.get("/version").await.code, n2.get("/version").await.code), (200, 200));

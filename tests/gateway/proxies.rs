@@ -48,7 +48,7 @@ async fn server() -> Server {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_go_to_pods_and_services_with_any_method_and_come_back() {
+async fn proxy_forwards_any_method_to_pods_and_services() {
     let server = server().await;
     let mut client = server.client().await;
     let root = "/api/v1/namespaces/default";
@@ -93,7 +93,7 @@ async fn requests_go_to_pods_and_services_with_any_method_and_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_leaves_http_goes_on_through_the_proxy() {
+async fn proxy_forwards_upgraded_connections() {
     let server = server().await;
     let mut client = server.client().await;
     let request = Request::builder()
@@ -115,7 +115,7 @@ async fn a_connection_that_leaves_http_goes_on_through_the_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn api_servers_of_others_know_whom_to_believe_before_anybody_names_them() {
+async fn extension_auth_config_exists_before_any_apiservice() {
     let server = Server::start().await;
     let root = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"ca.crt": "the cluster's"},
                       "metadata": {"name": "kube-root-ca.crt", "namespace": "kube-system"}});
@@ -192,7 +192,7 @@ async fn gateway_to_flunders(server: &Server, port: u16) -> (GatewayHandle, Clie
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_begins_does_not_deny_the_kinds_of_others_before_these_have_answered() {
+async fn starting_server_does_not_deny_aggregated_kinds_before_discovery() {
     let server = server().await;
     let (gateway, mut client, asked) = gateway_to_flunders(&server, 80).await;
     tokio::time::timeout(WAIT, asked.notified()).await.expect("it asks them");
@@ -203,7 +203,7 @@ async fn a_server_that_begins_does_not_deny_the_kinds_of_others_before_these_hav
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_kinds_of_others_are_served_while_a_change_of_their_apiservice_is_tried() {
+async fn aggregated_kinds_stay_served_while_apiservice_change_is_probed() {
     let server = server().await;
     let (gateway, mut client, asked) = gateway_to_flunders(&server, 443).await;
     let deadline = Instant::now() + WAIT;
@@ -222,7 +222,7 @@ async fn the_kinds_of_others_are_served_while_a_change_of_their_apiservice_is_tr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_api_server_of_others_serves_its_kinds_beside_the_clusters_own() {
+async fn aggregated_api_server_is_served_alongside_built_in_kinds() {
     let server = server().await;
     let mut client = server.client().await;
     let services = "/apis/apiregistration.k8s.io/v1/apiservices";

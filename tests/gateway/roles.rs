@@ -46,7 +46,7 @@ pub async fn until(client: &mut Client, headers: &[&str], path: &str, code: u16)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_does_what_its_role_says_and_nothing_else() {
+async fn service_account_is_limited_to_its_role() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let bearer = token(&server, &mut admin, "robot").await;
@@ -130,7 +130,7 @@ async fn an_operator_does_what_its_role_says_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_namespace_sees_nothing_of_what_had_its_name_before() {
+async fn namespace_access_excludes_history_of_earlier_namesake() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let shop = admin.post("/api/v1/namespaces", &json!({"metadata": {"name": "shop"}})).await.json();
@@ -156,7 +156,7 @@ async fn who_has_a_namespace_sees_nothing_of_what_had_its_name_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_administers_a_namespace_gives_away_no_more_than_that() {
+async fn namespace_admin_cannot_escalate_privileges() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let own = |role: &str| format!("{RBAC}/namespaces/default/{role}");
@@ -202,7 +202,7 @@ async fn who_administers_a_namespace_gives_away_no_more_than_that() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reviews_tell_who_somebody_is_and_what_they_may_do() {
+async fn reviews_report_identity_and_permissions() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let bearer = token(&server, &mut admin, "robot").await;
@@ -270,7 +270,7 @@ async fn reviews_tell_who_somebody_is_and_what_they_may_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_shows_itself_by_a_bootstrap_token_for_as_long_as_that_is_there() {
+async fn bootstrap_token_authenticates_while_it_exists() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let secrets = "/api/v1/namespaces/kube-system/secrets";
@@ -323,7 +323,7 @@ fn requests(kind: &Kind) -> Vec<(&'static str, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_no_role_gets_nothing_of_any_kind() {
+async fn user_without_role_is_forbidden_for_every_kind() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let bearer = token(&server, &mut admin, "robot").await;

@@ -168,7 +168,7 @@ async fn apply_creates_configures_and_leaves_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_file_changes_nothing_the_second_time_however_it_is_written() {
+async fn reapplying_a_manifest_changes_nothing() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: dns, labels: {v: '1'}}\nspec:\n  selector: {app: dns}\n  ports:\n  \
@@ -222,7 +222,7 @@ async fn the_same_file_changes_nothing_the_second_time_however_it_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_left_out_goes_also_when_the_server_begins_to_merge() {
+async fn removed_fields_are_pruned_when_switching_to_server_side_apply() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let data = |data: &str| phalanx.file("cm.yaml", &CONFIG_MAP.replace("{a: b}", data));
@@ -243,7 +243,7 @@ async fn what_is_left_out_goes_also_when_the_server_begins_to_merge() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_too_large_or_mistyped_is_said_in_words_for_people() {
+async fn oversized_and_mistyped_manifests_get_readable_errors() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let with = |data: &str| format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: cm1}}\ndata: {data}\n");
@@ -290,7 +290,7 @@ async fn a_bad_second_document_is_named_and_the_first_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn standard_input_and_directories_are_manifests() {
+async fn manifests_are_read_from_stdin_and_directories() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let mut command = phalanx.command("create -f - -o name");
@@ -343,7 +343,7 @@ async fn get_prints_tables_objects_and_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_there_is_said_so() {
+async fn missing_objects_and_servers_are_reported() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.fails("get pod nope", "Error from server (NotFound): pods \"nope\" not found\n").await;
@@ -489,7 +489,7 @@ async fn logs_come_from_the_right_container() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn describe_tells_all_with_events() {
+async fn describe_shows_details_and_events() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     server.node_and_pod().await;
@@ -576,7 +576,7 @@ async fn a_rollout_is_paused_resumed_and_restarted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_says_what_it_is_and_has() {
+async fn server_version_and_resources_are_reported() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let version = phalanx.ok("version").await;
@@ -590,7 +590,7 @@ async fn the_server_says_what_it_is_and_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_learns_who_they_are_and_what_they_may_do() {
+async fn auth_commands_report_identity_and_permissions() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     assert!(phalanx.ok("auth whoami").await.contains("[system:masters system:authenticated]"));
@@ -620,7 +620,7 @@ async fn a_user_learns_who_they_are_and_what_they_may_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_have_the_fields_that_are_asked_for() {
+async fn output_contains_the_requested_fields() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.says("create cm one --from-literal a=2 --from-literal size=1Gi", "configmap/one created\n").await;
@@ -642,7 +642,7 @@ async fn answers_have_the_fields_that_are_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_are_made_and_changed_from_flags() {
+async fn objects_are_created_and_updated_from_flags() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.says("create deployment web --image nginx:1 --port 80", "deployment.apps/web created\n").await;
@@ -770,7 +770,7 @@ async fn finalize(server: &Server) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_api_is_measured_in_a_namespace_that_goes_again() {
+async fn api_benchmark_uses_temporary_namespace() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let bench = phalanx.json("bench api --objects 30 --watchers 3 --clients 4 -o json");

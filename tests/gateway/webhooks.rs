@@ -32,7 +32,7 @@ impl Caller for Porter {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_are_told_what_webhooks_warn_of_and_refuse() {
+async fn clients_receive_webhook_warnings_and_denials() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let mut config = server.config(Listen::Address("127.0.0.1:0".parse().unwrap()), &server.member("s2"));
@@ -73,7 +73,7 @@ impl Caller for Away {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pods_of_a_lost_node_go_without_the_webhooks_that_may_have_run_there() {
+async fn pods_of_lost_node_are_deleted_despite_unreachable_webhooks() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let registry = server.registry.clone().with_webhooks(Webhooks::new(Arc::new(Away)));

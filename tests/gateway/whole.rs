@@ -7,7 +7,7 @@ use crate::kubectl::Kubectl;
 
 /// The manifests are outside this repository, in `../shared`. The test is skipped without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operators_manifest_is_applied_whole_on_the_servers_side() {
+async fn operator_manifest_applies_server_side() {
     let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/manifests");
     if !manifests.exists() {
         return eprintln!("SKIPPED: {} is not there", manifests.display());
@@ -28,7 +28,7 @@ async fn an_operators_manifest_is_applied_whole_on_the_servers_side() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_left_out_of_a_set_is_pruned() {
+async fn objects_removed_from_a_set_are_pruned() {
     let server = Server::start().await;
     let Some(kubectl) = Kubectl::of(&server).await else { return server.end().await };
     let map =

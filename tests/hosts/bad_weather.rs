@@ -37,7 +37,7 @@ fn spread(world: &World) {
 }
 
 #[test]
-fn a_cluster_holds_in_bad_weather_and_a_machine_that_is_heard_one_way_is_replaced() {
+fn cluster_tolerates_lossy_network_and_detects_one_way_links() {
     let Some(mut world) = World::under(bad(), 7, 3) else { return };
     world.found(1);
     faults::configure(&world, &json!({"suspectAfterMax": "1s"}));

@@ -19,7 +19,7 @@ fn get(world: &World, machine: &str, host: &str) -> String {
 }
 
 #[test]
-fn pods_and_services_have_both_kinds_of_addresses() {
+fn pods_and_services_are_dual_stack() {
     let Some(mut world) = World::of(2) else { return };
     world.found_with(1, &RANGES);
     world.load_busybox();

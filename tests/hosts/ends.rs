@@ -13,7 +13,7 @@ fn network(world: &World) -> String {
 }
 
 #[test]
-fn nothing_is_left_in_the_network_of_nodes_that_could_not_end_in_order() {
+fn network_is_cleaned_up_after_crashed_nodes() {
     let Some(world) = World::with(&["nft"], 1) else { return };
     let (machine, dir) = (&world.machines[0], world.dir().join("cluster"));
     let before = network(&world);

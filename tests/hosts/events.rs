@@ -14,7 +14,7 @@ fn told(world: &World, pod: &str, reason: &str, says: &str) -> bool {
 }
 
 #[test]
-fn a_pod_says_what_becomes_of_its_image_and_what_the_policy_thinks_of_it() {
+fn pod_events_report_image_pulls_and_policy_decisions() {
     let Some(mut world) = World::of(1) else { return };
     world.found(1);
     world.load_busybox();

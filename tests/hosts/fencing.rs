@@ -172,7 +172,7 @@ fn rest(world: &World) {
 }
 
 #[test]
-fn an_exclusive_pod_never_runs_twice_whatever_befalls_its_machine() {
+fn exclusive_pod_never_runs_twice_under_any_fault() {
     let Some(mut world) = World::with(&["nft"], MACHINES) else { return };
     world.found(SERVERS);
     world.load_busybox();
@@ -337,7 +337,7 @@ fn a_fenced_pod_keeps_its_empty_dir_and_its_logs() {
 }
 
 #[test]
-fn a_copy_that_writes_after_the_next_one_is_found() {
+fn overlapping_writers_are_detected() {
     let log = "h1 a 1.00\nh1 a 1.01\nh2 b 1.50\n";
     assert!(second_turn(&turns_in(log)).is_none());
     assert!(second_turn(&turns_in(&format!("{log}h1 a"))).is_none(), "half a line is still being written");

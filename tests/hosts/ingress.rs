@@ -58,7 +58,7 @@ fn an_ingress_answers_on_every_node_through_a_rolling_update() {
 }
 
 #[test]
-fn nodes_of_one_machine_take_turns_at_its_ports() {
+fn nodes_on_one_machine_hand_over_ingress_ports() {
     let Some(world) = World::of(1) else { return };
     world.phalanx(0, &["up", "--detach", "--runtime", "process", "--nodes", "3"]);
     let backend = json!({"service": {"name": "web", "port": {"number": 8080}}});

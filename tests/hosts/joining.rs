@@ -23,7 +23,7 @@ fn again(world: &mut World, more: &[&str]) -> String {
 }
 
 #[test]
-fn machines_join_without_naming_addresses_and_are_told_where_that_cannot_work() {
+fn machines_join_without_addresses_and_unusable_ones_are_reported() {
     let Some(mut world) = World::of(3) else { return };
     let token = again(&mut world, &[]);
     let said = refused(&world, &token, &[]);

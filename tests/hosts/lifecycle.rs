@@ -97,7 +97,7 @@ fn left(world: &World) -> String {
 }
 
 #[test]
-fn an_agent_killed_at_any_step_of_a_pods_life_starts_nothing_twice_and_leaves_nothing() {
+fn agent_killed_at_any_pod_step_duplicates_and_leaks_nothing() {
     let Some(mut world) = World::of(2) else { return };
     world.found(1);
     world.load_busybox();
@@ -135,7 +135,7 @@ fn an_agent_killed_at_any_step_of_a_pods_life_starts_nothing_twice_and_leaves_no
 }
 
 #[test]
-fn a_shim_killed_at_any_step_is_replaced_and_nothing_runs_beside_what_replaces_it() {
+fn shim_killed_at_any_step_is_replaced_without_overlap() {
     let Some(mut world) = World::of(2) else { return };
     world.found(1);
     world.load_busybox();

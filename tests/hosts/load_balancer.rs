@@ -21,7 +21,7 @@ fn holders(world: &World, address: &str) -> Vec<usize> {
 }
 
 #[test]
-fn another_node_answers_for_an_address_when_its_own_dies() {
+fn load_balancer_address_fails_over_when_its_node_dies() {
     let Some(mut world) = World::of(3) else { return };
     world.found_with(3, &["--load-balancer-addresses", "10.20.0.240/30"]);
     world.outside("ip addr add 10.20.0.200/24 dev br0");
@@ -56,7 +56,7 @@ fn another_node_answers_for_an_address_when_its_own_dies() {
 }
 
 #[test]
-fn a_machine_on_the_network_of_an_address_answers_for_it() {
+fn load_balancer_address_is_held_by_node_on_its_subnet() {
     let Some(mut world) = World::of(2) else { return };
     // Give each machine its own network, so that a random choice of node would sometimes pick the wrong one.
     for (machine, net) in world.machines.iter().zip([21, 22]) {

@@ -208,7 +208,7 @@ impl Connected {
 }
 
 #[test]
-fn a_machine_that_was_cut_off_keeps_its_pod_until_eviction_and_ends_it_when_it_is_back() {
+fn partitioned_machine_keeps_pod_and_stops_it_after_eviction() {
     let Some(mut world) = World::of(2) else { return };
     world.found(1);
     world.load_busybox();

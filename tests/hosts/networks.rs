@@ -102,7 +102,7 @@ fn pods_communicate_despite_source_checks_a_small_path_mtu_and_host_firewalls() 
 }
 
 #[test]
-fn a_node_behind_nat_says_so_and_services_avoid_its_pods_until_it_is_reachable() {
+fn node_behind_nat_is_reported_and_avoided_by_services_until_reachable() {
     let Some(mut world) = two_subnets(&["nft"]) else { return };
     world.outside(
         "nft 'table ip nat { chain out { type nat hook postrouting priority 100; ip saddr 10.21.0.0/24 masquerade; }

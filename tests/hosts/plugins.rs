@@ -37,7 +37,7 @@ fn taken(leases: &Path) -> usize {
 }
 
 #[test]
-fn plugins_make_the_interfaces_of_pods() {
+fn cni_plugins_create_pod_interfaces() {
     if !Path::new(PLUGINS).join("bridge").exists() {
         return skip("the plugins of the package containernetworking-plugins");
     }

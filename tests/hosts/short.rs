@@ -55,7 +55,7 @@ fn evicted(world: &World, app: &str, says: &str) -> Value {
 }
 
 #[test]
-fn who_fills_the_disk_or_its_inodes_goes_and_the_neighbours_stay() {
+fn pod_filling_disk_or_inodes_is_evicted_and_others_stay() {
     let Some(mut world) = World::of(2) else { return };
     let dir = world.node_dir(1);
     std::fs::create_dir_all(&dir).expect("made");

@@ -77,7 +77,7 @@ fn text(path: &Path) -> String {
 }
 
 #[test]
-fn pods_on_two_nodes_share_a_directory_of_a_server_that_goes_and_comes_back() {
+fn nfs_volume_is_shared_across_nodes_and_survives_server_outage() {
     if !has_nfs() {
         return;
     }
@@ -156,7 +156,7 @@ fn pods_on_two_nodes_share_a_directory_of_a_server_that_goes_and_comes_back() {
 }
 
 #[test]
-fn a_pod_waits_where_the_disk_of_its_claim_is_missing_and_has_its_data_when_that_is_back() {
+fn pod_waits_for_missing_local_disk_and_keeps_its_data() {
     let Some(mut world) = World::of(1) else { return };
     world.found(1);
     world.load_busybox();

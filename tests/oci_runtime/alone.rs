@@ -98,7 +98,7 @@ async fn as_an_ordinary_user() {
 }
 
 #[test]
-fn root_runs_containers_where_no_control_groups_are_mounted() {
+fn root_runs_containers_without_mounted_cgroups() {
     if node().is_none() {
         return;
     }

@@ -19,7 +19,7 @@ fn isolation(spec: &mut ContainerSpec) -> &mut Isolation {
 }
 
 #[tokio::test]
-async fn a_container_that_fills_its_memory_is_killed_and_says_so() {
+async fn container_over_memory_limit_is_reported_oom_killed() {
     let Some(node) = node() else { return };
     let pod = node.pod("p");
     node.runtime.create_sandbox(pod).await.unwrap();
@@ -32,7 +32,7 @@ async fn a_container_that_fills_its_memory_is_killed_and_says_so() {
 }
 
 #[tokio::test]
-async fn a_fork_bomb_ends_at_its_limit_and_its_neighbour_goes_on() {
+async fn fork_bomb_hits_pid_limit_without_affecting_other_containers() {
     let Some(node) = node() else { return };
     let pod = node.pod("p");
     node.runtime.create_sandbox(pod).await.unwrap();
@@ -76,7 +76,7 @@ async fn cpu_time_is_limited_measured_and_changed_while_it_runs() {
 }
 
 #[tokio::test]
-async fn a_limit_below_what_is_used_is_refused_and_ends_nobody() {
+async fn memory_limit_below_usage_is_rejected_without_killing() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     // The shell variable holds 24 MiB, which cannot be paged out.
@@ -97,7 +97,7 @@ async fn a_limit_below_what_is_used_is_refused_and_ends_nobody() {
 }
 
 #[tokio::test]
-async fn a_class_of_pods_weighs_what_its_pods_weigh_together() {
+async fn qos_class_weight_is_sum_of_pod_weights() {
     let Some(node) = node() else { return };
     let weight = |group: &str| -> u64 {
         let group = node.cgroup.join(group);
@@ -127,7 +127,7 @@ async fn a_class_of_pods_weighs_what_its_pods_weigh_together() {
 }
 
 #[tokio::test]
-async fn the_default_is_containerds_capabilities_and_a_filter_that_holds() {
+async fn defaults_are_containerd_capabilities_and_enforced_seccomp_filter() {
     let Some(node) = node() else { return };
     // On cgroup v2, nothing stops a container from opening a device node that it created, so MKNOD is dropped there.
     let default = if Cgroup::at(Path::new("")).is_unified() { "00000000a00425fb" } else { "00000000a80425fb" };
@@ -160,7 +160,7 @@ async fn the_default_is_containerds_capabilities_and_a_filter_that_holds() {
 }
 
 #[tokio::test]
-async fn a_profile_of_the_node_refuses_what_it_says() {
+async fn localhost_seccomp_profile_is_enforced() {
     let Some(node) = node() else { return };
     let profile = node.dir.path().join("profile.json");
     let text = r#"{"defaultAction":"SCMP_ACT_ALLOW","syscalls":[{"names":["mkdir","mkdirat"],"action":"SCMP_ACT_ERRNO","errnoRet":28}]}"#;
@@ -226,7 +226,7 @@ async fn attempts_to_escape_are_refused() {
 }
 
 #[tokio::test]
-async fn volumes_are_where_they_should_be_and_no_link_leads_astray() {
+async fn volumes_are_mounted_correctly_and_symlinks_cannot_escape() {
     let Some(node) = node() else { return };
     let here = node.dir.path().canonicalize().unwrap();
     let volume = |name: &str| {
@@ -257,7 +257,7 @@ async fn volumes_are_where_they_should_be_and_no_link_leads_astray() {
 }
 
 #[tokio::test]
-async fn root_of_a_pod_with_its_own_users_is_nobody_outside() {
+async fn root_in_user_namespace_is_unprivileged_on_host() {
     let Some(node) = node() else { return };
     let here = node.dir.path().canonicalize().unwrap();
     std::fs::create_dir(here.join("data")).unwrap();
@@ -285,7 +285,7 @@ async fn root_of_a_pod_with_its_own_users_is_nobody_outside() {
 }
 
 #[tokio::test]
-async fn containers_share_what_their_pod_shares_and_pods_nothing() {
+async fn namespaces_are_shared_within_a_pod_but_not_between_pods() {
     let Some(node) = node() else { return };
     let one = SandboxSpec {
         share_processes: true,

@@ -7,7 +7,7 @@ use super::*;
 const USERS: [Option<IdRange>; 2] = [None, Some(IdRange { first: 300_000, count: 65_536 })];
 
 #[tokio::test]
-async fn a_volume_of_the_image_is_filled_from_it_writable_and_gone_with_its_container() {
+async fn image_declared_volume_is_seeded_writable_and_temporary() {
     let Some(node) = node() else { return };
     let data = node.dir.path().join("layer/srv/data");
     std::fs::create_dir_all(&data).unwrap();
@@ -39,7 +39,7 @@ async fn a_volume_of_the_image_is_filled_from_it_writable_and_gone_with_its_cont
 }
 
 #[tokio::test]
-async fn links_of_an_image_may_lead_to_what_it_does_not_have() {
+async fn dangling_image_symlinks_are_supported() {
     let Some(node) = node() else { return };
     let layer = node.dir.path().join("layer");
     for (target, link) in [("../run/names/conf", "etc/resolv.conf"), ("/run", "state"), ("/var/lib/data", "data")] {
@@ -69,7 +69,7 @@ async fn links_of_an_image_may_lead_to_what_it_does_not_have() {
 }
 
 #[tokio::test]
-async fn links_of_an_image_may_lead_into_a_volume_or_to_where_last_words_are_written() {
+async fn image_symlinks_may_point_to_volumes_or_termination_log() {
     let Some(node) = node() else { return };
     let layer = node.dir.path().join("layer");
     for (target, link) in [("../run/names/conf", "etc/resolv.conf"), ("/var/log/app", "log")] {
@@ -99,7 +99,7 @@ async fn links_of_an_image_may_lead_into_a_volume_or_to_where_last_words_are_wri
 }
 
 #[tokio::test]
-async fn an_image_is_a_volume_that_nobody_writes() {
+async fn image_volume_is_read_only() {
     let Some(node) = node() else { return };
     let layers: Vec<PathBuf> = ["lower", "upper"].map(|name| node.dir.path().join(name)).to_vec();
     for (layer, word) in layers.iter().zip(["old", "new"]) {

@@ -32,7 +32,7 @@ pub fn is_linux(major: u32, minor: u32) -> bool {
 }
 
 #[tokio::test]
-async fn a_container_and_its_commands_reach_what_their_landlock_rules_name_and_no_more() {
+async fn landlock_rules_confine_container_and_exec() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let expected = "read yes\nread-other no\nwrite yes\nwrite-other no\nempty-other no\nexecute-other no\n0\n1\n1\n1\n";
@@ -73,7 +73,7 @@ async fn a_container_and_its_commands_reach_what_their_landlock_rules_name_and_n
 }
 
 #[tokio::test]
-async fn rules_that_cannot_hold_start_nothing() {
+async fn unenforceable_landlock_rules_prevent_start() {
     let Some(node) = node().filter(|_| is_linux(6, 2)) else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     for (name, text, why) in [

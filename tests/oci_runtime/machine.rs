@@ -27,7 +27,7 @@ fn begin_shims_with(node: &mut Node, line: &str) {
 }
 
 #[tokio::test]
-async fn a_container_is_asked_to_end_by_the_signal_that_it_wants() {
+async fn container_receives_its_configured_stop_signal() {
     let Some(mut node) = node() else { return };
     // An agent started with `&` ignores some signals. Its containers must not inherit that.
     begin_shims_with(&mut node, "trap \"\" QUIT");
@@ -44,7 +44,7 @@ async fn a_container_is_asked_to_end_by_the_signal_that_it_wants() {
 }
 
 #[tokio::test]
-async fn every_user_gets_at_his_volumes_whatever_an_agent_hides() {
+async fn volumes_are_accessible_to_any_user_despite_agent_umask() {
     let Some(mut node) = node() else { return };
     begin_shims_with(&mut node, "umask 077");
     let volume = node.dir.path().canonicalize().unwrap().join("volume");
@@ -84,7 +84,7 @@ impl Drop for Mounted {
 }
 
 #[tokio::test]
-async fn what_a_privileged_container_mounts_is_the_machines_if_it_wants_that() {
+async fn privileged_container_mounts_propagate_to_host_on_request() {
     let Some(node) = node() else { return };
     let shared = Mounted::new(node.dir.path().join("shared"), MsFlags::MS_SHARED);
     let private = Mounted::new(node.dir.path().join("private"), MsFlags::MS_PRIVATE);

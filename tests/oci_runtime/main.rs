@@ -176,7 +176,7 @@ async fn a_container_runs_from_its_image_and_is_cleaned_up() {
 }
 
 #[tokio::test]
-async fn what_cannot_start_says_why() {
+async fn oci_start_failure_reports_the_reason() {
     let Some(node) = node() else { return };
     let pod = node.pod("web");
     node.runtime.create_sandbox(pod.clone()).await.unwrap();
@@ -208,7 +208,7 @@ async fn what_cannot_start_says_why() {
 }
 
 #[tokio::test]
-async fn each_container_has_its_own_view() {
+async fn each_container_has_an_isolated_environment() {
     let Some(node) = node() else { return };
     let (code, said) = node
         .run("id; pwd; cat /proc/1/comm; ls /sys/class/net; ip addr show lo | grep inet", |_, spec| {

@@ -133,7 +133,7 @@ async fn the_exit_code_or_the_signal_is_reported() {
 }
 
 #[tokio::test]
-async fn the_memory_of_the_largest_process_is_known_when_all_are_gone() {
+async fn peak_memory_of_largest_process_is_reported_after_exit() {
     let node = Node::new();
     // `tail` buffers all of its input until EOF.
     let script = "head -c 50000000 /dev/zero | tail -c 50000000 > /dev/null; exit 3";
@@ -165,7 +165,7 @@ async fn the_last_output_is_not_lost_when_the_container_exits_at_once() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_started_says_why() {
+async fn process_start_failure_reports_the_reason() {
     let node = Node::new();
     let mut spec = node.spec("c", "");
     spec.command = vec!["no-such-program".into()];
@@ -192,7 +192,7 @@ async fn killing_a_container_kills_its_children_also_those_that_left_its_session
 }
 
 #[tokio::test]
-async fn what_the_main_process_leaves_behind_ends_with_it() {
+async fn child_processes_are_killed_when_main_process_exits() {
     let node = Node::new();
     let container = node.start("c", "setsid sleep 1000 & echo child $!; exit 4").await;
     assert_eq!(container.wait().await.code, 4);
@@ -220,7 +220,7 @@ async fn a_new_agent_adopts_the_same_process_and_sees_its_end() {
 }
 
 #[tokio::test]
-async fn how_a_container_has_ended_is_told_though_no_file_can_be_written_of_it() {
+async fn exit_is_reported_when_exit_file_cannot_be_written() {
     let node = Node::new();
     let container = node.start("c", "while [ ! -e stop ]; do sleep 0.01; done; exit 5").await;
     let exit = node.state_dir("c").join(protocol::EXIT_FILE);
@@ -296,7 +296,7 @@ async fn start_without_notes(node: &Node, kill: impl FnOnce(i32)) -> Result<Arc<
 }
 
 #[tokio::test]
-async fn a_shim_that_is_killed_before_it_has_noted_itself_has_started_nothing() {
+async fn shim_killed_before_writing_state_has_started_nothing() {
     let node = Node::new();
     let started = start_without_notes(&node, |shim| {
         assert!(procfs::children(shim).is_empty(), "nobody would find it");
@@ -311,14 +311,14 @@ async fn a_shim_that_is_killed_before_it_has_noted_itself_has_started_nothing() 
 }
 
 #[tokio::test]
-async fn the_loss_of_a_node_ends_a_shim_that_has_yet_to_start_its_container() {
+async fn node_loss_kills_shim_before_container_start() {
     let node = Node::new();
     let lost = |_: i32| assert_eq!(kill_node_processes(&node.dir.path().join("containers")), 1);
     assert!(start_without_notes(&node, lost).await.is_err());
 }
 
 #[test]
-fn a_container_whose_shim_was_killed_before_it_noted_which_process_it_is_ends_on_adoption() {
+fn container_with_unrecorded_pid_is_killed_on_adoption() {
     let agent = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, first, next) = (Node::new(), agent(), agent());
     let dir = node.state_dir("c");
@@ -345,7 +345,7 @@ fn a_container_whose_shim_was_killed_before_it_noted_which_process_it_is_ends_on
 }
 
 #[tokio::test]
-async fn a_program_on_a_terminal_ends_with_its_shim_whatever_it_has_made_of_its_environment() {
+async fn tty_process_dies_with_shim_even_with_cleared_environment() {
     let node = Node::new();
     // The process survives the loss of its terminal.
     let spec = ContainerSpec { tty: true, ..node.spec("c", "trap '' HUP; exec env -i sleep 1000") };
@@ -415,7 +415,7 @@ async fn the_loss_of_a_node_kills_shims_and_containers_and_leaves_no_exit() {
 }
 
 #[tokio::test]
-async fn the_loss_of_one_node_hits_no_other_that_runs_a_container_of_the_same_id() {
+async fn node_loss_spares_same_container_id_on_other_nodes() {
     let (lost, other) = (Node::new(), Node::new());
     let script = "setsid sleep 1000 & echo child $!; wait";
     let _gone = lost.start("c", script).await;
@@ -428,7 +428,7 @@ async fn the_loss_of_one_node_hits_no_other_that_runs_a_container_of_the_same_id
 }
 
 #[tokio::test]
-async fn a_bound_container_ends_when_nobody_holds_its_lock_any_more() {
+async fn bound_container_stops_when_agent_lock_is_released() {
     let node = Node::new();
     let lock_path = node.dir.path().join("agent.lock");
     let lock = std::fs::File::create(&lock_path).unwrap();
@@ -449,7 +449,7 @@ async fn a_bound_container_ends_when_nobody_holds_its_lock_any_more() {
 }
 
 #[tokio::test]
-async fn a_bound_container_ends_with_its_nodes_lease_though_its_agent_stands_still_and_holds_the_lock() {
+async fn bound_container_stops_on_lease_expiry_while_agent_is_frozen() {
     let node = Node::new();
     let (lock_path, lease_path) = (node.dir.path().join("agent.lock"), node.dir.path().join("lease"));
     let lock = std::fs::File::create(&lock_path).unwrap();
@@ -484,7 +484,7 @@ fn command(script: &str) -> ExecRequest {
 }
 
 #[tokio::test]
-async fn a_command_beside_the_container_has_streams_and_an_exit_code() {
+async fn exec_has_streams_and_exit_code() {
     let node = Node::new();
     let container = node.start("c", "exec sleep 1000").await;
     let request = ExecRequest { stdin: true, ..command("cat; echo \"$GREETING\" >&2; exit 3") };
@@ -505,7 +505,7 @@ async fn a_command_beside_the_container_has_streams_and_an_exit_code() {
 }
 
 #[tokio::test]
-async fn a_terminal_is_the_commands_own_and_has_a_size() {
+async fn exec_gets_controlling_terminal_with_size() {
     let node = Node::new();
     let container = node.start("c", "exec sleep 1000").await;
     let size = |width, height| TerminalSize { width, height };
@@ -548,7 +548,7 @@ async fn a_command_ends_with_its_session_and_with_its_container() {
 }
 
 #[tokio::test]
-async fn who_attaches_talks_to_the_main_process() {
+async fn attach_connects_to_main_process() {
     let node = Node::new();
     let script = "while read line; do echo \"got $line\"; done; echo over >&2; exit 6";
     let spec = ContainerSpec { stdin: true, stdin_once: true, ..node.spec("c", script) };
@@ -567,7 +567,7 @@ async fn who_attaches_talks_to_the_main_process() {
 }
 
 #[tokio::test]
-async fn a_container_with_a_terminal_outlives_who_attaches() {
+async fn tty_container_survives_detach() {
     let node = Node::new();
     let script = "while read line; do stty size; done";
     let spec = ContainerSpec { stdin: true, tty: true, ..node.spec("c", script) };
@@ -584,7 +584,7 @@ async fn a_container_with_a_terminal_outlives_who_attaches() {
 }
 
 #[tokio::test]
-async fn commands_of_a_dead_agent_end_when_the_next_one_comes() {
+async fn orphaned_execs_are_killed_by_next_agent() {
     let node = Node::new();
     let container = node.start("c", "exec sleep 1000").await;
     // Simulate a command left by a dead agent: an orphan with the container's environment.
@@ -606,7 +606,7 @@ async fn commands_of_a_dead_agent_end_when_the_next_one_comes() {
 }
 
 #[tokio::test]
-async fn a_command_of_a_dead_agent_ends_whatever_it_has_made_of_its_environment() {
+async fn orphaned_exec_is_killed_even_with_cleared_environment() {
     let node = Node::new();
     let container = node.start("c", "exec sleep 1000").await;
     let noted = || {

@@ -61,7 +61,7 @@ async fn a_command_gives_its_output_and_exit_code() {
 }
 
 #[tokio::test]
-async fn input_goes_in_and_its_end_is_seen() {
+async fn exec_receives_stdin_and_eof() {
     let Some(node) = node() else { return };
     let container = idle(&node).await;
     let request = ExecRequest { command: sh("cat; echo done"), stdin: true, ..ExecRequest::default() };
@@ -95,7 +95,7 @@ async fn a_terminal_has_a_size_that_changes() {
 }
 
 #[tokio::test]
-async fn who_is_attached_talks_to_the_main_process_and_holds_nobody_up() {
+async fn slow_attached_client_does_not_block_main_process() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let script = "while read word; do [ $word = flood ] && seq 1000000; echo got $word; done; echo end";
@@ -130,7 +130,7 @@ async fn the_main_process_may_have_a_terminal() {
 }
 
 #[tokio::test]
-async fn every_user_may_open_his_streams_by_name() {
+async fn any_user_can_open_standard_streams_by_path() {
     let Some(node) = node() else { return };
     let own_users = Some(IdRange { first: 300_000, count: 65_536 });
     for (number, (uid, user_ids)) in [(1000, None), (0, own_users), (1000, own_users)].into_iter().enumerate() {

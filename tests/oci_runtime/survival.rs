@@ -32,7 +32,7 @@ fn lives(pid: i32) -> bool {
 }
 
 #[tokio::test]
-async fn a_new_agent_finds_what_runs_and_what_has_ended() {
+async fn new_agent_adopts_running_and_exited_containers() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let (runs, ends) = (node.spec("p", "runs", "sleep 1000"), node.spec("p", "ends", "exit 6"));
@@ -58,7 +58,7 @@ async fn a_new_agent_finds_what_runs_and_what_has_ended() {
 }
 
 #[tokio::test]
-async fn a_pod_lives_on_though_its_shim_can_write_nothing() {
+async fn pod_survives_shim_write_failures() {
     let Some(node) = node() else { return };
     let (pod, ends) = (node.pod("p"), node.spec("p", "ends", "exit 6"));
     std::fs::create_dir_all(&pod.dir).unwrap();
@@ -71,7 +71,7 @@ async fn a_pod_lives_on_though_its_shim_can_write_nothing() {
 }
 
 #[tokio::test]
-async fn when_the_shim_is_killed_its_containers_end_and_the_pod_can_begin_again() {
+async fn killing_shim_stops_containers_and_pod_can_restart() {
     let Some(node) = node() else { return };
     let pod = node.pod("p");
     node.runtime.create_sandbox(pod.clone()).await.unwrap();
@@ -89,7 +89,7 @@ async fn when_the_shim_is_killed_its_containers_end_and_the_pod_can_begin_again(
 }
 
 #[tokio::test]
-async fn a_container_is_killed_though_the_shim_of_its_pod_stands_still() {
+async fn container_can_be_killed_while_shim_is_frozen() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let container = node.start(node.spec("p", "c", "sleep 1000 & sleep 1000")).await;
@@ -134,7 +134,7 @@ async fn a_shim_killed_at_any_step_of_a_start_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn what_begins_when_its_shim_is_dead_makes_no_file_in_the_pods_sandbox() {
+async fn launcher_with_dead_shim_creates_no_sandbox_files() {
     let Some(node) = node() else { return };
     let pod = node.pod("p");
     node.runtime.create_sandbox(pod.clone()).await.unwrap();
@@ -155,7 +155,7 @@ async fn what_begins_when_its_shim_is_dead_makes_no_file_in_the_pods_sandbox() {
 }
 
 #[tokio::test]
-async fn a_command_that_a_killed_shim_was_starting_ends_before_its_pod_is_removed() {
+async fn exec_launcher_of_killed_shim_exits_before_pod_removal() {
     let Some(node) = node() else { return };
     let pod = node.pod("p");
     node.runtime.create_sandbox(pod.clone()).await.unwrap();
@@ -195,7 +195,7 @@ async fn a_bound_container_ends_with_its_agent() {
 }
 
 #[tokio::test]
-async fn what_no_living_sandbox_holds_is_removed() {
+async fn leftovers_of_dead_sandboxes_are_removed() {
     let Some(node) = node() else { return };
     let pods = node.dir.path().join("pods");
     for pod in ["lives", "dead"] {

@@ -197,7 +197,7 @@ fn facts() -> NodeFacts {
 }
 
 #[tokio::test]
-async fn containers_have_their_volumes_and_no_way_out_of_them() {
+async fn containers_get_their_volumes_and_cannot_escape_them() {
     let Some(machine) = machine() else { return };
     let pod: Pod = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "default", "uid": UID},
@@ -256,7 +256,7 @@ async fn containers_have_their_volumes_and_no_way_out_of_them() {
 
 /// Skipped if even root cannot create block device nodes, as in many containers.
 #[tokio::test]
-async fn a_container_has_the_block_device_of_its_claim_and_writes_to_it_if_it_may() {
+async fn block_volume_is_writable_only_when_permitted() {
     let Some(machine) = machine() else { return };
     let disk = machine.dir.path().join("disk");
     // No driver has a major number above 511, so a permitted open fails with "No such device" and nothing is written.
@@ -299,7 +299,7 @@ async fn a_container_has_the_block_device_of_its_claim_and_writes_to_it_if_it_ma
 
 /// Requires project quotas, which not every kernel and disk has. `tests/vm/run` provides them.
 #[tokio::test]
-async fn a_full_volume_refuses_more_and_its_neighbour_goes_on() {
+async fn full_volume_rejects_writes_without_affecting_others() {
     let Some(machine) = machine() else { return };
     let claim = |name: &str| json!({"claimName": machine.dir.path().join(format!("{name}_claim"))});
     let pod: Pod = serde_json::from_value(json!({

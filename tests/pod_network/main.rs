@@ -259,7 +259,7 @@ async fn pods_and_their_node_reach_each_other_by_their_own_addresses() {
 }
 
 #[tokio::test]
-async fn a_pod_is_attached_and_detached_as_often_as_anybody_asks_and_nothing_is_left() {
+async fn pod_attach_and_detach_are_idempotent_and_clean_up() {
     let Some(machine) = Namespace::new() else { return };
     let pods = machine.open(config(0, "127.0.0.1")).expect("open");
     let before = machine.contents();
@@ -300,7 +300,7 @@ async fn nothing_is_left_of_a_pod_that_dies() {
 }
 
 #[tokio::test]
-async fn an_address_that_another_has_is_refused_and_nothing_is_left_of_the_attempt() {
+async fn duplicate_pod_address_is_rejected_and_cleaned_up() {
     let Some(machine) = Namespace::new() else { return };
     let pods = machine.open(config(0, "127.0.0.1")).expect("open");
     let a = Pod::attached("a", "10.244.0.1", &pods).await;
@@ -438,7 +438,7 @@ async fn pods_of_all_machines_reach_each_other_by_route_or_tunnel() {
 }
 
 #[tokio::test]
-async fn pods_have_ipv6_addresses_beside_the_others() {
+async fn pods_have_ipv6_and_ipv4_addresses() {
     let Some(site) = Site::new() else { return };
     let (pods, services) = ("10.244.0.0/14,fd00:10:244::/64", "10.96.0.0/12,fd00:10:96::/108");
     let cluster = ClusterNetwork::parse(Some(pods), Some(services)).expect("ranges");
@@ -482,7 +482,7 @@ async fn pods_have_ipv6_addresses_beside_the_others() {
 }
 
 #[tokio::test]
-async fn what_is_sent_to_pods_of_a_node_that_is_gone_stays_on_the_machine() {
+async fn traffic_to_pods_of_dead_node_does_not_leave_machine() {
     let Some(machine) = Namespace::new() else { return };
     let world = Namespace::new().expect("another");
     machine.cable("eth0", [192, 0, 2, 1], &world, "eth0", [192, 0, 2, 2]);
@@ -514,7 +514,7 @@ async fn what_is_sent_to_pods_of_a_node_that_is_gone_stays_on_the_machine() {
 }
 
 #[tokio::test]
-async fn what_a_dead_node_has_left_goes_also_where_none_could_live_any_more() {
+async fn dead_node_is_cleaned_up_even_if_its_range_is_taken() {
     let Some(machine) = Namespace::new() else { return };
     let [world, other] = [(); 2].map(|()| Namespace::new().expect("another"));
     machine.cable("eth0", [192, 0, 2, 1], &world, "eth0", [192, 0, 2, 2]);
@@ -530,7 +530,7 @@ async fn what_a_dead_node_has_left_goes_also_where_none_could_live_any_more() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_where_the_packet_filter_refuses_the_pods() {
+async fn nftables_failure_leaves_nothing_behind() {
     let Some(machine) = Namespace::new() else { return };
     let before = machine.contents();
     // Another socket owns the node's nftables table, so only that socket can change it.
@@ -547,7 +547,7 @@ async fn nothing_is_left_where_the_packet_filter_refuses_the_pods() {
 }
 
 #[tokio::test]
-async fn ways_that_others_have_into_the_pods_range_stay() {
+async fn foreign_routes_into_pod_range_are_kept() {
     let Some(machine) = Namespace::new() else { return };
     let [router, far] = [(); 2].map(|()| Namespace::new().expect("another"));
     machine.cable("eth0", [192, 0, 2, 1], &router, "eth0", [192, 0, 2, 2]);
@@ -560,7 +560,7 @@ async fn ways_that_others_have_into_the_pods_range_stay() {
 }
 
 #[tokio::test]
-async fn the_world_outside_sees_the_nodes_address_and_pods_see_each_others() {
+async fn egress_is_masqueraded_but_pod_to_pod_traffic_is_not() {
     let Some(machine) = Namespace::new() else { return };
     let world = Namespace::new().expect("another");
     machine.cable("eth0", [192, 0, 2, 1], &world, "eth0", [192, 0, 2, 2]);
@@ -572,7 +572,7 @@ async fn the_world_outside_sees_the_nodes_address_and_pods_see_each_others() {
 }
 
 #[tokio::test]
-async fn a_port_of_the_machine_leads_to_a_pod_for_as_long_as_it_lives() {
+async fn host_port_forwards_to_pod_for_its_lifetime() {
     let Some(machine) = Namespace::new() else { return };
     let world = Namespace::new().expect("another");
     machine.cable("eth0", [192, 0, 2, 1], &world, "eth0", [192, 0, 2, 2]);
@@ -640,7 +640,7 @@ async fn a_port_of_the_machine_leads_to_a_pod_for_as_long_as_it_lives() {
 }
 
 #[tokio::test]
-async fn datagrams_to_a_port_of_the_machine_follow_it_to_the_next_pod() {
+async fn udp_host_port_traffic_moves_to_next_pod() {
     let Some(machine) = Namespace::new() else { return };
     let world = Namespace::new().expect("another");
     machine.cable("eth0", [192, 0, 2, 1], &world, "eth0", [192, 0, 2, 2]);
@@ -663,7 +663,7 @@ async fn datagrams_to_a_port_of_the_machine_follow_it_to_the_next_pod() {
 }
 
 #[tokio::test]
-async fn pods_reach_each_other_where_docker_lets_nothing_pass() {
+async fn pods_communicate_despite_docker_forward_drop_policy() {
     let Some(machine) = Namespace::new() else { return };
     let docker =
         "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }";
@@ -694,7 +694,7 @@ async fn pods_reach_each_other_where_docker_lets_nothing_pass() {
 }
 
 #[tokio::test]
-async fn packets_are_as_large_as_the_way_allows() {
+async fn pod_mtu_matches_the_path() {
     let Some(site) = Site::new() else { return };
     for (overlay, mtu, expected) in
         [(Overlay::Routes, None, 1500), (Overlay::Vxlan, None, 1450), (Overlay::Vxlan, Some(9000), 8950)]
@@ -740,7 +740,7 @@ async fn a_range_that_the_machine_uses_already_is_refused() {
 
 /// The namespace has no other network: its egress leads to the test's own network.
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_of_a_network_apart_reach_the_world_through_their_node() {
+async fn pods_in_separate_network_have_egress_through_node() {
     let Some(apart) = Namespace::new() else { return };
     let pods = apart.open(config(1, "127.0.0.1")).expect("open");
     let way_out = EgressProxy::open(&pods).await.expect("a way out");

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_between_dials_grow_from_the_first_to_the_longest_and_are_never_none() {
+    fn dial_backoff_grows_to_maximum_and_is_never_zero() {
         let pauses = Timings::default().between_dials();
         let ms = |failures, chance| pauses.delay(failures, chance).as_millis();
         assert_eq!([ms(0, 0.0), ms(0, 1.0), ms(1, 0.0), ms(9, 0.0), ms(9, 1.0)], [50, 25, 100, 2_000, 1_000]);

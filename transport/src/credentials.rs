@@ -536,7 +536,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fingerprint_is_read_as_it_is_written() {
+    fn fingerprint_round_trips() {
         let fingerprint = Fingerprint::of(&CertificateDer::from(vec![1, 2, 3]));
         assert_eq!(fingerprint.to_string().parse(), Ok(fingerprint));
         assert!(fingerprint.to_string().starts_with("039058c6f2c0cb49"));

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn brackets_without_end_are_an_error_and_use_up_no_stack() {
+    fn unbounded_nesting_is_an_error_without_stack_overflow() {
         // Nested one-element arrays, alone and as an appended field.
         for start in [vec![], vec![0x92, 1]] {
             let bytes: Vec<u8> = start.into_iter().chain(std::iter::repeat_n(0x91, 1 << 20)).collect();
@@ -331,7 +331,7 @@ mod tests {
         }
 
         #[test]
-        fn what_rmp_serde_reads_is_read_the_same(text in ".*", numbers in prop::collection::vec(any::<i64>(), 0..20), float in any::<f32>(), maybe in any::<Option<u128>>()) {
+        fn decoding_matches_rmp_serde(text in ".*", numbers in prop::collection::vec(any::<i64>(), 0..20), float in any::<f32>(), maybe in any::<Option<u128>>()) {
             type All = (String, Vec<i64>, f32, Option<u128>, serde_bytes::ByteBuf, (), char);
             let all: All = (text, numbers, float, maybe, serde_bytes::ByteBuf::from(vec![1, 255]), (), 'x');
             let bytes = rmp_serde::to_vec(&all).expect("encodes");

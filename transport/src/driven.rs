@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_inside_is_sent_by_the_writer_and_else_by_its_runtime() {
+    fn inline_writes_are_polled_by_the_writer_and_others_by_the_runtime() {
         let (runtime, polled) = (runtime(), Arc::<Polled>::default());
         polled.spawn(runtime.handle());
         until(|| polled.times.load(Ordering::SeqCst) == 1);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn many_writers_lose_no_wake_and_never_poll_it_together() {
+    fn concurrent_writers_lose_no_wakeup_and_never_poll_simultaneously() {
         let (runtime, polled) = (runtime(), Arc::<Polled>::default());
         polled.spawn(runtime.handle());
         until(|| polled.times.load(Ordering::SeqCst) == 1);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_with_its_runtime_also_when_it_holds_what_wakes_it() {
+    fn task_ends_with_its_runtime_even_if_it_holds_its_waker() {
         let (runtime, polled) = (runtime(), Arc::<Polled>::default());
         polled.spawn(runtime.handle());
         until(|| polled.times.load(Ordering::SeqCst) == 1);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn its_end_and_its_panic_are_its_own() {
+    fn task_completion_and_panic_do_not_affect_the_writer() {
         let runtime = runtime();
         for panics in [false, true] {
             let (waker, gone) = (Arc::<Mutex<Option<Waker>>>::default(), Arc::new(Notify::new()));

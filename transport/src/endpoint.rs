@@ -475,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_datagram_comes_out_as_it_went_in() {
+    fn datagram_round_trips() {
         let datagram = encode_datagram("agent/lease", b"42").expect("short path");
         assert_eq!(parse_datagram(&datagram), Some(("agent/lease", Bytes::from_static(b"42"))));
         assert_eq!(encode_datagram(&"p".repeat(70_000), b""), None);

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_set_costs_nothing_and_healing_returns_to_that() {
+    fn no_faults_means_no_overhead_and_healing_restores_that() {
         let faults = faults();
         assert!(!faults.table.is_active());
         faults.cut("n2", Direction::Both);
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn what_everybody_suffers_is_told_and_what_one_node_does_is_not() {
+    fn global_status_reports_only_faults_for_all_peers() {
         let faults = faults();
         faults.cut("n2", Direction::Both);
         assert_eq!(faults.global_status(), (false, Duration::ZERO));
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn healing_a_node_leaves_what_is_set_for_all() {
+    fn healing_a_node_keeps_global_faults() {
         let faults = faults();
         faults.table.place(&"n2".into(), Some(addr(1)));
         faults.drop(Target::All, 0.5);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_stay_dead() {
+    fn killed_nodes_stay_dead() {
         let faults = faults();
         faults.table.die();
         faults.heal(Target::All);

@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reordering_and_doubling_lose_nothing_and_hold_no_longer_than_set() {
+    async fn reordering_and_duplication_lose_nothing_and_bound_delay() {
         let socket = socket(2);
         let by = Duration::from_millis(30);
         let delay = Duration::from_millis(5);

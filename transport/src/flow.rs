@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_is_numbered_at_its_second_letter_and_keeps_its_number() {
+    fn route_is_numbered_on_second_message_and_keeps_its_number() {
         let mut flows = Flows::default();
         let mut numbered = |path: &str, pid| flows.admit(&Letter { pid, ..letter(path, 1) }, Some(usize::MAX)).1;
         assert_eq!([numbered("p", None), numbered("p", Some(1))], [Numbered::Not, Numbered::Not]);
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn more_paths_than_are_counted_go_without_credit() {
+    fn paths_beyond_the_tracking_limit_skip_flow_control() {
         let mut flows = Flows::default();
         flows.hear(window(1, 1), |_| ());
         for path in 0..PATHS_MAX + 10 {
@@ -434,7 +434,7 @@ mod tests {
         /// Whatever signals a peer sends, held messages are released once, in order, and only on credit for their own
         /// path. No more is counted than was sent, and nothing overflows.
         #[test]
-        fn a_peer_that_lies_about_its_credit_gets_each_path_in_order_and_nothing_twice(
+        fn peer_lying_about_credit_gets_messages_in_order_without_duplicates(
             acts in prop::collection::vec(act(), 1..200),
         ) {
             let mut flows = Flows::default();

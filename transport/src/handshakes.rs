@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_gets_its_share_and_no_more() {
+    fn handshakes_per_address_are_limited() {
         let handshakes = Handshakes::new(8, 4);
         let mut held: Vec<_> = (0..2).map(|_| handshakes.take(address(1))).collect();
         assert_eq!(handshakes.judge(address(1), false), Admission::Prove);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn forged_addresses_take_half_of_the_places() {
+    fn spoofed_addresses_take_only_half_the_slots() {
         let handshakes = Handshakes::new(8, 4);
         let mut held = vec![];
         for n in 0..100 {

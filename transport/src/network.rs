@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_machine_says_at_once_that_nobody_listens_and_nothing_of_who_drops_what_comes() {
+    async fn closed_port_is_detected_as_refused_and_silent_port_is_not() {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
         let addr = socket.local_addr().expect("bound");
         assert!(!UdpNetwork.is_refused(addr).await);

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_bounded_elsewhere_has_an_end_too() {
+    fn unbounded_push_still_has_a_hard_limit() {
         let outbox = Outbox::new(10, 4);
         for _ in 0..4 {
             outbox.push_unbounded(b"abcd").expect("urgent");
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn credit_for_what_is_not_read_makes_no_room_without_end() {
+    async fn credit_without_reading_does_not_grow_outbox_unboundedly() {
         let outbox = Outbox::new(10, 1_000);
         let tell = |bytes: usize| outbox.tell(&letter("p", &vec![7; bytes]), DIALECT).map_or(0, |()| bytes);
         let credit = || outbox.hear(Signal::Credit { path: "p".into(), messages: u32::MAX, bytes: u64::MAX });
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_room_is_woken_by_it_and_by_the_end() {
+    async fn waiter_is_woken_by_capacity_and_by_close() {
         let outbox = std::sync::Arc::new(Outbox::new(1, 1_000));
         outbox.push(b"a").expect("room");
         let waiting = |frame: &'static [u8]| {

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_again_and_another_seed_something_else() {
+    fn output_is_deterministic_per_seed() {
         let draw = |seed| -> [u8; 32] { Random::new(seed).bytes() };
         assert_eq!(draw(Some(7)), draw(Some(7)));
         assert_ne!(draw(Some(7)), draw(Some(8)));
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_certain_happens_and_what_is_impossible_does_not() {
+    fn probability_one_always_hits_and_zero_never() {
         let random = Random::new(None);
         assert!((0..100).all(|_| random.happens(1.0) && !random.happens(0.0)));
         assert!((0..100).all(|_| (0.0..1.0).contains(&random.fraction())));

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_counts_for_its_connection_and_its_certificate_alone() {
+    fn proof_is_bound_to_its_connection_and_certificate() {
         for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519] {
             let key = KeyPair::generate_for(algorithm).expect("key");
             let (chain, der) = identity(&key, "n1");
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_without_the_key_is_none() {
+    fn proof_without_the_key_is_invalid() {
         let key = KeyPair::generate().expect("key");
         let (chain, _) = identity(&key, "n1");
         let (_, other) = identity(&KeyPair::generate().expect("key"), "n1");

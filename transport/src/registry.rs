@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_handler_owns_may_ask_the_registry_when_it_goes() {
+    fn handler_state_may_call_the_registry_on_drop() {
         let (registry, gone) = (Arc::new(Registry::default()), Arc::new(AtomicU64::new(0)));
         let serve = || {
             let owned = || Owned(Arc::downgrade(&registry), gone.clone());

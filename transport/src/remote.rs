@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbouring_versions_read_each_other_if_the_newer_says_so() {
+    fn adjacent_versions_are_compatible_if_the_newer_declares_it() {
         assert!(message(1, 1).reads(&message(1, 1)));
         assert!(message(2, 1).reads(&message(1, 1)) && message(1, 1).reads(&message(2, 1)));
         assert!(!message(2, 2).reads(&message(1, 1)) && !message(1, 1).reads(&message(2, 2)));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_versions_the_same_is_taken_before_the_newest_that_can() {
+    fn exact_version_is_preferred_over_newest_compatible() {
         let served = [(message(1, 1), 1), (message(3, 3), 3), (message(5, 3), 5)];
         assert_eq!(reader(&served, &message(3, 3)), Some(&3));
         assert_eq!(reader(&served, &message(4, 3)), Some(&5));

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_due_at_two_thirds_of_its_life_give_or_take() {
+    fn renewal_is_due_at_about_two_thirds_of_lifetime() {
         for (chance, part) in [(0.0, 0.6), (0.5, 2.0 / 3.0), (1.0, 11.0 / 15.0)] {
             let (attempts, renewed, expired) = run(DAY, 0, 2 * DAY, chance);
             let wanted = 1_000 + (DAY as f64 * part) as u64;
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_issuer_that_is_away_is_asked_with_growing_pauses_until_the_end_and_after_it() {
+    fn unavailable_issuer_is_retried_with_backoff_even_past_expiry() {
         let end = 1_000 + DAY;
         let (attempts, renewed, expired) = run(DAY, u64::MAX, end + DAY, 0.5);
         assert_eq!((renewed, expired), (false, Some(end + 1)));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_is_due_when_issued_is_not_asked_for_without_pause() {
+    fn certificate_due_at_issuance_does_not_cause_busy_loop() {
         let old = Window { not_before_secs: 0, not_after_secs: 100 };
         let mut renewal = Renewal::new(old, RENEW_AFTER, 90, 0.5);
         assert_eq!(renewal.poll(90), None);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_ahead_holds_up_no_attempt() {
+    fn clock_that_was_ahead_delays_no_attempt() {
         let ahead = 1_000 * DAY;
         let signed = Window { not_before_secs: ahead, not_after_secs: ahead + DAY };
         let mut renewal = Renewal::new(signed, RENEW_AFTER, ahead, 0.5);
@@ -208,7 +208,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whenever_the_issuer_returns_before_the_end_it_is_renewed_in_time(
+        fn renewal_succeeds_if_issuer_returns_before_expiry(
             life in 60u64..100_000, back in 0.0f64..0.85, chance in 0.0f64..1.0,
         ) {
             let back_at = 1_000 + (life as f64 * back) as u64;
@@ -217,7 +217,7 @@ mod tests {
         }
 
         #[test]
-        fn no_window_or_clock_breaks_it(from in any::<u64>(), to in any::<u64>(), now in any::<u64>(), chance in 0.0f64..1.0) {
+        fn renewal_tolerates_any_validity_window_or_clock(from in any::<u64>(), to in any::<u64>(), now in any::<u64>(), chance in 0.0f64..1.0) {
             let window = Window { not_before_secs: from, not_after_secs: to };
             let mut renewal = Renewal::new(window, RENEW_AFTER, now, chance);
             for _ in 0..70 {

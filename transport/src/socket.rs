@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_found_the_socket_full_is_told_when_it_is_not() {
+    async fn blocked_senders_are_woken_when_socket_is_writable() {
         let socket = Arc::new(UdpSocket::bind(([127, 0, 0, 1], 0).into()).expect("a port"));
         let mut pollers = [socket.clone().create_io_poller(), socket.clone().create_io_poller()];
         socket.full.store(true, Ordering::Release);
@@ -159,7 +159,7 @@ mod tests {
 
     /// Counts how often an otherwise idle thread wakes up while packets are sent.
     #[test]
-    fn a_packet_that_leaves_wakes_nobody() {
+    fn successful_send_wakes_no_task() {
         const PACKETS: u64 = 100;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let (socket, metrics) = {

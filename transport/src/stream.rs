@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_local_stream_ends_whole_when_finished_and_broken_when_dropped() {
+    async fn local_stream_ends_cleanly_on_finish_and_errors_on_drop() {
         let ((mut out, mut back), (mut far_out, mut far_in)) = local();
         out.write_all(b"hello").await.expect("open");
         out.finish().await.expect("open");

@@ -562,7 +562,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exit_from_elsewhere_is_cut_between_letters_and_in_its_depth() {
+    fn remote_exit_is_truncated_at_char_boundary_and_in_depth() {
         // One ASCII byte followed by two-byte characters, so that the limit falls inside a character.
         let text = format!("x{}", "é".repeat(EXIT_TEXT_BYTES_MAX));
         let Exit::Error(cut) = bounded(Exit::Error(text)) else { panic!("another kind") };

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_is_reported_once_to_whom_has_not_seen_it() {
+    async fn change_is_reported_once_per_receiver() {
         let sender = Sender::new(0);
         let mut receiver = sender.subscribe();
         assert_eq!(sender.send_replace(1), 0);

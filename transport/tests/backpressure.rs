@@ -114,7 +114,7 @@ fn tell(numbers: Range<u64>, to: &'static str, path: &'static str) -> impl FnOnc
 }
 
 #[test]
-fn a_slow_receiver_stops_its_sender_and_loses_nothing_of_what_was_taken() {
+fn slow_receiver_blocks_sender_and_loses_no_accepted_message() {
     let mut stage = stage(1);
     let told = stage.run("a", flood);
     // The messages in the remote inbox, those waiting for credit, and those handled in that second.
@@ -273,7 +273,7 @@ fn handled_still(history: &str) -> Vec<u64> {
 }
 
 #[test]
-fn a_receiver_that_stands_still_for_a_while_handles_everything_in_order_when_it_goes_on() {
+fn briefly_paused_receiver_handles_everything_in_order() {
     for seed in 5..10 {
         let mut stage = stage(seed);
         let awake = serve_still(&mut stage);
@@ -305,7 +305,7 @@ fn a_receiver_that_stands_still_for_a_while_handles_everything_in_order_when_it_
 }
 
 #[test]
-fn a_receiver_that_stands_still_for_too_long_loses_the_end_of_that_connection_and_nothing_of_the_next() {
+fn receiver_paused_too_long_loses_only_the_tail_of_that_connection() {
     for seed in 10..15 {
         let mut stage = stage(seed);
         let awake = serve_still(&mut stage);

@@ -5,7 +5,7 @@ use crate::support::{evil::*, *};
 use phalanx_actors::{Exit, Restart};
 
 #[tokio::test]
-async fn an_actor_that_hears_of_no_exits_takes_no_more_links_however_often_its_peer_comes_back() {
+async fn actor_ignoring_exits_accepts_no_more_links_across_reconnects() {
     let (ca, node, decent) = scene().await;
     let mut crew = crew(&node, Restart::Permanent).await;
     crew.does("top/w", Do::TrapExits).await;
@@ -47,7 +47,7 @@ async fn an_actor_that_hears_of_no_exits_takes_no_more_links_however_often_its_p
 }
 
 #[tokio::test]
-async fn of_an_exit_with_megabytes_of_text_a_thousand_bytes_are_kept() {
+async fn huge_exit_text_is_truncated_to_a_thousand_bytes() {
     let ca = Ca::new();
     let (a, b) = (ca.start("a", 1), ca.start("b", 1));
     connect(&a, &b).await;

@@ -71,7 +71,7 @@ async fn add(from: &Transport, to: &str, n: u64) -> Result<u64, AskError> {
 }
 
 #[tokio::test]
-async fn an_exposed_actor_is_told_and_asked_in_order_from_near_and_far() {
+async fn exposed_actor_handles_local_and_remote_messages_in_order() {
     let (_ca, a, b) = pair().await;
     let (system, _top) = exposed(&b).await;
     for n in 1..=100 {
@@ -90,7 +90,7 @@ async fn an_exposed_actor_is_told_and_asked_in_order_from_near_and_far() {
 }
 
 #[tokio::test]
-async fn a_monitor_tells_the_exit_of_the_incarnation_and_the_restarted_one_answers() {
+async fn monitor_reports_incarnation_exit_and_restarted_actor_responds() {
     let (_ca, a, b) = pair().await;
     let (system, _top) = exposed(&b).await;
     let monitors = [a.monitor("b", PATH), b.monitor("b", PATH)];
@@ -171,7 +171,7 @@ impl Handler<Add> for Slow {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_actor_that_crashes_over_a_full_mailbox_loses_what_was_in_it_and_no_more() {
+async fn crashing_actor_loses_only_its_mailbox_contents() {
     const MAILBOX: usize = 8;
     let (_ca, a, b) = pair().await;
     let (heard, mut hears) = mpsc::unbounded_channel();

@@ -68,7 +68,7 @@ async fn a_cut_of_one_direction_takes_the_connection_down_on_both_sides() {
 }
 
 #[tokio::test]
-async fn cutting_everybody_also_cuts_who_is_not_known_yet() {
+async fn cutting_all_also_cuts_unknown_peers() {
     let ca = Ca::new();
     let (a, b) = (brief(&ca, "a"), brief(&ca, "b"));
     a.faults().cut(Target::All, Direction::Both);

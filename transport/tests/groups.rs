@@ -222,7 +222,7 @@ impl Told {
 }
 
 #[tokio::test]
-async fn whoever_joins_on_a_node_is_a_member_on_every_node_whatever_came_first() {
+async fn member_is_visible_on_every_node_regardless_of_order() {
     let ca = Ca::new();
     let (a, b, c) = (place(&ca, "a").await, place(&ca, "b").await, place(&ca, "c").await);
     // Joined before the group is distributed, and distributed before the nodes connect.
@@ -252,7 +252,7 @@ async fn whoever_joins_on_a_node_is_a_member_on_every_node_whatever_came_first()
 }
 
 #[tokio::test]
-async fn members_are_told_all_at_once_and_told_and_asked_in_turn_wherever_they_are() {
+async fn broadcast_and_round_robin_reach_local_and_remote_members() {
     let (_ca, mut a, mut b) = two().await;
     a.join("g", "w").await;
     b.join("g", "w").await;
@@ -288,7 +288,7 @@ async fn members_are_told_all_at_once_and_told_and_asked_in_turn_wherever_they_a
 }
 
 #[tokio::test]
-async fn a_member_elsewhere_is_told_in_order_and_a_send_waits_for_room() {
+async fn remote_member_receives_in_order_and_send_waits_for_capacity() {
     let (_ca, a, mut b) = two().await;
     b.join("g", "w").await;
     let group = a.distribute("g");
@@ -308,7 +308,7 @@ async fn a_member_elsewhere_is_told_in_order_and_a_send_waits_for_room() {
 }
 
 #[tokio::test]
-async fn who_has_no_room_elsewhere_is_passed_over() {
+async fn full_remote_member_is_skipped() {
     let ca = Ca::new();
     let mut narrow = config(&ca, "a", 1);
     narrow.limits.outbox_messages = 8;
@@ -334,7 +334,7 @@ async fn who_has_no_room_elsewhere_is_passed_over() {
 }
 
 #[tokio::test]
-async fn an_ask_of_a_member_elsewhere_ends_with_its_exit_no_reply_or_the_loss_of_its_node() {
+async fn remote_member_ask_fails_on_exit_no_reply_or_node_loss() {
     let (_ca, a, b) = two().await;
     b.join("g", "w").await;
     let group = a.distribute("g");
@@ -366,7 +366,7 @@ async fn an_ask_of_a_member_elsewhere_ends_with_its_exit_no_reply_or_the_loss_of
 }
 
 #[tokio::test]
-async fn who_leaves_or_ends_is_gone_everywhere_and_each_watch_is_told_once() {
+async fn departed_member_is_removed_everywhere_and_each_watch_notified_once() {
     let (_ca, a, b) = two().await;
     let (in_a, in_b) = (a.distribute("g"), b.distribute("g"));
     let mut watches = [in_a.watch().1, in_b.watch().1];
@@ -395,7 +395,7 @@ async fn who_leaves_or_ends_is_gone_everywhere_and_each_watch_is_told_once() {
 }
 
 #[tokio::test]
-async fn more_members_than_one_announcement_holds_come_and_go_and_are_each_told_once() {
+async fn membership_larger_than_one_announcement_is_reported_once_each() {
     let (_ca, a, b) = two().await;
     const MEMBERS: usize = 1_000;
     let in_a = a.distribute("g");
@@ -424,7 +424,7 @@ async fn more_members_than_one_announcement_holds_come_and_go_and_are_each_told_
 }
 
 #[tokio::test]
-async fn the_members_of_a_lost_node_have_left_before_the_down_and_come_back_with_the_next_connection() {
+async fn members_of_lost_node_leave_before_down_and_return_on_reconnect() {
     let (_ca, a, b) = two().await;
     b.join("g", "w").await;
     a.join("g", "w").await;
@@ -453,7 +453,7 @@ async fn the_members_of_a_lost_node_have_left_before_the_down_and_come_back_with
 }
 
 #[tokio::test]
-async fn a_restarted_node_leaves_no_member_behind_and_its_old_ones_are_not_its_new_ones() {
+async fn restarted_node_leaves_no_stale_members() {
     let (ca, a, b) = two().await;
     b.join("g", "w").await;
     let group = a.distribute("g");
@@ -478,7 +478,7 @@ async fn a_restarted_node_leaves_no_member_behind_and_its_old_ones_are_not_its_n
 }
 
 #[tokio::test]
-async fn a_group_is_seen_by_those_who_have_distributed_it_and_one_of_other_messages_is_another() {
+async fn group_is_visible_where_distributed_and_keyed_by_message_type() {
     let (_ca, a, b) = two().await;
     let local = a.system.group::<Job>("local");
     b.join("local", "w").await;
@@ -503,7 +503,7 @@ async fn a_group_is_seen_by_those_who_have_distributed_it_and_one_of_other_messa
 }
 
 #[tokio::test]
-async fn a_group_that_is_undistributed_is_a_local_one_until_it_is_distributed_again() {
+async fn undistributed_group_is_local_until_distributed_again() {
     let (_ca, a, b) = two().await;
     a.join("g", "w").await;
     b.join("g", "w").await;
@@ -530,7 +530,7 @@ async fn a_group_that_is_undistributed_is_a_local_one_until_it_is_distributed_ag
 }
 
 #[tokio::test]
-async fn what_cannot_be_distributed_says_why() {
+async fn distribute_failure_reports_the_reason() {
     let ca = Ca::new();
     let bare = ca.start("bare", 1);
     assert_eq!(bare.distribute_group::<Job>("g").err(), Some(DistributeError::NoSystem));
@@ -557,7 +557,7 @@ async fn what_cannot_be_distributed_says_why() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_more_members_than_the_limit_is_seen_with_so_many_of_them() {
+async fn members_per_node_are_capped_at_the_limit() {
     let ca = Ca::new();
     let mut narrow = config(&ca, "a", 1);
     narrow.limits.group_members = 3;
@@ -593,7 +593,7 @@ async fn a_node_that_has_more_members_than_the_limit_is_seen_with_so_many_of_the
 }
 
 #[tokio::test]
-async fn a_node_of_an_older_protocol_or_of_another_version_of_the_message_sees_no_members_and_stays_connected() {
+async fn incompatible_node_sees_no_members_and_stays_connected() {
     let ca = Ca::new();
     let mut old = config(&ca, "old", 1);
     old.protocol_max = 1;

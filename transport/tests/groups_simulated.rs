@@ -331,7 +331,7 @@ fn simulate(seed: u64) -> (Vec<String>, String) {
 }
 
 #[test]
-fn when_cuts_and_crashes_are_over_all_views_agree_and_each_watch_was_told_each_join_and_leave_once() {
+fn views_converge_after_faults_and_watches_see_each_change_once() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     if let Some(seed) = number("GROUPS_SEED") {
         let (broken, history) = simulate(seed);

@@ -6,7 +6,7 @@ use crate::support::{evil::*, *};
 use phalanx_transport::{LossReason, PeerEvent, Refusal, Transport};
 
 #[tokio::test]
-async fn a_hello_that_is_none_is_refused() {
+async fn invalid_hello_is_rejected() {
     let (ca, node, decent) = scene().await;
     for (bytes, reason) in [
         (&FOUR_GIGABYTES[..], "frame of 4294967295 bytes announced, the limit is 4096"),
@@ -106,7 +106,7 @@ async fn garbage_on_any_lane_closes_that_connection_with_a_reason() {
 }
 
 #[tokio::test]
-async fn a_certificate_shown_without_its_key_costs_the_connection() {
+async fn certificate_without_its_key_closes_the_connection() {
     let (ca, node, decent) = scene().await;
     // Certificates are public, so the attacker can present that of `b`, or its own from another connection.
     for (stolen, reason) in [

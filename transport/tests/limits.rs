@@ -32,7 +32,7 @@ fn deaf(ca: &Ca, window_bytes: u32) -> Dial {
 }
 
 #[tokio::test]
-async fn silent_handshakes_of_one_address_leave_places_for_the_others() {
+async fn stalled_handshakes_from_one_address_leave_slots_for_others() {
     let (ca, node, decent) = scene_with(|config| {
         config.limits.handshakes = 16;
         config.limits.handshakes_per_address = 4;
@@ -60,7 +60,7 @@ async fn silent_handshakes_of_one_address_leave_places_for_the_others() {
 }
 
 #[tokio::test]
-async fn silent_handshakes_are_over_after_the_connect_timeout() {
+async fn stalled_handshakes_end_at_connect_timeout() {
     let (ca, node, decent) = scene_with(|config| {
         config.limits.handshakes = 4;
         config.limits.handshakes_per_address = 4;
@@ -122,7 +122,7 @@ async fn a_chain_of_many_certificates_is_refused_and_a_longer_one_not_even_read(
 }
 
 #[tokio::test]
-async fn nothing_is_taken_before_the_handshake_is_over() {
+async fn no_data_is_accepted_before_handshake_completes() {
     let (ca, node, decent) = scene().await;
     let config = Dial { resumes: true, ..Dial::new(&ca) }.config(&ca);
     let endpoint = Endpoint::client(([127, 0, 0, 1], 0).into()).expect("binds");
@@ -140,7 +140,7 @@ async fn nothing_is_taken_before_the_handshake_is_over() {
 }
 
 #[tokio::test]
-async fn whoever_does_not_prove_its_address_gets_three_times_what_it_sent_and_no_more_than_a_packet_over() {
+async fn unvalidated_address_is_limited_to_threefold_amplification_plus_one_packet() {
     let (ca, node, decent) = scene().await;
     // The client dials a test socket, which forwards one packet to the node and nothing back.
     let front = UdpSocket::bind("127.0.0.1:0").expect("binds");
@@ -190,7 +190,7 @@ async fn a_node_that_connects_again_and_again_holds_one_connection() {
 }
 
 #[tokio::test]
-async fn what_nobody_reads_stays_with_its_sender() {
+async fn unread_data_stays_with_its_sender() {
     const WINDOW: usize = 16 << 10;
     let (ca, node, decent) = scene_with(|config| {
         config.limits.stream_window_bytes = WINDOW as u32;
@@ -231,7 +231,7 @@ async fn what_nobody_reads_stays_with_its_sender() {
 /// The first bytes of waiting requests would exhaust a connection window that was smaller than the sum of the stream
 /// windows.
 #[tokio::test]
-async fn requests_and_replies_that_wait_never_keep_those_from_their_end_that_they_wait_for() {
+async fn queued_requests_and_replies_never_deadlock() {
     let (ca, node, decent) = scene_with(|config| {
         config.limits.stream_window_bytes = 16 << 10;
         config.limits.ask_bytes = 100 << 10;
@@ -257,7 +257,7 @@ async fn requests_and_replies_that_wait_never_keep_those_from_their_end_that_the
 }
 
 #[tokio::test]
-async fn requests_beyond_the_bytes_of_a_peer_wait_unread() {
+async fn requests_over_the_peer_byte_limit_wait_unread() {
     let (ca, node, decent) = scene_with(|config| config.limits.ask_bytes = 1 << 20).await;
     let (running, most, gate) =
         (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
@@ -295,7 +295,7 @@ async fn requests_beyond_the_bytes_of_a_peer_wait_unread() {
 }
 
 #[tokio::test]
-async fn a_request_that_does_not_come_to_its_end_is_given_up() {
+async fn incomplete_request_is_abandoned() {
     let (ca, node, decent) = scene_with(|config| config.timings.request_read_ms = 100).await;
     let heard = Arc::new(Semaphore::new(0));
     let hears = heard.clone();
@@ -318,7 +318,7 @@ async fn a_request_that_does_not_come_to_its_end_is_given_up() {
 }
 
 #[tokio::test]
-async fn replies_that_nobody_reads_are_given_up_beyond_their_bytes() {
+async fn unread_replies_over_the_byte_limit_are_abandoned() {
     let (ca, node, decent) = scene_with(|config| config.limits.reply_bytes = 256 << 10).await;
     node.serve::<Echo, _, _>("large", |_, _| async { Ok("x".repeat(60 << 10)) });
     let (evil, _send, _recv) =
@@ -344,7 +344,7 @@ async fn replies_that_nobody_reads_are_given_up_beyond_their_bytes() {
 }
 
 #[tokio::test]
-async fn replies_without_end_are_read_a_few_at_a_time() {
+async fn endless_replies_are_read_a_few_at_a_time() {
     let (ca, node, decent) = scene_with(|config| {
         config.limits.reply_bytes = 4 << 20;
         config.limits.stream_window_bytes = 64 << 10;
@@ -396,7 +396,7 @@ async fn replies_without_end_are_read_a_few_at_a_time() {
 }
 
 #[tokio::test]
-async fn whoever_watches_without_end_and_hears_nothing_is_thrown_out() {
+async fn peer_flooding_monitors_without_reading_is_disconnected() {
     let (ca, node, decent) = scene_with(|config| config.limits.outbox_bytes = 16 << 10).await;
     let (evil, mut control, _recv) =
         deaf(&ca, 1 << 10).dial(&ca, &node).await.expect("valid").welcome(&hello_of_boot(1)).await;
@@ -418,7 +418,7 @@ async fn whoever_watches_without_end_and_hears_nothing_is_thrown_out() {
 }
 
 #[tokio::test]
-async fn a_peer_watches_so_much_and_no_more() {
+async fn monitors_per_peer_are_limited() {
     let (ca, node, decent) = scene_with(|config| config.limits.monitors = 10).await;
     let (evil, mut control, _recv) = Evil::welcomed(&ca, &node).await;
     for id in 0..10 {
@@ -433,7 +433,7 @@ async fn a_peer_watches_so_much_and_no_more() {
 }
 
 #[tokio::test]
-async fn a_peer_links_so_much_and_no_more() {
+async fn links_per_peer_are_limited() {
     let (ca, node, decent) = scene_with(|config| config.limits.links = 3).await;
     let mut crew = crew(&node, Restart::Permanent).await;
     crew.does("top/w", Do::TrapExits).await;
@@ -475,7 +475,7 @@ async fn a_peer_links_so_much_and_no_more() {
 
 /// Each operation scans all links of the actor on the transport thread, so the link limit bounds its cost.
 #[tokio::test]
-async fn as_many_links_as_a_peer_may_have_with_one_actor_are_made_and_ended_soon() {
+async fn maximum_links_to_one_actor_are_created_and_removed_quickly() {
     let (ca, node, decent) = scene().await;
     let crew = crew(&node, Restart::Permanent).await;
     crew.does("top/w", Do::TrapExits).await;
@@ -497,7 +497,7 @@ async fn as_many_links_as_a_peer_may_have_with_one_actor_are_made_and_ended_soon
 }
 
 #[tokio::test]
-async fn names_that_are_too_long_cost_the_connection() {
+async fn overlong_names_close_the_connection() {
     let (ca, node, decent) = scene().await;
     let (long, longest) = ("p".repeat(513), "p".repeat(512));
     let told = |bytes: Vec<u8>, control: bool| {
@@ -578,7 +578,7 @@ async fn heard_of_a_burst(datagram_bytes: usize, burst: u64) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn a_flood_of_datagrams_costs_datagrams() {
+async fn datagram_flood_drops_only_datagrams() {
     // Few enough to fit the socket buffer, but more than one read takes from it.
     const BURST: u64 = 40;
     let all: Vec<u64> = (1..=BURST).collect();
@@ -590,7 +590,7 @@ async fn a_flood_of_datagrams_costs_datagrams() {
 }
 
 #[tokio::test]
-async fn what_is_not_acknowledged_is_as_much_as_the_windows_and_no_more() {
+async fn unacknowledged_data_is_bounded_by_the_windows() {
     const WINDOW: usize = 16 << 10;
     const REPLIES: usize = 64 << 10;
     let (ca, node, decent) = scene_with(|config| {

@@ -65,7 +65,7 @@ async fn both_sides_of_a_connection_ask_each_other_by_name() {
 }
 
 #[tokio::test]
-async fn ones_own_name_is_answered_without_the_network() {
+async fn ask_to_own_node_bypasses_the_network() {
     let ca = Ca::new();
     let a = ca.start("a", 1);
     serve_echo(&a, "echo");
@@ -101,7 +101,7 @@ impl Remote for NotAnEcho {
 }
 
 #[tokio::test]
-async fn the_asker_learns_what_is_wrong_and_the_connection_stays() {
+async fn ask_errors_are_returned_and_connection_stays_open() {
     let (_ca, a, b) = pair().await;
     serve_echo(&b, "echo");
     b.serve::<Number, _, _>("fails", |_, Number(n)| async move {
@@ -193,7 +193,7 @@ impl Drop for Alive {
 }
 
 #[tokio::test]
-async fn of_many_asks_at_once_each_ends_by_itself() {
+async fn concurrent_asks_complete_independently() {
     let (_ca, a, b) = pair().await;
     let alive = Arc::<AtomicUsize>::default();
     let of = alive.clone();
@@ -234,7 +234,7 @@ async fn of_many_asks_at_once_each_ends_by_itself() {
 }
 
 #[tokio::test]
-async fn of_many_asks_at_once_none_outlives_the_connection() {
+async fn concurrent_asks_do_not_outlive_the_connection() {
     let (_ca, a, b) = pair().await;
     let alive = Arc::<AtomicUsize>::default();
     let of = alive.clone();
@@ -337,7 +337,7 @@ async fn a_slow_receiver_fills_the_senders_outbox_and_nothing_taken_is_lost() {
 }
 
 #[tokio::test]
-async fn a_stuck_path_keeps_what_was_told_to_it_and_its_neighbours_go_on() {
+async fn stuck_path_keeps_its_messages_and_other_paths_continue() {
     let (a, b) = short_queued_pair(50).await;
     let (gate, mut handled) = gated(&b, "stuck");
     let mut numbers = collect(&b, "numbers");
@@ -409,7 +409,7 @@ async fn datagrams_arrive_on_the_transport_thread() {
 }
 
 #[tokio::test]
-async fn a_panicking_datagram_handler_hurts_nobody() {
+async fn datagram_handler_panic_is_contained() {
     let (_ca, a, b) = pair().await;
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = calls.clone();
@@ -428,7 +428,7 @@ async fn a_panicking_datagram_handler_hurts_nobody() {
 }
 
 #[tokio::test]
-async fn a_closed_transport_says_so() {
+async fn closed_transport_returns_closed_error() {
     let (_ca, a, b) = pair().await;
     close(&[&a]).await;
     assert_eq!(echo(&a, "b", "echo").await, Err(AskError::Closed));
@@ -437,7 +437,7 @@ async fn a_closed_transport_says_so() {
 }
 
 #[tokio::test]
-async fn closing_writes_out_what_was_told() {
+async fn close_flushes_pending_tells() {
     let (_ca, a, b) = pair().await;
     let mut numbers = collect(&b, "numbers");
     for n in 0..1_000 {

@@ -5,7 +5,7 @@ use futures::FutureExt;
 use phalanx_transport::{Direction, Down, Exit, PeerEvent, Transport};
 
 #[tokio::test]
-async fn what_is_not_served_is_no_proc() {
+async fn monitor_of_unserved_path_is_no_proc() {
     let (_ca, a, b) = pair().await;
     for node in ["a", "b"] {
         let down = within(a.monitor(node, "nothing")).await;
@@ -16,7 +16,7 @@ async fn what_is_not_served_is_no_proc() {
 }
 
 #[tokio::test]
-async fn what_is_unserved_has_exited() {
+async fn unserving_a_path_fires_exit() {
     let (_ca, a, b) = pair().await;
     serve_echo(&a, "echo");
     serve_echo(&b, "echo");
@@ -32,7 +32,7 @@ async fn what_is_unserved_has_exited() {
 }
 
 #[tokio::test]
-async fn without_a_connection_it_is_no_connection_at_once() {
+async fn monitor_without_connection_fires_no_connection_immediately() {
     let ca = Ca::new();
     let a = ca.start("a", 1);
     assert_eq!(within(a.monitor("b", "echo")).await.reason, Exit::NoConnection);
@@ -70,7 +70,7 @@ async fn a_dropped_monitor_is_forgotten_and_the_others_stay() {
 }
 
 #[tokio::test]
-async fn a_monitor_of_a_restarted_node_is_no_connection_not_the_new_incarnations_business() {
+async fn monitor_of_restarted_node_fires_no_connection_and_ignores_new_incarnation() {
     let (ca, a, b) = pair().await;
     serve_echo(&b, "echo");
     let monitor = a.monitor("b", "echo");
@@ -102,7 +102,7 @@ async fn when_the_down_is_seen_every_monitor_has_fired() {
 }
 
 #[tokio::test]
-async fn monitors_that_were_dropped_take_no_place_on_either_side() {
+async fn dropped_monitors_free_their_slots_on_both_sides() {
     let ca = Ca::new();
     let mut configs = [ca.config("a", 1), ca.config("b", 1)];
     configs.iter_mut().for_each(|config| config.limits.monitors = 10);

@@ -87,7 +87,7 @@ async fn a_certificate_of_another_cluster_or_of_no_node_is_refused() {
 }
 
 #[tokio::test]
-async fn a_dialer_that_calls_itself_other_than_its_certificate_is_refused() {
+async fn dialer_whose_name_differs_from_its_certificate_is_rejected() {
     let (_, at_b) = dial_with_names(&[server_name(CLUSTER, "c")]).await;
     assert!(matches!(at_b, Refusal::Name { .. }), "{at_b}");
 }
@@ -306,7 +306,7 @@ async fn peers_are_described() {
 }
 
 #[tokio::test]
-async fn a_bad_start_is_one_clear_error() {
+async fn invalid_startup_gives_one_clear_error() {
     let ca = Ca::new();
     let a = ca.start("a", 1);
     let in_use = TransportConfig { bind: a.local_addr(), ..ca.config("b", 1) };
@@ -348,7 +348,7 @@ async fn an_address_is_free_once_close_returns() {
 }
 
 #[tokio::test]
-async fn a_close_that_is_given_up_goes_on_and_whoever_closes_again_waits_for_its_end() {
+async fn cancelled_close_continues_and_second_close_waits_for_it() {
     let (_ca, a, b) = pair().await;
     let addr = a.local_addr();
     // The queued tell cannot be flushed, so the close takes a while.
@@ -383,7 +383,7 @@ async fn a_transport_may_run_on_a_given_runtime_instead_of_a_thread_of_its_own()
 }
 
 #[tokio::test]
-async fn both_sides_know_where_their_connection_leads() {
+async fn both_sides_know_the_remote_address() {
     let (_ca, a, b) = pair().await;
     assert_eq!((a.connected_at("b"), b.connected_at("a")), (Some(b.local_addr()), Some(a.local_addr())));
     assert_eq!((a.connected_at("a"), a.connected_at("c")), (None, None), "itself, and nobody");
@@ -391,7 +391,7 @@ async fn both_sides_know_where_their_connection_leads() {
 }
 
 #[tokio::test]
-async fn a_closed_transport_lets_go_of_its_handlers() {
+async fn closed_transport_drops_its_handlers() {
     let ca = Ca::new();
     let a = ca.start("a", 1);
     let (sender, mut dropped) = tokio::sync::mpsc::channel::<()>(1);

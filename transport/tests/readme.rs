@@ -89,7 +89,7 @@ fn every_test_that_the_readme_names_exists() {
 }
 
 #[test]
-fn a_name_of_nothing_is_found_out() {
+fn nonexistent_test_name_is_detected() {
     let sources = sources();
     for nothing in ["a_test_that_nobody_wrote", "refs::a_test_that_nobody_wrote", "peers::tests", "nothing.rs"] {
         assert_eq!(exists(nothing, &sources), Some(false), "{nothing}");

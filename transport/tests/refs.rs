@@ -65,7 +65,7 @@ fn no_connection() -> AskError {
 }
 
 #[tokio::test]
-async fn an_actor_elsewhere_is_told_in_order_and_asked_like_a_local_one() {
+async fn remote_actor_handles_tells_in_order_and_asks_like_a_local_one() {
     let mut scene = Scene::new(Restart::Permanent).await;
     let worker = scene.far("top/w").await;
     assert_eq!((&**worker.node(), worker.pid().path()), ("b", "top/w@b"));
@@ -86,7 +86,7 @@ async fn an_actor_elsewhere_is_told_in_order_and_asked_like_a_local_one() {
 }
 
 #[tokio::test]
-async fn a_reference_to_an_actor_of_ones_own_node_is_the_actor() {
+async fn reference_to_local_actor_resolves_to_the_actor() {
     let scene = Scene::new(Restart::Permanent).await;
     let looked_up = within(scene.a.lookup::<Worker>("a", "top/w")).await.expect("runs");
     let local = scene.near.worker("top/w");
@@ -101,7 +101,7 @@ async fn a_reference_to_an_actor_of_ones_own_node_is_the_actor() {
 }
 
 #[tokio::test]
-async fn a_send_waits_for_room_where_a_tell_is_refused() {
+async fn send_waits_for_capacity_where_tell_is_rejected() {
     // A hundred times the capacity.
     const SENT: u64 = 800;
     let mut scene = Scene::with(Restart::Permanent, |config| config.limits.outbox_messages = 8).await;
@@ -130,7 +130,7 @@ async fn a_send_waits_for_room_where_a_tell_is_refused() {
 }
 
 #[tokio::test]
-async fn a_message_carries_the_span_that_it_was_sent_in_to_the_handler_elsewhere() {
+async fn message_propagates_its_span_to_remote_handler() {
     let mut scene = Scene::new(Restart::Permanent).await;
     let worker = scene.far("top/w").await;
     let named = scene.a.named::<Worker>("b", "top/w");
@@ -174,7 +174,7 @@ async fn a_message_carries_the_span_that_it_was_sent_in_to_the_handler_elsewhere
 }
 
 #[tokio::test]
-async fn a_lookup_finds_nothing_or_another_type_or_what_is_not_shared_and_says_so() {
+async fn lookup_reports_missing_mistyped_or_unshared_actor() {
     let scene = Scene::new(Restart::Permanent).await;
     for node in ["a", "b"] {
         let (a, no_proc) = (&scene.a, |path: &str| AskError::NoProc { node: node.into(), path: path.into() });
@@ -197,7 +197,7 @@ async fn a_lookup_finds_nothing_or_another_type_or_what_is_not_shared_and_says_s
 }
 
 #[tokio::test]
-async fn an_ask_ends_with_the_exit_no_reply_the_deadline_or_an_unknown_message_and_the_connection_stays() {
+async fn ask_errors_leave_the_connection_open() {
     let scene = Scene::new(Restart::Permanent).await;
     let mut events = scene.a.events();
     let worker = scene.far("top/w").await;
@@ -224,7 +224,7 @@ async fn an_ask_ends_with_the_exit_no_reply_the_deadline_or_an_unknown_message_a
 }
 
 #[tokio::test]
-async fn a_deadline_travels_with_the_question_and_one_that_has_passed_asks_nobody() {
+async fn deadline_is_propagated_and_expired_ask_is_not_sent() {
     let mut scene = Scene::new(Restart::Permanent).await;
     let local = scene.a.reference(&scene.near.worker("top/w"));
     let (far, named) = (scene.far("top/w").await, scene.a.named::<Worker>("b", "top/w"));
@@ -255,7 +255,7 @@ async fn a_deadline_travels_with_the_question_and_one_that_has_passed_asks_nobod
 }
 
 #[tokio::test]
-async fn a_message_that_is_not_taken_comes_back() {
+async fn rejected_message_is_returned() {
     let scene = Scene::new(Restart::Temporary).await;
     let (far, named) = (scene.far("top/w").await, scene.a.named::<Worker>("b", "top/w"));
     far.try_tell(Do::Add(1)).expect("room");
@@ -322,7 +322,7 @@ async fn a_reference_is_a_recipient_wherever_its_actor_runs() {
 }
 
 #[tokio::test]
-async fn a_tell_that_nobody_understands_is_dropped_and_counted() {
+async fn unknown_tell_is_dropped_and_counted() {
     let scene = Scene::new(Restart::Permanent).await;
     let worker = scene.far("top/w").await;
     let dropped = || scene.b.peers()[0].dropped_messages;
@@ -339,7 +339,7 @@ async fn a_tell_that_nobody_understands_is_dropped_and_counted() {
 }
 
 #[tokio::test]
-async fn a_monitor_of_an_actor_elsewhere_tells_its_exit_once_and_the_restarted_one_is_another() {
+async fn remote_monitor_fires_once_and_restarted_actor_is_distinct() {
     let mut scene = Scene::new(Restart::Permanent).await;
     let worker = scene.far("top/w").await;
     let pid = worker.pid();
@@ -380,7 +380,7 @@ async fn a_monitor_of_an_actor_elsewhere_tells_its_exit_once_and_the_restarted_o
 }
 
 #[tokio::test]
-async fn a_reference_with_a_wrong_path_and_a_right_number_is_no_proc_and_hurts_nobody() {
+async fn reference_with_wrong_path_and_valid_id_is_no_proc() {
     let scene = Scene::new(Restart::Permanent).await;
     let worker = scene.far("top/w").await;
     // A peer could send this forged reference.
@@ -396,7 +396,7 @@ async fn a_reference_with_a_wrong_path_and_a_right_number_is_no_proc_and_hurts_n
 }
 
 #[tokio::test]
-async fn what_is_not_watched_any_more_is_not_counted_any_more() {
+async fn removed_monitors_no_longer_count_toward_the_limit() {
     let mut scene = Scene::with(Restart::Permanent, |config| config.limits.monitors = 2).await;
     let worker = scene.far("top/w").await;
     let address = worker.address();
@@ -491,7 +491,7 @@ async fn a_link_between_nodes_ends_the_other_side_unless_it_traps_exits() {
 }
 
 #[tokio::test]
-async fn the_near_end_of_a_link_takes_the_far_one_along_with_its_reason() {
+async fn local_exit_propagates_reason_to_linked_remote_actor() {
     let scene = Scene::new(Restart::Temporary).await;
     let worker = scene.far("top/w").await;
     scene.near.does("top/w", Do::Link(worker.clone())).await;
@@ -504,7 +504,7 @@ async fn the_near_end_of_a_link_takes_the_far_one_along_with_its_reason() {
 }
 
 #[tokio::test]
-async fn a_link_taken_back_by_either_side_ends_nobody() {
+async fn unlink_from_either_side_stops_no_actor() {
     let mut scene = Scene::new(Restart::Temporary).await;
     let (w, v) = (scene.far("top/w").await, scene.far("top/v").await);
     let near = within(scene.b.lookup::<Worker>("a", "top/v")).await.expect("runs");
@@ -530,7 +530,7 @@ async fn a_link_taken_back_by_either_side_ends_nobody() {
 }
 
 #[tokio::test]
-async fn a_link_to_what_has_ended_is_no_proc() {
+async fn link_to_exited_actor_is_no_proc() {
     let mut scene = Scene::new(Restart::Temporary).await;
     let worker = scene.far("top/w").await;
     scene.near.does("top/w", Do::TrapExits).await;
@@ -574,7 +574,7 @@ async fn a_lost_node_is_no_connection_to_tells_asks_monitors_and_links_on_both_s
 }
 
 #[tokio::test]
-async fn a_restarted_node_is_another_and_old_references_to_it_fail_also_when_it_is_up_again() {
+async fn old_references_fail_after_node_restart() {
     let mut scene = Scene::new(Restart::Temporary).await;
     let mut events = scene.a.events();
     let worker = scene.far("top/w").await;
@@ -605,7 +605,7 @@ async fn a_restarted_node_is_another_and_old_references_to_it_fail_also_when_it_
 }
 
 #[tokio::test]
-async fn a_reference_in_a_message_serves_whoever_gets_it_also_on_a_third_node() {
+async fn reference_in_a_message_works_on_a_third_node() {
     let mut scene = Scene::new(Restart::Permanent).await;
     let c = scene.ca.start("c", 1);
     let mut third = crew(&c, Restart::Permanent).await;

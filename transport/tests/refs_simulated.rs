@@ -512,7 +512,7 @@ fn simulate(seed: u64) -> (Vec<String>, [usize; 5], String) {
 }
 
 #[test]
-fn references_keep_their_promises_over_crashes_of_actors_and_nodes_and_a_bad_network() {
+fn reference_guarantees_hold_under_crashes_and_network_faults() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     if let Some(seed) = number("REFS_SEED") {
         let (broken, counts, history) = simulate(seed);
@@ -536,7 +536,7 @@ fn references_keep_their_promises_over_crashes_of_actors_and_nodes_and_a_bad_net
 }
 
 #[test]
-fn the_same_seed_hears_the_same() {
+fn same_seed_gives_same_results() {
     for seed in [1_001, 1_002] {
         let (first, again) = (simulate(seed), simulate(seed));
         assert!(first.1 == again.1 && first.2 == again.2, "seed {seed} differs");

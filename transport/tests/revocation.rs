@@ -111,7 +111,7 @@ async fn a_reinstated_node_comes_back_whoever_dials() {
 }
 
 #[tokio::test]
-async fn nothing_that_a_revoked_node_has_sent_begins_to_be_handled_after_revoke() {
+async fn no_message_from_revoked_node_starts_handling_after_revoke() {
     let (_ca, a, b) = pair().await;
     let (handled, gate) = (Arc::<Mutex<Vec<u64>>>::default(), Arc::new(Semaphore::new(0)));
     let (begun, passing) = (handled.clone(), gate.clone());
@@ -190,7 +190,7 @@ async fn one_node_that_is_revoked_leaves_the_others_alone() {
 }
 
 #[tokio::test]
-async fn a_name_goes_to_another_machine_and_the_certificate_of_the_first_counts_no_more() {
+async fn reassigned_name_invalidates_the_first_machines_certificate() {
     /// 1 July 2020.
     const UNTIL_SECS: u64 = 1_593_561_600;
     let ca = Ca::new();

@@ -206,7 +206,7 @@ async fn a_connection_outlives_the_certificates_that_it_was_made_with() {
 }
 
 #[tokio::test]
-async fn an_identity_that_peers_would_refuse_is_not_taken_and_nothing_changes() {
+async fn identity_that_peers_would_reject_is_not_installed() {
     let (ca, foreign) = (Ca::new(), Ca::new());
     let a = ca.start("a", 1);
     let good = ca.node("a");
@@ -281,7 +281,7 @@ async fn a_peer_of_a_ca_that_is_dropped_is_closed_and_refused() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_expires_while_connected_costs_the_connection_and_another_brings_it_back() {
+async fn expired_certificate_closes_connection_and_new_one_restores_it() {
     let ca = Ca::new();
     let clock = ManualClock::at(NEW_YEAR_2030);
     let b_identity = ca.node_within("b", (2029, 12, 1), (2030, 1, 31));
@@ -316,7 +316,7 @@ async fn a_certificate_that_expires_while_connected_costs_the_connection_and_ano
 }
 
 #[tokio::test]
-async fn the_hook_is_asked_in_time_and_again_until_there_is_a_new_certificate() {
+async fn renewal_hook_is_called_in_time_and_retried_until_success() {
     let ca = Arc::new(Ca::new());
     let clock = ManualClock::at(NEW_YEAR_2030);
     let a = by_clock(&ca, "a", ca.node_within("a", (2030, 1, 1), (2030, 1, 31)), &clock);
@@ -363,7 +363,7 @@ async fn the_hook_is_asked_in_time_and_again_until_there_is_a_new_certificate() 
 }
 
 #[tokio::test]
-async fn a_certificate_is_renewed_after_the_part_of_its_life_that_was_asked_for_and_the_clock_is_looked_at_when_told() {
+async fn renewal_happens_at_configured_lifetime_fraction_and_clock_is_checked_on_request() {
     let ca = Arc::new(Ca::new());
     let clock = ManualClock::at(NEW_YEAR_2030);
     let mut config = ca.config("a", 1);

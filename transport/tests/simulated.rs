@@ -271,7 +271,7 @@ fn a_round_trip_takes_twice_the_latency() {
 }
 
 #[test]
-fn loss_reordering_and_doubled_packets_cost_time_and_nothing_else() {
+fn loss_reordering_and_duplication_only_add_latency() {
     let mut stage = stage(15);
     let from = connected(&mut stage);
     for node in ["a", "b"] {
@@ -302,13 +302,13 @@ fn loss_reordering_and_doubled_packets_cost_time_and_nothing_else() {
 }
 
 #[test]
-fn what_was_told_on_a_lost_connection_never_comes_after_what_was_told_on_the_next() {
+fn tells_from_lost_connection_never_arrive_after_those_of_the_next() {
     never_after_what_was_told_on_the_next("a");
 }
 
 /// The acceptor may send tells before it has received a window. A full inbox then blocks the receiver's lane.
 #[test]
-fn what_was_told_without_credit_on_a_lost_connection_never_comes_after_what_was_told_on_the_next() {
+fn uncredited_tells_from_lost_connection_never_arrive_after_those_of_the_next() {
     never_after_what_was_told_on_the_next("b");
 }
 
@@ -370,7 +370,7 @@ fn never_after_what_was_told_on_the_next(dialer: &'static str) {
 }
 
 #[test]
-fn what_arrived_before_an_orderly_close_is_handled_also_when_its_lane_stands_still() {
+fn messages_received_before_clean_close_are_handled_even_on_stalled_lane() {
     const TOLD: u64 = 16;
     let mut stage = Stage::new(20, ms(5)..=ms(5));
     stage.configure(|config| config.limits.inbox_messages = 2);

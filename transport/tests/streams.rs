@@ -85,7 +85,7 @@ async fn sixty_four_mebibytes_arrive_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn asks_monitors_and_datagrams_pass_bodies_that_nobody_reads() {
+async fn unread_bodies_do_not_block_asks_monitors_or_datagrams() {
     let (_ca, a, b) = pair().await;
     let gate = serve_sink(&b);
     serve_echo(&b, "echo");
@@ -140,7 +140,7 @@ async fn asks_monitors_and_datagrams_pass_bodies_that_nobody_reads() {
 }
 
 #[tokio::test]
-async fn an_unserved_path_is_said_so() {
+async fn unserved_path_returns_an_error() {
     let (_ca, a, b) = pair().await;
     for node in ["a", "b"] {
         let error = within(a.open_stream(node, "nothing", Bytes::new())).await.expect_err("not served");
@@ -150,7 +150,7 @@ async fn an_unserved_path_is_said_so() {
 }
 
 #[tokio::test]
-async fn a_half_dropped_before_its_end_is_an_error_for_the_other_side_not_a_short_body() {
+async fn half_dropped_early_is_an_error_for_the_peer_not_a_short_body() {
     let (_ca, a, b) = pair().await;
     for node in [&a, &b] {
         node.serve_stream("breaks", |_, _, mut send, _| async move {
@@ -211,7 +211,7 @@ async fn a_lost_connection_breaks_its_streams() {
 }
 
 #[tokio::test]
-async fn what_a_handler_writes_at_once_arrives_whole_also_when_neither_side_keeps_the_other_half() {
+async fn immediate_handler_write_arrives_even_if_unused_halves_are_dropped() {
     let (_ca, a, b) = pair().await;
     b.serve_stream("source", |_, _, mut send, recv| async move {
         // The opener learns that the handler has stopped reading.

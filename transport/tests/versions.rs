@@ -111,7 +111,7 @@ fn unknown(version: u16) -> AskError {
 }
 
 #[tokio::test]
-async fn an_older_message_is_read_with_defaults_and_an_older_asker_skips_what_the_reply_has_got_since() {
+async fn older_message_gets_defaults_and_older_asker_skips_new_reply_fields() {
     let (_ca, a, b) = pair().await;
     serve2(&b);
     assert_eq!(order(&a, &order1()).await, Ok(Done1 { sum: 111 }));
@@ -129,7 +129,7 @@ async fn a_newer_message_is_read_without_what_was_appended_at_any_depth() {
 }
 
 #[tokio::test]
-async fn a_version_that_is_not_read_is_unknown_to_the_asker_in_both_directions_and_the_connection_stays() {
+async fn unsupported_version_is_unknown_both_ways_and_connection_stays_open() {
     let (_ca, a, b) = pair().await;
     let mut events = a.events();
     serve2(&b);
@@ -198,7 +198,7 @@ impl RemoteActor for Shop {
 }
 
 #[tokio::test]
-async fn an_actor_of_another_build_is_asked_by_reference_by_the_same_rule() {
+async fn ask_by_reference_follows_the_same_version_rules() {
     let (_ca, a, b) = pair().await;
     let system = System::builder("b").build().expect("starts");
     let spec = SupervisorSpec::new("top", Strategy::OneForOne).child(ChildSpec::actor("shop", || Shop));
@@ -215,7 +215,7 @@ async fn an_actor_of_another_build_is_asked_by_reference_by_the_same_rule() {
 }
 
 #[tokio::test]
-async fn a_message_that_was_a_mere_word_may_get_fields() {
+async fn unit_message_may_gain_fields() {
     #[derive(Serialize, Deserialize)]
     struct Ping;
     #[derive(Serialize, Deserialize)]
@@ -292,7 +292,7 @@ async fn nodes_of_neighbouring_protocol_versions_talk_whoever_dials() {
 }
 
 #[tokio::test]
-async fn references_to_a_node_that_knows_none_fail_with_that_reason_and_the_connection_stays() {
+async fn references_to_node_without_support_fail_with_reason_and_connection_stays_open() {
     let ca = Ca::new();
     let (old, new) = (old_node(&ca, "a", 1), ca.start("b", 1));
     connect(&new, &old).await;

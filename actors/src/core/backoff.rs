@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_run_starts_over() {
+    fn backoff_resets_after_a_long_run() {
         let mut a = Attempts(9);
         a.ended(&spec(), MS(4_999));
         assert_eq!(a.next_delay(&spec(), 0.0), MS(1_000));
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_only_shortens_and_within_its_share() {
+    fn jitter_only_shortens_the_delay_within_its_fraction() {
         let s = Backoff { jitter: 0.5, ..spec() };
         for chance in [0.0, 0.3, 0.999] {
             let d = Attempts(1).next_delay(&s, chance);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_or_without_end_panics_nowhere() {
+    fn nan_and_infinite_backoff_parameters_do_not_panic() {
         let odd = Backoff { jitter: f64::NAN, factor: f64::NAN, ..spec() };
         assert_eq!(Attempts(1).next_delay(&odd, 0.5), MS(100));
         let odd = Backoff { jitter: f64::INFINITY, factor: f64::INFINITY, ..spec() };
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_between_tries_double_up_to_the_longest() {
+    fn retry_delays_double_up_to_the_maximum() {
         let pauses = Backoff::doubling(MS(50), MS(2_000));
         let got: Vec<_> = (0..8).map(|failures| pauses.delay(failures, 0.9)).collect();
         assert_eq!(got, [50, 100, 200, 400, 800, 1_600, 2_000, 2_000].map(MS));

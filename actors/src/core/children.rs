@@ -112,7 +112,7 @@ mod tests {
     proptest! {
         /// After any sequence of insertions and removals, the contents equal those of a search tree.
         #[test]
-        fn it_holds_what_a_search_tree_holds(steps in proptest::collection::vec((any::<bool>(), any::<u64>()), 0..200)) {
+        fn children_behave_like_a_btree_map(steps in proptest::collection::vec((any::<bool>(), any::<u64>()), 0..200)) {
             let (mut children, mut tree, mut next) = (Children::new(), BTreeMap::new(), 3);
             for (add, choice) in steps {
                 if add {

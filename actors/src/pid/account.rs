@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_taken_out_makes_room_again_also_when_the_numbers_wrap_around() {
+    fn dequeuing_frees_capacity_even_when_counters_wrap() {
         for before in [0, u32::MAX - 1] {
             let pid = pid(2);
             let split = Split { given: before, room: 2 };
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn senders_on_many_threads_are_given_no_more_room_than_there_is() {
+    fn concurrent_senders_never_exceed_capacity() {
         const MAX: usize = 3;
         let (pid, waiting, done) = (pid(MAX), AtomicU32::new(0), AtomicBool::new(false));
         std::thread::scope(|scope| {

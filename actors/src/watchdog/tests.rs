@@ -21,7 +21,7 @@ fn s(seconds: u64) -> Duration {
 }
 
 #[test]
-fn the_same_turn_at_all_looks_within_the_limit_is_stuck_and_told_once() {
+fn a_thread_in_one_turn_for_the_whole_limit_is_reported_stuck_once() {
     let mut watch = Watch::new(s(8));
     assert_eq!(watch.interval(), s(1));
     let mut told = Vec::new();
@@ -32,7 +32,7 @@ fn the_same_turn_at_all_looks_within_the_limit_is_stuck_and_told_once() {
 }
 
 #[test]
-fn a_thread_that_is_idle_or_moves_on_is_never_stuck() {
+fn an_idle_or_progressing_thread_is_never_stuck() {
     let mut watch = Watch::new(s(8));
     for now in 0..100 {
         assert_eq!(watch.check(s(now), [4, 1 + 2 * (now / 8)]), []);
@@ -40,7 +40,7 @@ fn a_thread_that_is_idle_or_moves_on_is_never_stuck() {
 }
 
 #[test]
-fn a_pause_of_the_whole_process_condemns_nobody() {
+fn a_process_wide_pause_marks_no_thread_as_stuck() {
     let mut watch = Watch::new(s(8));
     assert_eq!(watch.check(s(0), [1]), []);
     // A gap of an hour is a pause of the process, and counts as two seconds.
@@ -53,7 +53,7 @@ fn a_pause_of_the_whole_process_condemns_nobody() {
 }
 
 #[test]
-fn a_fresh_thread_in_the_place_of_another_starts_over() {
+fn a_replacement_thread_starts_with_a_fresh_timer() {
     let mut watch = Watch::new(s(8));
     for now in 0..8 {
         assert_eq!(watch.check(s(now), [1]), []);
@@ -253,7 +253,7 @@ fn top() -> SupervisorSpec {
 }
 
 #[tokio::test]
-async fn a_system_of_one_thread_goes_on_when_an_actor_blocks_it() {
+async fn a_single_threaded_system_recovers_when_an_actor_blocks_it() {
     let mut house = House::new(1);
     let spec = top().child(house.child("slow", 0)).child(house.child("beside", 0));
     let supervisor = house.system.start(spec).await.expect("started");
@@ -321,7 +321,7 @@ async fn a_system_of_one_thread_goes_on_when_an_actor_blocks_it() {
 }
 
 #[tokio::test]
-async fn a_supervisor_elsewhere_starts_what_was_on_a_stuck_thread_on_another_and_monitors_fire_once() {
+async fn actors_of_a_stuck_thread_restart_on_another_and_monitors_fire_once() {
     let mut house = House::new(2);
     let spec = top().child(house.child("slow", 1)).child(house.child("beside", 1)).child(house.child("other", 0));
     let supervisor = house.system.start(spec).await.expect("started");
@@ -348,7 +348,7 @@ async fn a_supervisor_elsewhere_starts_what_was_on_a_stuck_thread_on_another_and
 }
 
 #[tokio::test]
-async fn what_a_lost_supervisor_has_on_other_threads_ends_before_it_is_started_again() {
+async fn children_of_a_lost_supervisor_on_other_threads_exit_before_it_restarts() {
     let mut house = House::new(2);
     let (near, far) = (house.child("near", 1), house.child("far", 0));
     let sub = move || SupervisorSpec::new("sub", Strategy::OneForOne).child(near.clone()).child(far.clone());
@@ -370,7 +370,7 @@ async fn what_a_lost_supervisor_has_on_other_threads_ends_before_it_is_started_a
 }
 
 #[tokio::test]
-async fn a_kept_mailbox_goes_to_the_next_incarnation_and_ends_with_a_lost_supervisor() {
+async fn a_kept_mailbox_passes_to_the_next_incarnation_and_closes_with_a_lost_supervisor() {
     let mut house = House::new(2);
     let kept = house.child("kept", 1).keep_mailbox();
     let sub = move || SupervisorSpec::new("sub", Strategy::OneForOne).child(kept.clone());
@@ -398,7 +398,7 @@ async fn a_kept_mailbox_goes_to_the_next_incarnation_and_ends_with_a_lost_superv
 }
 
 #[tokio::test]
-async fn an_asker_of_a_kept_mailbox_learns_the_exit_of_the_one_that_took_its_question() {
+async fn an_ask_to_a_kept_mailbox_gets_the_exit_of_the_incarnation_that_took_it() {
     let mut house = House::new(2);
     let spec = top().child(house.child("first", 0)).child(house.child("kept", 1).keep_mailbox());
     house.system.start(spec).await.expect("started");
@@ -423,7 +423,7 @@ async fn an_asker_of_a_kept_mailbox_learns_the_exit_of_the_one_that_took_its_que
 }
 
 #[tokio::test]
-async fn two_threads_that_are_stuck_at_once_and_lie_below_each_other_are_both_replaced() {
+async fn two_stuck_threads_that_supervise_each_other_are_both_replaced() {
     let mut house = House::new(3);
     let (a, b) = (house.child("a", 1), house.child("b", 0));
     let inner = move || SupervisorSpec::new("inner", Strategy::OneForOne).child(a.clone());
@@ -446,7 +446,7 @@ async fn two_threads_that_are_stuck_at_once_and_lie_below_each_other_are_both_re
 }
 
 #[tokio::test]
-async fn a_factory_that_blocks_is_found_and_a_start_that_waits_for_it_fails() {
+async fn a_blocking_factory_is_detected_and_the_pending_start_fails() {
     let mut house = House::new(2);
     let supervisor = house.system.start(top()).await.expect("started");
     let (entered, inside) = blocking::channel();
@@ -477,7 +477,7 @@ async fn a_factory_that_blocks_is_found_and_a_start_that_waits_for_it_fails() {
 }
 
 #[tokio::test]
-async fn a_supervisor_at_the_top_that_is_lost_too_often_is_given_up() {
+async fn a_root_supervisor_lost_too_often_is_not_restarted() {
     let mut house = House::new(1);
     let spec = top().intensity(1, LONG).child(house.child("slow", 0));
     house.system.start(spec).await.expect("started");
@@ -496,7 +496,7 @@ async fn a_supervisor_at_the_top_that_is_lost_too_often_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_handler_that_returns_just_when_it_is_found_is_left_alone() {
+async fn a_handler_that_returns_just_as_it_is_detected_is_left_alone() {
     let mut house = House::new(1);
     house.system.start(top().child(house.child("slow", 0))).await.expect("started");
     let slow = house.live("s/slow");
@@ -516,7 +516,7 @@ async fn a_handler_that_returns_just_when_it_is_found_is_left_alone() {
 }
 
 #[tokio::test]
-async fn no_more_threads_are_left_behind_than_the_limit() {
+async fn abandoned_threads_do_not_exceed_the_limit() {
     let mut house = House::new(1);
     house.system.start(top().unlimited().child(house.child("slow", 0))).await.expect("started");
     let mut blocked = Vec::new();
@@ -538,7 +538,7 @@ async fn no_more_threads_are_left_behind_than_the_limit() {
 /// Uses the real watchdog thread. On a loaded machine an innocent actor may also exceed the limit and be restarted, so
 /// the test does not depend on which is detected first.
 #[tokio::test]
-async fn a_watchdog_finds_a_stuck_actor_by_itself() {
+async fn the_watchdog_detects_a_stuck_actor_automatically() {
     let system = System::builder("t").watchdog(Duration::from_secs(1)).build().expect("system");
     let house = House::of(system);
     while house.system.start(top().unlimited().child(house.child("slow", 0))).await.is_err() {}

@@ -137,7 +137,7 @@ fn panic_of(error: Result<u32, AskError>) -> bool {
 // ---- full mailboxes ----------------------------------------------------------------------------------------------------------
 
 #[test]
-fn a_full_mailbox_refuses_tells_and_makes_senders_and_askers_wait() {
+fn a_full_mailbox_rejects_tell_and_blocks_send_and_ask() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, clerk) = start(&system, clerk("clerk", &log).mailbox(2)).await;
@@ -157,7 +157,7 @@ fn a_full_mailbox_refuses_tells_and_makes_senders_and_askers_wait() {
 }
 
 #[test]
-fn a_mailbox_that_fails_when_full_refuses_everyone_at_once() {
+fn a_fail_when_full_mailbox_rejects_all_senders_immediately() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, clerk) = start(&system, clerk("clerk", &log).mailbox(1).overflow(Overflow::Fail)).await;
@@ -174,7 +174,7 @@ fn a_mailbox_that_fails_when_full_refuses_everyone_at_once() {
 }
 
 #[test]
-fn a_mailbox_that_drops_its_oldest_keeps_the_newest_and_tells_the_asker() {
+fn a_drop_oldest_mailbox_keeps_the_newest_and_notifies_the_asker() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, clerk) = start(&system, clerk("clerk", &log).mailbox(3).overflow(Overflow::DropOldest)).await;
@@ -206,7 +206,7 @@ impl Handler<Counted> for Clerk {
 }
 
 #[test]
-fn a_mailbox_that_drops_its_oldest_is_bounded_while_its_actor_is_stuck_in_a_handler() {
+fn a_drop_oldest_mailbox_stays_bounded_while_its_actor_is_stuck() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, clerk) = start(&system, clerk("clerk", &log).mailbox(8).overflow(Overflow::DropOldest)).await;
@@ -227,7 +227,7 @@ fn a_mailbox_that_drops_its_oldest_is_bounded_while_its_actor_is_stuck_in_a_hand
 }
 
 #[test]
-fn who_waits_for_room_learns_that_the_actor_ended() {
+fn a_sender_waiting_for_capacity_learns_that_the_actor_exited() {
     simulated(|system| async move {
         let (_s, clerk) = start(&system, clerk("clerk", &Log::default()).mailbox(1)).await;
         clerk.tell(Crash).expect("room");
@@ -268,7 +268,7 @@ fn behind_a_full_mailbox(f: impl FnOnce(&mut Ctx<Clerk>, &Pid) + Send + 'static)
 }
 
 #[test]
-fn a_stop_and_a_kill_overtake_all_that_waits_in_a_full_mailbox() {
+fn stop_and_kill_overtake_queued_messages_in_a_full_mailbox() {
     assert_eq!(behind_a_full_mailbox(|ctx, _| ctx.pid().stop(Exit::Shutdown)), [STOPPING]);
     assert_eq!(behind_a_full_mailbox(|ctx, _| ctx.stop(Exit::Normal)), [STOPPING]);
     assert_eq!(behind_a_full_mailbox(|ctx, _| ctx.pid().kill()), [0_u32; 0]);
@@ -276,7 +276,7 @@ fn a_stop_and_a_kill_overtake_all_that_waits_in_a_full_mailbox() {
 }
 
 #[test]
-fn a_down_and_the_exit_of_a_linked_actor_overtake_all_that_waits_in_a_full_mailbox() {
+fn down_and_exit_signals_overtake_queued_messages_in_a_full_mailbox() {
     let down = behind_a_full_mailbox(|ctx, dead| drop(ctx.monitor(dead)));
     assert_eq!(down, [DOWN, 1, 2, 3, 4, 5, 6, 7, 8]);
     let trapped = behind_a_full_mailbox(|ctx, dead| {
@@ -302,7 +302,7 @@ fn a_timer_that_is_due_is_handled_before_messages_that_come_later() {
 // ---- the end of an incarnation -----------------------------------------------------------------------------------------------
 
 #[test]
-fn messages_that_wait_at_a_crash_are_dropped_and_counted_and_their_askers_learn_the_exit() {
+fn a_crash_drops_and_counts_queued_messages_and_askers_get_the_exit() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, old) = start(&system, clerk("clerk", &log)).await;
@@ -322,7 +322,7 @@ fn messages_that_wait_at_a_crash_are_dropped_and_counted_and_their_askers_learn_
 }
 
 #[test]
-fn messages_that_wait_at_an_end_in_order_are_dropped_and_counted() {
+fn a_graceful_exit_drops_and_counts_queued_messages() {
     simulated(|system| async move {
         let log = Log::default();
         let (supervisor, clerk) = start(&system, clerk("clerk", &log)).await;
@@ -338,7 +338,7 @@ fn messages_that_wait_at_an_end_in_order_are_dropped_and_counted() {
 }
 
 #[test]
-fn a_kept_mailbox_hands_its_messages_to_the_next_incarnation_in_order_without_the_one_that_crashed() {
+fn a_kept_mailbox_delivers_in_order_after_restart_except_the_crashing_message() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, old) = start(&system, clerk("clerk", &log).keep_mailbox().mailbox(4)).await;
@@ -383,7 +383,7 @@ impl Handler<Note> for Greeter {
 }
 
 #[test]
-fn a_kept_mailbox_holds_no_more_than_its_bound_after_a_restart_either() {
+fn a_kept_mailbox_stays_bounded_after_a_restart() {
     simulated(|system| async move {
         let log = Log::default();
         let written = log.clone();
@@ -397,7 +397,7 @@ fn a_kept_mailbox_holds_no_more_than_its_bound_after_a_restart_either() {
 }
 
 #[test]
-fn a_kept_mailbox_waits_out_a_backoff_and_starts_that_fail() {
+fn a_kept_mailbox_survives_backoff_and_failed_starts() {
     simulated(|system| async move {
         let log = Log::default();
         let starts = Arc::new(AtomicU32::new(0));
@@ -431,7 +431,7 @@ impl Actor for LastWords {
 }
 
 #[test]
-fn a_kept_mailbox_outlives_a_stop_for_the_restart_of_its_group() {
+fn a_kept_mailbox_survives_a_group_restart() {
     simulated(|system| async move {
         let log = Log::default();
         let spec = SupervisorSpec::new("s", Strategy::OneForAll)
@@ -495,7 +495,7 @@ fn a_kept_mailbox_is_dropped_and_counted_when_its_child_is_terminated() {
 }
 
 #[test]
-fn a_kept_mailbox_is_dropped_when_its_supervisor_ends() {
+fn a_kept_mailbox_is_dropped_when_its_supervisor_exits() {
     assert!(panic_of(left_behind(|_, supervisor| async move {
         supervisor.stop().await;
     })));
@@ -507,7 +507,7 @@ fn a_kept_mailbox_is_dropped_when_its_supervisor_ends() {
 }
 
 #[test]
-fn a_kept_mailbox_is_dropped_when_its_child_ended_for_good() {
+fn a_kept_mailbox_is_dropped_when_its_child_exits_permanently() {
     for restart in [Restart::Transient, Restart::Temporary] {
         simulated(|system| async move {
             let log = Log::default();
@@ -524,7 +524,7 @@ fn a_kept_mailbox_is_dropped_when_its_child_ended_for_good() {
 }
 
 #[test]
-fn who_asked_a_kept_question_learns_the_exit_of_the_incarnation_that_took_it() {
+fn a_kept_ask_gets_the_exit_of_the_incarnation_that_handled_it() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, old) = start(&system, clerk("clerk", &log).keep_mailbox()).await;
@@ -540,7 +540,7 @@ fn who_asked_a_kept_question_learns_the_exit_of_the_incarnation_that_took_it() {
 }
 
 #[test]
-fn a_mailbox_that_drops_its_oldest_can_be_kept_and_drops_its_oldest_then_too() {
+fn a_kept_drop_oldest_mailbox_still_drops_its_oldest() {
     simulated(|system| async move {
         let log = Log::default();
         let child = clerk("clerk", &log).keep_mailbox().mailbox(3).overflow(Overflow::DropOldest);
@@ -562,7 +562,7 @@ fn a_mailbox_that_drops_its_oldest_can_be_kept_and_drops_its_oldest_then_too() {
 // ---- deadlines and cancellation ----------------------------------------------------------------------------------------------
 
 #[test]
-fn a_question_whose_deadline_has_passed_is_not_handled() {
+fn an_ask_past_its_deadline_is_not_handled() {
     for keep in [false, true] {
         simulated(|system| async move {
             let log = Log::default();
@@ -583,7 +583,7 @@ fn a_question_whose_deadline_has_passed_is_not_handled() {
 }
 
 #[test]
-fn a_question_of_an_asker_with_a_clock_of_its_own_is_late_for_the_actor_alone() {
+fn ask_due_checks_the_deadline_only_when_the_actor_dequeues_it() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, clerk) = start(&system, clerk("clerk", &log)).await;
@@ -602,7 +602,7 @@ fn a_question_of_an_asker_with_a_clock_of_its_own_is_late_for_the_actor_alone() 
 }
 
 #[test]
-fn an_ask_with_a_deadline_ends_with_it_while_it_waits_for_room_or_for_the_answer() {
+fn an_ask_times_out_while_waiting_for_capacity_or_for_the_reply() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, clerk) = start(&system, clerk("clerk", &log).mailbox(1)).await;
@@ -625,7 +625,7 @@ fn an_ask_with_a_deadline_ends_with_it_while_it_waits_for_room_or_for_the_answer
 }
 
 #[test]
-fn a_handler_sees_the_deadline_of_its_question_and_can_hand_it_on() {
+fn a_handler_can_read_and_propagate_the_ask_deadline() {
     simulated(|system| async move {
         let (supervisor, clerk) = start(&system, clerk("clerk", &Log::default())).await;
         supervisor.start_child(self::clerk("other", &Log::default())).await.expect("started");
@@ -653,7 +653,7 @@ fn a_handler_sees_the_deadline_of_its_question_and_can_hand_it_on() {
 }
 
 #[test]
-fn a_dropped_ask_takes_its_question_back() {
+fn dropping_an_ask_cancels_its_message() {
     for keep in [false, true] {
         simulated(|system| async move {
             let log = Log::default();
@@ -673,7 +673,7 @@ fn a_dropped_ask_takes_its_question_back() {
 }
 
 #[test]
-fn an_ask_dropped_while_it_waits_for_room_leaves_the_room_to_others() {
+fn an_ask_dropped_while_waiting_for_capacity_releases_it_to_others() {
     simulated(|system| async move {
         let log = Log::default();
         let (_s, clerk) = start(&system, clerk("clerk", &log).mailbox(1)).await;

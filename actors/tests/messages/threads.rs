@@ -42,7 +42,7 @@ fn of_each_sender(handled: &[u32]) -> HashMap<u32, Vec<u32>> {
 }
 
 #[test]
-fn messages_of_one_sender_are_handled_in_their_order_whether_told_sent_or_asked() {
+fn messages_from_one_sender_stay_in_order_across_tell_send_and_ask() {
     for (overflow, keep) in [(Overflow::Wait, false), (Overflow::Wait, true), (Overflow::DropOldest, false)] {
         let log = Log::default();
         let system = System::builder("t").build().expect("system");
@@ -77,7 +77,7 @@ fn messages_of_one_sender_are_handled_in_their_order_whether_told_sent_or_asked(
 }
 
 #[test]
-fn messages_to_a_path_stay_in_order_across_restarts_and_with_a_kept_mailbox_none_is_lost() {
+fn messages_to_a_path_stay_ordered_across_restarts_and_a_kept_mailbox_loses_none() {
     for keep in [false, true] {
         let log = Log::default();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
@@ -184,7 +184,7 @@ async fn count(system: &System, overflow: Overflow, keep: bool) {
 }
 
 #[test]
-fn what_was_accepted_is_handled_or_counted_as_dropped_whatever_crashes_meanwhile() {
+fn accepted_messages_are_handled_or_counted_as_dropped_despite_crashes() {
     let policies = [Overflow::Wait, Overflow::Fail, Overflow::DropOldest];
     for (overflow, keep) in policies.into_iter().flat_map(|policy| [(policy, false), (policy, true)]) {
         let runtime =
@@ -199,7 +199,7 @@ fn what_was_accepted_is_handled_or_counted_as_dropped_whatever_crashes_meanwhile
 
 /// No waiting sender is missed, however closely its wait races with the last dequeue.
 #[test]
-fn all_who_wait_for_room_get_it_and_no_more_messages_wait_than_there_is_room_for() {
+fn all_blocked_senders_get_capacity_and_the_mailbox_never_exceeds_it() {
     const SENDERS: u32 = 8;
     const EACH: u32 = 2_000;
     for room in 1..=3 {

@@ -10,7 +10,7 @@ fn growing() -> Backoff {
 }
 
 #[test]
-fn backoff_restarts_at_once_and_then_waits_visibly() {
+fn backoff_restarts_immediately_first_and_then_reports_its_delay() {
     bed(|bed| async move {
         let backoff = Backoff { step: LONG, max: LONG, ..growing() };
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).unlimited().child(bed.child("a").backoff(backoff));
@@ -35,7 +35,7 @@ fn backoff_restarts_at_once_and_then_waits_visibly() {
 }
 
 #[test]
-fn delays_grow_to_the_longest_and_start_over_after_a_long_run() {
+fn delays_grow_to_the_maximum_and_reset_after_a_long_run() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).unlimited().child(bed.child("a").backoff(growing()));
         bed.start(spec).await;
@@ -94,7 +94,7 @@ fn a_child_that_waits_for_its_restart_can_be_terminated_or_deleted() {
 }
 
 #[test]
-fn a_group_that_waits_is_down_together_and_returns_together() {
+fn a_group_in_backoff_stays_down_and_restarts_together() {
     bed(|bed| async move {
         let backoff = Backoff { initial: STEP, ..growing() };
         let spec = SupervisorSpec::new("s", Strategy::OneForAll).child(bed.child("a"));
@@ -107,7 +107,7 @@ fn a_group_that_waits_is_down_together_and_returns_together() {
 }
 
 #[test]
-fn a_restart_that_fails_waits_too_and_is_counted_before_it_waits() {
+fn a_failed_restart_is_counted_and_then_backs_off() {
     bed(|bed| async move {
         let backoff = Backoff { initial: STEP, ..growing() };
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).intensity(2, LONG);

@@ -20,7 +20,7 @@ fn children_are_added_terminated_restarted_and_deleted_by_hand() {
 }
 
 #[test]
-fn a_child_is_added_once() {
+fn adding_a_duplicate_child_is_rejected() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 1, &["a"]).await;
         assert_eq!(sup.start_child(bed.child("a")).await, Err(ChildError::AlreadyStarted));
@@ -78,7 +78,7 @@ fn a_temporary_child_is_forgotten_when_it_is_terminated() {
 }
 
 #[test]
-fn a_termination_is_no_crash_and_takes_no_group_along() {
+fn terminating_a_child_does_not_restart_its_group() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForAll, 0, &["a", "b"]).await;
         sup.terminate_child("a").await.expect("terminated");
@@ -98,7 +98,7 @@ fn a_child_added_that_fails_to_start_is_not_kept() {
 }
 
 #[test]
-fn a_child_restarted_by_hand_that_fails_to_start_stays_known_and_is_not_tried_again() {
+fn a_failed_manual_restart_keeps_the_child_spec_and_is_not_retried() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 9, &["a"]).await;
         sup.terminate_child("a").await.expect("terminated");
@@ -142,7 +142,7 @@ fn children_are_listed_in_the_order_of_their_start_with_pid_and_kind() {
 }
 
 #[test]
-fn a_supervisor_that_has_ended_answers_that() {
+fn calls_to_an_exited_supervisor_return_supervisor_down() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 1, &["a"]).await;
         sup.stop().await;
@@ -167,7 +167,7 @@ async fn hanging(bed: &Bed, strategy: Strategy) -> SupervisorRef {
 }
 
 #[test]
-fn while_a_restart_fails_again_and_again_the_child_can_be_terminated() {
+fn a_child_in_a_restart_loop_can_be_terminated() {
     bed(|bed| async move {
         let sup = hanging(&bed, Strategy::OneForOne).await;
         assert_eq!(children(&sup).await, "a* b? c*");
@@ -185,7 +185,7 @@ fn while_a_restart_fails_again_and_again_the_child_can_be_terminated() {
 }
 
 #[test]
-fn while_a_restart_fails_again_and_again_the_supervisor_can_be_stopped() {
+fn a_supervisor_can_be_stopped_during_a_restart_loop() {
     for strategy in [Strategy::OneForOne, Strategy::OneForAll, Strategy::RestForOne, Strategy::Dynamic] {
         bed(|bed| async move {
             let sup = hanging(&bed, strategy).await;
@@ -195,7 +195,7 @@ fn while_a_restart_fails_again_and_again_the_supervisor_can_be_stopped() {
 }
 
 #[test]
-fn while_the_restart_of_a_group_fails_again_and_again_its_child_can_be_terminated() {
+fn a_child_can_be_terminated_during_a_group_restart_loop() {
     for (strategy, left) in [(Strategy::OneForAll, "a* b c"), (Strategy::RestForOne, "a* b c")] {
         bed(|bed| async move {
             let sup = hanging(&bed, strategy).await;
@@ -211,7 +211,7 @@ fn while_the_restart_of_a_group_fails_again_and_again_its_child_can_be_terminate
 }
 
 #[test]
-fn a_dynamic_child_whose_restart_fails_again_and_again_is_forgotten_when_terminated() {
+fn a_dynamic_child_in_a_restart_loop_is_forgotten_when_terminated() {
     bed(|bed| async move {
         let sup = hanging(&bed, Strategy::Dynamic).await;
         assert_eq!(sup.terminate_child("b").await, Ok(()));
@@ -223,7 +223,7 @@ fn a_dynamic_child_whose_restart_fails_again_and_again_is_forgotten_when_termina
 const ASKERS: usize = 600;
 
 #[tokio::test]
-async fn questions_without_end_hold_up_neither_restarts_nor_commands() {
+async fn a_flood_of_queries_delays_neither_restarts_nor_commands() {
     // Uses real time, because simulated time stands still while there is work.
     let work = async {
         let system = System::builder("t").local().build().expect("a system");

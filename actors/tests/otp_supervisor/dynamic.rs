@@ -4,7 +4,7 @@ use super::*;
 use crate::support::{Do as Order, Probe, probe, system};
 
 #[test]
-fn a_dynamic_supervisor_forgets_what_ended_for_good_and_restarts_the_rest() {
+fn a_dynamic_supervisor_forgets_finished_children_and_restarts_the_rest() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::Dynamic, 9, &[]).await;
         for i in 0..50 {
@@ -46,7 +46,7 @@ fn dynamic_children_may_be_supervisors() {
 }
 
 #[test]
-fn dynamic_children_stop_each_in_its_own_way() {
+fn dynamic_children_stop_according_to_their_own_shutdown_setting() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::Dynamic, 1, &[]).await;
         let ways = [Shutdown::Brutal, Shutdown::Infinity, Shutdown::Timeout(LONG)];
@@ -61,7 +61,7 @@ fn dynamic_children_stop_each_in_its_own_way() {
 }
 
 #[tokio::test]
-async fn ten_thousand_children_crash_at_once_and_return() {
+async fn ten_thousand_children_crash_at_once_and_are_restarted() {
     let log = Log::default();
     let system = system();
     let sup = system.start(SupervisorSpec::new("s", Strategy::Dynamic).unlimited()).await.expect("started");

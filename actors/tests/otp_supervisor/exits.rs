@@ -40,7 +40,7 @@ fn abnormal() -> Vec<Exit> {
 }
 
 #[test]
-fn a_permanent_child_that_ends_normally_is_restarted() {
+fn a_permanent_child_that_exits_normally_is_restarted() {
     follows(Restart::Permanent, vec![Exit::Normal], true, true);
 }
 
@@ -55,12 +55,12 @@ fn a_permanent_child_that_crashes_is_restarted() {
 }
 
 #[test]
-fn a_transient_child_that_ends_normally_stays_known_and_ended() {
+fn a_transient_child_that_exits_normally_is_kept_but_not_restarted() {
     follows(Restart::Transient, vec![Exit::Normal], false, true);
 }
 
 #[test]
-fn a_transient_child_that_shuts_down_stays_known_and_ended_whatever_it_says() {
+fn a_transient_child_that_shuts_down_for_any_reason_is_kept_but_not_restarted() {
     follows(Restart::Transient, shutdowns(), false, true);
 }
 
@@ -70,7 +70,7 @@ fn a_transient_child_that_crashes_is_restarted() {
 }
 
 #[test]
-fn a_temporary_child_that_ends_normally_is_forgotten() {
+fn a_temporary_child_that_exits_normally_is_forgotten() {
     follows(Restart::Temporary, vec![Exit::Normal], false, false);
 }
 
@@ -85,7 +85,7 @@ fn a_temporary_child_that_crashes_is_forgotten() {
 }
 
 #[test]
-fn a_panic_is_abnormal_and_says_where() {
+fn a_panic_is_an_abnormal_exit_with_its_location() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).child(bed.child("a").restart(Restart::Transient));
         bed.start(spec).await;
@@ -101,7 +101,7 @@ fn a_panic_is_abnormal_and_says_where() {
 }
 
 #[test]
-fn an_exit_after_the_restart_of_its_child_is_of_an_earlier_incarnation_and_changes_nothing() {
+fn a_stale_exit_from_an_earlier_incarnation_is_ignored() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 1, &["a"]).await;
         let old = bed.crash("s/a").await;
@@ -113,7 +113,7 @@ fn an_exit_after_the_restart_of_its_child_is_of_an_earlier_incarnation_and_chang
 }
 
 #[test]
-fn links_and_monitors_to_the_dead_report_that_there_is_no_process() {
+fn linking_or_monitoring_a_dead_actor_reports_no_process() {
     bed(|bed| async move {
         bed.sup(Strategy::OneForOne, 9, &["a", "b"]).await;
         let dead = bed.crash("s/a").await;
@@ -131,7 +131,7 @@ fn links_and_monitors_to_the_dead_report_that_there_is_no_process() {
 }
 
 #[test]
-fn a_link_that_was_taken_back_carries_nothing() {
+fn a_removed_link_propagates_no_exit() {
     bed(|bed| async move {
         bed.sup(Strategy::OneForOne, 9, &["a", "b"]).await;
         let (a, b) = (bed.pid("s/a"), bed.pid("s/b"));

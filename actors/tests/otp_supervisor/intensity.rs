@@ -10,7 +10,7 @@ async fn gives_up(sup: &SupervisorRef) -> String {
 }
 
 #[test]
-fn more_restarts_than_the_intensity_end_the_supervisor_and_stop_its_children() {
+fn exceeding_the_restart_intensity_stops_the_supervisor_and_its_children() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 2, &["a", "b"]).await;
         for _ in 0..2 {
@@ -37,7 +37,7 @@ fn an_intensity_of_zero_allows_no_restart() {
 }
 
 #[test]
-fn ends_that_are_not_followed_by_a_restart_are_not_counted() {
+fn exits_without_a_restart_do_not_count_toward_intensity() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 0, &[]).await;
         sup.start_child(bed.child("t").restart(Restart::Transient)).await.expect("added");
@@ -137,7 +137,7 @@ fn a_dynamic_supervisor_gives_up_when_a_restart_fails_too_often() {
 }
 
 #[test]
-fn without_a_limit_restarts_go_on_for_ever() {
+fn unlimited_intensity_restarts_forever() {
     bed(|bed| async move {
         let sup = bed.start(SupervisorSpec::new("s", Strategy::OneForOne).unlimited().child(bed.child("a"))).await;
         bed.fail("a", 2_000);

@@ -11,7 +11,7 @@ fn sub(id: &'static str, intensity: u32, children: Vec<ChildSpec>) -> ChildSpec 
 }
 
 #[test]
-fn a_supervisor_that_gave_up_is_restarted_by_its_own() {
+fn a_supervisor_that_gave_up_is_restarted_by_its_parent() {
     bed(|bed| async move {
         let child = sub("t", 0, vec![bed.child("a"), bed.child("b")]);
         bed.start(SupervisorSpec::new("s", Strategy::OneForOne).intensity(3, LONG).child(child)).await;
@@ -24,7 +24,7 @@ fn a_supervisor_that_gave_up_is_restarted_by_its_own() {
 }
 
 #[test]
-fn a_crash_that_nobody_can_mend_goes_up_through_every_level() {
+fn an_unrecoverable_crash_escalates_through_every_level() {
     bed(|bed| async move {
         let tree =
             sub("t", 0, vec![bed.child("x"), sub("u", 0, vec![bed.child("y"), sub("v", 0, vec![bed.child("a")])])]);
@@ -42,7 +42,7 @@ fn a_crash_that_nobody_can_mend_goes_up_through_every_level() {
 }
 
 #[test]
-fn a_crash_goes_up_no_further_than_it_must() {
+fn a_crash_escalates_only_as_far_as_needed() {
     bed(|bed| async move {
         let tree = sub("t", 1, vec![bed.child("x"), sub("u", 0, vec![bed.child("a")])]);
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).intensity(0, LONG).child(tree).child(bed.child("z"));
@@ -67,7 +67,7 @@ fn a_transient_supervisor_that_gave_up_is_restarted() {
 }
 
 #[test]
-fn a_transient_supervisor_that_was_stopped_stays_ended() {
+fn a_stopped_transient_supervisor_is_not_restarted() {
     bed(|bed| async move {
         let child = sub("t", 0, vec![bed.child("a")]).restart(Restart::Transient);
         let sup = bed.start(SupervisorSpec::new("s", Strategy::OneForOne).child(child)).await;
@@ -78,7 +78,7 @@ fn a_transient_supervisor_that_was_stopped_stays_ended() {
 }
 
 #[test]
-fn a_supervisor_that_is_killed_takes_its_children_along_and_is_restarted_with_them() {
+fn a_killed_supervisor_exits_and_restarts_together_with_its_children() {
     bed(|bed| async move {
         let child = sub("t", 0, vec![bed.child("a"), sub("u", 0, vec![bed.child("b")])]);
         let sup = bed.start(SupervisorSpec::new("s", Strategy::OneForOne).child(child)).await;
@@ -102,7 +102,7 @@ fn a_subtree_is_stopped_and_started_as_one_member_of_its_group() {
 }
 
 #[test]
-fn a_subtree_whose_start_fails_fails_the_start_of_its_supervisor_at_every_level() {
+fn a_subtree_start_failure_propagates_through_every_level() {
     bed(|bed| async move {
         bed.fail("a", 1);
         let tree = sub("t", 9, vec![bed.child("x"), sub("u", 9, vec![bed.child("y"), bed.child("a")])]);

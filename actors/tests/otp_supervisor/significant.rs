@@ -10,7 +10,7 @@ async fn sup(bed: &Bed, strategy: Strategy, auto: AutoShutdown) -> SupervisorRef
 }
 
 #[test]
-fn the_normal_end_of_any_significant_child_ends_a_supervisor_that_waits_for_any() {
+fn any_significant_shuts_down_when_one_significant_child_exits_normally() {
     for exit in [Exit::Normal, Exit::Shutdown, Exit::ShutdownWith("done".into())] {
         bed(|bed| async move {
             let sup = sup(&bed, Strategy::OneForOne, AutoShutdown::AnySignificant).await;
@@ -22,7 +22,7 @@ fn the_normal_end_of_any_significant_child_ends_a_supervisor_that_waits_for_any(
 }
 
 #[test]
-fn the_end_of_the_last_significant_child_ends_a_supervisor_that_waits_for_all() {
+fn all_significant_shuts_down_when_the_last_significant_child_exits() {
     bed(|bed| async move {
         let sup = sup(&bed, Strategy::OneForOne, AutoShutdown::AllSignificant).await;
         bed.ends("s/a", Exit::Normal).await;
@@ -34,7 +34,7 @@ fn the_end_of_the_last_significant_child_ends_a_supervisor_that_waits_for_all() 
 }
 
 #[test]
-fn a_significant_transient_child_that_crashes_is_restarted_and_ends_nothing() {
+fn a_crashed_significant_transient_child_is_restarted_without_auto_shutdown() {
     bed(|bed| async move {
         let sup = sup(&bed, Strategy::OneForOne, AutoShutdown::AnySignificant).await;
         bed.crash("s/a").await;
@@ -43,7 +43,7 @@ fn a_significant_transient_child_that_crashes_is_restarted_and_ends_nothing() {
 }
 
 #[test]
-fn any_end_of_a_significant_temporary_child_counts() {
+fn any_exit_of_a_significant_temporary_child_counts_for_auto_shutdown() {
     for exit in [Exit::Normal, Exit::Shutdown, crashed(), Exit::Killed] {
         bed(|bed| async move {
             let spec = SupervisorSpec::new("s", Strategy::OneForOne).auto_shutdown(AutoShutdown::AllSignificant);
@@ -57,7 +57,7 @@ fn any_end_of_a_significant_temporary_child_counts() {
 }
 
 #[test]
-fn the_end_of_a_child_that_is_not_significant_ends_nothing() {
+fn exit_of_a_non_significant_child_does_not_trigger_auto_shutdown() {
     bed(|bed| async move {
         let sup = sup(&bed, Strategy::OneForOne, AutoShutdown::AnySignificant).await;
         sup.start_child(bed.child("t").restart(Restart::Temporary)).await.expect("added");
@@ -69,7 +69,7 @@ fn the_end_of_a_child_that_is_not_significant_ends_nothing() {
 }
 
 #[test]
-fn a_significant_child_that_is_terminated_by_hand_ends_nothing() {
+fn manually_terminating_a_significant_child_does_not_trigger_auto_shutdown() {
     bed(|bed| async move {
         let sup = sup(&bed, Strategy::OneForOne, AutoShutdown::AnySignificant).await;
         sup.terminate_child("a").await.expect("terminated");
@@ -89,7 +89,7 @@ fn a_significant_child_that_was_terminated_by_hand_is_not_waited_for() {
 }
 
 #[test]
-fn a_significant_child_that_is_stopped_with_its_group_ends_nothing() {
+fn stopping_a_significant_child_with_its_group_does_not_trigger_auto_shutdown() {
     for strategy in [Strategy::OneForAll, Strategy::RestForOne] {
         bed(|bed| async move {
             let sup = sup(&bed, strategy, AutoShutdown::AnySignificant).await;
@@ -104,7 +104,7 @@ fn a_significant_child_that_is_stopped_with_its_group_ends_nothing() {
 }
 
 #[test]
-fn a_significant_child_that_had_nothing_to_do_ends_nothing_and_is_not_waited_for() {
+fn an_ignored_significant_child_neither_triggers_nor_blocks_auto_shutdown() {
     bed(|bed| async move {
         bed.ignore("a");
         let sup = sup(&bed, Strategy::OneForOne, AutoShutdown::AllSignificant).await;
@@ -115,7 +115,7 @@ fn a_significant_child_that_had_nothing_to_do_ends_nothing_and_is_not_waited_for
 }
 
 #[test]
-fn a_significant_child_that_is_to_be_restarted_is_waited_for() {
+fn a_significant_child_pending_restart_blocks_auto_shutdown() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).auto_shutdown(AutoShutdown::AllSignificant);
         let backoff = Backoff { initial: LONG, jitter: 0.0, max: LONG, ..Backoff::default() };
@@ -131,7 +131,7 @@ fn a_significant_child_that_is_to_be_restarted_is_waited_for() {
 }
 
 #[test]
-fn a_dynamic_supervisor_ends_with_its_last_significant_child() {
+fn a_dynamic_supervisor_exits_with_its_last_significant_child() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::Dynamic).auto_shutdown(AutoShutdown::AllSignificant);
         let sup = bed.start(spec).await;
@@ -149,7 +149,7 @@ fn a_dynamic_supervisor_ends_with_its_last_significant_child() {
 }
 
 #[test]
-fn a_dynamic_supervisor_ends_with_any_significant_child() {
+fn a_dynamic_supervisor_exits_with_any_significant_child() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::Dynamic).auto_shutdown(AutoShutdown::AnySignificant);
         let sup = bed.start(spec).await;
@@ -164,7 +164,7 @@ fn a_dynamic_supervisor_ends_with_any_significant_child() {
 }
 
 #[test]
-fn auto_shutdown_goes_up_through_supervisors_that_are_significant() {
+fn auto_shutdown_propagates_through_significant_supervisors() {
     bed(|bed| async move {
         let leaf = bed.child("a").restart(Restart::Transient).significant(true);
         let level = |id: &'static str, child: ChildSpec| {
@@ -183,7 +183,7 @@ fn auto_shutdown_goes_up_through_supervisors_that_are_significant() {
 }
 
 #[test]
-fn a_permanent_supervisor_that_shut_itself_down_is_restarted_by_its_own() {
+fn a_permanent_supervisor_is_restarted_by_its_parent_after_auto_shutdown() {
     bed(|bed| async move {
         let leaf = bed.child("a").restart(Restart::Transient).significant(true);
         let sub = ChildSpec::supervisor("t", move || {

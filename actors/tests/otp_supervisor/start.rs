@@ -16,7 +16,7 @@ fn a_supervisor_without_children_starts_and_stops() {
 }
 
 #[test]
-fn fifty_thousand_first_children_start_and_stop() {
+fn fifty_thousand_initial_children_start_and_stop() {
     // Each start must take constant time. With a linear search this test would take minutes.
     const CHILDREN: usize = 50_000;
     struct Idle;
@@ -43,7 +43,7 @@ fn children_start_in_order_and_stop_in_reverse() {
 }
 
 #[test]
-fn a_first_start_that_fails_fails_the_supervisor_and_stops_the_earlier_in_reverse() {
+fn an_initial_start_failure_fails_the_supervisor_and_stops_children_in_reverse() {
     bed(|bed| async move {
         bed.fail("c", 1);
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).intensity(10, LONG);
@@ -56,7 +56,7 @@ fn a_first_start_that_fails_fails_the_supervisor_and_stops_the_earlier_in_revers
 }
 
 #[test]
-fn a_spec_that_panics_is_a_start_that_fails() {
+fn a_panicking_spec_is_a_start_failure() {
     bed(|bed| async move {
         let spec =
             SupervisorSpec::new("s", Strategy::OneForOne).child(ChildSpec::supervisor("t", || panic!("no spec")));
@@ -68,7 +68,7 @@ fn a_spec_that_panics_is_a_start_that_fails() {
 }
 
 #[test]
-fn a_child_that_has_nothing_to_do_stays_known_without_a_pid() {
+fn a_child_whose_start_is_ignored_is_kept_without_a_pid() {
     bed(|bed| async move {
         bed.ignore("a");
         let spec = SupervisorSpec::new("s", Strategy::OneForAll).child(bed.child("a")).child(bed.child("b"));
@@ -85,7 +85,7 @@ fn a_child_that_has_nothing_to_do_stays_known_without_a_pid() {
 }
 
 #[test]
-fn a_temporary_child_that_has_nothing_to_do_is_forgotten() {
+fn a_temporary_child_whose_start_is_ignored_is_forgotten() {
     bed(|bed| async move {
         bed.ignore("a");
         bed.ignore("c");
@@ -99,7 +99,7 @@ fn a_temporary_child_that_has_nothing_to_do_is_forgotten() {
 }
 
 #[test]
-fn a_dynamic_child_that_has_nothing_to_do_is_forgotten_whatever_its_restart_type() {
+fn a_dynamic_child_whose_start_is_ignored_is_forgotten_for_any_restart_type() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::Dynamic, 1, &[]).await;
         for (name, restart) in [("a", Restart::Permanent), ("b", Restart::Transient), ("c", Restart::Temporary)] {
@@ -113,7 +113,7 @@ fn a_dynamic_child_that_has_nothing_to_do_is_forgotten_whatever_its_restart_type
 }
 
 #[test]
-fn a_restart_that_finds_nothing_to_do_is_the_last() {
+fn an_ignored_restart_is_not_retried() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 1, &["a", "b"]).await;
         bed.ignore("a");
@@ -125,7 +125,7 @@ fn a_restart_that_finds_nothing_to_do_is_the_last() {
 }
 
 #[test]
-fn a_group_is_restarted_around_one_that_finds_nothing_to_do() {
+fn a_group_restart_continues_past_an_ignored_child() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForAll, 1, &["a", "b", "c"]).await;
         bed.ignore("b");
@@ -135,7 +135,7 @@ fn a_group_is_restarted_around_one_that_finds_nothing_to_do() {
 }
 
 #[test]
-fn two_children_of_one_id_are_refused_before_any_starts() {
+fn duplicate_child_ids_are_rejected_before_any_child_starts() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).child(bed.child("a")).child(bed.child("a"));
         let error = bed.system.start(spec).await.expect_err("refused");
@@ -166,7 +166,7 @@ fn a_specification_can_be_read_back_with_its_defaults() {
 }
 
 #[test]
-fn a_child_that_ends_while_later_ones_start_is_handled_when_all_are_up() {
+fn a_child_exit_during_startup_is_handled_after_all_children_start() {
     bed(|bed| async move {
         // This child kills its earlier sibling while it starts.
         let system = bed.system.clone();

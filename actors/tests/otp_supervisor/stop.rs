@@ -4,7 +4,7 @@ use super::*;
 use crate::support::{Do as Order, Probe, probe, system};
 
 #[test]
-fn brutal_kill_asks_nobody() {
+fn brutal_kill_skips_graceful_stop() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).child(bed.child("a"));
         let sup = bed.start(spec.child(bed.child("b").shutdown(Shutdown::Brutal))).await;
@@ -16,7 +16,7 @@ fn brutal_kill_asks_nobody() {
 }
 
 #[test]
-fn workers_and_supervisors_may_be_given_all_the_time() {
+fn workers_and_supervisors_can_have_an_infinite_shutdown_timeout() {
     bed(|bed| async move {
         let child = bed.child("x");
         let sub =
@@ -31,7 +31,7 @@ fn workers_and_supervisors_may_be_given_all_the_time() {
 }
 
 #[test]
-fn a_supervisor_that_is_killed_brutally_takes_all_beneath_it_unasked() {
+fn brutally_killing_a_supervisor_kills_its_whole_subtree() {
     bed(|bed| async move {
         let child = bed.child("x");
         let sub =
@@ -45,7 +45,7 @@ fn a_supervisor_that_is_killed_brutally_takes_all_beneath_it_unasked() {
 }
 
 #[test]
-fn the_exit_of_a_supervisor_is_the_reason_of_its_stop() {
+fn a_supervisor_exits_with_its_stop_reason() {
     bed(|bed| async move {
         for reason in [Exit::Shutdown, Exit::ShutdownWith("moved".into()), Exit::Error("told to".into())] {
             let sup = bed.sup(Strategy::OneForAll, 1, &["a", "b"]).await;
@@ -57,7 +57,7 @@ fn the_exit_of_a_supervisor_is_the_reason_of_its_stop() {
 }
 
 #[test]
-fn a_child_that_died_unnoticed_does_not_hold_up_the_end() {
+fn a_child_that_died_unnoticed_does_not_block_shutdown() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForAll, 1, &["a", "b", "c"]).await;
         // The supervisor sees the kill before or while it stops the other children.
@@ -95,7 +95,7 @@ async fn a_child_that_does_not_stop_in_time_is_killed() {
 }
 
 #[tokio::test]
-async fn a_tree_on_many_threads_ends_in_order_too() {
+async fn a_multi_threaded_tree_shuts_down_in_order() {
     let log = Log::default();
     let system = system();
     let spec = SupervisorSpec::new("s", Strategy::OneForOne);
@@ -108,7 +108,7 @@ async fn a_tree_on_many_threads_ends_in_order_too() {
 }
 
 #[test]
-fn times_without_end_are_waited_for() {
+fn maximum_durations_are_accepted_as_timeouts_and_backoff() {
     bed(|bed| async move {
         let ever = Duration::MAX;
         let never = Backoff { initial: ever, step: ever, factor: f64::NAN, max: ever, reset_after: ever, jitter: 0.0 };

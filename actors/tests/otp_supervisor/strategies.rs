@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn one_for_one_restarts_the_one() {
+fn one_for_one_restarts_only_the_crashed_child() {
     bed(|bed| async move {
         bed.sup(Strategy::OneForOne, 1, &["a", "b", "c"]).await;
         let (a, c) = (bed.pid("s/a"), bed.pid("s/c"));
@@ -24,7 +24,7 @@ fn one_for_all_stops_the_others_in_reverse_and_starts_all_in_order() {
 }
 
 #[test]
-fn rest_for_one_stops_and_starts_those_behind() {
+fn rest_for_one_restarts_the_later_children() {
     bed(|bed| async move {
         bed.sup(Strategy::RestForOne, 1, &["a", "b", "c", "d"]).await;
         let a = bed.pid("s/a");
@@ -35,7 +35,7 @@ fn rest_for_one_stops_and_starts_those_behind() {
 }
 
 #[test]
-fn rest_for_one_restarts_the_last_alone() {
+fn rest_for_one_restarts_only_the_last_child_when_it_crashes() {
     bed(|bed| async move {
         bed.sup(Strategy::RestForOne, 1, &["a", "b"]).await;
         bed.crash("s/b").await;
@@ -56,7 +56,7 @@ fn a_child_that_was_added_is_the_last_of_its_group() {
 
 /// As in OTP, a group restart also starts children that had finished or were terminated manually.
 #[test]
-fn a_group_restart_starts_also_those_that_did_not_run() {
+fn a_group_restart_also_starts_children_that_were_not_running() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::OneForAll).child(bed.child("a").restart(Restart::Transient));
         let sup = bed.start(spec.child(bed.child("b")).child(bed.child("c"))).await;
@@ -90,7 +90,7 @@ fn a_temporary_bystander_of_one_for_all_is_stopped_and_not_started_again() {
 }
 
 #[test]
-fn a_transient_child_that_ends_normally_takes_no_group_along() {
+fn normal_exit_of_a_transient_child_does_not_restart_its_group() {
     bed(|bed| async move {
         let spec = SupervisorSpec::new("s", Strategy::OneForAll).child(bed.child("a"));
         let sup = bed.start(spec.child(bed.child("b").restart(Restart::Transient))).await;
@@ -131,7 +131,7 @@ async fn left_over(bed: &Bed) -> SupervisorRef {
 }
 
 #[test]
-fn a_kept_mailbox_waits_until_the_failed_restart_of_another_of_its_group_was_tried_again() {
+fn a_kept_mailbox_survives_until_a_failed_sibling_restart_is_retried() {
     bed(|bed| async move {
         left_over(&bed).await;
         bed.fail("b", 2);
@@ -141,7 +141,7 @@ fn a_kept_mailbox_waits_until_the_failed_restart_of_another_of_its_group_was_tri
 }
 
 #[test]
-fn a_kept_mailbox_is_dropped_when_the_restart_that_it_waits_for_will_not_be_made() {
+fn a_kept_mailbox_is_dropped_when_its_pending_restart_is_cancelled() {
     bed(|bed| async move {
         let sup = left_over(&bed).await;
         bed.fail("b", 100_000);
@@ -155,7 +155,7 @@ fn a_kept_mailbox_is_dropped_when_the_restart_that_it_waits_for_will_not_be_made
 }
 
 #[test]
-fn two_of_a_group_that_crash_at_once_are_one_restart() {
+fn two_simultaneous_crashes_in_a_group_count_as_one_restart() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForAll, 1, &["a", "b", "c"]).await;
         // Both are dead before the supervisor runs.
@@ -167,7 +167,7 @@ fn two_of_a_group_that_crash_at_once_are_one_restart() {
 }
 
 #[test]
-fn two_that_crash_at_once_in_one_for_one_are_two_restarts() {
+fn two_simultaneous_crashes_in_one_for_one_count_as_two_restarts() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 1, &["a", "b", "c"]).await;
         bed.pid("s/a").kill();
@@ -177,7 +177,7 @@ fn two_that_crash_at_once_in_one_for_one_are_two_restarts() {
 }
 
 #[test]
-fn many_crashes_one_after_the_other_are_that_many_restarts() {
+fn sequential_crashes_each_count_as_a_restart() {
     bed(|bed| async move {
         let sup = bed.sup(Strategy::OneForOne, 30, &["a"]).await;
         for _ in 0..30 {

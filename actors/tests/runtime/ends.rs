@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_killed_local_system_runs_nothing_of_its_actors_any_more() {
+fn a_killed_local_system_runs_no_more_actor_code() {
     simulated(|system| async move {
         let (hooks, seen) = counter();
         let child = |i: u32, hooks: Arc<AtomicU64>| ChildSpec::actor(format!("c{i}"), move || Eager(hooks.clone()));
@@ -24,7 +24,7 @@ fn a_killed_local_system_runs_nothing_of_its_actors_any_more() {
 }
 
 #[tokio::test]
-async fn a_kill_of_a_system_under_a_restart_storm_leaves_nobody_alive() {
+async fn killing_a_system_during_a_restart_storm_leaves_no_actor_alive() {
     for _ in 0..20 {
         let (starts, seen) = counter();
         let system = System::builder("t").arbiters(2).build().expect("system");
@@ -45,7 +45,7 @@ async fn a_kill_of_a_system_under_a_restart_storm_leaves_nobody_alive() {
 }
 
 #[tokio::test]
-async fn a_system_outlives_none_of_its_handles_and_an_actor_that_holds_one() {
+async fn dropping_the_system_kills_it_even_if_an_actor_holds_a_handle() {
     struct Holder(#[allow(dead_code)] Option<System>, Arc<AtomicBool>);
     impl Actor for Holder {
         fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
@@ -70,7 +70,7 @@ async fn a_system_outlives_none_of_its_handles_and_an_actor_that_holds_one() {
 }
 
 #[tokio::test]
-async fn a_second_shutdown_and_one_after_a_cancelled_first_stop_everything_in_order() {
+async fn a_repeated_or_previously_cancelled_shutdown_stops_everything_in_order() {
     for cancelled in [false, true] {
         let (log, system) = (Log::default(), system());
         for top in ["s", "t"] {

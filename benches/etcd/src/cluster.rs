@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_whole_when_all_follow_one_leader_and_none_is_behind() {
+    fn a_cluster_is_healthy_when_all_follow_one_leader_and_none_lags() {
         let state = |id, leader, applied| State { id, leader, applied };
         let whole = [state(7, Some(9), 4), state(8, Some(9), 4), state(9, Some(9), 4)];
         assert_eq!(leader(&whole), Some(2));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn own_memory_is_told_from_mapped_files() {
+    fn own_memory_is_distinguished_from_mapped_files() {
         let status = "VmPeak:\t  99 kB\nVmRSS:\t    3072 kB\nRssAnon:\t    1024 kB\nRssFile:\t    2048 kB\n";
         assert_eq!(memory(status), Some(Memory { own_mib: 1.0, resident_mib: 3.0 }));
         assert_eq!(memory("Name:\tkthreadd\n"), None);

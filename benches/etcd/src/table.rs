@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_says_how_far_ahead_each_line_is_and_where_it_is_not() {
+    fn the_table_shows_the_speedup_ratio_of_each_row() {
         let column = |title: &str, results: &[(&str, f64)]| Column {
             title: title.to_owned(),
             results: results.iter().map(|(name, figure)| ((*name).to_owned(), *figure)).collect(),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn every_number_of_clients_has_its_lines() {
+    fn every_client_count_has_its_rows() {
         for name in crate::CLIENTS.iter().flat_map(|clients| [format!("writes-{clients}"), format!("p99-{clients}")]) {
             assert!(LINES.iter().any(|line| line.name == name), "{name}");
         }

@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_is_the_longest_time_without_an_acknowledged_write_since_the_leader_went() {
+    fn pause_is_the_longest_gap_between_acknowledged_writes_after_leader_loss() {
         let begun = Instant::now();
         let at = |ms: u64| begun + Duration::from_millis(ms);
         // Earlier pauses and the order of the acknowledgments do not matter.
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_times_that_were_taken() {
+    fn percentiles_are_actual_samples() {
         let mut times: Vec<Duration> = (1..=200).rev().map(Duration::from_millis).collect();
         let mut of = |percent| percentile(&mut times, percent).as_millis();
         assert_eq!([of(50), of(99), of(100)], [100, 198, 200]);

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn each_form_takes_its_own_and_nothing_else() {
+    fn each_format_accepts_only_its_valid_values() {
         for (format, good, bad) in [
             ("date-time", "2014-12-15T19:30:20.000Z", "2014-12-15"),
             ("datetime", "2014-12-15T19:30:20+02:00", "yesterday"),

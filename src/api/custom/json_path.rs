@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_find_what_they_find_in_kubernetes() {
+    fn json_paths_match_kubernetes_results() {
         let object = json!({
             "metadata": {"annotations": {"example.org/tier": "gold"}},
             "spec": {"hosts": ["a", "b", "c"], "replicas": 3},
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_strictly_hears_of_what_cannot_be_found() {
+    fn strict_mode_reports_missing_fields() {
         let ports = json!([{"n": 1, "all": [1, 2]}]);
         let object = json!({"hosts": ["a", "b"], "none": [], "null": null, "name": "x", "ports": ports});
         let find = |path: &str| JsonPath::parse(path).expect(path).find_strictly(&object).map(|found| json!(found));
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_path_is_refused() {
+    fn invalid_json_paths_are_rejected() {
         for path in [".spec.hosts[", ".spec.hosts[x]", ".a[?(@.b==c d)]", ".a[?(@.b=1)]", ".a b", "..a..b..c"] {
             assert!(JsonPath::parse(path).is_err(), "{path}");
         }

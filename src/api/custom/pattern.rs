@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_expression_says_why_in_one_line() {
+    fn an_invalid_regex_gives_a_one_line_error() {
         let why = compile("a(").expect_err("not closed");
         assert_eq!(why, "unclosed group");
         assert!(Pattern::new("a(").matches("anything"));

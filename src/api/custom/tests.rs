@@ -88,7 +88,7 @@ fn made(kind: &Kind, object: Object) -> (Object, Vec<String>) {
 }
 
 #[test]
-fn who_uses_a_version_that_is_to_go_is_told_which_one_stays() {
+fn a_deprecated_version_warns_and_names_its_replacement() {
     let mut definition = definition(spec());
     let version = |name: &str, more: Value| {
         let mut version =
@@ -113,7 +113,7 @@ fn who_uses_a_version_that_is_to_go_is_told_which_one_stays() {
 }
 
 #[test]
-fn a_body_says_its_own_version() {
+fn the_version_is_read_from_the_body() {
     let kinds = served(definition(spec()));
     let read = |api_version: Value| {
         let mut body = widget(json!({"size": 2}));
@@ -131,7 +131,7 @@ fn a_body_says_its_own_version() {
 }
 
 #[test]
-fn an_accepted_definition_makes_a_kind_like_all_others() {
+fn an_accepted_crd_is_served_like_a_builtin_kind() {
     let kinds = served(definition(spec()));
     let [kind] = kinds.as_slice() else { panic!("{kinds:?}") };
     assert_eq!(
@@ -163,7 +163,7 @@ fn an_accepted_definition_makes_a_kind_like_all_others() {
 }
 
 #[test]
-fn an_object_that_breaks_its_schema_is_told_so_in_kubernetes_words() {
+fn schema_violations_use_kubernetes_error_messages() {
     let kinds = served(definition(spec()));
     for (spec, cause) in [
         (json!({}), "spec.size: Required value"),
@@ -209,7 +209,7 @@ fn an_object_that_breaks_its_schema_is_told_so_in_kubernetes_words() {
 }
 
 #[test]
-fn what_was_wrong_before_does_not_hold_an_object_up() {
+fn an_unchanged_invalid_field_does_not_block_an_update() {
     let kind = &served(definition(spec()))[0];
     let mut old = made(kind, widget(json!({"size": 2}))).0;
     old["spec"]["size"] = 12.into();
@@ -269,7 +269,7 @@ fn existing_violations_may_stay_but_new_ones_are_rejected() {
 }
 
 #[test]
-fn combined_schemas_say_which_rule_is_broken() {
+fn combined_schemas_report_the_violated_rule() {
     let schema = Schema::part(
         &json!({"type": "object", "properties": {"a": {"type": "integer"}, "b": {"type": "integer"}},
         "oneOf": [{"required": ["a"]}, {"required": ["b"]}], "not": {"properties": {"a": {"minimum": 5}}, "required": ["a"]}}),
@@ -288,7 +288,7 @@ fn combined_schemas_say_which_rule_is_broken() {
 }
 
 #[test]
-fn fields_stay_where_the_schema_says_so() {
+fn unknown_fields_are_preserved_where_the_schema_allows() {
     let schema = Schema::new(&json!({"type": "object", "properties": {
         "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"known": {"type": "object", "properties": {}}}},
         "map": {"type": "object", "additionalProperties": {"type": "object", "properties": {"a": {"type": "string"}}}},
@@ -313,7 +313,7 @@ fn fields_stay_where_the_schema_says_so() {
 }
 
 #[test]
-fn objects_within_an_object_keep_no_unknown_metadata() {
+fn embedded_objects_drop_unknown_metadata() {
     let within =
         json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
     let fields = json!({"color": {"type": "string"}, "parts": {"type": "array", "items": within}});
@@ -332,7 +332,7 @@ fn objects_within_an_object_keep_no_unknown_metadata() {
 }
 
 #[test]
-fn a_definition_is_refused_with_the_field_that_is_wrong() {
+fn an_invalid_crd_is_rejected_with_the_field_path() {
     let with = |path: &str, value: Value| {
         let mut definition = definition(spec());
         *definition.pointer_mut(path).unwrap_or_else(|| panic!("{path}")) = value;
@@ -397,7 +397,7 @@ fn defaults_that_are_false_or_zero_are_kept() {
 }
 
 #[test]
-fn a_definition_is_completed_and_remembers_its_versions() {
+fn a_crd_is_defaulted_and_records_its_stored_versions() {
     let (mut stored, _) = created(definition(spec()));
     let names = &stored["spec"]["names"];
     assert_eq!((&names["singular"], &names["listKind"]), (&json!("widget"), &json!("WidgetList")));
@@ -412,7 +412,7 @@ fn a_definition_is_completed_and_remembers_its_versions() {
 }
 
 #[test]
-fn openapi_describes_custom_kinds_whole() {
+fn openapi_fully_describes_custom_kinds() {
     let kinds = served(definition(spec())).into_iter().fold(Kinds::clone(&Kinds::builtin()), Kinds::with_shared);
     let document = openapi::document(&kinds, "apis/example.org/v1").expect("served");
     let schemas = &document["components"]["schemas"];

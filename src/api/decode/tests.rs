@@ -20,7 +20,7 @@ fn pod(spec: Value) -> String {
 }
 
 #[test]
-fn what_is_wrong_is_told_in_kubernetes_words() {
+fn decode_errors_use_kubernetes_messages() {
     let container = json!([{"name": "c", "image": "nginx"}]);
     for (kind, body, want) in [
         (
@@ -84,7 +84,7 @@ fn what_is_wrong_is_told_in_kubernetes_words() {
 }
 
 #[test]
-fn unknown_fields_are_dropped_with_a_warning_or_in_silence() {
+fn unknown_fields_are_dropped_with_a_warning_or_silently() {
     let kinds = kinds();
     let kind = kinds.by_kind("", "v1", "ConfigMap").expect("served");
     let body = br#"{"dataa":{"a":"b"},"data":{"a":"1","a":"2"},"metadata":{"name":"x"}}"#;
@@ -110,7 +110,7 @@ fn equal_objects_have_equal_json() {
 }
 
 #[test]
-fn a_body_says_its_own_kind_where_none_is_expected() {
+fn the_kind_is_read_from_the_body_when_none_is_expected() {
     let kinds = kinds();
     let read = |body: &str| {
         decode(&kinds, None, body.as_bytes(), None, FieldValidation::Strict)

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_first_version_has_no_words_for_comes_back_unchanged() {
+    fn fields_missing_from_v1_round_trip_unchanged() {
         let memory = json!({"type": "Resource", "resource": {"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Gi"}}});
         let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}}});
         let mut stored = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_autoscaler_of_the_first_version_follows_the_cpu() {
+    fn a_v1_autoscaler_targets_cpu_utilization() {
         let mut object = json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
             "spec": {"maxReplicas": 3}});
         defaults(&mut object);

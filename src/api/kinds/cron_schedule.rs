@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schedules_are_taken_and_refused_as_kubernetes_does() {
+    fn schedules_are_accepted_and_rejected_as_in_kubernetes() {
         for good in [
             "0 0 1 1 *",
             "*/5 * * * *",
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_time_is_the_first_that_fits_each_field() {
+    fn the_next_time_is_the_first_that_matches_every_field() {
         for (schedule, after, next) in [
             ("*/15 * * * *", "2026-01-01T00:00:00Z", "2026-01-01T00:15:00Z"),
             ("*/15 * * * *", "2026-01-01T00:14:59.5Z", "2026-01-01T00:15:00Z"),
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_zone_and_an_hour_that_it_leaves_out_has_none() {
+    fn times_follow_the_time_zone_and_skip_the_dst_gap() {
         let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("a zone");
         let schedule = Schedule::parse("30 2 * * *").expect("a schedule");
         let next = |after| schedule.next(at(after), &berlin);
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn utc_needs_no_data_and_who_lacks_it_is_told_so() {
+    fn utc_needs_no_tzdata_and_missing_tzdata_is_reported() {
         let zone = |name| time_zone(&TimeZoneDatabase::none(), name);
         for name in ["UTC", "Etc/UTC", "GMT", "Etc/GMT"] {
             assert_eq!(zone(name), Ok(TimeZone::UTC), "{name}");
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_time_before_a_moment_is_found_however_long_ago_it_was() {
+    fn the_previous_scheduled_time_is_found_however_long_ago() {
         let last = |schedule: &str, start, now| {
             Schedule::parse(schedule).expect("a schedule").last(at(start), at(now), &TimeZone::UTC)
         };

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_the_same_under_both_names() {
+    fn an_event_is_the_same_in_both_api_groups() {
         let stored = json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e"}, "involvedObject": {"kind": "Pod", "name": "p"},
             "message": "m", "reason": "R", "source": {"component": "c"}, "count": 2, "eventTime": null, "firstTimestamp": null,
             "lastTimestamp": null, "reportingComponent": "", "reportingInstance": "", "type": "Normal"});

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_added_to_the_capacity_or_taken_from_it_is_so_for_pods() {
+    fn extended_resource_capacity_changes_update_allocatable() {
         let old = json!({"status": {"capacity": {"cpu": "4", "example.com/old": "1"}, "allocatable": {"cpu": "3", "example.com/old": "1"}}});
         let capacity = json!({"cpu": "4", "example.com/new": "2"});
         let mut new = json!({"status": {"capacity": capacity, "allocatable": {"cpu": "3", "example.com/old": "1"}}});

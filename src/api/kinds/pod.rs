@@ -388,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_pod_with_gates_says_that_they_are_closed() {
+    fn a_new_pod_with_scheduling_gates_is_reported_as_gated() {
         let made = |gates: Value| {
             let mut pod =
                 json!({"metadata": {"name": "p"}, "spec": {"schedulingGates": gates}, "status": {"phase": "Pending"}});

@@ -12,7 +12,7 @@ fn now() -> jiff::Timestamp {
 }
 
 #[test]
-fn every_kind_has_a_cell_for_each_column_and_each_column_its_words() {
+fn every_kind_has_a_cell_and_a_description_for_each_column() {
     for kind in Kinds::builtin().iter() {
         let mut object = json!({"apiVersion": kind.api_version(), "kind": kind.kind, "metadata": {"name": "x"}});
         set_defaults(kind, &mut object);
@@ -57,7 +57,7 @@ fn every_status_is_in_the_schema() {
 }
 
 #[test]
-fn jobs_are_chosen_by_how_many_of_their_pods_succeeded() {
+fn jobs_can_be_selected_by_succeeded_pod_count() {
     let kinds = Kinds::builtin();
     let kind = kinds.by_kind("batch", "v1", "Job").expect("served");
     let matches = |text: &str, status: Value| {
@@ -68,7 +68,7 @@ fn jobs_are_chosen_by_how_many_of_their_pods_succeeded() {
 }
 
 #[test]
-fn a_kind_that_takes_the_place_of_another_leaves_it_no_name() {
+fn replacing_a_kind_removes_its_old_resource_name() {
     let schema = Kinds::builtin().by_kind("", "v1", "ConfigMap").expect("served").schema;
     let kind = |version: &str, plural: &str| Kind::new("example.com", version, "Ox", plural, schema);
     let kinds = Kinds::default().with(kind("v1", "oxes")).with(kind("v2", "oxes")).with(kind("v1", "oxen"));
@@ -80,7 +80,7 @@ fn a_kind_that_takes_the_place_of_another_leaves_it_no_name() {
 }
 
 #[test]
-fn a_kind_can_be_made_at_run_time() {
+fn a_kind_can_be_created_at_run_time() {
     let builtin = Kinds::builtin();
     let schema = builtin.by_kind("", "v1", "ConfigMap").expect("served").schema;
     let kind = Kind { has_generation: true, ..Kind::new("example.com", "v1", "Widget", "widgets", schema) };
@@ -101,7 +101,7 @@ fn a_kind_can_be_made_at_run_time() {
 }
 
 #[test]
-fn a_condition_in_a_failure_policy_is_meant_to_hold_unless_it_says_otherwise() {
+fn pod_failure_policy_condition_status_defaults_to_true() {
     let rules = json!([{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}, {"type": "Ready", "status": "False"}]}]);
     let spec = json!({"podFailurePolicy": {"rules": rules}});
     for (name, object, at) in [

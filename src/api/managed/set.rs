@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_is_written_as_it_was_read() {
+    fn a_field_set_round_trips() {
         let fields = json!({
             "f:metadata": {"f:labels": {".": {}, "f:app": {}}, "f:finalizers": {"v:\"a\"": {}}},
             "f:spec": {"f:containers": {"k:{\"name\":\"web\"}": {".": {}, "f:image": {}, "f:name": {}}}, "f:replicas": {}},

@@ -115,7 +115,7 @@ fn deployment(image: &str) -> Value {
 }
 
 #[test]
-fn a_field_has_owners_until_the_last_one_leaves_it_out() {
+fn a_field_stays_until_its_last_manager_omits_it() {
     let mut world = World::of("cm");
     world.apply("a", &json!({"data": {"k": "1", "l": "1"}}), false).expect("new");
     world.apply("b", &json!({"data": {"k": "1"}}), false).expect("they agree");
@@ -138,7 +138,7 @@ fn a_field_has_owners_until_the_last_one_leaves_it_out() {
 }
 
 #[test]
-fn force_takes_what_others_own() {
+fn force_takes_ownership_from_other_managers() {
     let mut world = World::of("cm");
     world.apply("a", &json!({"data": {"k": "1", "l": "1"}}), false).expect("new");
     world.apply("b", &json!({"data": {"k": "2"}}), true).expect("forced");
@@ -147,7 +147,7 @@ fn force_takes_what_others_own() {
 }
 
 #[test]
-fn owners_of_another_version_know_fields_by_its_names() {
+fn managers_of_another_api_version_use_its_field_names() {
     let mut world = World::of("hpa");
     let turn = |world: &mut World, version: &str| {
         (world.kind, world.object) = in_version(&world.object, version).expect("served");
@@ -176,7 +176,7 @@ fn owners_of_another_version_know_fields_by_its_names() {
 }
 
 #[test]
-fn other_writes_own_what_they_change() {
+fn non_apply_writes_own_the_fields_they_change() {
     let mut world = World::of("deploy");
     world.apply("a", &deployment("nginx"), false).expect("new");
     let patch = json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "other"}, {"name": "d", "image": "e"}]}}}});
@@ -195,7 +195,7 @@ fn other_writes_own_what_they_change() {
 }
 
 #[test]
-fn a_zero_is_meant() {
+fn an_applied_zero_value_is_owned_and_conflicts() {
     let mut world = World::of("pod");
     let pod = |host: bool| json!({"spec": {"hostNetwork": host, "containers": [{"name": "c", "image": "x:1"}]}});
     world.apply("a", &pod(false), false).expect("new");
@@ -212,7 +212,7 @@ fn a_zero_is_meant() {
 }
 
 #[test]
-fn who_creates_owns_the_defaults_and_not_what_the_system_adds() {
+fn the_creator_owns_defaults_but_not_system_fields() {
     let mut world = World::of("svc");
     world.create(
         "unknown",
@@ -253,7 +253,7 @@ fn fields_are_the_same_with_and_without_a_set() {
 }
 
 #[test]
-fn what_was_there_before_has_one_owner() {
+fn existing_fields_are_owned_by_before_first_apply() {
     let mut world = World::of("cm");
     let author = Author { is_user: false, ..world.author("phalanx", "") };
     world.store(
@@ -270,7 +270,7 @@ fn what_was_there_before_has_one_owner() {
 }
 
 #[test]
-fn reports_of_the_cluster_are_recorded_once_others_write_statuses() {
+fn controller_status_writes_are_tracked_only_once_others_write_status() {
     let mut world = World::of("deploy");
     world.apply("a", &deployment("nginx"), false).expect("new");
     let report = |world: &mut World, replicas: i64| {
@@ -316,7 +316,7 @@ fn entries_can_be_edited_and_dropped() {
 }
 
 #[test]
-fn what_kubectl_applied_by_itself_is_its_own() {
+fn kubectl_takes_over_its_client_side_apply_fields_without_conflict() {
     let mut world = World::of("cm");
     let config =
         |value: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}, "data": {"k": value}});
@@ -331,7 +331,7 @@ fn what_kubectl_applied_by_itself_is_its_own() {
 }
 
 #[test]
-fn bad_configurations_are_refused_in_kubernetes_words() {
+fn invalid_apply_configurations_are_rejected_with_kubernetes_messages() {
     let kinds = Kinds::builtin();
     let refused = |kind: &str, sent: Value| {
         let status = Intent::new(kinds.by_any_name(kind).expect("served"), &sent).expect_err("bad");
@@ -359,7 +359,7 @@ fn bad_configurations_are_refused_in_kubernetes_words() {
 }
 
 #[test]
-fn many_updaters_are_put_together() {
+fn excess_update_managers_are_merged() {
     let mut world = World::of("cm");
     world.apply("a", &json!({"data": {"k": "1"}}), false).expect("new");
     for at in 0..30 {
@@ -370,7 +370,7 @@ fn many_updaters_are_put_together() {
 }
 
 #[test]
-fn lists_keep_the_order_of_what_is_applied_and_the_place_of_what_is_not() {
+fn lists_keep_the_applied_order_and_the_position_of_other_items() {
     let list = |names: &[&str]| -> Value { names.iter().map(|name| json!({"name": name})).collect() };
     for (live, applied, merged) in [
         (vec!["a", "b"], vec!["c"], vec!["a", "b", "c"]),
@@ -427,7 +427,7 @@ fn sorted(value: &Value) -> Value {
 }
 
 #[test]
-fn applying_again_changes_nothing_and_nobody_loses_without_force() {
+fn apply_is_idempotent_and_takes_no_ownership_without_force() {
     let mut rng = StdRng::seed_from_u64(7);
     for _ in 0..60 {
         let mut world = World::of("deploy");
@@ -458,7 +458,7 @@ fn applying_again_changes_nothing_and_nobody_loses_without_force() {
 }
 
 #[test]
-fn appliers_of_different_things_can_come_in_any_order() {
+fn applies_of_disjoint_fields_commute() {
     let mut rng = StdRng::seed_from_u64(11);
     for _ in 0..60 {
         let (one, two) = (random_intent(&mut rng, &["n1", "n2"]), random_intent(&mut rng, &["m1", "m2"]));

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_missing_is_null_and_can_be_replaced() {
+    fn a_missing_member_is_treated_as_null_and_can_be_replaced() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "ConfigMap").expect("served");
         let after = |operations: Value| {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_patch_makes_no_endless_object() {
+    fn a_small_patch_cannot_create_an_unbounded_object() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "ConfigMap").expect("served");
         let refused = |operations: Vec<Value>| {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_patches_are_refused_in_kubernetes_words() {
+    fn invalid_patches_are_rejected_with_kubernetes_messages() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "ConfigMap").expect("served");
         let refused = |media: &str, body: &str| {

@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn new_elements_come_first_and_those_that_were_there_keep_their_order() {
+    fn new_elements_come_first_and_existing_ones_keep_their_order() {
         let list =
             |names: &str| json!({"containers": names.split(' ').map(|name| json!({"name": name})).collect::<Vec<_>>()});
         for (current, patch, order, merged) in [
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn of_elements_that_share_their_merge_key_the_right_one_is_meant() {
+    fn the_right_element_is_patched_when_merge_keys_are_duplicated() {
         let ty = type_of_kind("", "v1", "Service").expect("in the table");
         let patched = |ports: Value, order: &[u16], patch: Value| {
             let order: Vec<Value> = order.iter().map(|port| json!({"port": port})).collect();
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_list_that_was_not_there_nothing_is_merged() {
+    fn a_newly_added_list_is_taken_without_merging() {
         let env = json!([{"name": "A", "value": "1"}, {"name": "B", "value": "$(A)"}, {"name": "A", "value": "2"}]);
         let container = json!({"name": "a", "env": env});
         let wanted = Ok(json!({"containers": [container]}));
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_scalars_are_merged_as_sets_where_the_schema_says_so() {
+    fn scalar_lists_with_a_merge_strategy_are_merged_as_sets() {
         let ty = type_of_kind("", "v1", "Pod").expect("in the table");
         let current = json!({"metadata": {"finalizers": ["a", "b"]}});
         let patch = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": ["a"], "finalizers": ["c"], "$setElementOrder/finalizers": ["c", "b"]}});
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_patches_get_kubernetes_text() {
+    fn invalid_patches_get_kubernetes_error_messages() {
         let message =
             |patch: Value| deployment_patched(json!({"containers": [{"name": "a"}]}), patch).expect_err("bad").message;
         assert_eq!(

@@ -9,7 +9,7 @@ fn says(level: Level, pod: &Value) -> String {
 }
 
 #[test]
-fn what_the_baseline_forbids_is_told_in_kubernetes_words() {
+fn baseline_violations_use_kubernetes_messages() {
     let context = json!({"privileged": true, "capabilities": {"add": ["SYS_ADMIN", "NET_RAW", "CHOWN"]},
         "appArmorProfile": {"type": "Unconfined"}, "seccompProfile": {"type": "Unconfined"}, "seLinuxOptions": {"type": "spc_t"}});
     let container = json!({"name": "app", "ports": [{"hostPort": 80}], "securityContext": context});
@@ -32,7 +32,7 @@ fn what_the_baseline_forbids_is_told_in_kubernetes_words() {
 }
 
 #[test]
-fn what_restricted_demands_is_told_in_kubernetes_words() {
+fn restricted_violations_use_kubernetes_messages() {
     let plain = json!({"spec": {"containers": [{"name": "app"}]}});
     assert_eq!(says(Level::Baseline, &plain), "");
     assert_eq!(
@@ -61,7 +61,7 @@ fn what_restricted_demands_is_told_in_kubernetes_words() {
 }
 
 #[test]
-fn a_version_has_the_checks_of_its_time() {
+fn a_policy_version_runs_only_the_checks_of_that_version() {
     let probe = json!({"httpGet": {"host": "10.0.0.1", "port": 80}});
     let pod = json!({"spec": {"containers": [{"name": "a", "livenessProbe": probe}]}});
     let says = |minor| Violations::of(Standard { level: Level::Baseline, version: Some(minor) }, &pod).to_string();
@@ -70,7 +70,7 @@ fn a_version_has_the_checks_of_its_time() {
 }
 
 #[test]
-fn a_namespace_says_what_it_wants_and_what_cannot_be_read_is_strict() {
+fn namespace_labels_set_the_policy_and_invalid_labels_are_strict() {
     let policy = |labels: Value| Policy::of(labels.as_object());
     let none = Standard { level: Level::Privileged, version: None };
     assert_eq!(policy(json!({})), (Policy { enforce: none, warn: none, audit: none }, vec![]));

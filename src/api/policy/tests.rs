@@ -66,7 +66,7 @@ fn told(policy: &Policy, replicas: i64, old: Option<i64>) -> Vec<String> {
 }
 
 #[test]
-fn a_policy_says_what_it_has_against_a_write() {
+fn a_policy_reports_why_it_denies_a_write() {
     let policy = policy(json!({
         "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
         "matchConditions": [{"name": "not-ann", "expression": "request.userInfo.username == 'ann'"}],
@@ -92,7 +92,7 @@ fn a_policy_says_what_it_has_against_a_write() {
 }
 
 #[test]
-fn what_fails_denies_unless_the_policy_may_be_ignored() {
+fn an_evaluation_error_denies_unless_the_failure_policy_is_ignore() {
     let spec =
         |failure: &str| json!({"failurePolicy": failure, "validations": [{"expression": "object.spec.missing == 1"}]});
     let why = "Invalid: expression 'object.spec.missing == 1' resulted in error: no such key: missing";
@@ -124,7 +124,7 @@ fn variables_may_be_many_and_build_on_each_other() {
 }
 
 #[test]
-fn constraints_choose_by_rule_label_and_place() {
+fn match_constraints_select_by_rule_label_and_scope() {
     let rule =
         json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["deployments"]});
     let other = |field: &str, value: Value| {
@@ -153,7 +153,7 @@ fn constraints_choose_by_rule_label_and_place() {
 }
 
 #[test]
-fn rules_are_for_the_same_objects_in_other_versions_unless_they_are_exact() {
+fn rules_match_equivalent_versions_unless_the_match_policy_is_exact() {
     let kinds = Kinds::builtin();
     let v1 = kinds.by_kind("autoscaling", "v1", "HorizontalPodAutoscaler").expect("served");
     let others = [Arc::clone(kinds.by_kind("autoscaling", "v2", "HorizontalPodAutoscaler").expect("served"))];
@@ -174,7 +174,7 @@ fn rules_are_for_the_same_objects_in_other_versions_unless_they_are_exact() {
 }
 
 #[test]
-fn a_policy_changes_what_it_names_and_nothing_else() {
+fn a_mutating_policy_changes_only_the_fields_it_names() {
     let change = |mutations: Value| {
         let policy = policy(json!({"mutations": mutations}));
         with(1, None, |call, facts| policy.mutate(call, facts))
@@ -228,7 +228,7 @@ fn a_policy_changes_what_it_names_and_nothing_else() {
 }
 
 #[test]
-fn expressions_that_do_not_fit_a_kind_are_told() {
+fn expressions_that_do_not_type_check_against_a_kind_are_reported() {
     let checked = |rules: Value, validations: Value| {
         let variables = json!([{"name": "count", "expression": "object.spec.replicas"}]);
         let spec =
@@ -262,7 +262,7 @@ fn expressions_that_do_not_fit_a_kind_are_told() {
 }
 
 #[test]
-fn expressions_that_make_no_sense_are_refused_with_their_policy() {
+fn a_policy_with_invalid_expressions_is_rejected() {
     let mut causes = Causes::default();
     let spec = json!({
         "matchConditions": [{"name": "a", "expression": "variables.v"}], "variables": [{"name": "v", "expression": "1 +"}],

@@ -242,7 +242,7 @@ mod tests {
     use crate::{Kinds, openapi_v2};
 
     #[test]
-    fn a_schema_is_written_by_the_numbers_of_its_fields() {
+    fn a_schema_is_encoded_with_its_protobuf_field_numbers() {
         let of = json!({"type": "array", "items": {"$ref": "#/definitions/a"}, "minimum": 1, "x-a": ["b"]});
         let wanted: &[&[u8]] = &[
             b"\xba\x01\x13\x0a\x11\x0a\x0f#/definitions/a",

@@ -263,7 +263,7 @@ fn a_negative_number_and_fields_newer_than_the_table_are_read() {
 }
 
 #[test]
-fn what_is_no_message_is_refused() {
+fn an_invalid_message_is_rejected() {
     let code = |body: &[u8]| decoded("ConfigMap", body).map_err(|status| status.code);
     assert_eq!(code(b"{}"), Err(400));
     assert_eq!(code(b"k8s\0\xff\xff"), Err(400));
@@ -285,7 +285,7 @@ const KUBECTL_CONFIG_MAP: &str = "azhzAAoPCgJ2MRIJQ29uZmlnTWFwEiMKEgoCYzESABoAIg
 const KUBECTL_SECRET: &str = "azhzAAoMCgJ2MRIGU2VjcmV0Eh4KEgoCczESABoAIgAqADIAOABCABIGCgFrEgF2GgAaACIA";
 
 #[test]
-fn what_kubectl_sends_decodes() {
+fn messages_from_kubectl_decode() {
     let read = |kind: &str, body: &str| {
         let body = base64::engine::general_purpose::STANDARD.decode(body).expect("base64");
         decoded(kind, &body).expect("decodes")
@@ -311,7 +311,7 @@ fn there_and_back(object: &Object) -> Object {
 }
 
 #[test]
-fn what_is_written_is_read_as_it_was() {
+fn encoded_objects_round_trip() {
     let about = json!({"name": "x", "uid": "u", "creationTimestamp": "2026-01-02T03:04:05Z", "labels": {"a": "b"}, "managedFields": [
         {"manager": "m", "operation": "Apply", "fieldsV1": {"f:data": {".": {}}}},
     ]});
@@ -373,7 +373,7 @@ fn what_is_written_is_read_as_it_was() {
 }
 
 #[test]
-fn lists_and_refusals_have_their_messages_and_tables_have_none() {
+fn lists_and_statuses_encode_as_protobuf_but_tables_do_not() {
     let items = json!([{"metadata": {"name": "a"}}, {"metadata": {"name": "b"}}]);
     let list = |api_version: &str, kind: &str| {
         to_protobuf(
@@ -405,14 +405,14 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_message_never_panics(cut in 0usize..400) {
+    fn a_truncated_message_never_panics(cut in 0usize..400) {
         let body = envelope("v1", "ConfigMap", &[metadata(1, "c"), entry(2, "k", text(2, "v"))]);
         let _ = decoded("ConfigMap", &body[..cut.min(body.len())]);
     }
 }
 
 #[test]
-fn a_message_is_read_by_the_parts_that_it_was_written_with() {
+fn message_fields_round_trip_through_the_wire_helpers() {
     let mut written = Vec::new();
     write_number(3, 300, &mut written);
     write_part(1, b"ab", &mut written);

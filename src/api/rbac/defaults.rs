@@ -503,7 +503,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_of_a_group_that_no_rule_has_get_one_behind_the_others() {
+    fn kinds_of_a_new_api_group_get_an_appended_rule() {
         let boat = KindDef {
             access: Access::Write,
             has_status: true,

@@ -18,7 +18,7 @@ fn ask(line: &str) -> Ask<'_> {
 }
 
 #[test]
-fn a_rule_allows_what_its_lists_say_together() {
+fn a_rule_allows_the_cross_product_of_its_lists() {
     let read = rule(json!({"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods", "*/status"]}));
     for line in ["get pods", "get pods a", "list pods", "get nodes/status n"] {
         assert!(read.allows(&ask(line)), "{line}");
@@ -48,7 +48,7 @@ fn a_path_may_end_with_a_star() {
 }
 
 #[test]
-fn rights_are_held_by_several_rules_together_and_what_is_missing_is_named() {
+fn permissions_can_be_covered_by_several_rules_and_missing_ones_are_reported() {
     let own = [
         rule(json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods", "secrets"]})),
         rule(json!({"verbs": ["list", "watch"], "apiGroups": [""], "resources": ["pods"]})),
@@ -93,7 +93,7 @@ fn rights_are_held_by_several_rules_together_and_what_is_missing_is_named() {
 }
 
 #[test]
-fn a_rule_of_a_million_million_rights_is_refused_at_once_unless_it_is_held_whole() {
+fn a_huge_rule_is_rejected_immediately_unless_fully_covered() {
     let many = |what: &str| (0..10_000).map(|n| format!("{what}{n}")).collect::<Vec<_>>();
     let giant = PolicyRule {
         verbs: many("v"),
@@ -108,7 +108,7 @@ fn a_rule_of_a_million_million_rights_is_refused_at_once_unless_it_is_held_whole
 }
 
 #[test]
-fn a_cluster_role_gathers_the_rules_of_those_that_it_selects() {
+fn a_cluster_role_aggregates_the_rules_of_selected_roles() {
     let role = |name: &str, label: &str, verb: &str| json!({"metadata": {"name": name, "labels": {label: "true"}}, "rules": [{"verbs": [verb]}]});
     let all = [role("c", "x", "get"), role("b", "y", "list"), role("a", "x", "watch"), role("d", "x", "get")];
     let mut gathering = role("a", "x", "old");
@@ -161,7 +161,7 @@ fn the_default_roles_are_valid_and_grow_from_viewer_to_administrator() {
 }
 
 #[test]
-fn kinds_say_themselves_who_reads_and_who_writes_them() {
+fn kind_definitions_determine_the_view_and_edit_role_rules() {
     let apps = |role: &str| {
         let rules = PolicyRule::all_of(&default("ClusterRole", role)).into_iter();
         let resources = rules.filter(|rule| rule.api_groups == ["apps"]).flat_map(|rule| rule.resources);
@@ -174,7 +174,7 @@ fn kinds_say_themselves_who_reads_and_who_writes_them() {
 }
 
 #[test]
-fn what_a_default_role_lacks_is_added_and_what_people_added_stays() {
+fn default_roles_gain_missing_rules_and_keep_user_added_ones() {
     let expected = default("ClusterRole", "system:basic-user");
     assert_eq!(updated(&expected, &expected), None);
     let mut present = expected.clone();

@@ -199,7 +199,7 @@ mod tests {
     };
 
     #[test]
-    fn a_kind_that_kubernetes_does_not_have_brings_its_types() {
+    fn a_non_kubernetes_kind_supplies_its_own_types() {
         let table = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta\tobject\t\tWhat every object has.";
         let boat = ("example.org", "v1", "Boat");
         let types = parse(table, &[BOAT, SPEC].each_ref().map(|ty| (boat, ty)));

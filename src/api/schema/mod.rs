@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_packed_table_is_the_one_that_lies_here() {
+    fn the_packed_table_matches_the_checked_in_source() {
         assert!(unpacked() == include_str!("table.txt"));
     }
 
@@ -237,7 +237,7 @@ mod tests {
 
     /// OpenAPI publishes enums only for strings.
     #[test]
-    fn only_texts_have_known_values() {
+    fn only_string_fields_have_enum_values() {
         let mut fields = 0;
         for (ty, field) in types().flat_map(|(_, ty)| ty.fields.iter().map(move |field| (ty, field))) {
             let mut shape = &field.shape;
@@ -252,7 +252,7 @@ mod tests {
 
     /// A misspelled shape would silently accept any value.
     #[test]
-    fn what_kinds_say_of_their_own_fields_is_understood() {
+    fn field_shapes_declared_by_builtin_kinds_are_recognized() {
         for ty in BUILTIN.iter().flat_map(|kind| kind.types) {
             for [name, text, ..] in ty.fields {
                 let mut shape = &field(ty.name, name).shape;

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_that_tells_something_is_served() {
+    fn each_kind_with_state_metrics_is_served() {
         let kinds = Kinds::builtin();
         for kind in KINDS {
             let served = kinds.by_resource(kind.group, kind.version, kind.plural);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_tells_what_dashboards_and_alerts_ask_of_pods() {
+    fn a_pod_exports_the_metrics_that_dashboards_and_alerts_use() {
         let pod = json!({
             "metadata": {"name": "p", "namespace": "d", "uid": "u", "creationTimestamp": "1970-01-01T00:00:07Z",
                 "ownerReferences": [{"kind": "ReplicaSet", "name": "web-1", "controller": true}]},
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deployment_whose_pods_are_gone_tells_zeros() {
+    fn a_deployment_without_pods_exports_zeros() {
         let text = told(
             "deployments",
             &[json!({"metadata": {"name": "web", "namespace": "d", "generation": 2}, "spec": {"replicas": 3},
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_ready_has_the_line_that_alerts_look_for() {
+    fn a_not_ready_node_exports_the_series_that_alerts_use() {
         let node = json!({
             "metadata": {"name": "n1", "labels": {"node-role.kubernetes.io/control-plane": ""}},
             "spec": {"unschedulable": true, "taints": [{"key": "a", "effect": "NoSchedule"}]},
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_one_name_stand_together_and_no_name_makes_a_line_of_its_own() {
+    fn series_are_grouped_by_metric_and_object_names_cannot_inject_lines() {
         let named = |name: &str| json!({"metadata": {"name": name}, "status": {"phase": "Active"}});
         let text = told("namespaces", &[named("a"), named("b\"} 1\nkube_pod_info{x=\"")]);
         let names: Vec<&str> = text.lines().map(|line| line.split(['{', ' ']).next().unwrap_or_default()).collect();

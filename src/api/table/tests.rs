@@ -29,7 +29,7 @@ fn line(pod: Value) -> String {
 }
 
 #[test]
-fn the_status_of_a_pod_is_the_word_that_kubectl_prints() {
+fn pod_status_matches_what_kubectl_prints() {
     let running = json!({"ready": true, "restartCount": 0, "state": {"running": {}}});
     let waiting = |reason: &str, restarts: i64| {
         json!({"ready": false, "restartCount": restarts, "state": {"waiting": {"reason": reason}},
@@ -96,7 +96,7 @@ fn a_sidecar_counts_as_a_container() {
 }
 
 #[test]
-fn wide_cells_of_a_pod_say_none_where_nothing_is() {
+fn empty_wide_pod_cells_show_none() {
     let mut object = pod(
         json!({"phase": "Running", "podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}], "conditions": [{"type": "x/y", "status": "True"}]}),
     );
@@ -173,7 +173,7 @@ fn workloads_nodes_and_events_have_kubernetes_cells() {
 }
 
 #[test]
-fn of_an_object_without_its_status_is_told_what_was_wanted() {
+fn an_object_without_status_shows_only_desired_values() {
     let kinds = Kinds::builtin();
     let shown = |object: Value| {
         let kind = kinds.of(&object).expect("served");
@@ -192,7 +192,7 @@ fn of_an_object_without_its_status_is_told_what_was_wanted() {
 }
 
 #[test]
-fn the_default_storage_class_says_so() {
+fn the_default_storage_class_is_marked() {
     let name = |annotations: Value| {
         let metadata = json!({"name": "c", "annotations": annotations});
         cells(json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata}))[0].clone()
@@ -202,7 +202,7 @@ fn the_default_storage_class_says_so() {
 }
 
 #[test]
-fn a_scale_shows_how_many_there_are_to_be_and_are() {
+fn a_scale_shows_desired_and_current_replicas() {
     let metadata = json!({"name": "web", "creationTimestamp": "2026-01-01T00:58:00Z"});
     let scale = json!({"metadata": metadata, "spec": {"replicas": 3}, "status": {"replicas": 2}});
     let table = scale_table(&scale, now(), IncludeObject::None, &ListMeta::default());

@@ -111,7 +111,7 @@ fn new_objects_equal_those_of_kubernetes() {
 }
 
 #[test]
-fn refusals_equal_those_of_kubernetes() {
+fn validation_errors_match_kubernetes() {
     let Some(path) = recorded("requests.json") else { return };
     let kinds = Kinds::builtin();
     let mut differences = Vec::new();

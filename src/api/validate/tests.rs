@@ -81,7 +81,7 @@ fn good_objects_have_no_problems() {
 }
 
 #[test]
-fn pods_are_refused_in_kubernetes_words() {
+fn invalid_pods_are_rejected_with_kubernetes_messages() {
     for (object, want) in [
         (pod(json!({"containers": []})), "spec.containers: Required value"),
         (pod(json!({"containers": [{"name": "c"}]})), "spec.containers[0].image: Required value"),
@@ -127,7 +127,7 @@ fn pods_are_refused_in_kubernetes_words() {
 }
 
 #[test]
-fn names_and_labels_are_refused_in_kubernetes_words() {
+fn invalid_names_and_labels_are_rejected_with_kubernetes_messages() {
     let mut bad = pod(json!({"containers": [{"name": "c", "image": "x"}]}));
     bad["metadata"]["name"] = "Bad_Name".into();
     let [problem] = &problems(bad.clone())[..] else { panic!("one problem") };
@@ -151,7 +151,7 @@ fn names_and_labels_are_refused_in_kubernetes_words() {
 }
 
 #[test]
-fn deployments_are_refused_in_kubernetes_words() {
+fn invalid_deployments_are_rejected_with_kubernetes_messages() {
     let with = |change: &dyn Fn(&mut Value)| {
         let mut object = deployment();
         change(&mut object["spec"]);
@@ -194,7 +194,7 @@ fn deployments_are_refused_in_kubernetes_words() {
 }
 
 #[test]
-fn what_is_immutable_stays() {
+fn immutable_fields_cannot_change() {
     for kind in ["Deployment", "ReplicaSet", "DaemonSet"] {
         let mut workload = deployment();
         workload["kind"] = kind.into();
@@ -219,7 +219,7 @@ fn what_is_immutable_stays() {
 }
 
 #[test]
-fn landlock_annotations_are_for_containers_and_stay() {
+fn landlock_annotations_must_name_containers_and_are_immutable() {
     let confined = |name: &str, rules: &str| {
         let mut pod = pod_with("nodeName", json!("n1"));
         pod["metadata"]["annotations"] = json!({(format!("landlock.phalanx.dev/{name}")): rules});
@@ -242,7 +242,7 @@ fn landlock_annotations_are_for_containers_and_stay() {
 }
 
 #[test]
-fn a_pod_that_has_a_node_becomes_neither_exclusive_nor_ordinary() {
+fn exclusivity_of_a_scheduled_pod_cannot_change() {
     let change = |pod: &Object, value: Value| {
         problems_of_change(pod.clone(), |pod| pod["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": value}))
     };
@@ -258,7 +258,7 @@ fn a_pod_that_has_a_node_becomes_neither_exclusive_nor_ordinary() {
 }
 
 #[test]
-fn of_a_pod_only_some_fields_change() {
+fn only_some_pod_fields_are_mutable() {
     let pod = || pod(json!({"containers": [{"name": "c", "image": "nginx"}]}));
     assert_eq!(problems_of_change(pod(), |p| p["spec"]["containers"][0]["image"] = "nginx:2".into()), [""; 0]);
     assert_eq!(problems_of_change(pod(), |p| p["spec"]["tolerations"] = json!([{"operator": "Exists"}])), [""; 0]);
@@ -352,7 +352,7 @@ fn a_resize_changes_cpu_and_memory_and_nothing_else() {
 }
 
 #[test]
-fn a_resize_changes_what_a_pod_has_as_a_whole() {
+fn a_resize_can_change_pod_level_resources() {
     let whole = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"memory": "1Gi"}});
     let mut old = pod(json!({"containers": [{"name": "c", "image": "nginx"}]}));
     old["spec"]["resources"] = whole("1");
@@ -363,7 +363,7 @@ fn a_resize_changes_what_a_pod_has_as_a_whole() {
 }
 
 #[test]
-fn a_resize_policy_names_cpu_or_memory_and_what_a_pod_can_do() {
+fn resize_policy_must_name_cpu_or_memory_and_fit_the_restart_policy() {
     let policy = |resource: &str, restart: &str| {
         let mut pod = container_with("resizePolicy", json!([{"resourceName": resource, "restartPolicy": restart}]));
         pod["spec"]["restartPolicy"] = "Never".into();
@@ -383,7 +383,7 @@ fn a_resize_policy_names_cpu_or_memory_and_what_a_pod_can_do() {
 }
 
 #[test]
-fn a_directory_of_a_server_has_both_parts() {
+fn an_nfs_volume_requires_a_server_and_an_absolute_path() {
     let of = |nfs: Value| {
         let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "spec": {
             "accessModes": ["ReadWriteMany"], "capacity": {"storage": "1Gi"}, "nfs": nfs.clone(),

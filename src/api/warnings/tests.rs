@@ -36,7 +36,7 @@ fn of_containers(containers: Value) -> Vec<String> {
 }
 
 #[test]
-fn what_hides_something_else_is_told() {
+fn duplicate_definitions_produce_warnings() {
     let env = json!([
         {"name": "PATH", "value": "/bin"}, {"name": "PATH", "value": "$(PATH):/more"}, {"name": "A", "value": "1"},
         {"name": "A", "value": "2"},
@@ -63,7 +63,7 @@ fn what_hides_something_else_is_told() {
 }
 
 #[test]
-fn what_means_nothing_or_something_else_is_told() {
+fn ineffective_or_misleading_values_produce_warnings() {
     let limits = json!({"limits": {"memory": "100m", "cpu": "100m"}});
     assert_eq!(
         of_containers(json!([{"name": "c", "image": "i", "resources": limits}])),
@@ -86,7 +86,7 @@ fn what_means_nothing_or_something_else_is_told() {
 }
 
 #[test]
-fn templates_are_told_of_with_their_place_and_at_each_change() {
+fn template_warnings_include_the_field_path_and_repeat_on_each_change() {
     let env = json!([{"name": "A", "value": "1"}, {"name": "A", "value": "2"}]);
     let spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i", "env": env}]});
     let jobs = json!({"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {"spec": spec}}}});
@@ -99,7 +99,7 @@ fn templates_are_told_of_with_their_place_and_at_each_change() {
 }
 
 #[test]
-fn who_gives_plain_processes_another_image_is_told_that_it_is_ignored() {
+fn changing_the_image_of_a_plain_process_pod_warns_that_it_is_ignored() {
     let kinds = Kinds::builtin();
     let web = |class: &str, image: &str| {
         let pod = json!({"runtimeClassName": class, "containers": [{"name": "c", "image": image}]});
@@ -114,7 +114,7 @@ fn who_gives_plain_processes_another_image_is_told_that_it_is_ignored() {
 }
 
 #[test]
-fn services_and_volumes_are_told_of_what_is_ignored() {
+fn ignored_service_and_volume_fields_produce_warnings() {
     let ports = json!([{"port": 80}]);
     let headless = json!({"clusterIP": "None", "ports": ports, "sessionAffinity": "ClientIP"});
     let (at_first, later) = said(object("v1", "Service", "s", headless));
@@ -129,7 +129,7 @@ fn services_and_volumes_are_told_of_what_is_ignored() {
 }
 
 #[test]
-fn a_giant_is_told_enough() {
+fn the_number_of_warnings_is_capped() {
     let env: Vec<Value> = (0..1000).map(|_| json!({"name": "A", "value": "1"})).collect();
     assert_eq!(of_containers(json!([{"name": "c", "image": "i", "env": env}])).len(), WARNINGS_MAX);
 }

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_webhook_changes_all_but_who_an_object_is() {
+    fn a_conversion_webhook_cannot_change_object_identity() {
         let mut made = object("e.org/v2", json!({"state": "open"}));
         made["metadata"] = json!({"name": "a", "uid": "1", "labels": {"new": "yes"}, "generation": 9});
         let made = answer(json!({"status": "Success"}), json!([made])).expect("converted");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_in_kubernetes_words() {
+    fn invalid_conversion_responses_are_rejected_with_kubernetes_messages() {
         let good = json!({"status": "Success"});
         assert_eq!(
             answer(json!({"status": "Failure", "message": "no way"}), json!([])),

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_name_resources_as_kubernetes_reads_them() {
+    fn rules_match_resources_as_in_kubernetes() {
         let kinds = Kinds::builtin();
         for (resource, scope, kind, subresource, matches) in [
             ("pods", "*", "Pod", "", true),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_of_the_same_objects_is_seen_unless_the_rule_is_exact() {
+    fn equivalent_versions_match_unless_the_match_policy_is_exact() {
         let kinds = Kinds::builtin();
         let v1 = kinds.by_kind("autoscaling", "v1", "HorizontalPodAutoscaler").expect("served");
         let others = [kinds.by_kind("autoscaling", "v2", "HorizontalPodAutoscaler").expect("served").clone()];
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_the_old_and_of_the_new_object_select() {
+    fn the_object_selector_matches_old_or_new_labels() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "Pod").expect("served");
         let labelled = |value: &str| json!({"metadata": {"labels": {"app": value}}});
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_in_a_namespace_is_selected_by_it() {
+    fn the_namespace_selector_ignores_cluster_scoped_objects() {
         let kinds = Kinds::builtin();
         let minds =
             |hook: &Hook, kind: &str| hook.minds_namespace(&asked(kinds.by_any_name(kind).expect("served"), "", None));
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_configuration_leaves_out_is_as_in_kubernetes() {
+    fn omitted_webhook_fields_get_kubernetes_defaults() {
         let hook = hook(json!({}));
         assert_eq!(
             (hook.version, hook.timeout, hook.is_optional, hook.again),

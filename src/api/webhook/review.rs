@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_has_what_webhooks_read() {
+    fn an_admission_review_has_the_fields_webhooks_read() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("apps", "v1", "Deployment").expect("served");
         let (new, user) = (json!({"spec": {"replicas": 2}}), json!({"username": "jane"}));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_told_in_kubernetes_words() {
+    fn denials_use_kubernetes_messages() {
         let refused = |response: Value| read("v1", false, response).expect("an answer").verdict.expect_err("refused");
         let status = refused(json!({"uid": "u1", "allowed": false, "status": {"message": "no latest", "code": 422}}));
         assert_eq!(status.message, "admission webhook \"a.example.org\" denied the request: no latest");
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn patches_come_from_those_that_may_change_alone() {
+    fn only_mutating_webhooks_may_return_patches() {
         let add = STANDARD.encode(r#"[{"op": "add", "path": "/data/a", "value": "1"}]"#);
         let given =
             json!({"uid": "u1", "allowed": true, "patchType": "JSONPatch", "patch": add, "warnings": ["old", ""]});
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_no_answer() {
+    fn a_malformed_response_is_an_error() {
         let allowed = |uid: &str| json!({"uid": uid, "allowed": true});
         assert_eq!(read("v1", true, allowed("u2")), Err("expected response.uid=\"u1\", got \"u2\"".to_owned()));
         assert!(read("v1beta1", true, allowed("u2")).is_ok(), "the older version did not ask for it");

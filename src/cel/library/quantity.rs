@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_are_what_kubernetes_reads() {
+    fn quantities_parse_as_in_kubernetes() {
         for (text, nanos) in [
             ("1.5G", Some(1_500_000_000 * NANO)),
             ("1Ki", Some(1024 * NANO)),

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_read_or_only_set_may_be_asked_again() {
+    fn reads_and_idempotent_writes_can_be_retried() {
         let nothing = json!(null);
         let pod = "/api/v1/namespaces/a/pods/b";
         for (method, path, media_type, body) in [
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_or_deleted_is_looked_at_under_its_own_path() {
+    fn creates_and_deletes_are_verified_at_the_object_path() {
         let named = json!({"metadata": {"name": "b:c"}});
         let made = |path: &str| asked("POST", path, JSON, &named);
         let path = "/apis/apps/v1/namespaces/a/deployments/b%3Ac".to_owned();
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_says_whether_another_server_may_be_asked() {
+    fn the_response_determines_whether_to_try_another_server() {
         let of = |code, after, text: &str| executed("/api/v1/pods", code, after, text.as_bytes());
         assert_eq!((of(503, Some("1"), ""), of(504, Some("1"), "")), (Executed::No, Executed::Perhaps));
         let said = r#"{"details":{"retryAfterSeconds":1}}"#;
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_what_was_sent_though_the_server_added_to_it() {
+    fn an_object_matches_the_request_despite_server_added_fields() {
         let sent = json!({"metadata": {"name": "a", "labels": {"x": "1"}, "creationTimestamp": null}, "stringData": {"k": "v"},
             "spec": {"hostNetwork": false, "containers": [{"name": "c"}]}, "status": {}});
         let mut found = json!({"metadata": {"name": "a", "labels": {"x": "1"}, "uid": "1"},
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_repeated_only_for_the_object_that_was_meant() {
+    fn a_delete_is_retried_only_for_the_same_object() {
         let there = || json!({"metadata": {"uid": "1"}});
         assert!(matches!(deletion(None, None, ""), Deletion::Done(_)));
         assert_eq!(deletion(Some(there()), None, "1"), Deletion::Again("1".to_owned()));

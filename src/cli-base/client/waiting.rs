@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_are_told_once_why_they_wait_and_only_where_nobody_serves() {
+    fn the_wait_reason_is_shown_once_and_only_when_no_server_is_available() {
         let availability = |living, known| Availability { known, living, one_serves: false };
         let late = QUIET * 2;
         let alone = "no leader: 1 of 3 servers is responding; see `phalanx status`; waiting ...";

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_is_cut_at_line_feeds_wherever_the_pieces_end() {
+    fn a_watch_is_split_at_newlines_across_chunk_boundaries() {
         let mut lines = Lines::default();
         assert!(lines.push(b"{\"type\":\"ADDED\",") && lines.next().is_none());
         assert!(lines.push(b"\"object\":{\"a\":1}}\n{\"type\":\"DELETED\",\"object\":"));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_goes_on_behind_its_last_event() {
+    fn a_watch_resumes_after_its_last_event() {
         let path = "/api/v1/pods?watch=1&resourceVersion=5&labelSelector=a%3Db";
         assert_eq!(from(path, "").as_deref(), Some(path));
         assert_eq!(from(path, "9").as_deref(), Some("/api/v1/pods?watch=1&labelSelector=a%3Db&resourceVersion=9"));

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_have_the_users_names() {
+    fn custom_columns_use_the_given_headers() {
         let list = json!({"kind": "List", "items": [{"a": {"b": ["x", "y"]}, "n": 1}, {"n": 2}]});
         let table = render("N:.n,WHAT:{.a.b[*]}", &list, true).expect("rendered");
         assert_eq!(table, "N     WHAT\n1     x,y\n2     <none>\n");

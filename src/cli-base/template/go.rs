@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn templates_print_what_they_print_in_go() {
+    fn templates_render_as_in_go() {
         let list = json!({"kind": "List", "items": [
             {"metadata": {"name": "a", "labels": {"x.y/z": "gold"}}, "n": 3},
             {"metadata": {"name": "b"}, "data": {"k": "djE="}},
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_template_or_not_known_is_said() {
+    fn invalid_or_unsupported_templates_are_reported() {
         for (template, why) in [
             ("{{.a", "unclosed action"),
             ("{{if .a}}", "no {{end}}"),

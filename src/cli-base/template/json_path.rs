@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn templates_print_what_they_print_in_kubectl() {
+    fn templates_render_as_in_kubectl() {
         let list = json!({"kind": "List", "items": [
             {"metadata": {"name": "a", "labels": {"x": "y"}}, "ports": [{"port": 80}, {"port": 443}]},
             {"metadata": {"name": "b"}},
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_found_is_no_empty_answer() {
+    fn a_failed_lookup_is_an_error_rather_than_empty_output() {
         let list = json!({"items": [{"name": "a", "hosts": []}]});
         let item = "{.items[99].name}";
         let beyond = "Error executing template: array index out of bounds: index 99, length 1";
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_template_is_refused() {
+    fn invalid_templates_are_rejected() {
         for template in ["{.a", "{range .items[*]}", "{end}", "{range .a[*]}{end}{end}", "{.a[}"] {
             assert!(render(template, &json!({"items": [1], "a": [1]}), false).is_err(), "{template}");
         }

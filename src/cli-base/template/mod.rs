@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_is_told_from_a_word() {
+    fn a_template_is_distinguished_from_a_plain_format_name() {
         assert!(Template::of("json").is_none() && Template::of("yaml=x").is_none());
         let template = Template::of("jsonpath={.a}={.b}").expect("a template");
         assert_eq!(template.render(&json!({"a": 1, "b": 2}), true).expect("rendered"), "1=2");
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn values_look_as_go_prints_them() {
+    fn values_are_formatted_as_in_go() {
         assert_eq!(go_text(&json!({"b": [1, "x"], "a": null})), "map[a:<nil> b:[1 x]]");
     }
 }

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_run_and_those_that_are_to_end_do() {
+    fn simulated_pods_run_and_terminate_when_expected() {
         let steps = |policy: &str| ["Pending", "Running", "Succeeded"].map(|phase| next(&pod(policy, phase)));
         assert_eq!(steps("Always"), [Some(Step::Run), None, None]);
         assert_eq!(steps("Never"), [Some(Step::Run), Some(Step::Finish), None]);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_such_a_name_or_label_alone_is_a_real_one() {
+    fn a_simulated_node_needs_both_the_name_and_the_label() {
         let one = node(1, &SimulateArgs::of(1), "2026-01-01T00:00:00Z");
         let (mut named, mut labelled) = (one.clone(), one.clone());
         named["metadata"]["labels"] = json!({});
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_is_taken_once_whatever_others_write_meanwhile() {
+    fn a_step_runs_once_despite_concurrent_writes() {
         let seen = pod("Always", "Pending");
         let mut labelled = seen.clone();
         labelled["metadata"]["labels"] = json!({"a": "b"});
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_says_what_a_kubelet_would() {
+    fn simulated_status_matches_a_kubelet() {
         let ready = |status: &Value| -> Vec<bool> {
             let all = list_at(status, "/initContainerStatuses").iter().chain(list_at(status, "/containerStatuses"));
             all.map(|of| of["ready"] == true).collect()

@@ -224,7 +224,7 @@ mod tests {
     const UID: &str = "4bf92f35-77b3-4da6-a3ce-929d0e0e4736";
 
     #[test]
-    fn only_an_address_of_http_takes_traces() {
+    fn the_trace_endpoint_must_be_an_http_url() {
         let to =
             |url: &str| open(url, "n1").map(|(_, sender)| sender.to.to_string()).map_err(|error| error.to_string());
         assert_eq!(to("http://127.0.0.1:4318/"), Ok("http://127.0.0.1:4318/v1/traces".to_owned()));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_becomes_of_a_pod_reaches_the_collector_as_one_trace() {
+    async fn a_pod_lifecycle_reaches_the_collector_as_one_trace() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://user:secret@{}", listener.local_addr().expect("its address"));

@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_its_rate_its_percentiles_and_what_each_request_cost() {
+    fn a_row_shows_rate_percentiles_and_cost_per_request() {
         let values = json!({
             "count": 100, "per_second": 50.0, "p50_ms": 50.0, "p99_ms": 99.0, "server_cpu_ms": 2.0, "server_memory_bytes": 3_145_728,
         });

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_server_has_used_is_read_from_its_metrics() {
+    fn server_resource_usage_is_read_from_its_metrics() {
         let text = "# TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total 1.5\n\
                     process_cpu_seconds_total_more 9\nprocess_resident_memory_bytes 2.5e+07 1700000000\n";
         assert_eq!(Used::parse(text), Some(Used { cpu_s: 1.5, memory_bytes: 2.5e7 }));

@@ -449,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_pod_finds_a_node_whatever_is_asked_for() {
+    fn every_pod_is_schedulable_in_every_configuration() {
         for (nodes, pods) in [(1, 7), (4, 500), (30, 60)] {
             for (affinity, spread) in [(false, false), (true, false), (false, true), (true, true)] {
                 let args = ScheduleArgs { nodes, pods, affinity, spread, no_tokens: false };
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn each_pod_with_a_node_is_counted_once() {
+    fn each_scheduled_pod_is_counted_once() {
         let args = ScheduleArgs { nodes: 1, pods: 3, affinity: false, spread: false, no_tokens: true };
         let mut bound = Bound::of(3);
         for number in [2, 0, 2, 3] {
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_its_rate_and_what_each_cost() {
+    fn a_row_shows_rate_and_cost_per_pod() {
         let row = Row { what: "bind", count: 100, took: Duration::from_secs(2), cpu_s: 0.2, memory_bytes: 3_145_728.0 };
         let values =
             json!({"count": 100, "seconds": 2.0, "per_second": 50.0, "cpu_ms": 2.0, "memory_bytes": 3_145_728});

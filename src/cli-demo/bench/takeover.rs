@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_beginning_has_its_figures() {
+    fn cold_and_warm_starts_each_have_a_result_row() {
         let row = |what, ms| Row {
             what,
             bound: Duration::from_millis(ms),

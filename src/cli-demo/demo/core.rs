@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_over_when_nodes_are_ready_and_no_pod_is_too_many() {
+    fn a_restart_completes_when_nodes_are_ready_and_no_surplus_pod_remains() {
         let mut show = running();
         show.apply(Event::Kill { node: "n1".into(), leader: false }, at(1000));
         show.apply(node("n1", false, 5), at(1400));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_below_a_second_are_milliseconds() {
+    fn durations_below_a_second_are_shown_in_milliseconds() {
         assert_eq!((ms(at(999)).as_str(), ms(at(1204)).as_str()), ("999 ms", "1.204 s"));
     }
 }

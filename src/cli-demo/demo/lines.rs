@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_says_what_was_not_reached() {
+    fn the_table_marks_milestones_that_were_not_reached() {
         let mut show = Show::new(3);
         show.apply(Event::Kill { node: "n1".into(), leader: true }, Duration::ZERO);
         show.apply(Event::Written, Duration::from_millis(120));
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_at_the_end_fits_into_80_columns() {
+    fn the_final_output_fits_in_80_columns() {
         let mut show = Show::new(20);
         show.apply(Event::Kill { node: "n1".into(), leader: true }, Duration::ZERO);
         show.apply(Event::Restart(vec!["n4".into(), "n1".into()]), Duration::ZERO);

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn of_five_nodes_in_80_columns_each_says_whether_it_lives() {
+    fn five_nodes_show_their_liveness_in_80_columns() {
         let mut show = Show::new(20);
         let node = |name: &str| Node { name: name.into(), server: true };
         show.apply(Event::Nodes(["n1", "n2", "n3", "n4", "n5"].map(node).to_vec()), Duration::ZERO);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tiny_terminal_is_no_panic() {
+    fn a_tiny_terminal_does_not_panic() {
         let mut show = Show::new(1);
         show.apply(Event::Kill { node: "n2".into(), leader: true }, Duration::ZERO);
         picture(&show, 5, 3);

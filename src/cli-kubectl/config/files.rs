@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_changed_is_written_where_it_is_and_what_is_new_to_the_first_file() {
+    fn changes_go_to_their_source_file_and_new_entries_to_the_first_file() {
         let both = Both::new();
         let old = both.change(|_| ());
         let [first, second] = both.change(|all| all["contexts"][1]["context"]["namespace"] = "shop".into());
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn where_none_exists_the_last_is_begun() {
+    fn the_last_file_is_created_when_none_exists() {
         let dir = tempfile::tempdir().expect("a directory");
         let paths = || ["a", "b"].map(|name| dir.path().join(name)).to_vec();
         assert!(Files::read(paths(), false).is_err());

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_set_in_the_entry_that_is_meant() {
+    fn a_value_is_set_in_the_named_entry() {
         let mut config = config();
         for (path, value) in [
             ("clusters.a.b.server", "https://h"),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_or_an_entry_is_taken_away() {
+    fn a_value_or_an_entry_can_be_unset() {
         let mut config = config();
         for path in ["contexts.c.namespace", "contexts.c.user", "clusters.a.b", "current-context"] {
             set(&mut config, path, None, false).expect(path);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_client_reads_is_not_written() {
+    fn unknown_properties_and_invalid_values_are_rejected() {
         let before = config();
         for (path, value) in [
             ("clusters.a.sever", "x"),

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn literals_files_and_lines_are_keys_with_values() {
+    fn literals_files_and_env_lines_become_key_value_pairs() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = |name: &str| dir.path().join(name).display().to_string();
         std::fs::write(path("text"), "a\n").expect("written");
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_say_what_an_object_holds() {
+    fn append_hash_adds_a_content_hash_to_the_name() {
         let hash = Hash { append_hash: true };
         let map = Data { from_literal: vec!["a=b".to_owned()], hash, ..Data::default() }.config_map("c").expect("made");
         let other =
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_opens_a_registry_may_come_from_a_file() {
+    fn registry_credentials_can_come_from_a_file() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), "{}").expect("written");
         for prefix in ["", ".dockerconfigjson="] {

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_an_ingress_are_gathered_by_host() {
+    fn ingress_rules_are_grouped_by_host() {
         let spec = ingress(&texts(&["a.b/x*=s:80,tls=t", "a.b/y=s:http", "/=s:80"]), None).expect("made");
         assert_eq!(spec["rules"][0]["http"]["paths"][0]["pathType"], "Prefix");
         assert_eq!(spec["rules"][0]["http"]["paths"][1]["backend"]["service"]["port"], json!({"name": "http"}));

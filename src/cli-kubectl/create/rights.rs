@@ -121,7 +121,7 @@ mod tests {
     use crate::discovery::tests::some;
 
     #[test]
-    fn a_rule_has_the_resources_of_one_group() {
+    fn each_rule_holds_the_resources_of_one_api_group() {
         let text = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         let flags = Rules { verb: text(&["get"]), resource: text(&["po", "deploy", "pods/log"]), ..Rules::default() };
         let rules = flags.rules(&some()).expect("rules");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_names_who_gets_what() {
+    fn a_binding_names_its_subjects_and_role() {
         let subjects =
             Subjects { user: vec!["eve".into()], serviceaccount: vec!["ns:robot".into()], ..Subjects::default() };
         let made = binding("RoleBinding", "b", ("Role", "r"), &subjects).expect("made");

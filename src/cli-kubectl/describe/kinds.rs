@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn services_and_ingresses_say_who_answers() {
+    fn services_and_ingresses_show_their_backends() {
         let ready = "10.1.0.1:8080,10.1.0.3:8080,10.1.0.4:8080 + 1 more...";
         let endpoints = format!("Endpoints: {ready}");
         let ports = ["Port: http 80/TCP", "TargetPort: web/TCP", "NodePort: http 30080/TCP", endpoints.as_str()];
@@ -642,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn what_get_shows_and_who_uses_a_claim_is_told() {
+    fn claims_and_volumes_show_their_get_columns_and_users() {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
             "spec": {"volumeName": "pv", "storageClassName": "fast", "accessModes": ["ReadWriteOnce"]},
             "status": {"phase": "Bound", "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}}});
@@ -656,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_says_how_much_there_may_be() {
+    fn a_namespace_shows_its_quotas_and_limits() {
         let namespace = || json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "x"}});
         let quota = json!({"metadata": {"name": "few"}, "status": {"hard": {"pods": "4"}, "used": {"pods": "1"}}});
         let limit = json!({"type": "Container", "max": {"cpu": "2"}, "default": {"cpu": "1"}});
@@ -667,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_and_policies_are_told_rule_by_rule() {
+    fn roles_and_policies_are_described_rule_by_rule() {
         let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "r"}, "rules": [
             {"apiGroups": ["", "apps"], "resources": ["pods/log"], "verbs": ["get", "list"]},
             {"nonResourceURLs": ["/metrics"], "verbs": ["get"]}]});
@@ -687,7 +687,7 @@ mod tests {
     }
 
     #[test]
-    fn workloads_count_their_own_pods_alone() {
+    fn workloads_count_only_their_own_pods() {
         let pod = |owner: &str, phase: &str| json!({"metadata": {"ownerReferences": [{"uid": owner}]}, "status": {"phase": phase}});
         let pods = vec![pod("1", "Running"), pod("1", "Pending"), pod("2", "Running")];
         let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "web", "uid": "1"},

@@ -146,7 +146,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn quantities_are_summed_and_set_beside_what_there_is() {
+    fn quantities_are_summed_and_compared_with_allocatable() {
         let pod = |phase: &str| {
             json!({"metadata": {"name": "a", "namespace": "x"}, "status": {"phase": phase}, "spec": {"containers": [
                 {"resources": {"requests": {"cpu": "250m", "memory": "64Mi"}, "limits": {"cpu": "1"}}}]}})

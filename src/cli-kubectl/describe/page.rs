@@ -294,7 +294,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn blocks_are_aligned_by_themselves() {
+    fn blocks_are_aligned_independently() {
         let mut page = Page::default();
         page.field(0, "Name", "web");
         page.field(0, "Annotations", NONE);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_kind_is_told_field_by_field() {
+    fn an_unknown_kind_is_described_field_by_field() {
         let page = generic(&json!({"apiVersion": "x/v1", "kind": "Y", "metadata": {"name": "y", "uid": "u"},
             "spec": {"maxItems": 3, "rules": [{"a": 1}, {"a": 2}], "words": ["p", "q"]}}));
         for part in [
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn events_end_the_page() {
+    fn events_come_last() {
         let now: Timestamp = "2026-11-23T02:48:50Z".parse().expect("time");
         assert_eq!(events(&[], now), "Events:  <none>\n");
         let event = json!({"type": "Normal", "reason": "Scheduled", "lastTimestamp": "2026-11-23T02:48:40Z",

@@ -349,7 +349,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pods_page_tells_its_containers_states() {
+    fn a_pod_description_shows_container_states() {
         let pod = json!({
             "metadata": {"name": "web-1", "namespace": "x", "ownerReferences": [{"kind": "ReplicaSet", "name": "web", "controller": true}]},
             "spec": {"nodeName": "n1", "runtimeClassName": "process", "containers": [{"name": "c", "image": "i",
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_is_told_as_in_history() {
+    fn a_template_is_described_as_in_rollout_history() {
         let text = pod_template(&json!({"metadata": {"labels": {"app": "web"}},
             "spec": {"containers": [{"name": "c", "image": "nginx:1", "ports": [{"containerPort": 80}]}]}}));
         assert!(

@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_is_named() {
+    fn unknown_fields_are_reported() {
         for (text, says) in [
             ("resorces: [a]\n", "k: unknown field `resorces`"),
             ("images: [{name: a, newtag: b}]\n", "k: unknown field `newtag` in images"),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_behind_a_colon_is_nothing() {
+    fn a_key_without_a_value_is_treated_as_empty() {
         let read = Kustomization::parse("resources:\nnamePrefix: a-\npatchesJson6902:\n", "k").expect("read");
         assert_eq!((read.resources.len(), &*read.name_prefix), (0, "a-"));
     }

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_and_made() {
+    fn fields_are_found_or_created() {
         let mut object = json!({"c": [{"name": "a", "image": "x"}, {"name": "b", "image": "x"}], "n": 1});
         let mut set =
             |path: &str, create: bool| at(&mut object, &steps(path), create, &mut |field| *field = "y".into());
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn values_keep_the_type_of_their_field_and_may_be_parts() {
+    fn replacements_keep_the_field_type_and_can_be_partial() {
         let part = |index: i64| FieldOptions { delimiter: "/".to_owned(), index, create: false };
         assert_eq!(written(&json!(80), &json!("8080"), &FieldOptions::default()), Ok(json!(8080)));
         assert_eq!(written(&json!("80"), &json!(8080), &FieldOptions::default()), Ok(json!("8080")));

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_answer_that_breaks_off_is_no_whole_one() {
+    async fn a_truncated_response_is_not_forwarded_as_complete() {
         let pieces = futures::stream::iter(["a", "bc"].map(|piece| Ok::<_, io::Error>(Bytes::from(piece))));
         let whole = until_left(pieces, CancellationToken::new());
         assert_eq!(axum::body::to_bytes(whole, 10).await.expect("whole"), "abc");
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_given_up_for_what_it_says_of_itself_alone() {
+    fn a_server_is_marked_lost_only_for_its_own_503_responses() {
         let is_lost = |path: &str, code: StatusCode| {
             let (head, ()) = axum::http::Request::get(path).body(()).expect("a request").into_parts();
             let mut answer = Response::new(Body::empty());

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn undo_takes_the_revision_before_the_last_of_its_own() {
+    fn undo_picks_the_previous_revision_of_the_same_owner() {
         let sets = [set(10, "u"), set(2, "u"), set(9, "u"), set(11, "other")];
         let revisions = owned_revisions(&sets, "u");
         assert_eq!(revisions.iter().map(|r| r.0).collect::<Vec<_>>(), [2, 9, 10]);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_of_one_object_stay_with_it() {
+    fn undo_restores_annotations_except_object_specific_ones() {
         let with = |annotations: Value| json!({"metadata": {"annotations": annotations}});
         let deployment = with(json!({REVISION: "3", "note": "new"}));
         let set = with(json!({REVISION: "1", "note": "old", CHANGE_CAUSE: "x"}));

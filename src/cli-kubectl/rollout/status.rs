@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollout_is_told_step_by_step() {
+    fn rollout_progress_is_reported_step_by_step() {
         let say = |d: Value| deployment_status(&d).expect("no deadline");
         let mut unseen = deployment(2, 2, 2);
         unseen["status"]["observedGeneration"] = 1.into();

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_opens_once_and_only_its_token_counts_then() {
+    fn a_login_key_works_once_and_then_only_its_token_is_valid() {
         let (pass, key) = Pass::create();
         assert_eq!(pass.exchange("guessed", "a"), None);
         assert!(!pass.admits(&format!("Bearer {key}")), "the key is no token");

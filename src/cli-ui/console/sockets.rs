@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_found_among_the_protocols() {
+    fn a_token_is_found_among_the_websocket_subprotocols() {
         let mut headers = HeaderMap::new();
         assert_eq!(token(&headers), None);
         let value = format!("{COMMAND}, {TOKEN_PROTOCOL}{}", URL_SAFE_NO_PAD.encode("secret"));

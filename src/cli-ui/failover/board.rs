@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_stays_gone() {
+    fn a_deleted_object_does_not_reappear() {
         let mut board = Board::default();
         board.apply(pod("a", "n1", true, 5));
         assert_eq!(board.apply(Change::PodGone { uid: "a".into(), version: 6 }).len(), 1);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_of_a_killed_node_do_not_count_whatever_the_api_says() {
+    fn pods_of_a_killed_node_do_not_count_regardless_of_api_status() {
         let mut board = Board::default();
         board.apply(pod("a", "n1", true, 5));
         board.apply(pod("b", "n2", true, 6));
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_ready_as_the_newest_version_says() {
+    fn node_readiness_follows_the_newest_resource_version() {
         let mut board = Board::default();
         let node = |ready, version| Change::Node { name: "n1".into(), ready, version };
         assert_eq!(board.apply(node(true, 2)).len(), 1);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_busiest_node_is_the_one_with_most_that_serve() {
+    fn the_busiest_node_has_the_most_serving_pods() {
         let mut board = Board::default();
         for (uid, node, ready) in [("a", "n1", true), ("b", "n2", true), ("c", "n2", true), ("d", "n1", false)] {
             board.apply(pod(uid, node, ready, 1));

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_typed_resource_becomes_a_table_whose_choice_stays_with_its_object() {
+    fn typing_a_resource_opens_a_table_whose_selection_follows_its_object() {
         let (mut screen, effects) = Screen::new(Some("shop".into()), None);
         assert!(effects.is_empty());
         assert!(press(&mut screen, ":pods").is_empty());
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_workload_is_scaled_by_a_number_alone() {
+    fn scaling_a_workload_accepts_only_a_number() {
         let (mut screen, _) = Screen::new(None, Some("deploy"));
         screen.top_mut().kind = "deployments.apps".into();
         screen.top_mut().fill(Vec::new(), vec![row("web")]);
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_harm_is_asked_about() {
+    fn destructive_actions_ask_for_confirmation() {
         let (mut screen, _) = Screen::new(None, None);
         for (name, version) in [("n1", 1), ("n2", 2)] {
             screen.wall.change(Change::Node { name: name.into(), ready: true, version }, Duration::ZERO);
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_followed_until_somebody_reads_further_up() {
+    fn text_is_followed_until_the_user_scrolls_up() {
         let (mut screen, _) = Screen::new(None, Some("pods"));
         let page = screen.top_mut();
         page.append(vec!["1".into(), "2".into()]);

@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_has_the_columns_that_people_need_and_each_row_its_object() {
+    fn a_table_has_the_relevant_columns_and_each_row_has_its_object() {
         let column = |name: &str, priority: i64| json!({"name": name, "priority": priority});
         let answer = json!({
             "columnDefinitions": [column("Name", 0), column("Age", 0), column("IP", 1), column("Node", 1), column("Selector", 1)],
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_command_says_and_complains_of_is_shown_in_order() {
+    async fn command_stdout_and_stderr_are_shown_in_order() {
         let mut call = std::process::Command::new("sh");
         call.args(["-c", "echo one; echo two; echo oh >&2"]);
         let heard = Mutex::new(Vec::new());

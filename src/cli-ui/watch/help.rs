@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_is_told_at_every_width() {
+    fn every_key_is_listed_at_every_width() {
         for width in [20, 40, 60, 80, 120, 200] {
             let all = lines(width);
             assert!(all.iter().all(|line| line.chars().count() <= width), "{width}: {all:#?}");

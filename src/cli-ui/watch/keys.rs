@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_asked_until_its_key_is_pressed_again() {
+    fn a_service_is_probed_until_its_key_is_pressed_again() {
         let pressed = |keys: &str, ports: &str| {
             effects_of("services", object("web", &["web", ports]), &["NAME", "PORT(S)"], keys)
         };
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_for_all_containers_or_for_the_one_that_is_named() {
+    fn an_image_is_set_for_all_containers_or_the_named_one() {
         let pressed = |keys: &str| effects_of("deployments.apps", object("web", &["web"]), &["NAME"], keys);
         let set = |image: &str| [Effect::Do(words(&format!("set image deployments.apps/web {image} -n shop")))];
         assert_eq!(pressed("inginx:2"), set("*=nginx:2"));
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn what_selects_pods_is_opened_as_those() {
+    fn opening_an_object_with_a_selector_lists_its_pods() {
         let service = Row { selector: "app=web".into(), ..object("web", &["web"]) };
         let (mut screen, _) = Screen::new(None, Some("svc"));
         screen.top_mut().kind = "services".into();
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_marked_is_deleted_namespace_by_namespace() {
+    fn marked_objects_are_deleted_per_namespace() {
         let (mut screen, _) = Screen::new(None, Some("pods"));
         let elsewhere = Row { namespace: "test".into(), ..object("c", &["c"]) };
         screen.top_mut().kind = "pods".into();

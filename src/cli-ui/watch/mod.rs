@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_harm_is_told_nothing_of_the_way_to_a_server() {
+    fn chaos_commands_get_no_connection_flags() {
         let command = phalanx_cli_base::reach::known_to(clap::Command::new("phalanx"));
         let matches = command.try_get_matches_from(["phalanx", "--token=t"]).expect("valid flags");
         let global = Global { reach: Reach::of(&matches).expect("valid flags"), ..Global::default() };

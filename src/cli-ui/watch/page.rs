@@ -412,13 +412,13 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_compared_by_their_size_however_long_they_are() {
+    fn numbers_of_any_length_are_compared_numerically() {
         let mut all = ["10m", "x", "9m", "", "99999999999999999999999999999999999999999999", "<unknown>"];
         all.sort_by(|a, b| compare(a, b));
         assert_eq!(all, ["", "9m", "10m", "99999999999999999999999999999999999999999999", "<unknown>", "x"]);
     }
     #[test]
-    fn a_filter_leaves_out_what_follows_an_exclamation_mark_and_has_the_server_select_by_labels() {
+    fn filters_support_negation_and_server_side_label_selectors() {
         let (resource, labels) = ("pods".to_owned(), "app=web".to_owned());
         let source = Source::Table { resource, namespace: None, fields: String::new(), labels, wide: false };
         let mut page = Page::new("pods", source);
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_stay_with_their_objects_and_stand_for_the_choice() {
+    fn marks_follow_their_objects_and_replace_the_selection() {
         let mut page = Page::new("pods", Source::Wall);
         let rows = ["a", "b", "c", "d"].map(|name| row(name, "1/1", "Running", "0", ""));
         page.fill(Vec::new(), rows.to_vec());
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_read_from_its_beginning_and_a_log_from_its_end() {
+    fn text_opens_at_the_top_and_a_log_at_the_end() {
         let page = |word: &str| {
             let mut page = Page::new("", Source::Text(vec![word.to_owned()]));
             page.fit(9, 3);
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_go_on_in_the_next_one() {
+    fn long_lines_wrap() {
         let mut page = Page::new("log", Source::Text(Vec::new()));
         page.append(["abcdef", "", "gh", "ijkl"].map(str::to_owned).to_vec());
         assert_eq!(page.wrapped(4, 3), ["", "gh", "ijkl"]);

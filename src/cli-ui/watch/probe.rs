@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_counted_for_a_second_and_failures_for_good() {
+    fn responses_are_counted_per_second_and_failures_cumulatively() {
         let mut probe = Probe::of("shop", "web", "80");
         assert_eq!(probe.path, "/api/v1/namespaces/shop/services/web:80/proxy/");
         for (is_answered, at_ms) in [(true, 0), (true, 600), (false, 900), (true, 1_300)] {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_port_for_requests_is_asked() {
+    fn the_first_tcp_port_is_probed() {
         assert_eq!(port("53/UDP,80:30080/TCP,443/TCP"), Some("80"));
         assert_eq!(port("8080/TCP"), Some("8080"));
         assert_eq!([port("53/UDP"), port("<none>"), port("")], [None; 3]);

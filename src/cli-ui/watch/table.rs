@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_go_from_the_right_and_the_needed_ones_last() {
+    fn columns_are_dropped_from_the_right_and_essential_ones_last() {
         let pods = "NAMESPACE NAME READY STATUS RESTARTS AGE NODE CPU MEM";
         for (width, expected) in [
             (200, pods),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_and_titles_stay_aligned_without_the_columns_that_have_no_room() {
+    fn rows_and_headers_stay_aligned_when_columns_are_dropped() {
         let mut page = Page::new("pods", Source::Wall);
         let row = |cells: &str| Row { cells: texts(cells), ..Row::default() };
         page.fill(texts("NAME READY STATUS IP"), vec![row("web 1/1 Running 10.0.0.1"), row("database 0/1 Pending")]);

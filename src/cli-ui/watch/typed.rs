@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_names_a_type_as_k9s_does_and_what_of_it() {
+    fn a_command_line_takes_a_k9s_alias_namespace_selector_and_filter() {
         let (mut screen, _) = Screen::new(None, None);
         for (line, expected) in [
             ("po", ["po", "all", "", ""]),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_lines_are_found_again() {
+    fn command_history_recalls_earlier_lines() {
         let (mut screen, _) = Screen::new(None, None);
         for line in ["pods", "nodes", "nodes", "svc"] {
             screen.command(line);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_that_was_looked_at_has_a_number() {
+    fn a_visited_namespace_gets_a_number_shortcut() {
         let (mut screen, _) = Screen::new(Some("shop".into()), None);
         screen.command("pods test");
         assert_eq!(screen.lines.spaces, ["shop", "test"]);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_of_a_word_is_offered() {
+    fn partial_words_are_completed() {
         let [types, spaces] =
             [["pods", "poddisruptionbudgets"], ["shop", "test"]].map(|all| all.map(str::to_owned).to_vec());
         let lines = Lines { types, spaces, ..Lines::default() };

@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_aligned_and_nothing_in_it_commands_the_terminal() {
+    fn a_table_is_aligned_and_emits_no_escape_sequences_from_its_cells() {
         let (mut screen, _) = Screen::new(Some("shop".into()), Some("pods"));
         let row = |name: &str| {
             let cells = vec![name.to_owned(), "Running".into()];
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn why_a_command_failed_that_had_the_terminal_is_said() {
+    fn a_failed_interactive_command_shows_its_error() {
         let notice = |script: &str| {
             let mut command = Command::new("sh");
             command.args(["-c", script]);

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopwatch_runs_from_a_death_until_as_many_serve_as_before() {
+    fn a_stopwatch_runs_from_node_death_until_the_serving_count_recovers() {
         let mut wall = Wall::default();
         wall.change(node("n3", false, 1), ms(0));
         assert!(wall.runs.is_empty(), "dead before anybody looked");
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_lives_after_all_counts_again() {
+    fn a_node_that_turns_out_alive_counts_again() {
         let mut wall = Wall::default();
         wall.change(node("n1", true, 1), ms(0));
         wall.change(pod("a", "n1", false, 2), ms(0));
@@ -389,7 +389,7 @@ mod tests {
         assert!(wall.runs[0].gave_up);
     }
     #[test]
-    fn a_machine_without_pods_is_made_good_when_the_cluster_knows_of_its_death() {
+    fn a_node_without_pods_counts_as_recovered_once_its_death_is_detected() {
         let mut wall = Wall::default();
         wall.change(node("n1", true, 1), ms(0));
         wall.died("n1", "killed", ms(100));
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_tells_what_is_wrong_with_it_and_else_of_its_links() {
+    fn a_node_shows_its_problem_or_else_its_links() {
         let slowest = json!({"node": "n3", "rttMs": 2.1});
         let well = json!({"up": 4, "down": 0, "downTo": [], "slowest": slowest});
         let missing = json!({"up": 2, "down": 2, "downTo": ["n4", "n5"], "slowest": slowest});
@@ -416,7 +416,7 @@ mod tests {
         }
     }
     #[test]
-    fn who_died_before_anybody_looked_is_remembered_by_the_cluster() {
+    fn a_node_that_died_before_the_watch_started_is_shown_from_cluster_state() {
         let lost = |name: &str, at: &str| {
             let message = "It was lost with 3 pods: it stopped renewing its lease";
             json!({"message": message, "lastTimestamp": at, "involvedObject": {"kind": "Node", "name": name}})

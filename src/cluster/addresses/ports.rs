@@ -266,7 +266,7 @@ mod tests {
     use crate::pki::renewal::tests::{World, token};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_server_that_listens_on_all_addresses_names_one_of_them_to_who_joins() {
+    async fn a_server_on_a_wildcard_address_advertises_a_concrete_one_to_joiners() {
         let world = World::new();
         let config =
             MemberConfig { api: Some(([0, 0, 0, 0], 0).into()), ..world.config("n1", TokenRole::Server, None) };
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_a_cluster_elsewhere_listens_where_it_reaches_it() {
+    fn a_node_joining_a_remote_cluster_listens_on_the_address_that_reaches_it() {
         // The machine has the address .9 in each network, and no route to one of them.
         let source_for = |to: SocketAddr| match to.ip() {
             IpAddr::V4(to) => Some(to.octets()[0]).filter(|of| *of != 198).map(|of| IpAddr::from([of, 0, 0, 9])),
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_port_is_taken_on_other_machines_unless_a_member_has_it() {
+    fn the_default_port_is_used_on_other_machines_unless_a_member_has_it() {
         let at = |own: &str, taken: &str| {
             at_default(own.parse().expect("an address"), TRANSPORT_PORT, ["", taken].into_iter()).to_string()
         };
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_elsewhere_is_refused_only_where_it_could_never_take_part() {
+    fn a_remote_machine_is_rejected_only_if_it_could_never_connect() {
         let why = |addresses: &[&str], transports: &[&str]| {
             let request = JoinRequest {
                 token_id: String::new(),
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_everywhere_is_known_by_where_it_reaches_the_servers() {
+    fn a_node_on_a_wildcard_address_advertises_the_one_that_reaches_the_servers() {
         let all = servers(&["", "0.0.0.0:5", "127.0.0.1:5"]);
         let told = |bound: &str, members, own: Option<&str>| {
             let own = own.map(|own| own.parse().expect("an address"));
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_stays_where_it_is_known_until_it_is_told_otherwise() {
+    fn a_member_keeps_its_address_until_reconfigured() {
         let at = |text: &str| text.parse::<SocketAddr>().expect("an address");
         for (known, said, place) in [
             (None, None, "127.0.0.1:0"),

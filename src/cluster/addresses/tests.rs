@@ -10,7 +10,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 #[test]
-fn a_member_follows_only_to_an_address_of_its_own_interface() {
+fn a_member_moves_only_to_a_new_address_on_its_own_interface() {
     let on = |name: &str, single| Interface { name: name.into(), single };
     let mut assigned = vec![
         (ip("192.0.2.240"), on("eth0", true)),
@@ -55,7 +55,7 @@ fn names_for_certificates_and_endpoints_are_checked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_keeps_what_it_advertises_until_that_is_taken_back() {
+async fn a_server_keeps_its_advertised_address_until_it_is_unset() {
     let world = World::new();
     let start = |advertised| Member::start_with(world.config("n1", TokenRole::Server, None), advertised, world.clock());
     let named = |server: &Member| {
@@ -113,7 +113,7 @@ async fn raft_learns_the_new_address_of_a_server() {
 }
 
 #[test]
-fn a_directory_knows_whether_it_was_copied_to_another_machine() {
+fn a_directory_copied_to_another_machine_is_detected() {
     let place = tempfile::tempdir().expect("a directory");
     let dir = NodeDir(place.path().into());
     assert!(!is_of_another_machine(&dir), "earlier versions did not record it");

@@ -264,7 +264,7 @@ mod tests {
     use phalanx_security::TokenRole;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_that_was_shut_down_says_so_until_its_next_start() {
+    async fn a_shut_down_node_reports_that_state_until_its_next_start() {
         let world = World::new();
         let server = world.found("n1").await;
         let says = |member: &Shared| member.status()["shutDown"] == true;
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_that_stops_with_all_others_is_not_lost_while_they_still_run() {
+    async fn a_node_stopping_with_the_whole_cluster_is_not_marked_lost() {
         let world = World::new();
         let server = world.found("n1").await;
         let join = token(&server, TokenRole::Agent, 1).await;
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_says_that_none_of_its_pods_is_left_once_the_leader_knows_how_they_ended() {
+    async fn a_node_reports_no_pods_left_once_the_leader_has_their_final_status() {
         let lease = watch::Sender::new(LeaseStatus { leader: Some(("n1".into(), 1)), fenced: false, lapses: 0 });
         let (tell, reported) = oneshot::channel::<()>();
         let mut heard = pin!(await_report(reported.map(drop), lease.subscribe()));

@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_those_to_members_and_the_slowest_and_the_missing_have_names() {
+    fn link_status_covers_only_members_and_names_the_slowest_and_missing() {
         let member = |name: &str| MemberRecord { name: name.to_owned(), agent: true, ..MemberRecord::default() };
         let peer = |name: &str, rtt_ms: Option<f64>| PeerInfo {
             node: name.into(),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_is_called_one_also_when_it_does_not_answer() {
+    fn an_unresponsive_witness_is_still_shown_as_a_witness() {
         let members =
             json!([{"name": "n1", "serverId": 1}, {"name": "w", "witnessId": 3}, {"name": "a", "witnessId": null}]);
         let node = |name: &str, answer| NodeAnswer {
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_other_machines_are_shown_by_what_the_leader_says_of_them() {
+    fn remote_members_are_shown_as_the_leader_reports_them() {
         let members = json!([{"name": "n1", "serverId": 1}, {"name": "w", "witnessId": 3}, {"name": "removed"}]);
         let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "w", "state": "Lost", "leaseAgeMs": 9_000}]);
         let store = json!({"term": 2, "votes": ["n1", "n2", "w"]});
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_from_elsewhere_is_asked_by_who_holds_a_lease_and_speaks_for_all() {
+    fn a_remote_leader_is_queried_through_a_lease_holder_and_is_authoritative() {
         let node = |name: &str, answer| NodeAnswer {
             name: name.to_owned(),
             server: true,
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_a_majority_does_not_lead_and_calls_nobody_ready_who_does_not_run() {
+    fn a_leader_without_quorum_is_not_shown_as_leader_nor_stopped_nodes_as_ready() {
         let seen = |fenced: bool| {
             let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "n2", "state": "Ready"}]);
             let own = json!({"name": "n1", "store": {"term": 2}, "leases": leases, "fenced": fenced});
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_is_being_replaced_is_told_of_also_if_the_leader_is_on_another_machine() {
+    fn ca_rotation_is_reported_even_when_the_leader_is_remote() {
         let answer = Some(json!({"name": "n1", "replacingAuthority": true}));
         let node = NodeAnswer { name: "n1".into(), server: true, running: Some(true), pid: Some(5), answer };
         let merged = merge("c", &[node], |_| false);
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_leader_speaks_for_all_and_the_silent_are_shown() {
+    fn the_newest_leader_is_authoritative_and_unresponsive_nodes_are_shown() {
         let answer = |name: &str, term: u64, state: &str| {
             let leases = json!([{"node": "n1", "state": state, "leaseAgeMs": 7, "pods": 3}]);
             let mut own = json!({"name": name, "store": {"term": term}, "leases": leases, "transport": "127.0.0.1:1"});

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_long_after_the_leader_was_lost_is_refused_soon_and_a_leader_without_a_lease_serves() {
+    async fn requests_fail_fast_long_after_leader_loss_and_a_leader_without_a_lease_serves() {
         let (dir, network) = (tempfile::tempdir().expect("tempdir"), MemoryNetwork::new());
         let config = StoreConfig::new("test", 1, "s1", "memory", dir.path(), network.transport(1));
         config.faults.virtual_time();

@@ -170,7 +170,7 @@ mod tests {
     use crate::pki::renewal::tests::{World, eventually, token};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_worker_answers_as_its_kubelet_would_who_may_ask_and_for_nothing_else() {
+    async fn a_worker_serves_only_kubelet_endpoints_and_only_to_authorized_clients() {
         let world = World::new();
         let server = world.found("n1").await;
         let join = token(&server, TokenRole::Agent, 1).await;
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_hang_up_keeps_no_place() {
+    async fn a_client_that_never_closes_does_not_hold_a_connection_slot() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let mut client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("connected");
         let (tcp, _) = listener.accept().await.expect("accepted");

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_comes_to_a_server_that_accepts_nothing_is_taken_by_another() {
+    async fn connections_to_a_non_accepting_server_are_taken_over_by_another() {
         let root = tempfile::tempdir().expect("a directory");
         let dirs = ["n1", "n2"].map(|name| NodeDir(root.path().join("nodes").join(name)));
         dirs.iter().for_each(|dir| std::fs::create_dir_all(&dir.0).expect("made"));
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_are_left_to_a_server_that_has_a_leader_and_to_no_other() {
+    async fn clients_are_handed_only_to_a_server_that_has_a_leader() {
         let root = tempfile::tempdir().expect("a directory");
         let dirs = ["n1", "n2"].map(|name| NodeDir(root.path().join("nodes").join(name)));
         dirs.iter().for_each(|dir| std::fs::create_dir_all(&dir.0).expect("made"));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_is_killed_while_it_hands_its_socket_over_takes_no_client_with_it() {
+    async fn killing_a_server_during_socket_handover_loses_no_client() {
         let root = tempfile::tempdir().expect("a directory");
         let dirs = ["n1", "n2", "n3"].map(|name| NodeDir(root.path().join("nodes").join(name)));
         dirs.iter().for_each(|dir| std::fs::create_dir_all(&dir.0).expect("made"));

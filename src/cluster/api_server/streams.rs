@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_tells_its_exit_code_and_a_container_does_not_tell_it_to_whom_is_attached() {
+    fn exec_reports_an_exit_code_but_attach_does_not() {
         let failed = || Some(ExitStatus::exited(3));
         assert_eq!(end(failed(), false), Status::of_exit_code(3));
         assert_eq!(end(failed(), true), Status::of_exit_code(0));

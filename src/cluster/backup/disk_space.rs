@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_leaves_the_store_what_it_needs() {
+    fn a_backup_reserves_the_disk_space_the_store_needs() {
         let mib = |count: u64| count << 20;
         assert!(leave(Some(mib(132)), mib(100)).is_ok() && leave(None, mib(100)).is_ok());
         let why = leave(Some(mib(132) - 1), mib(100)).expect_err("refused").to_string();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_copied_stops_when_somebody_else_fills_the_disk() {
+    fn copying_stops_when_another_writer_fills_the_disk() {
         let (text, mut to) = (vec![7_u8; 3 * CHECK_BYTES], Vec::<u8>::new());
         let room = |rest: u64| leave(Some(if rest > CHECK_BYTES as u64 { u64::MAX } else { 0 }), rest);
         let copied = io::copy(&mut SpaceChecked::new(&text[..], text.len() as u64, room), &mut to);

@@ -122,7 +122,7 @@ mod tests {
     use crate::backup::s3::tests::Mock;
 
     #[test]
-    fn a_passphrase_that_everybody_can_read_is_none() {
+    fn a_world_readable_passphrase_file_is_rejected() {
         use std::os::unix::fs::PermissionsExt;
         let place = tempfile::tempdir().expect("tempdir");
         let file = place.path().join("passphrase");
@@ -134,14 +134,14 @@ mod tests {
     }
 
     #[test]
-    fn a_passphrase_is_what_people_typed() {
+    fn one_trailing_newline_is_stripped_from_a_passphrase() {
         for (text, passphrase) in [("a b\n", "a b"), ("a b\r\n", "a b"), (" a\n\n", " a\n"), ("\n", ""), ("", "")] {
             assert_eq!(without_line_feed(text.as_bytes()), passphrase.as_bytes(), "{text:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_backup_is_one_object_and_no_folder() {
+    async fn a_backup_location_must_be_an_object_not_a_folder() {
         let mock = Mock::start().await;
         let open = |url: &str| Place::object(url, mock.place(url)).map_err(|error| error.to_string());
         for (url, why) in [
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_only_on_its_way_to_a_store_is_gone() {
+    async fn temporary_files_are_removed_after_upload_and_download() {
         let (mock, dir) = (Mock::start().await, tempfile::tempdir().expect("tempdir"));
         let store = mock.place("s3://bucket/cluster");
         let made = dir.path().join("made.tmp");

@@ -26,7 +26,7 @@ async fn read_back(server: &Member) -> Option<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_cluster_begins_anew_from_a_backup_and_its_agents_follow() {
+async fn a_lost_cluster_is_restored_from_a_backup_and_its_agents_rejoin() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Agent, 1).await;
@@ -120,7 +120,7 @@ async fn a_lost_cluster_begins_anew_from_a_backup_and_its_agents_follow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_made_at_once_are_each_its_own_and_abandoned_ones_go() {
+async fn concurrent_backups_are_independent_and_abandoned_ones_are_deleted() {
     let (world, place) = (World::new(), tempfile::tempdir().expect("tempdir"));
     let n1 = world.found("n1").await;
     let made = async || {
@@ -139,7 +139,7 @@ async fn backups_made_at_once_are_each_its_own_and_abandoned_ones_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_does_not_take_the_room_that_the_store_needs() {
+async fn a_backup_does_not_use_disk_space_the_store_needs() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let server = n1.shared().as_server().expect("a server");
@@ -156,7 +156,7 @@ async fn a_backup_does_not_take_the_room_that_the_store_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_server_begins_anew_and_the_others_are_told_when_they_come_back() {
+async fn the_last_server_resets_the_cluster_and_returning_servers_are_notified() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
@@ -211,7 +211,7 @@ async fn the_last_server_begins_anew_and_the_others_are_told_when_they_come_back
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_one_directory_begins_anew_where_too_few_of_its_voters_are_left() {
+async fn a_single_directory_cluster_can_be_reset_after_losing_quorum() {
     let world = World::new();
     let n1 = world.found("up/nodes/n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_is_looked_at_as_a_whole_before_anything_is_applied() {
+    fn a_manifest_is_fully_validated_before_anything_is_applied() {
         let good = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n";
         assert_eq!(manifest(&Kinds::builtin(), &format!("{good}---\n{good}")).expect("good").len(), 2);
         let unknown = "apiVersion: v1\nkind: Pot\nmetadata: {name: a}\n";
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_stands_before_the_objects_of_its_kind() {
+    fn a_crd_is_applied_before_its_custom_objects() {
         let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
             "metadata": {"name": "pots.example.org"}, "spec": {"group": "example.org", "scope": "Namespaced",
             "names": {"plural": "pots", "kind": "Pot"}, "versions": [{"name": "v1", "served": true, "storage": true,
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_servers_is_no_part_of_what_is_wanted() {
+    fn server_managed_fields_are_not_part_of_the_desired_state() {
         let read = json!({"apiVersion": "v1", "kind": "Pod", "status": {"phase": "Running"},
             "metadata": {"name": "a", "uid": "u", "resourceVersion": "7", "labels": {"x": "y"}}});
         let intent = Intent::of(&Kinds::builtin(), read).expect("good");

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_cannot_be_is_refused_with_the_numbers_that_can() {
+    fn an_invalid_cluster_size_is_rejected_with_the_valid_sizes() {
         let builder = ClusterBuilder::default;
         assert_eq!(refused(builder().nodes(0)), "nodes must be 1 to 64, not 0");
         assert_eq!(refused(builder().nodes(65)), "nodes must be 1 to 64, not 65");
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_servers_follows_from_that_of_the_nodes() {
+    fn the_server_count_is_derived_from_the_node_count() {
         let servers = |nodes| {
             let file = ClusterBuilder::default().nodes(nodes).plan().expect("planned");
             file.nodes.iter().filter(|n| n.server).count()
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_one_clusters_at_a_time_and_keeps_its_size() {
+    fn a_directory_is_used_by_one_cluster_at_a_time_and_keeps_its_size() {
         let dir = tempfile::tempdir().expect("tempdir");
         let builder = || ClusterBuilder::default().dir(dir.path());
         let first = builder().nodes(3).home().expect("opened");
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_keeps_the_range_of_its_services() {
+    fn a_cluster_keeps_its_service_cidr() {
         let dir = tempfile::tempdir().expect("tempdir");
         let builder = |range: &str| ClusterBuilder::default().dir(dir.path()).service_cidr(range);
         assert!(refused(builder("10.43.0.0")).contains("is not an address range"));
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_cannot_be_made_is_named() {
+    fn a_directory_that_cannot_be_created_is_named_in_the_error() {
         let dir = tempfile::tempdir().expect("tempdir");
         let file = dir.path().join("file");
         std::fs::write(&file, "x").expect("written");

@@ -158,7 +158,7 @@ mod tests {
     use crate::pki::renewal::tests::{World, eventually};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn exclusive_pods_may_begin_again_after_a_lapse_that_only_shims_have_seen() {
+    async fn exclusive_pods_can_restart_after_a_lease_lapse_seen_only_by_shims() {
         let world = World::new();
         let server = world.found("n1").await;
         let lease = server.agent().lease();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_sleeps_alone_when_somebody_else_may_lead_meanwhile() {
+    fn suspend_counts_as_cluster_wide_only_if_all_voters_are_on_this_machine() {
         let voter = |name: &str, transport: &str| MemberRecord {
             name: name.into(),
             index: 1,
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_without_a_leader_leaves_the_shared_address_only_where_others_answer() {
+    async fn a_leaderless_server_releases_the_shared_address_only_if_others_serve() {
         let root = tempfile::tempdir().unwrap();
         // It was killed.
         std::fs::create_dir_all(root.path().join("nodes/n2")).unwrap();

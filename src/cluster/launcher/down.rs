@@ -186,7 +186,7 @@ mod tests {
     use crate::member::containers::DefaultRuntime;
 
     #[tokio::test]
-    async fn a_dead_node_whose_file_is_damaged_keeps_no_other_running() {
+    async fn a_dead_node_with_a_corrupt_file_does_not_prevent_stopping_others() {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = ClusterDir(place.path().into());
         let options = UpOptions::of_processes(dir.0.clone(), "c", 2, 1);

@@ -116,7 +116,7 @@ mod tests {
     use crate::member::identity::record_running;
 
     #[test]
-    fn a_node_that_has_left_the_cluster_is_started_no_more_though_something_of_it_stays() {
+    fn a_removed_node_is_not_restarted_even_if_leftovers_remain() {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = place.path().to_owned();
         let planned = plan(&UpOptions::of_processes(dir.clone(), "c", 2, 1)).expect("planned");
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_single_node_has_left_running_ends_once_it_runs_no_more() {
+    async fn leftover_processes_of_a_standalone_node_are_killed_once_it_has_stopped() {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = NodeDir(place.path().join("node"));
         std::fs::create_dir_all(dir.agent()).expect("made");

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_says_what_can() {
+    fn an_invalid_node_set_is_rejected_with_valid_alternatives() {
         assert_eq!(plan(0, 1), Err(Impossible::Nodes));
         assert_eq!(plan(65, 1), Err(Impossible::Nodes));
         assert_eq!(plan(2, 3), Err(Impossible::Servers { most: 2 }));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_start_that_was_broken_off_leaves_room_and_a_cluster_that_began_is_kept() {
+    fn an_interrupted_first_start_can_be_cleared_and_a_started_cluster_is_kept() {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = ClusterDir(place.path().into());
         let file = |nodes| ClusterFile {

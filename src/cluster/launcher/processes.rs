@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_processes_are_its_own_its_shims_and_all_below() {
+    fn node_processes_include_the_node_its_shims_and_their_descendants() {
         let table = BTreeMap::from([
             p(10, 1, &["phalanx", "agent"]),
             p(20, 1, &["phalanx", "shim", "/d/nodes/n1/agent/c1"]),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_directory_may_be_named_from_where_somebody_is() {
+    fn a_node_directory_can_be_a_relative_path() {
         let pod = std::path::absolute("nodes/n1/agent/c1").expect("a directory");
         let table = BTreeMap::from([p(20, 1, &["phalanx", "shim", pod.to_str().expect("UTF-8")])]);
         assert_eq!(of_node(&table, None, Path::new("nodes/n1")), BTreeSet::from([20]));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn killing_a_node_ends_a_tree_whose_middle_dies_first() {
+    fn killing_a_node_kills_its_process_tree_even_if_a_parent_dies_first() {
         let dir = tempfile::tempdir().expect("tempdir");
         let mut child = std::process::Command::new("sh").args(["-c", "sh -c 'sleep 300' & wait"]).spawn().expect("sh");
         let pid = child.id() as i32;

@@ -39,7 +39,7 @@ mod tests {
     use crate::member::identity::record_running;
 
     #[test]
-    fn a_server_in_the_directory_of_up_is_asked_while_it_runs_alone() {
+    fn a_standalone_server_in_the_up_directory_is_selected_while_only_it_runs() {
         let place = tempfile::tempdir().expect("tempdir");
         let (dir, alone) = (ClusterDir(place.path().into()), NodeDir(place.path().into()));
         let is_ups = || LocalCluster::asked(place.path()).expect("readable").is_some();

@@ -112,7 +112,7 @@ mod tests {
 
     // Paused time makes the timeouts expire at once.
     #[tokio::test(start_paused = true)]
-    async fn who_would_start_a_frozen_node_is_told_to_end_it_first() {
+    async fn starting_a_frozen_node_suggests_killing_it_first() {
         let place = tempfile::tempdir().expect("tempdir");
         let node = made(place.path()).node("n1");
         // The socket accepts requests but never responds.
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_a_cluster_that_is_down_it_is_said_what_starts_it() {
+    async fn a_stopped_cluster_gets_a_start_hint() {
         let place = tempfile::tempdir().expect("tempdir");
         made(place.path());
         let status = LocalCluster::open(place.path()).expect("a cluster").status().await;
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leader_from_elsewhere_is_asked_who_is_there() {
+    async fn a_remote_leader_is_queried_for_the_member_list() {
         let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "far", "state": "Ready"}]);
         let answer = move |request: AdminRequest| match request {
             AdminRequest::Leader => json!({"name": "far", "leases": leases}),

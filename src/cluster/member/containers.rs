@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_that_were_isolated_become_no_plain_processes() {
+    fn isolated_pods_are_never_downgraded_to_plain_processes() {
         let agent = tempfile::tempdir().expect("tempdir");
         let refused = || {
             let process = Arc::new(ProcessRuntime::new().expect("this program"));

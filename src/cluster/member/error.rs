@@ -214,7 +214,7 @@ mod tests {
     use phalanx_store::StartError;
 
     #[test]
-    fn who_has_a_damaged_store_is_told_what_loses_nothing() {
+    fn a_corrupt_store_error_suggests_a_lossless_recovery() {
         let damaged = || StartError::Damaged { dir: "/d/store".into(), reason: "the log is missing".into() };
         let of = |servers| in_one_line(&MemberError::of_store(damaged(), servers));
         for text in [of(1), of(3)] {

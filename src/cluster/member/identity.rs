@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_the_number_of_a_member_that_a_power_cut_has_ended_is_not_that_member() {
+    fn a_pid_recorded_before_a_reboot_is_not_taken_for_a_running_member() {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = NodeDir(place.path().into());
         record_running(&dir).expect("written");

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_is_counted_with_its_silence() {
+    fn a_lost_node_is_counted_with_its_silence_duration() {
         let figures = Metrics::default();
         note(&figures, &NodeEvent::Lost { node: "n4".to_owned(), incarnation: 1, silent_ms: 460 });
         note(&figures, &NodeEvent::Back { node: "n4".to_owned(), incarnation: 2 });
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_store_has_the_names_that_dashboards_of_etcd_ask_for() {
+    fn store_metrics_use_the_names_etcd_dashboards_expect() {
         let figures = Metrics::default();
         let status = StoreStatus {
             server_id: 1,

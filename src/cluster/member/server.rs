@@ -421,7 +421,7 @@ mod tests {
     use crate::pki::renewal::tests::{World, eventually, token};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_server_without_a_vote_starts_where_nobody_leads_and_follows_who_does_later() {
+    async fn a_non_voting_server_starts_without_a_leader_and_follows_one_later() {
         let world = World::new();
         let n1 = world.found("n1").await;
         let join = token(&n1, TokenRole::Server, 1).await;

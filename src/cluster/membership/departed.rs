@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lives_stays_and_no_majority_is_given_away() {
+    fn removal_is_refused_for_a_live_member_or_if_it_would_break_quorum() {
         for (servers, lost, name, force, says) in [
             (3, vec![], "n9", true, "there is no member n9; the cluster has n1, n2, n3, n4"),
             (1, vec![], "n2", false, "n2 is alive, or still has time to come back"),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_vote_counts_for_no_majority_and_may_always_go() {
+    fn a_non_voter_does_not_count_for_quorum_and_can_always_be_removed() {
         let why = judge_without(&["n4", "n5"], 5, &["n3"], "n2", true).expect_err("n1 would be alone with n3");
         assert!(why.contains("1 of 2") && why.contains("start n3 again first"), "{why}");
         let why = judge_without(&["n2"], 2, &[], "n1", true).expect_err("nobody would vote");
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_counts_and_is_no_server() {
+    fn a_witness_counts_for_quorum_but_not_as_a_server() {
         let witness = MemberRecord { witness_id: Some(3), ..member("n3", false) };
         let members = [member("n1", true), member("n2", true), witness];
         let may = |name: &str, lost: &[&str]| {
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_range_of_a_member_that_is_gone_is_given_again_when_there_is_no_other() {
+    fn the_cidr_of_a_removed_member_is_reused_when_no_other_is_free() {
         let index =
             |next, taken: &[u32]| super::super::index_of(next, &taken.iter().copied().collect(), |index| index <= 3);
         assert_eq!((index(3, &[1]), index(4, &[1, 3]), index(9, &[3])), (3, 2, 1));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_let_in_and_never_came_may_go() {
+    fn an_admitted_member_that_never_started_can_be_removed() {
         let mut members = vec![member("n1", true), member("n2", false)];
         assert!(may_go("n2", &members, &[], &[], false).is_err());
         members[1].transport.clear();

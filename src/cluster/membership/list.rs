@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_has_the_list_is_sent_it_again_only_when_it_is_another() {
+    async fn the_member_list_is_resent_only_when_it_changed() {
         let dir = tempfile::tempdir().expect("a directory");
         let store = store_of_one(dir.path()).await.expect("a store");
         let membership = Membership::new(Arc::new(store));

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_when_the_next_loss_would_stop_writes_and_when_it_has() {
+    fn status_warns_when_quorum_is_at_risk_and_when_it_is_lost() {
         for (servers, silent, behind, spare, says) in [
             (1, &[][..], 0, 0, None),
             (2, &[], 0, 0, Some("two servers vote, and writes need both")),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_whose_logs_take_nothing_count_for_no_majority() {
+    fn servers_with_unwritable_logs_do_not_count_for_quorum() {
         let standing = |stuck: &[&str], silent: &[&str]| {
             let names = ["n1", "n2", "n3"];
             let node = |name: &&str| {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_room_is_named_since_nothing_new_is_written() {
+    fn a_leader_with_a_full_disk_is_reported_as_blocking_writes() {
         let says = |read_only: Option<&str>| {
             let free = read_only.map(|_| 20 << 20);
             let store = json!({"term": 1, "votes": ["n1"], "readOnly": read_only, "stuck": false, "freeBytes": free});
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_copy_of_a_server_speaks_for_nobody_and_counts_as_missing() {
+    fn a_stale_server_copy_is_ignored_and_counts_as_missing() {
         let votes = ["n1", "n2", "n3"];
         let node = |name: &str, applied: Option<u64>, kept_out: Option<&str>| {
             let store = json!({"term": 1, "votes": votes, "applied": applied});
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_only_another_user_may_ask_is_not_called_lost() {
+    fn a_server_accessible_only_to_another_user_is_not_reported_lost() {
         let node = |name: &str, running, is_asked: bool| {
             let answer = is_asked.then(|| json!({"name": name, "store": {"term": 1, "votes": ["n1", "n2", "n3"]}}));
             NodeAnswer { name: name.to_owned(), server: true, running, pid: Some(7), answer }
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_merely_cut_off_is_not_told_first_to_go_on_alone() {
+    fn a_partitioned_server_is_not_advised_first_to_continue_alone() {
         let says = advice(&standing(3, &["n2", "n3"], 0)).join("\n").to_lowercase();
         let at = ["check the network", "start n2, n3 again", "only if they are permanently lost", "`phalanx recover`"];
         let at = at.map(|words| says.find(words));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_up_has_started_are_started_by_a_command_and_what_is_frozen_ends_first() {
+    fn servers_of_up_get_a_start_command_and_frozen_ones_must_be_killed_first() {
         let says = |servers: usize, frozen: &[&str]| {
             let names = ["n1", "n2", "n3", "n4", "n5"];
             let names = &names[..servers];
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn two_servers_and_a_witness_bear_one_loss_and_an_even_number_with_one_is_advised_against() {
+    fn two_servers_and_a_witness_tolerate_one_loss_and_an_even_total_gets_a_warning() {
         let standing = |servers: &[&str], silent: &[&str]| {
             let votes: Vec<&str> = servers.iter().copied().chain(["w"]).collect();
             let answer = |name: &&str| {
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nobody_leads_though_enough_servers_answer_it_is_said_who_lacks_what() {
+    fn with_quorum_but_no_leader_status_reports_what_each_server_lacks() {
         let says = |fenced: bool, ends: u64| {
             let votes = ["n1", "n2", "w"];
             let answer = |name: &str, begins: u64, ends: u64| {
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn where_two_vote_and_a_third_server_does_not_it_is_named() {
+    fn a_non_voting_third_server_is_reported_when_two_vote() {
         let server = |id: u64| json!({"name": format!("n{id}"), "serverId": id});
         let members = json!([server(1), server(2), server(3), {"name": "w", "witnessId": 4}, {"name": "a"}]);
         for other in ["n2", "w"] {
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn where_one_votes_the_servers_beside_it_are_named() {
+    fn non_voting_servers_are_reported_when_only_one_votes() {
         for (servers, voteless) in [(1, None), (2, Some("n2")), (3, Some("n2 or n3"))] {
             let members: Vec<Value> =
                 (1..=servers).map(|id| json!({"name": format!("n{id}"), "serverId": id})).collect();
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_nobody_has_asked_are_not_called_silent() {
+    fn servers_that_were_not_queried_are_not_reported_unresponsive() {
         let answer = Some(json!({"name": "n1", "store": {"term": 1, "votes": ["n1", "far", "away"]}}));
         let node = NodeAnswer { name: "n1".into(), server: true, running: Some(true), pid: None, answer };
         let stand = stand(node.answer.as_ref(), std::slice::from_ref(&node));
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_of_a_cluster_whose_servers_say_nothing() {
+    fn no_quorum_advice_is_given_when_servers_report_nothing() {
         assert!(stand(None, &[]).is_null());
         assert!(advice(&Value::Null).is_empty());
         // A report from an older version.

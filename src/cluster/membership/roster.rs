@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_restore_may_begin_with_another_server_than_the_first() {
+    fn a_second_restore_can_use_a_different_server_than_the_first() {
         let old = [member("n1", 1, Some(1)), member("n2", 2, Some(2)), member("n3", 3, Some(3)), member("n4", 4, None)];
         let restored = [member("n1", 1, None), member("n2", 2, Some(2)), member("n3", 3, None), member("n4", 4, None)];
         let believed = leader_names(&voter_names(&old), &old, &restored);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn who_knows_everybody_is_sent_no_list_and_hears_of_each_change() {
+    async fn an_up_to_date_member_gets_no_list_but_receives_each_change() {
         let world = World::new();
         let n1 = world.found("n1").await;
         let join = token(&n1, TokenRole::Agent, 1).await;

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_goes_only_where_the_others_are_enough() {
+    fn a_voter_is_demoted_only_if_enough_voters_remain() {
         for (name, votes, voteless, lost) in [
             ("n3", false, &[][..], &[][..]),
             ("n3", false, &[], &["n3"]),

@@ -452,7 +452,7 @@ mod tests {
     use phalanx_security::TokenRole;
 
     #[test]
-    fn what_is_known_of_the_roots_stands_beside_them_and_is_no_certificate() {
+    fn root_metadata_is_stored_with_the_roots_and_the_file_stays_valid_pem() {
         let dir = tempfile::tempdir().expect("a directory");
         let root = Authority::create("t").expect("a root");
         let chain_pem = root.issue_client("eve", &[]).expect("a client").chain_pem;
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_a_root_that_is_gone_is_still_known() {
+    fn a_join_token_of_a_retired_root_is_still_recognized() {
         let dir = tempfile::tempdir().expect("a directory");
         let [old, new, other] = ["t", "t", "t"].map(|cluster| Authority::create(cluster).expect("a root"));
         let knows = |root: &Authority| {
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kubeconfig_stays_where_people_have_put_it_and_one_that_cannot_be_read_is_set_aside() {
+    fn a_user_placed_kubeconfig_stays_in_place_and_an_unreadable_one_is_set_aside() {
         let dir = tempfile::tempdir().expect("a directory");
         let [path, own, aside] = ["kubeconfig", "mine", "kubeconfig.damaged"].map(|name| dir.path().join(name));
         let read = |path: &Path| std::fs::read_to_string(path).expect("a file");
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_clusters_in_one_directory_the_one_that_was_started_last_is_asked() {
+    fn the_last_started_of_two_clusters_in_one_directory_is_used() {
         let dir = tempfile::tempdir().expect("a directory");
         let (path, alone) = (dir.path().join("kubeconfig"), NodeDir(dir.path().into()));
         let start = |name: &str| {
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_said_to_be_of_before_comes_late() {
+    fn only_an_explicitly_older_revision_counts_as_stale() {
         assert!(is_late(6, 7) && !is_late(7, 7) && !is_late(8, 7) && !is_late(1, 0));
         assert!(!is_late(0, 7), "an earlier version does not say it");
     }

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_approved_is_answered_once_and_nothing_else_is() {
+    fn only_approved_requests_are_signed_and_only_once() {
         let condition = |kind: &str| json!({"type": kind, "status": "True"});
         let approved = json!({"conditions": [condition("Approved")]});
         assert!(is_due(&request(SIGNER, approved.clone())));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_cannot_be_signed_says_why() {
+    fn a_request_that_cannot_be_signed_reports_the_reason() {
         let authority = Authority::create("t").expect("authority");
         let mut asked = request(SIGNER, json!({"conditions": [{"type": "Approved", "status": "True"}]}));
         asked.spec.request = ByteString(b"nonsense".to_vec());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_gets_no_certificate_of_a_client() {
+    fn the_client_signer_rejects_server_auth_usage() {
         let authority = Authority::create("t").expect("authority");
         let mut asked = request(SIGNER, json!({"conditions": [{"type": "Approved", "status": "True"}]}));
         let csr = NodeRequest::generate().and_then(|request| request.csr_pem()).expect("a signing request");

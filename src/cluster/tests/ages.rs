@@ -13,7 +13,7 @@ fn roots_of(member: &Member) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_outlives_its_certificates_and_its_authority_and_loses_no_connection() {
+async fn a_cluster_outlives_its_certificates_and_ca_without_dropping_connections() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let servers = token(&n1, TokenRole::Server, 1).await;

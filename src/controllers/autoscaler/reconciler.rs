@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_looked_at_is_scaled() {
+    fn scaling_applies_only_if_the_observed_replica_count_is_unchanged() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("apps", "v1", "Deployment").unwrap();
         let after = |spec: Value, from, to| apply_patch(kind, &json!({"spec": spec}), &rescale(from, to)).ok();

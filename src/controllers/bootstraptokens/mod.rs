@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_ends_when_it_says_so() {
+    fn a_token_expires_at_its_expiration_time() {
         let of = |data: Value| {
             let secret: Secret = serde_json::from_value(json!({"metadata": {"name": "t"}, "data": data})).unwrap();
             end(&secret)

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn only_another_content_of_what_is_named_rolls_out_anew() {
+    fn only_a_content_change_in_referenced_config_triggers_a_rollout() {
         let web = deployment("a", "files");
         assert!(follows(&web.metadata));
         assert_eq!(
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_of_the_same_content_has_another_short_name() {
+    fn secrets_with_equal_content_have_different_hashes() {
         let object = |uid: &str| json!({"metadata": {"uid": uid}, "data": {"a": "MQ=="}});
         assert_eq!(content("ConfigMap", &object("1")), content("ConfigMap", &object("2")));
         assert_ne!(content("Secret", &object("1")), content("Secret", &object("2")));

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_made_at_its_time_and_once() {
+    fn a_job_is_created_once_at_its_scheduled_time() {
         let mut cron = cron(json!({}));
         let early = plan(&cron, &[], at("2026-01-01T00:09:59Z"));
         assert_eq!((early.create, early.again_at), (None, Some(at("2026-01-01T00:10:00Z"))));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn of_missed_times_the_last_is_made_up_for_unless_it_is_too_late() {
+    fn only_the_last_missed_run_starts_unless_past_the_deadline() {
         let now = at("2026-01-05T12:05:00Z");
         let missed = plan(&cron(json!({})), &[], now);
         assert_eq!(missed.create.unwrap().metadata.annotations.unwrap()[SCHEDULED], "2026-01-05T12:00:00Z");
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_schedule_begins_when_it_is_set() {
+    fn a_new_schedule_applies_from_when_it_is_set() {
         let cron = cron(json!({"schedule": "0 12 * * *"}));
         let changed = Some(at("2026-01-01T14:30:00Z"));
         let early = super::plan(&cron, &[], changed, at("2026-01-01T14:30:01Z"));
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_says_what_happens_to_a_job_that_still_runs() {
+    fn the_concurrency_policy_decides_about_a_still_running_job() {
         let now = at("2026-01-01T00:20:00Z");
         let of = |policy: &str| {
             let cron = cron(json!({"concurrencyPolicy": policy}));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_that_are_over_are_kept() {
+    fn finished_jobs_are_kept_up_to_the_history_limit() {
         let cron = cron(json!({"successfulJobsHistoryLimit": 1, "failedJobsHistoryLimit": 0, "suspend": true}));
         let made = |minute: i64, how: &str| {
             let time = at("2026-01-01T00:00:00Z") + SignedDuration::from_mins(minute);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_zone_is_told() {
+    fn an_unknown_time_zone_is_reported() {
         let plan = plan(&cron(json!({"timeZone": "Nowhere/Else"})), &[], at("2026-01-01T00:20:00Z"));
         assert_eq!((plan.create, plan.notes[0].1), (None, "UnknownTimeZone"));
     }
@@ -301,7 +301,7 @@ mod tests {
     proptest! {
         /// Whenever the controller runs or crashes, no time has two Jobs, and with `Forbid` no two run at once.
         #[test]
-        fn each_time_has_at_most_one_job(steps in prop::collection::vec((1i64..1_500, 0..4, any::<bool>()), 1..40)) {
+        fn each_scheduled_time_has_at_most_one_job(steps in prop::collection::vec((1i64..1_500, 0..4, any::<bool>()), 1..40)) {
             let mut cron = cron(json!({"concurrencyPolicy": "Forbid", "successfulJobsHistoryLimit": 0}));
             let (mut jobs, mut made) = (Vec::<Arc<Job>>::new(), Vec::new());
             let mut now = at("2026-01-01T00:00:30Z");

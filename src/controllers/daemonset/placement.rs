@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_taken_by_name_label_and_taint() {
+    fn nodes_are_selected_by_name_label_and_taint() {
         let plain = || json!({"metadata": {"name": "n", "labels": {"disk": "ssd"}}});
         let any = || json!({"containers": []});
         assert_eq!(fit(any(), plain()), Fit::Runs);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_for_the_node_that_it_was_made_for() {
+    fn a_pod_is_pinned_to_the_node_it_was_created_for() {
         let value = json!({
             "metadata": {"name": "d", "uid": "d", "annotations": {GENERATION: "3"}},
             "spec": {"selector": {}, "template": {"metadata": {"labels": {"app": "x"}}, "spec": {"containers": []}}},

@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_leads_to_the_last_revision_that_all_nodes_had() {
+    fn rollback_targets_the_last_revision_that_reached_all_nodes() {
         let good = || json!({"phalanx.dev/complete": "true"});
         let known = [revision(1, good()), revision(2, good()), revision(3, json!({})), revision(4, json!({}))];
         let mut set = DaemonSet::default();

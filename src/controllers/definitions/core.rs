@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_another_has_are_refused_until_it_goes() {
+    fn conflicting_names_are_rejected_until_the_other_crd_is_deleted() {
         let fixed = Kinds::builtin();
         let first = definition("widgets", "Widget", "wd");
         let status = accepted(&first, [].into_iter(), &fixed, now()).unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_compiled_in_keeps_its_names() {
+    fn builtin_kinds_keep_their_names() {
         let mut own = definition("leases", "Lease", "l");
         own["spec"]["group"] = "coordination.k8s.io".into();
         let status = accepted(&own, [].into_iter(), &Kinds::builtin(), now()).unwrap();

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_knows_the_pod_that_it_was_made_for() {
+    fn a_claim_records_the_pod_it_was_created_for() {
         let owner =
             |kind: &str| json!([{"apiVersion": "v1", "kind": kind, "name": "p", "uid": "u", "controller": true}]);
         let of = |kind: &str| claim(json!({}), json!({"ownerReferences": owner(kind)}));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_nobody_uses_gives_its_devices_back_and_may_go_then() {
+    fn an_unused_claim_releases_its_devices_and_can_then_be_deleted() {
         let user = json!({"resource": "pods", "name": "p", "uid": "u"});
         let used = claim(json!({"allocation": {}, "reservedFor": [user]}), json!({}));
         let users = used.status.clone().unwrap().reserved_for.unwrap();

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn dependents_go_with_their_last_owner() {
+    fn dependents_are_deleted_with_their_last_owner() {
         let mut graph = Graph::new();
         graph.observe(item("a", &[]));
         graph.observe(item("b", &[]));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_in_no_namespace_stays_whatever_becomes_of_an_owner_in_one() {
+    fn a_cluster_scoped_object_with_a_namespaced_owner_is_never_collected() {
         let mut graph = Graph::new();
         graph.observe(item("a", &[]));
         assert_eq!(looks(&graph.observe(Item { namespace: Arc::default(), ..item("role", &["a"]) })), ["role"]);
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreground_owner_waits_for_what_blocks_it_level_by_level() {
+    fn foreground_deletion_waits_for_blocking_dependents_level_by_level() {
         let mut graph = Graph::new();
         graph.observe(item("d", &[]));
         graph.observe(item("rs", &["d"]));
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_that_own_each_other_go_together_and_after_what_they_own() {
+    fn an_ownership_cycle_is_deleted_together_after_its_dependents() {
         let waiting = |uid: &str, owners: &[&str]| Item { deleting: true, foreground: true, ..item(uid, owners) };
         let mut graph = Graph::new();
         for (uid, owner) in [("a", "c"), ("b", "a"), ("c", "b"), ("pod", "c")] {
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dependent_that_does_not_block_holds_nothing_up() {
+    fn a_non_blocking_dependent_does_not_delay_its_owner() {
         let mut graph = Graph::new();
         let mut free = item("free", &["d"]);
         free.owners[0].blocks = false;
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn an_orphaning_owner_lets_its_dependents_go_first() {
+    fn orphan_deletion_releases_dependents_first() {
         let mut graph = Graph::new();
         graph.observe(item("d", &[]));
         graph.observe(item("rs", &["d"]));
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_without_owners_is_nobodys_business() {
+    fn an_object_without_owners_is_ignored() {
         let mut graph = Graph::new();
         assert!(graph.observe(item("a", &[])).is_empty());
         assert_eq!(graph.decide("a"), Decision::Nothing);

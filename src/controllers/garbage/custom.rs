@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn objects_that_could_not_be_converted_are_known_once_their_definition_is_mended() {
+    async fn unconvertible_objects_are_tracked_once_their_crd_is_fixed() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_list_came_upon_is_told_though_a_change_of_the_definition_broke_it_off() {
+    async fn listed_objects_are_reported_even_if_a_crd_change_interrupts_the_list() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn while_nobody_converts_objects_they_are_asked_for_less_and_less_often() {
+    async fn listing_backs_off_while_conversion_is_unavailable() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_custom_object_owned_goes_though_its_definition_was_quicker_to_go() {
+    async fn dependents_of_a_custom_object_are_deleted_even_if_its_crd_was_deleted_first() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));

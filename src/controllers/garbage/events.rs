@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_over_an_hour_after_it_was_last_counted() {
+    fn an_event_expires_an_hour_after_its_last_occurrence() {
         let at = |text: &str| text.parse::<Timestamp>().unwrap();
         let event = json!({
             "metadata": {"creationTimestamp": "2026-01-01T00:00:00Z"},

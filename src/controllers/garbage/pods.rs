@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_of_too_many_ended_pods_go_and_none_that_runs() {
+    fn the_oldest_excess_terminated_pods_are_deleted_and_running_ones_never() {
         let pod = |name: &str, phase: &str, reason: &str, hour: u32| {
             let metadata = json!({"name": name, "creationTimestamp": format!("2026-01-01T{hour:02}:00:00Z")});
             let pod = json!({"metadata": metadata, "status": {"phase": phase, "reason": reason}});

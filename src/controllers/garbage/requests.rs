@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_goes_an_hour_after_its_answer_or_a_day_after_nobody_decided() {
+    fn a_csr_is_deleted_an_hour_after_a_decision_or_after_a_day_pending() {
         let request = |conditions: Value, certificate: &str| {
             let metadata = json!({"creationTimestamp": "2026-01-01T00:00:00Z"});
             json!({"metadata": metadata, "status": {"conditions": conditions, "certificate": certificate}})

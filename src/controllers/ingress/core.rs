@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_named_while_it_answers() {
+    fn an_address_is_published_only_while_it_serves() {
         let address = Ok("10.0.0.1".to_owned());
         assert_eq!(front(&node("True", Some("True"))), Some(address.clone()));
         assert_eq!(front(&node("True", Some("False"))), Some(Err("taken".to_owned())));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complaint_stands_until_it_was_called_over() {
+    fn a_warning_stays_active_until_a_resolved_event() {
         let event = |reason: &str, second: u32, message: &str| {
             let at = format!("2026-01-01T00:00:{second:02}Z");
             json!({"reason": reason, "lastTimestamp": at, "message": message})

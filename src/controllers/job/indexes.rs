@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_written_as_kubernetes_writes_them() {
+    fn indexes_are_formatted_as_in_kubernetes() {
         assert_eq!(Indexes::default().with([7, 1, 3, 5, 4]).to_string(), "1,3-5,7");
         assert_eq!(Indexes::default().with([0, 1]).to_string(), "0,1");
         assert_eq!(Indexes::parse("0,1,2-9,x,12-", 5).to_string(), "0-4");
@@ -95,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_are_a_set(first: BTreeSet<u8>, second: BTreeSet<u8>) {
+        fn indexes_behave_as_a_set(first: BTreeSet<u8>, second: BTreeSet<u8>) {
             let all: BTreeSet<i32> = first.union(&second).map(|index| i32::from(*index)).collect();
             let both = first.intersection(&second).count();
             let [first, second] = [first, second].map(|of| Indexes::default().with(of.into_iter().map(i32::from)));

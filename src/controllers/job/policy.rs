@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_was_stopped_with_its_node_counts_only_where_a_rule_says_so() {
+    fn a_pod_stopped_with_its_node_counts_as_failed_only_if_a_rule_requires_it() {
         let stopped = json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0,
             "state": {"terminated": {"exitCode": 143, "reason": "NodeStopped"}}});
         let target = json!([{"type": "DisruptionTarget", "status": "True"}]);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_policy_asks_for_some_indexes_or_for_so_many() {
+    fn a_success_policy_requires_specific_indexes_or_a_count() {
         let met = |rule: Value, succeeded: &[i32]| {
             let spec = spec(json!({"template": {}, "completions": 10, "successPolicy": {"rules": [rule]}}));
             success(&spec, &Indexes::default().with(succeeded.iter().copied())).is_some()

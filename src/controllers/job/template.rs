@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_knows_its_index_by_name_label_host_and_variable() {
+    fn a_pod_gets_its_index_in_its_name_label_hostname_and_env() {
         let container = |name: &str| json!({"name": name, "image": "i"});
         let job: Job = serde_json::from_value(json!({
             "metadata": {"name": "j", "namespace": "n", "uid": "u"},

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_stay_are_asked_for_and_run_out() {
+    fn addresses_are_stable_can_be_requested_and_can_run_out() {
         let pool: AddressPool = "192.168.1.1-192.168.1.3".parse().unwrap();
         let all = nodes(&["n1"]);
         let plan_with = |spec: Value, annotations: Value, taken: &[u8], pool: Option<&AddressPool>| {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_on_the_network_of_an_address_answers_for_it() {
+    fn a_node_on_the_subnet_of_an_address_announces_it() {
         let pool: AddressPool = "192.168.1.0/28".parse().unwrap();
         let node = |networks: &str| {
             let condition = json!({"type": ON_NETWORKS, "status": "True", "message": networks});

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_go_first_and_events_last() {
+    fn pods_are_deleted_first_and_events_last() {
         let kinds = phalanx_api::Kinds::builtin();
         let mut names = ["events", "configmaps", "pods", "secrets"];
         names.sort_by_key(|name| Turn::of(kinds.by_any_name(name).unwrap()));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_remains_is_told_and_told_once() {
+    fn remaining_content_is_reported_once() {
         let remains = Remains {
             objects: BTreeMap::from([("pods".to_owned(), 2)]),
             finalizers: BTreeMap::from([("example.com/x".to_owned(), 1)]),

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_away_takes_no_pods_and_keeps_its_own() {
+    fn an_away_node_gets_no_new_pods_and_keeps_existing_ones() {
         let before = node(json!([{"key": "own", "effect": "NoSchedule"}]));
         let away = marked_away(&before, at(0)).unwrap();
         assert!(is_away(&away) && !is_away(&before));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_short_takes_no_pods_until_it_is_over() {
+    fn a_node_under_pressure_gets_no_pods_until_it_recovers() {
         let own = json!([{"key": "own", "effect": "NoSchedule"}]);
         let mut short = node(own.clone());
         assert_eq!(marked_short(&short, at(0)), None);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_of_a_user_drives_away_what_does_not_tolerate_it() {
+    fn a_user_taint_evicts_pods_that_do_not_tolerate_it() {
         let tainted =
             node(json!([{"key": "k", "value": "v", "effect": "NoExecute"}, {"key": "s", "effect": "NoSchedule"}]));
         let all = [
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_counts_from_when_it_came_whatever_clock_its_author_has() {
+    fn a_taint_is_timed_from_when_it_was_observed_regardless_of_its_timestamp() {
         let tainted =
             |added: i64| node(json!([{"key": "k", "effect": "NoExecute", "timeAdded": at(added).to_string()}]));
         let since = |seen: &Seen, node: &Node| driving(node).map(|taint| seen.since(taint)).collect::<Vec<_>>();

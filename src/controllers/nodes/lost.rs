@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_is_removed_when_only_finalizers_keep_it_or_another_has_its_name() {
+    fn a_pod_counts_as_removed_if_only_finalizers_remain_or_its_name_was_reused() {
         let with = |metadata| serde_json::from_value::<Pod>(json!({"metadata": metadata})).unwrap();
         let deleted = |grace: u32| {
             with(json!({"uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace}))
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_has_not_seen_yet_that_a_node_is_back_takes_no_pod_from_it() {
+    async fn a_stale_view_of_a_recovered_node_removes_no_pods() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_that_must_never_run_twice_goes_only_when_it_has_ended() {
+    fn an_exclusive_pod_is_deleted_only_after_it_has_terminated() {
         let mut pod = Pod::default();
         assert!(may_go(&pod));
         pod.metadata.annotations = Some([("phalanx.dev/exclusive".to_owned(), "true".to_owned())].into());
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_a_node_has_failed_and_says_why_and_one_that_has_ended_stays_as_it_is() {
+    fn a_pod_without_a_node_is_failed_with_a_reason_unless_already_terminated() {
         let mut pod = Pod::default();
         let failed = failed(&pod, Timestamp::UNIX_EPOCH).unwrap().status.unwrap();
         let condition = &failed.conditions.unwrap()[0];

@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_says_once_whether_it_counts() {
+    fn a_range_condition_is_written_once_per_change() {
         let mut range = json!({"status": {"conditions": [{"type": "Mine", "status": "True"}]}});
         for (is_going, status) in [(false, "True"), (true, "False")] {
             let said = condition(&range, is_going, Timestamp::UNIX_EPOCH).expect("news");

@@ -169,7 +169,7 @@ async fn every_object_has_an_actor_of_its_own_under_its_kind() {
 }
 
 #[tokio::test]
-async fn an_object_that_makes_its_reconciler_panic_is_retried_and_stops_nobody_else() {
+async fn a_reconciler_panic_is_retried_and_does_not_affect_other_objects() {
     let attempts = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&attempts);
     let fault: Fault = Arc::new(move |key| {
@@ -194,7 +194,7 @@ async fn an_object_that_makes_its_reconciler_panic_is_retried_and_stops_nobody_e
 }
 
 #[tokio::test]
-async fn the_actor_of_a_deleted_object_ends_and_a_new_object_of_that_name_gets_another() {
+async fn the_actor_of_a_deleted_object_exits_and_a_recreated_object_gets_a_new_one() {
     let mut bench = Bench::start(&["default/web"], None).await;
     bench.passes("default/web", 1).await;
     let first = bench.system.whereis(&Bench::path("default/web")).unwrap();
@@ -210,7 +210,7 @@ async fn the_actor_of_a_deleted_object_ends_and_a_new_object_of_that_name_gets_a
 }
 
 #[tokio::test]
-async fn an_object_that_goes_and_comes_back_at_any_moment_is_looked_after() {
+async fn an_object_deleted_and_recreated_at_any_moment_is_reconciled() {
     let mut bench = Bench::start(&[], None).await;
     for round in 1..=50 {
         bench.world.objects.lock().insert("default/web".to_owned(), round);
@@ -239,7 +239,7 @@ async fn a_failed_pass_is_tried_again_without_an_event() {
 }
 
 #[test]
-fn who_was_refused_is_looked_at_again_when_there_may_be_room_and_not_each_time() {
+fn a_rejected_object_is_retried_only_when_quota_may_be_available() {
     simulate(0, |sim| async move {
         let (looks, room) = (watch::Sender::new(0), Room::default());
         let looked = looks.subscribe();
@@ -261,7 +261,7 @@ fn who_was_refused_is_looked_at_again_when_there_may_be_room_and_not_each_time()
 }
 
 #[tokio::test]
-async fn only_what_lies_in_no_namespace_is_tried_again_when_one_is_going() {
+async fn only_cluster_scoped_objects_are_retried_after_a_namespace_terminating_error() {
     let mut bench = Bench::start(&[], None).await;
     // The second fails later and is retried, since it may have work elsewhere. By then the first would have been
     // retried too.
@@ -290,7 +290,7 @@ async fn a_kind_whose_watch_ends_is_restarted_and_stopping_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_controller_that_begins_looks_at_each_object_when_it_knows_all() {
+async fn a_starting_controller_reconciles_each_object_after_the_initial_sync() {
     let (looks, mut looked) = mpsc::unbounded_channel();
     let make = move || Patient { knows_all: watch::Sender::new(false), looks: looks.clone() };
     let system = System::builder("test").build().unwrap();

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_displaced_replica_gets_one_extra_pod_which_goes_when_the_original_is_back() {
+    fn a_displaced_replica_gets_one_extra_pod_until_the_original_is_back() {
         let outcome = |replicas: i32, pods: &[&Arc<Pod>]| {
             let pods: Vec<_> = pods.iter().map(|pod| Arc::clone(pod)).collect();
             let plan = plan(&set(replicas), &pods, &pods);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_every_node_refuses_are_made_more_and_more_slowly() {
+    fn pods_rejected_by_every_node_are_recreated_with_backoff() {
         let at = |second: i64| Timestamp::from_second(1_800_000_000 + second).unwrap();
         let refused = |second: i64| {
             let mut pod = (*ended("p", "Failed")).clone();
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn ended_and_terminating_pods_do_not_count() {
+    fn terminated_and_terminating_pods_do_not_count() {
         let pods = [mine("a"), ended("b", "Failed"), ended("c", "Succeeded"), terminating("d")];
         let plan = plan(&set(3), &pods, &[]);
         assert_eq!((plan.create, plan.delete.len()), (2, 0));
@@ -366,7 +366,7 @@ mod tests {
 
     /// Compares each step with the recorded behavior of Kubernetes.
     #[test]
-    fn a_replica_set_comes_to_what_kubernetes_made_of_it() {
+    fn a_replica_set_matches_the_recorded_kubernetes_result() {
         let seen = |set: &ReplicaSet, pods: &[Arc<Pod>]| {
             let plan = plan(set, pods, &[]);
             let (status, _) = status(set, &plan.owned, None, Timestamp::now());
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_becomes_a_condition_and_goes_when_it_is_over() {
+    fn a_failure_sets_a_condition_that_clears_on_recovery() {
         let failure = Failure { reason: "FailedCreate", message: "no".to_owned() };
         let mut set = set(1);
         let (failed, _) = status(&set, &[], Some(&failure), Timestamp::now());
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_ready_but_not_long_enough_is_looked_at_again_in_time() {
+    fn a_pod_not_yet_ready_for_min_ready_seconds_is_rechecked_in_time() {
         let mut set = set(1);
         set.spec.as_mut().unwrap().min_ready_seconds = Some(10);
         let at = |text: &str| text.parse::<Timestamp>().unwrap();

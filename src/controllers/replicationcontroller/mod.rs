@@ -95,7 +95,7 @@ mod tests {
     use crate::replicaset::core::{Failure, plan, status};
 
     #[test]
-    fn it_is_a_replica_set_in_all_but_its_words_and_a_status_that_it_has_is_not_written_again() {
+    fn it_behaves_like_a_replica_set_and_does_not_rewrite_an_unchanged_status() {
         let value = json!({
             "metadata": {"name": "r", "namespace": "default", "uid": "rc", "generation": 2},
             "spec": {"replicas": 2, "selector": {"app": "x"}, "template": {"metadata": {"labels": {"app": "x"}}}},

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_gives_its_template_back_and_names_its_hash() {
+    fn a_revision_returns_its_template_and_hash() {
         let revision = made("a", 1);
         assert_eq!(template(&revision), Some(of_image("a")));
         let hash = &revision.metadata.labels.as_ref().unwrap()["hash"];
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_is_found_brought_back_or_new() {
+    fn a_template_matches_restores_or_creates_a_revision() {
         let mut known = vec![made("b", 2), made("a", 1)];
         assert_eq!(find(&[], &data(&of_image("a"))), Found::None(1));
         sort(&mut known);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_first_and_none_that_is_in_use() {
+    fn the_oldest_revisions_are_deleted_first_and_never_one_in_use() {
         let known: Vec<_> = (1..=5).map(|number| made(&number.to_string(), number)).collect();
         let numbers = |limit| -> Vec<i64> {
             surplus(&known, limit, |revision| revision.revision == 1).iter().map(|revision| revision.revision).collect()

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_is_known_to_be_late_has_an_update_taken_back() {
+    fn only_a_pod_known_to_be_past_the_deadline_triggers_a_rollback() {
         let now: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();
         let decided_by = |since: Timestamp, conditions: Value| {
             let metadata = json!({"name": "p", "creationTimestamp": "2026-01-01T00:00:00Z"});

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_names_a_secret_no_more_that_is_gone() {
+    fn a_deleted_secret_is_removed_from_its_service_account() {
         let mut account = account("u");
         assert_eq!(without(&account, "t"), None);
         account.secrets = serde_json::from_value(json!([{"name": "t"}, {"name": "own"}])).unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_filled_for_its_account_and_goes_with_it() {
+    fn a_token_secret_is_populated_and_deleted_with_its_service_account() {
         let new = secret(json!({ACCOUNT: "robot"}), json!({}));
         let Step::Write(filled) = step(&new, Some(&account("u")), "pem", false) else { panic!("it lacks everything") };
         assert_eq!(filled.metadata.annotations.as_ref().unwrap()[ACCOUNT_UID], "u");

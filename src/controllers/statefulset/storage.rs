@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_belongs_to_whom_it_is_to_go_with() {
+    fn claim_ownership_follows_the_retention_policy() {
         let pod = Pod {
             metadata: ObjectMeta { name: Some("db-1".to_owned()), uid: Some("p".to_owned()), ..ObjectMeta::default() },
             ..Pod::default()
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_elses_claim_is_left_alone() {
+    fn a_claim_with_another_owner_is_left_alone() {
         let set = set("Delete", "Delete");
         let mut claim = claims_of(&set, 1).next().unwrap();
         let other = ObjectMeta { name: Some("o".to_owned()), uid: Some("o".to_owned()), ..ObjectMeta::default() };

@@ -18,7 +18,7 @@ async fn end<K: ApiObject>(cluster: &Cluster, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_of_a_driver_is_asked_for_attached_and_taken_back() {
+async fn a_csi_volume_is_requested_attached_and_detached() {
     let cluster = Cluster::start(2).await;
     let (driver, class) = ("disks.example.com", json!({"name": "disks"}));
     let class = json!({"metadata": class, "provisioner": driver, "volumeBindingMode": "WaitForFirstConsumer"});

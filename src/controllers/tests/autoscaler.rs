@@ -45,7 +45,7 @@ pub(super) fn adapters() -> Adapters {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deployment_gets_the_pods_that_its_load_asks_for() {
+async fn a_deployment_scales_with_its_load() {
     let cluster = Cluster::start(2).await;
     let mut web = deployment("web", 1);
     let template = &mut web["spec"]["template"];
@@ -74,7 +74,7 @@ async fn a_deployment_gets_the_pods_that_its_load_asks_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn autoscalers_of_the_same_pods_do_nothing_under_a_new_leader_either() {
+async fn autoscalers_targeting_the_same_pods_stay_inactive_under_a_new_leader() {
     let cluster = Cluster::start(1).await;
     cluster.create::<Deployment>(deployment("web", 3)).await;
     cluster.ready_pods(3).await;

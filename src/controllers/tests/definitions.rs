@@ -62,7 +62,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn custom_objects_live_and_end_like_all_others() {
+async fn custom_objects_have_the_same_lifecycle_as_builtin_ones() {
     let cluster = Cluster::start(0).await;
     let definitions = cluster.registry.kinds().by_any_name("crd").expect("served").clone();
     cluster.make(definition("example.org")).await;

@@ -53,7 +53,7 @@ async fn open(cluster: &Cluster, node: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_returns_keeps_its_pods_and_only_plain_replicas_had_stand_ins() {
+async fn a_returning_node_keeps_its_pods_and_only_plain_replicas_had_replacements() {
     let (cluster, originals) = workloads().await;
     let all = originals.iter().cloned().map(Arc::new).collect();
     assert_eq!(nodes::node_lost(&cluster.registry, "node-0", all).await.unwrap().evicted, 0);

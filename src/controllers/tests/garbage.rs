@@ -44,7 +44,7 @@ async fn collect_orphans(cluster: &Cluster, registry: Registry) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleting_a_deployment_takes_its_sets_and_pods_along() {
+async fn deleting_a_deployment_deletes_its_replica_sets_and_pods() {
     for propagation in [Propagation::Background, Propagation::Foreground] {
         let cluster = Cluster::start(2).await;
         cluster.create::<Deployment>(deployment("web", 3)).await;
@@ -88,7 +88,7 @@ async fn orphaned_pods_live_on_and_are_adopted_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_is_emptied_and_goes() {
+async fn a_namespace_is_emptied_and_deleted() {
     let cluster = Cluster::start(2).await;
     let namespace: Namespace = serde_json::from_value(json!({"metadata": {"name": "doomed"}})).unwrap();
     let options = WriteOptions::default();
@@ -108,7 +108,7 @@ async fn a_namespace_is_emptied_and_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pods_of_a_node_that_does_not_exist_go_and_with_them_their_namespace() {
+async fn pods_of_a_nonexistent_node_are_deleted_and_then_their_namespace() {
     let cluster = Cluster::start(1).await;
     let namespace = serde_json::from_value(json!({"metadata": {"name": "left"}})).unwrap();
     cluster.registry.api::<Namespace>().create(None, &namespace, &WriteOptions::default()).await.unwrap();
@@ -130,7 +130,7 @@ async fn pods_of_a_node_that_does_not_exist_go_and_with_them_their_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_that_a_webhook_keeps_does_not_keep_others_without_a_node() {
+async fn a_webhook_blocking_one_orphaned_pod_does_not_block_deleting_others() {
     let cluster = Cluster::start(0).await;
     let pod = |name: &str, kept: &str| {
         let spec = json!({"nodeName": "gone", "containers": [{"name": "c", "image": "x"}]});
@@ -149,7 +149,7 @@ async fn a_pod_that_a_webhook_keeps_does_not_keep_others_without_a_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_event_goes_whatever_a_webhook_says() {
+async fn an_old_event_is_deleted_regardless_of_webhooks() {
     let cluster = Cluster::start(0).await;
     let registry = asking(&cluster.registry).await;
     let at = "2001-01-01T00:00:00Z";
@@ -164,7 +164,7 @@ async fn an_old_event_goes_whatever_a_webhook_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_stays_on_a_lost_node_is_not_ready_though_a_webhook_for_nodes_is_down() {
+async fn pods_on_a_lost_node_become_not_ready_even_if_a_node_webhook_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_of_one(dir.path()).await.unwrap();
     let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -200,7 +200,7 @@ async fn what_stays_on_a_lost_node_is_not_ready_though_a_webhook_for_nodes_is_do
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_pods_of_a_namespace_end_before_their_configuration_goes() {
+async fn pods_of_a_namespace_terminate_before_their_configuration_is_deleted() {
     let cluster = Cluster::start(1).await;
     let namespaces = cluster.registry.api::<Namespace>();
     let namespace = serde_json::from_value(json!({"metadata": {"name": "left"}})).unwrap();
@@ -228,7 +228,7 @@ async fn the_pods_of_a_namespace_end_before_their_configuration_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_that_own_each_other_go_when_one_is_deleted() {
+async fn objects_in_an_ownership_cycle_are_all_deleted_with_one() {
     let cluster = Cluster::start(0).await;
     for propagation in [Propagation::Foreground, Propagation::Background] {
         let names = ["a", "b", "c"];

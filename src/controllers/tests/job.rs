@@ -47,7 +47,7 @@ async fn an_indexed_job_that_loses_a_pod_completes_each_index_once_and_is_delete
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cron_job_makes_a_job_when_its_time_comes_and_knows_it() {
+async fn a_cron_job_creates_a_job_on_schedule_and_tracks_it() {
     let cluster = Cluster::start(1).await;
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "busybox"}]});
     let spec = json!({"schedule": "@every 1s", "concurrencyPolicy": "Forbid", "jobTemplate": {"spec": {"template": {"spec": pod}}}});

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{Cluster, WITHIN};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_policy_is_told_which_of_its_expressions_do_not_fit() {
+async fn a_policy_status_reports_expressions_that_fail_type_checking() {
     let cluster = Cluster::start(0).await;
     let rule =
         json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["deployments"]});

@@ -21,7 +21,7 @@ fn all_run(image: &'static str, count: usize) -> impl Fn(&[Pod]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stateful_pod_of_a_dead_node_comes_back_under_its_name_and_an_update_can_be_undone() {
+async fn a_stateful_pod_of_a_dead_node_is_recreated_and_an_update_can_be_undone() {
     let cluster = Cluster::start(3).await;
     let mut manifest = deployment("db", 3);
     manifest["spec"]["serviceName"] = json!("db");
@@ -132,7 +132,7 @@ async fn hears(mut listener: Listener, of: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_refused_by_a_quota_hears_when_that_has_room() {
+async fn a_workload_rejected_by_a_quota_is_retried_when_quota_frees_up() {
     let cluster = Cluster::start(1).await;
     let quota = json!({"metadata": {"name": "few"}, "spec": {"hard": {"pods": "1"}}});
     cluster.create::<ResourceQuota>(quota).await;
@@ -164,7 +164,7 @@ async fn who_was_refused_by_a_quota_hears_when_that_has_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pods_that_begin_at_once_have_their_volumes_where_there_is_room_for_each() {
+async fn concurrently_starting_pods_get_volumes_on_nodes_with_enough_capacity() {
     let cluster = Cluster::start(2).await;
     let mut manifest = deployment("db", 2);
     manifest["spec"]["podManagementPolicy"] = json!("Parallel");
@@ -177,7 +177,7 @@ async fn pods_that_begin_at_once_have_their_volumes_where_there_is_room_for_each
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_whose_volume_went_with_its_node_says_so_as_soon_as_that_is_removed() {
+async fn a_pod_reports_its_lost_volume_as_soon_as_the_node_is_removed() {
     let cluster = Cluster::start(2).await;
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     cluster.create::<PersistentVolumeClaim>(json!({"metadata": {"name": "data"}, "spec": claim})).await;
@@ -198,7 +198,7 @@ async fn a_pod_whose_volume_went_with_its_node_says_so_as_soon_as_that_is_remove
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pods_go_where_a_volume_is_left_for_each() {
+async fn pods_are_scheduled_where_a_volume_is_available_for_each() {
     let cluster = Cluster::start(3).await;
     let (registry, options) = (&cluster.registry, WriteOptions::default());
     let class = json!({"metadata": {"name": "disks"}, "provisioner": "kubernetes.io/no-provisioner",
@@ -224,7 +224,7 @@ async fn pods_go_where_a_volume_is_left_for_each() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deployment_follows_its_configuration_and_goes_back_from_what_never_runs() {
+async fn a_deployment_rolls_out_on_config_change_and_rolls_back_a_failing_one() {
     let cluster = Cluster::start(2).await;
     cluster.create::<ConfigMap>(json!({"metadata": {"name": "env"}, "data": {"a": "1"}})).await;
     let spec = json!({"maxUnavailable": "50%", "selector": {"matchLabels": {"app": "web"}}});
@@ -266,7 +266,7 @@ async fn a_deployment_follows_its_configuration_and_goes_back_from_what_never_ru
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stateful_sets_and_daemons_follow_their_configuration_too() {
+async fn stateful_sets_and_daemon_sets_also_roll_out_on_config_change() {
     let cluster = Cluster::start(1).await;
     cluster.create::<ConfigMap>(json!({"metadata": {"name": "env"}, "data": {"a": "1"}})).await;
     let following = |name: &str| {
@@ -291,7 +291,7 @@ async fn stateful_sets_and_daemons_follow_their_configuration_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_that_a_taint_drives_away_says_so() {
+async fn a_pod_evicted_by_a_taint_reports_the_reason() {
     let cluster = Cluster::start(1).await;
     // A finalizer holds the pod.
     let metadata = json!({"name": "held", "finalizers": ["example.com/look"]});
@@ -309,7 +309,7 @@ async fn a_pod_that_a_taint_drives_away_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_goes_where_its_device_is_and_the_next_one_has_it_then() {
+async fn a_pod_is_scheduled_to_its_device_and_the_next_pod_gets_it_afterwards() {
     let cluster = Cluster::start(2).await;
     let (registry, options) = (&cluster.registry, WriteOptions::default());
     let selector = json!({"cel": {"expression": "device.driver == 'gpu.example.com'"}});
@@ -351,7 +351,7 @@ async fn a_pod_goes_where_its_device_is_and_the_next_one_has_it_then() {
 /// Uses third-party manifests from `../shared`, outside this repository. Without them the test reports that it was
 /// skipped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manifests_of_others_come_to_what_their_authors_meant() {
+async fn third_party_manifests_reach_their_intended_state() {
     let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/manifests");
     if !manifests.exists() {
         return eprintln!("SKIPPED: {} is not there", manifests.display());

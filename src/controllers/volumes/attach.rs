@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_asked_for_by_its_own_name_on_each_node() {
+    fn a_volume_attachment_is_named_per_volume_and_node() {
         let wanted = attachment(&volume(json!(["ReadWriteOnce"])), "n").unwrap();
         assert_eq!((wanted.metadata.name.as_deref(), &*wanted.spec.attacher), (Some("csi-v-n"), "d"));
         assert!(is_own(&wanted) && !is_own(&VolumeAttachment::default()));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_stays_with_a_node_that_may_have_it_mounted() {
+    fn a_volume_stays_attached_to_a_node_that_may_have_it_mounted() {
         let now: Timestamp = "2026-01-01T00:10:00Z".parse().unwrap();
         let after = |ready: &str, at: &str, taint: &str, used: &str| {
             let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": at});

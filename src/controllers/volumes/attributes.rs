@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_is_free_when_the_last_who_names_it_names_another_one() {
+    fn a_class_is_released_when_its_last_user_switches_to_another() {
         let mut users = Users::default();
         let (claim, volume) = (Key::from("default/data"), Key::from("pv"));
         assert!(users.note(&claim, &["silver", "gold"]).is_empty() && users.note(&volume, &["silver"]).is_empty());
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_names_what_its_volume_has_and_is_being_given_too() {
+    fn a_claim_references_its_desired_current_and_target_attributes_classes() {
         let status = json!({"currentVolumeAttributesClassName": "silver",
             "modifyVolumeStatus": {"status": "InProgress", "targetVolumeAttributesClassName": "gold"}});
         let claim = json!({"spec": {"volumeAttributesClassName": "bronze"}, "status": status});

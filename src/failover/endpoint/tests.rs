@@ -125,7 +125,7 @@ async fn a_killed_node_is_lost_and_the_others_keep_their_leases() {
 }
 
 #[tokio::test]
-async fn a_node_that_ends_in_order_says_so_until_its_end_and_is_awaited_from_then_on() {
+async fn a_gracefully_stopping_node_announces_it_until_exit_and_is_then_awaited() {
     let members = members(3).await;
     let mut events = members[0].leases.lead(1, names(&members), &[]);
     follows(&members[2], "n1", 1).await;
@@ -196,7 +196,7 @@ async fn all_nodes_follow_a_new_leader_and_none_is_lost_by_the_change() {
 }
 
 #[tokio::test]
-async fn the_first_leader_after_a_power_cut_awaits_who_has_not_renewed_yet_and_the_next_one_who_is_away() {
+async fn after_a_power_cut_the_first_leader_awaits_unseen_nodes_and_the_next_away_nodes() {
     async fn lost(events: &mut mpsc::Receiver<NodeEvent>) -> String {
         loop {
             if let NodeEvent::Lost { node, .. } = event(events).await {
@@ -227,7 +227,7 @@ async fn the_first_leader_after_a_power_cut_awaits_who_has_not_renewed_yet_and_t
 }
 
 #[tokio::test]
-async fn a_leader_that_loses_many_at_once_asks_the_other_servers_first() {
+async fn a_leader_confirms_a_mass_loss_with_the_other_servers_first() {
     let members = members(5).await;
     let mut events = members[0].leases.lead(7, names(&members), &[]);
     members[1].leases.follow("n1", 7);
@@ -249,7 +249,7 @@ async fn a_leader_that_loses_many_at_once_asks_the_other_servers_first() {
 }
 
 #[tokio::test]
-async fn many_are_lost_at_once_also_where_most_servers_have_no_vote() {
+async fn a_mass_loss_is_declared_even_when_most_servers_are_non_voters() {
     // According to its store, the leader is the only voter.
     let heard: Heard = Arc::new(|| Some(Duration::ZERO));
     let members = members_with(5, Some(heard)).await;
@@ -277,7 +277,7 @@ async fn many_are_lost_at_once_also_where_most_servers_have_no_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_says_it_leads_is_not_believed() {
+async fn an_agent_claiming_leadership_is_ignored() {
     let members = members(5).await;
     let _events = members[0].leases.lead(1, names(&members), &[]);
     for member in &members {
@@ -303,7 +303,7 @@ async fn an_agent_that_says_it_leads_is_not_believed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_its_quorum_grants_nothing_and_loses_nobody() {
+async fn a_leader_without_quorum_grants_no_leases_and_marks_no_node_lost() {
     let members = members(3).await;
     let mut events = members[0].leases.lead(1, names(&members), &[]);
     let mut lease = members[1].leases.status();
@@ -321,7 +321,7 @@ async fn a_leader_without_its_quorum_grants_nothing_and_loses_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_majority_keeps_a_needed_lease_while_nobody_leads() {
+async fn a_majority_keeps_a_needed_lease_alive_without_a_leader() {
     let members = members(4).await;
     let _events = members[0].leases.lead(1, names(&members), &[]);
     members[3].leases.need(true);
@@ -375,7 +375,7 @@ async fn a_lease_lapses_while_the_machine_sleeps_and_is_held_again_after_that() 
 }
 
 #[tokio::test]
-async fn a_leaders_own_lease_counts_from_its_quorums_answer_and_is_given_up_before_the_lead() {
+async fn the_leader_lease_counts_from_the_quorum_ack_and_is_released_before_leadership() {
     const AGO_MS: Millis = 100;
     let leads = Arc::new(std::sync::atomic::AtomicBool::new(true));
     let asked = leads.clone();
@@ -410,7 +410,7 @@ async fn a_leaders_own_lease_counts_from_its_quorums_answer_and_is_given_up_befo
 }
 
 #[test]
-fn a_loss_for_which_the_queue_has_no_room_is_none_to_wait_for() {
+fn a_loss_event_dropped_by_a_full_queue_is_not_counted_as_pending() {
     let (events, _heard) = mpsc::channel(1);
     let table = LeaseTable::new("n1", LeaseTimes::default(), [], 0);
     let mut leading = Leading { term: 1, table, events, losses: 0, followers: Vec::new() };

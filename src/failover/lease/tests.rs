@@ -77,7 +77,7 @@ fn a_flapping_link_raises_one_alarm() {
 }
 
 #[test]
-fn a_node_is_lost_only_when_a_majority_says_that_its_promises_had_expired() {
+fn a_node_is_lost_only_when_a_majority_confirms_its_promises_expired() {
     let silent = || {
         let mut t = table(4, 0);
         t.set_voters(3);
@@ -133,7 +133,7 @@ fn run_at_rest(
 }
 
 #[test]
-fn a_leader_rests_until_the_moment_at_which_a_node_is_suspect_and_loses_it_in_time() {
+fn a_leader_sleeps_until_a_node_becomes_suspect_and_marks_it_lost_on_time() {
     let mut t = table(5, 7);
     let (seen, ticks) = run_at_rest(&mut t, &["n1", "n2", "n3", "n5"], 7, 1_000);
     let seen: Vec<_> = seen.iter().map(|(now, action)| (*now, matches!(action, LeaseAction::Lost { .. }))).collect();
@@ -146,7 +146,7 @@ fn a_leader_rests_until_the_moment_at_which_a_node_is_suspect_and_loses_it_in_ti
 }
 
 #[test]
-fn nodes_that_lapse_almost_together_are_found_together_and_doubted() {
+fn nearly_simultaneous_lapses_are_detected_together_and_need_confirmation() {
     let mut t = table(5, 0);
     for (node, now) in [("n3", 1), ("n4", 2), ("n5", 4)] {
         renew(&mut t, node, now);
@@ -206,7 +206,7 @@ fn a_closed_link_starts_the_probe_at_once_but_does_not_shorten_the_lease() {
 }
 
 #[test]
-fn a_leader_that_stood_still_grants_every_lease_anew() {
+fn a_leader_that_was_paused_regrants_every_lease() {
     let mut t = table(3, 0);
     t.on_event(LeaseEvent::Tick, 25);
     assert_eq!(t.on_event(LeaseEvent::Tick, 5_000), []);
@@ -214,7 +214,7 @@ fn a_leader_that_stood_still_grants_every_lease_anew() {
 }
 
 #[test]
-fn when_many_lapse_together_the_leader_asks_before_it_acts() {
+fn a_mass_lapse_is_confirmed_before_the_leader_acts() {
     let mut t = table(5, 0);
     let dead = ["n3", "n4", "n5"];
     let seen = run(&mut t, 5, &dead, 0, 600);
@@ -253,7 +253,7 @@ fn lost(mut seen: Vec<(Millis, LeaseAction)>) -> Vec<(Millis, LeaseAction)> {
 }
 
 #[test]
-fn a_node_that_will_be_back_has_time_for_that_and_for_its_first_steps() {
+fn a_restarting_node_gets_grace_time_to_return_and_initialize() {
     let mut t = table(3, 0);
     t.await_return("n2", 1, 5_000);
     // The node keeps renewing briefly.
@@ -280,7 +280,7 @@ fn a_node_that_will_be_back_has_time_for_that_and_for_its_first_steps() {
 }
 
 #[test]
-fn after_a_power_cut_nodes_have_time_to_start_and_for_their_first_steps() {
+fn after_a_power_cut_nodes_get_grace_time_to_boot_and_initialize() {
     let mut t = LeaseTable::new("n1", LeaseTimes::default(), (1..=5).map(|i| (format!("n{i}"), 0)), 0);
     t.mark_lost("n4");
     // One node announced its shutdown while there was no leader.
@@ -306,7 +306,7 @@ proptest! {
     /// Whatever happens, a node that renewed within its time to live is never declared lost, and one is lost at most
     /// once between two renewals.
     #[test]
-    fn nobody_is_lost_before_the_time_to_live(steps in prop::collection::vec((1u64..5, 0u8..6, 1u64..120), 1..400)) {
+    fn no_node_is_lost_before_the_ttl(steps in prop::collection::vec((1u64..5, 0u8..6, 1u64..120), 1..400)) {
         let mut t = table(4, 0);
         let mut now = 0;
         let mut renewed = [0u64; 5];
@@ -371,7 +371,7 @@ fn replaced(elected: Millis, silent_ms: Millis) -> Millis {
 }
 
 #[test]
-fn whenever_a_leader_is_cut_off_and_freezes_its_pods_end_before_the_next_one_replaces_them() {
+fn pods_of_a_partitioned_frozen_leader_stop_before_the_next_leader_replaces_them() {
     /// For this long after the quorum's last response, the leader grants leases and no other is elected.
     const SILENCE_MS: Millis = 160;
     /// The time of that response.
@@ -392,7 +392,7 @@ fn whenever_a_leader_is_cut_off_and_freezes_its_pods_end_before_the_next_one_rep
 }
 
 #[test]
-fn a_leader_that_could_not_grant_begins_with_fresh_leases() {
+fn a_leader_that_could_not_grant_restarts_with_fresh_leases() {
     let mut table = table(5, 0);
     run(&mut table, 5, &[], 0, 600);
     // No event for two seconds: neither a renewal nor a tick.

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_api_service_with_a_service_is_others() {
+    fn api_service_with_a_service_reference_is_remote() {
         let remote = remote();
         assert_eq!((remote.port, remote.host().as_str()), (443, "api.shop.svc"));
         assert_eq!(remote.path(), "/apis/wardle.example.com/v1");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn its_resources_are_served_as_it_lists_them() {
+    fn remote_resources_are_served_as_discovered() {
         let list = json!({"resources": [
             {"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "verbs": ["get", "list"]},
             {"name": "flunders/status", "namespaced": true, "kind": "Flunder", "verbs": ["get"]},
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_judged_by_the_path_that_others_read() {
+    fn authorization_uses_the_path_as_the_aggregated_server_parses_it() {
         let like = Kinds::builtin().by_resource("", "v1", "configmaps").unwrap().clone();
         let read = |path: &str| {
             let wanted = remote().wanted(&Method::GET, path, &Query::default(), &like)?;

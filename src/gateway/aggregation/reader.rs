@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_told_in_the_words_of_who_refuses() {
+    fn rejection_keeps_the_remote_servers_message() {
         assert_eq!(parse_response(StatusCode::OK, b"{\"items\": []}"), Ok(Some(json!({"items": []}))));
         let refused = parse_response(StatusCode::NOT_FOUND, b"{\"kind\": \"Status\", \"message\": \"no such metric\"}");
         assert_eq!(refused, Err("no such metric".to_owned()));

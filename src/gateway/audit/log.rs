@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_files_are_put_aside_and_the_oldest_go() {
+    fn full_files_are_rotated_and_the_oldest_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = Rotated::open(dir.path(), 10).unwrap();
         for line in 0..FILES_KEPT + 3 {

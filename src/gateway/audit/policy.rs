@@ -246,7 +246,7 @@ rules:
     }
 
     #[test]
-    fn what_is_no_policy_is_refused_with_the_reason() {
+    fn invalid_policy_is_rejected_with_the_reason() {
         for (text, why) in [
             ("kind: Policy\napiVersion: audit.k8s.io/v1beta1\nrules: [{level: None}]", "audit.k8s.io/v1"),
             ("kind: Policy\napiVersion: audit.k8s.io/v1\nrules: []", "no rules"),

@@ -127,7 +127,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn urls_are_asked_within_their_time_and_as_far_as_they_are_trusted() {
+async fn url_calls_enforce_timeout_and_tls_trust() {
     let world = World::start().await;
     let own = world.authorities.clone();
     assert_eq!(world.call(world.url("/ask"), &own, WAIT).await, Ok("/ask?timeout=20s {}".to_owned()));
@@ -178,7 +178,7 @@ async fn a_service_is_reached_through_the_nodes_of_its_pods() {
 }
 
 #[tokio::test]
-async fn a_slow_webhook_keeps_nobody_waiting_for_another() {
+async fn slow_webhook_does_not_block_other_webhooks() {
     let world = World::start().await;
     let slow = world.callout.turns("https://slow.example/");
     let held = slow.clone().acquire_many_owned(CALLS_MAX as u32).await.unwrap();

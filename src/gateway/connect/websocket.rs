@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_become_frames_and_what_means_nothing_is_left_out() {
+    fn messages_become_frames_and_meaningless_ones_are_dropped() {
         let of = |bytes: &[u8]| frames(Bytes::copy_from_slice(bytes));
         let long = of(&[&[0][..], &vec![1; FRAME_BYTES_MAX + 1]].concat());
         assert_eq!(long.iter().map(|frame| frame.payload.len()).collect::<Vec<_>>(), [FRAME_BYTES_MAX, 1]);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn older_protocols_tell_a_failure_alone_and_may_write_text() {
+    fn older_protocols_report_only_failures_and_may_use_text() {
         let done = || Frame::new(Channel::Status, r#"{"metadata":{},"status":"Success"}"#);
         let failed = || Frame::new(Channel::Status, r#"{"status":"Failure","message":"no"}"#);
         let binary = |bytes: &'static [u8]| Message::Binary(Bytes::from_static(bytes));

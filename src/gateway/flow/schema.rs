@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_have_the_priorities_that_kubernetes_gives_them() {
+    fn requests_get_kubernetes_default_priority_levels() {
         let schemas = Schemas::of(&flowcontrol::schemas());
         let user = |name: &str, group: &str| {
             User { name: name.to_owned(), groups: vec![group.to_owned()], ..User::default() }.known()

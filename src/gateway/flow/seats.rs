@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hand_has_different_queues_and_flows_have_different_hands() {
+    fn shuffle_sharding_deals_distinct_queues_and_differs_per_flow() {
         let queuing = Queuing { queues: 16, hand: 4, longest: 1 };
         let hands: HashSet<Vec<u64>> =
             (0..500_u64).map(|flow| hand(flow.wrapping_mul(0x9e37_79b9_7f4a_7c15), queuing)).collect();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_that_floods_a_level_leaves_room_for_others() {
+    fn flooding_flow_does_not_starve_others_in_its_level() {
         let queuing = json!({"queues": 64, "handSize": 6, "queueLengthLimit": 10});
         let mut seats = seats(16, &[level("a", 1, 0, queuing)]);
         let taken = (0..100).filter(|_| seats.take("a", 1) == Found::Seat).count();
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_seats_are_lent_and_who_has_gone_is_passed_by() {
+    fn idle_seats_are_lent_and_cancelled_waiters_are_skipped() {
         let queuing = json!({"queues": 1, "handSize": 1, "queueLengthLimit": 2});
         let levels = [level("a", 1, 50, Value::Null), level("b", 1, 0, queuing)];
         let mut seats = seats(8, &levels);

@@ -112,7 +112,7 @@ async fn code(issuers: &Issuers, token: &str) -> u16 {
 }
 
 #[tokio::test]
-async fn a_token_of_a_known_issuer_names_its_bearer_and_its_keys_are_asked_for_once() {
+async fn known_issuer_token_authenticates_and_keys_are_fetched_once() {
     let mock = Mock::start().await;
     let issuers = mock.issuers(keys::PACE);
     for _ in 0..3 {
@@ -142,7 +142,7 @@ async fn a_token_of_a_known_issuer_names_its_bearer_and_its_keys_are_asked_for_o
 }
 
 #[tokio::test]
-async fn an_issuer_that_does_not_answer_or_is_not_trusted_gives_401() {
+async fn unreachable_or_untrusted_issuer_gives_401() {
     let mock = Mock::start().await;
     let other = Authority::create("other").unwrap();
     let distrusted = config::parse(&configuration(&mock.url, other.cert_pem())).unwrap();
@@ -161,7 +161,7 @@ async fn an_issuer_that_does_not_answer_or_is_not_trusted_gives_401() {
 }
 
 #[tokio::test]
-async fn an_issuer_that_answers_is_left_alone_while_another_does_not() {
+async fn healthy_issuer_is_not_refetched_while_another_is_down() {
     let mock = Mock::start().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
@@ -181,7 +181,7 @@ async fn an_issuer_that_answers_is_left_alone_while_another_does_not() {
 
 /// The example of RFC 7515, appendix A.2.
 #[test]
-fn signatures_by_rsa_are_those_of_the_standard() {
+fn rsa_signatures_match_the_standard() {
     let modulus = "ofgWCuLjybRlzo0tZWJjNiuSfb4p4fAkd_wWJcyQoTbji9k0l8W26mPddxHmfHQp-Vaw-4qPCJrcS2mJPMEzP1Pt0Bm4d4QlL-yRT-SFd2lZS-pCgNMs\
                    D1W_YpRPEwOWvG6b32690r2jZ47soMZo9wGzjb_7OMg0LOL-bSf63kpaSHSXndS5z5rexMdbBYUsLA9e-KXBdQOS-UTo7WTBEMa2R2CapHg665xsmtdV\
                    MTBQY4uDZlxvb3qCo5ZwKh9kG4LT6_I5IhlJH7aGhyxXFvUK-DWNmoudF8NAco9_h9iaGNj8q2ethFkMLs91kzk2PAcDTW9gb54h4FRWyuXpoQ";
@@ -243,7 +243,7 @@ fn with(changes: Value) -> Result<Vec<Issuer>, String> {
 }
 
 #[test]
-fn claims_make_a_user_where_all_rules_hold() {
+fn claims_map_to_a_user_when_all_rules_pass() {
     let rules = json!({
         "claimValidationRules": [{"claim": "hd", "requiredValue": "a"}, {"expression": "claims.level > 2", "message": "too low"}],
         "userValidationRules": [{"expression": "!user.username.startsWith('system:')", "message": "reserved"}],
@@ -287,7 +287,7 @@ fn claims_make_a_user_where_all_rules_hold() {
 }
 
 #[test]
-fn a_configuration_that_cannot_be_meant_is_refused_with_its_place() {
+fn invalid_config_is_rejected_with_its_location() {
     assert!(with(json!({})).is_ok());
     for (changes, place) in [
         (json!({"issuer": {"url": "http://a.example"}}), "jwt[0].issuer.url"),
@@ -312,7 +312,7 @@ fn a_configuration_that_cannot_be_meant_is_refused_with_its_place() {
 }
 
 #[test]
-fn without_a_file_nobody_else_is_believed_and_a_broken_one_is_an_error() {
+fn missing_config_trusts_no_issuer_and_broken_config_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("authentication.yaml");
     assert!(Issuers::open(&file).unwrap().is_none());

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_answer_breaks_off_with_its_sender_and_not_with_the_gateway() {
+    async fn response_is_aborted_by_its_backend_not_by_the_gateway() {
         for (gateway_stops, goes_on) in [(false, false), (true, true)] {
             let stopping = CancellationToken::new();
             let end = stopping.child_token();

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn links_from_the_root_lead_through_the_proxy_and_all_others_stay() {
+    fn only_root_relative_links_are_rewritten() {
         for (link, wanted) in [
             ("/", Some("/p/proxy/")),
             ("/a/b/?c=//d#e", Some("/p/proxy/a/b/?c=//d#e")),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_the_same_however_it_is_cut() {
+    fn rewriting_is_independent_of_chunk_boundaries() {
         let long = format!("<img src=/{}>", "x".repeat(2 * LINK_BYTES_MAX));
         let long_wanted = long.replacen('/', "/p/proxy/", 1);
         for (page, wanted) in [

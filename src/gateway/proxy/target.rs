@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn names_say_scheme_and_port() {
+    fn target_name_encodes_scheme_and_port() {
         for (text, tls, port) in
             [("web", false, ""), ("web:80", false, "80"), ("http:web:", false, ""), ("https:web:8443", true, "8443")]
         {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_of_a_pod_is_a_number_a_name_or_its_first() {
+    fn pod_port_resolves_by_number_name_or_defaults_to_first() {
         let pod = json!({"spec": {"containers": [
             {"name": "a"}, {"name": "b", "ports": [{"containerPort": 8080}, {"name": "admin", "containerPort": 9090}]},
         ]}});
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_node_is_that_of_a_pod_which_has_it() {
+    fn node_port_resolves_to_the_pod_that_uses_it() {
         let pod = |uid: &str, shared: bool, port: Value| {
             json!({"metadata": {"uid": uid}, "status": {"phase": "Running"},
                    "spec": {"hostNetwork": shared, "containers": [{"ports": [port]}]}})
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_behind_the_proxy_stays_as_it_was_written() {
+    fn proxied_path_is_preserved_verbatim() {
         for (path, rest) in [
             ("/api/v1/nodes/n/proxy", ""),
             ("/api/v1/nodes/n/proxy/", "/"),

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_writes_a_role_with_rights_that_they_do_not_have() {
+    fn writing_a_role_cannot_escalate_privileges() {
         let guard = eve("a", json!({}));
         // As a client sends it, with the namespace only in the path.
         let role = |rules: Value| object("Role", "", "r", rules);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_binds_a_role_whose_rights_they_do_not_have() {
+    fn binding_a_role_cannot_escalate_privileges() {
         let binding = |role: &str| {
             let role = json!({"kind": "ClusterRole", "name": role});
             object("RoleBinding", "", "b", json!({"roleRef": role, "subjects": [{"kind": "User", "name": "bob"}]}))
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn who_approves_a_certificate_may_do_so_for_its_signer() {
+    fn approving_a_csr_requires_permission_for_its_signer() {
         let schema = Kinds::builtin().by_kind("", "v1", "ConfigMap").unwrap().schema;
         let kind = Kind::new(SIGNING, "v1", "CertificateSigningRequest", "certificatesigningrequests", schema);
         let old = json!({"metadata": {"name": "r"}, "spec": {"signerName": "example.com/own"}});
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_ask_what_accounts_may_whoever_writes() {
+    fn policies_can_check_service_account_permissions_regardless_of_writer() {
         let subjects = json!([{"kind": "ServiceAccount", "namespace": "a", "name": "robot"}]);
         let role = json!({"kind": "Role", "name": "reader"});
         let mut index = Index::default();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_only_change_makes_nothing() {
+    fn update_permission_does_not_allow_create() {
         let guard = RoleGuard { may_create: false, ..eve("a", json!({})) };
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "namespace": "a"}});
         let why = "User \"eve\" cannot create resource \"configmaps\" in API group \"\" in the namespace \"a\"";

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_may_what_roles_say_where_they_are_bound_for_as_long_as_they_are() {
+    fn roles_grant_permissions_in_binding_scope_while_bound() {
         let mut index = Index::default();
         let (eve, dev) = (user("eve", &[]), user("bob", &["devs"]));
         let robot = user("system:serviceaccount:a:robot", &[]);

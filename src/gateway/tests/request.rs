@@ -12,7 +12,7 @@ fn resource(method: Method, url: &str) -> Result<(Verb, String, Option<String>, 
 }
 
 #[test]
-fn paths_are_taken_apart_as_kubernetes_does() {
+fn paths_are_parsed_as_in_kubernetes() {
     let ns = |text: &str| Some(text.to_owned());
     let cases = [
         (Method::GET, "/api/v1/pods", (Verb::List, "pods", None, "", "")),
@@ -73,7 +73,7 @@ fn watches_may_have_a_path_of_their_own() {
 }
 
 #[test]
-fn what_is_not_served_is_told_apart_from_what_is_not_allowed() {
+fn not_found_is_distinguished_from_not_allowed() {
     let cases = [
         (Method::GET, "/api/v1/namespaces/a/nopes", 404),
         (Method::GET, "/api/v1/pods/p", 404),
@@ -100,7 +100,7 @@ fn what_is_not_served_is_told_apart_from_what_is_not_allowed() {
 }
 
 #[test]
-fn parameters_are_decoded_and_broken_ones_survive() {
+fn query_parameters_are_decoded_and_malformed_ones_are_tolerated() {
     let query = Query::parse(Some("labelSelector=a+in+%28b%29&watch&limit=x&=&a=%zz%2"));
     assert_eq!(query.text("labelSelector"), "a in (b)");
     assert!(query.flag("watch") && !query.flag("follow"));

@@ -37,7 +37,7 @@ fn a_challenge_names_the_token_server() {
 }
 
 #[tokio::test]
-async fn a_refusal_says_who_refuses_and_what_may_be_wrong() {
+async fn auth_failure_names_the_registry_and_likely_cause() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     registry.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
@@ -74,7 +74,7 @@ async fn a_refusal_says_who_refuses_and_what_may_be_wrong() {
 
 /// Any response from a token server results in a one-line message.
 #[tokio::test]
-async fn tokens_are_had_in_every_way_that_registries_have() {
+async fn all_registry_token_flows_are_supported() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     registry.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
@@ -115,7 +115,7 @@ async fn tokens_are_had_in_every_way_that_registries_have() {
 }
 
 #[tokio::test]
-async fn who_a_registry_leads_to_is_shown_no_password() {
+async fn password_is_not_sent_to_hosts_a_registry_refers_to() {
     let fixture = Fixture::new();
     let (registry, storage) = (Registry::over(&fixture, "r").await, Registry::over(&fixture, "r").await);
     registry.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
@@ -165,7 +165,7 @@ async fn credentials_follow_redirects_only_within_their_origin() {
 
 /// Tokens last for minutes, and a pull may take longer.
 #[tokio::test]
-async fn a_token_that_grows_old_on_the_way_is_renewed() {
+async fn token_that_expires_during_pull_is_renewed() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let layers: Vec<Vec<u8>> = (0..4).map(|n| layer_with(&format!("f{n}"), "a")).collect();
@@ -178,7 +178,7 @@ async fn a_token_that_grows_old_on_the_way_is_renewed() {
 }
 
 #[tokio::test]
-async fn a_registry_that_wants_to_be_left_alone_is() {
+async fn registry_rate_limit_is_respected() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     registry.tag("1", &fixture.image("r", &[layer_with("a", "a")]));

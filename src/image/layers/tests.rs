@@ -22,7 +22,7 @@ fn read(layers: &[PathBuf], path: &str) -> Option<String> {
 }
 
 #[test]
-fn a_layer_is_unpacked_once_however_many_ask_for_it() {
+fn concurrent_requests_unpack_a_layer_once() {
     let fixture = Fixture::new();
     let image = fixture.web();
     assert_eq!(fixture.store.unpacked_bytes(&image), None);
@@ -45,7 +45,7 @@ fn a_layer_is_unpacked_once_however_many_ask_for_it() {
 }
 
 #[test]
-fn what_somebody_was_killed_over_is_unpacked_anew_or_collected() {
+fn interrupted_unpack_is_redone_or_garbage_collected() {
     let fixture = Fixture::new();
     let image = fixture.web();
     let layers = fixture.store.unpack(&image).expect("whole");
@@ -66,7 +66,7 @@ fn what_somebody_was_killed_over_is_unpacked_anew_or_collected() {
 }
 
 #[test]
-fn after_a_power_failure_only_what_is_on_disk_for_certain_counts() {
+fn only_synced_layers_count_after_power_failure() {
     let fixture = Fixture::new();
     let image = fixture.web();
     let layers = fixture.store.unpack(&image).expect("whole");
@@ -87,7 +87,7 @@ fn after_a_power_failure_only_what_is_on_disk_for_certain_counts() {
 }
 
 #[test]
-fn an_image_stays_for_as_long_as_it_is_used_or_a_container_of_it_exists() {
+fn image_is_kept_while_in_use_or_referenced_by_a_container() {
     let fixture = Fixture::new();
     let image = fixture.web();
     let used = fixture.store.begin_use(&image.digest).expect("there");
@@ -122,7 +122,7 @@ fn an_image_stays_for_as_long_as_it_is_used_or_a_container_of_it_exists() {
 }
 
 #[test]
-fn a_layer_that_was_damaged_since_is_refused_and_leaves_nothing() {
+fn corrupted_layer_is_rejected_without_leftovers() {
     let fixture = Fixture::new();
     let image = fixture.web();
     let blob = fixture.store.blob(image.manifest.layers()[1].digest()).expect("SHA-256");
@@ -137,7 +137,7 @@ fn a_layer_that_was_damaged_since_is_refused_and_leaves_nothing() {
 }
 
 #[test]
-fn a_layer_that_an_image_has_twice_is_mounted_once_where_it_is_upper() {
+fn duplicate_layer_is_mounted_once_at_its_topmost_position() {
     let fixture = Fixture::new();
     let (a, b) = (layer_with("x", "a"), layer_with("x", "b"));
     let image = fixture.image("twice", &[a.clone(), b.clone(), a.clone()]);
@@ -149,7 +149,7 @@ fn a_layer_that_an_image_has_twice_is_mounted_once_where_it_is_upper() {
 }
 
 #[test]
-fn a_layer_packed_with_zstd_is_one_like_any() {
+fn zstd_layer_is_unpacked() {
     let fixture = Fixture::new();
     let layer = layer_with("x", "packed");
     let config = json!({"architecture": Arch::default().to_string(), "os": Os::default().to_string(),
@@ -166,7 +166,7 @@ fn a_layer_packed_with_zstd_is_one_like_any() {
 }
 
 #[test]
-fn a_full_disk_is_said_and_leaves_room() {
+fn full_disk_is_reported_and_space_is_freed() {
     let fixture = Fixture::new();
     let image = fixture.image("large", &[layer_with("x", &"x".repeat(3 << 20))]);
     fixture.index("large", &[(image, "large")]);

@@ -37,7 +37,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_layout_is_loaded_as_a_directory_an_archive_and_a_packed_one() {
+fn layout_loads_from_directory_archive_and_compressed_archive() {
     let fixture = Fixture::new();
     let manifest = fixture.layout("web");
     fs::write(fixture.path("web.tar"), fixture.archive("web", "")).expect("writable");
@@ -63,7 +63,7 @@ fn a_layout_is_loaded_as_a_directory_an_archive_and_a_packed_one() {
 }
 
 #[test]
-fn layers_are_shared_and_go_with_the_last_image_that_has_them() {
+fn shared_layers_are_deleted_with_their_last_image() {
     let fixture = Fixture::new();
     let (shared, own) = (layer_with("base", "base"), layer_with("own", "own"));
     let small = fixture.image("two", std::slice::from_ref(&shared));
@@ -98,7 +98,7 @@ fn a_name_moves_to_the_image_that_is_loaded_last() {
 }
 
 #[test]
-fn an_archive_of_docker_save_is_loaded_with_a_manifest_made_for_it() {
+fn docker_save_archive_loads_with_a_generated_manifest() {
     let fixture = Fixture::new();
     let layers = [layer_with("etc/a", "first"), layer_with("etc/b", "second")];
     let diff_ids = layers.each_ref().map(|layer| digest(layer).to_string());
@@ -146,7 +146,7 @@ fn an_archive_of_docker_save_is_loaded_with_a_manifest_made_for_it() {
 }
 
 #[test]
-fn of_an_index_for_several_machines_the_image_for_this_one_is_loaded() {
+fn multi_platform_index_loads_the_host_platform_image() {
     let fixture = Fixture::new();
     let platform = |arch: Arch| -> Platform {
         PlatformBuilder::default().os(Os::default()).architecture(arch).build().expect("whole")
@@ -165,7 +165,7 @@ fn of_an_index_for_several_machines_the_image_for_this_one_is_loaded() {
 }
 
 #[test]
-fn of_an_index_without_platforms_the_configurations_tell_which_image_is_for_this_machine() {
+fn index_without_platforms_selects_image_by_config() {
     let fixture = Fixture::new();
     let ours = fixture.image("all", &[layer_with("a", "ours")]);
     let config = json!({"os": "linux", "architecture": "s390x", "rootfs": {"type": "layers", "diff_ids": []}});
@@ -189,7 +189,7 @@ fn of_an_index_without_platforms_the_configurations_tell_which_image_is_for_this
 }
 
 #[test]
-fn whatever_is_damaged_is_refused_in_one_line_and_leaves_nothing() {
+fn corrupt_input_is_rejected_in_one_line_without_leftovers() {
     let fixture = Fixture::new();
     let manifest = fixture.layout("web");
     let blobs: Vec<PathBuf> = fs::read_dir(fixture.path("web/blobs/sha256"))
@@ -240,7 +240,7 @@ fn whatever_is_damaged_is_refused_in_one_line_and_leaves_nothing() {
 }
 
 #[test]
-fn digests_that_are_paths_and_layers_that_are_none_are_refused() {
+fn path_like_digests_and_invalid_layers_are_rejected() {
     let fixture = Fixture::new();
     let secret = fixture.path("secret");
     fs::write(&secret, "secret").expect("writable");
@@ -267,7 +267,7 @@ fn digests_that_are_paths_and_layers_that_are_none_are_refused() {
 }
 
 #[test]
-fn a_link_in_an_archive_leads_to_its_entries_and_never_out_of_it() {
+fn archive_links_resolve_only_within_the_archive() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = ImageStore::open(&dir.path().join("store")).expect("opens");
     let mut tar = tar::Builder::new(vec![]);
@@ -293,7 +293,7 @@ fn a_link_in_an_archive_leads_to_its_entries_and_never_out_of_it() {
 
 /// Equivalent entry names are normalized to the same name.
 #[test]
-fn entries_are_called_the_same_however_they_are_written() {
+fn entry_names_are_normalized() {
     for (name, called) in [("a/b", "a/b"), ("./a/./b", "a/b"), ("/a/b", "a/b"), ("../a/b", "a/b"), ("a/../b", "b")] {
         assert_eq!(entry_name(name), called);
         assert_eq!(joined(Path::new(name)), called);

@@ -28,7 +28,7 @@ fn noise(bytes: usize) -> String {
 }
 
 #[tokio::test]
-async fn an_image_is_pulled_once_and_asked_after_only_if_the_policy_says_so() {
+async fn image_is_pulled_once_and_rechecked_only_per_pull_policy() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let layers: Vec<Vec<u8>> = (0..6).map(|n| layer_with(&format!("f{n}"), &noise(1_000 * n))).collect();
@@ -56,7 +56,7 @@ async fn an_image_is_pulled_once_and_asked_after_only_if_the_policy_says_so() {
 }
 
 #[tokio::test]
-async fn however_many_ask_at_once_every_blob_is_fetched_once() {
+async fn concurrent_pulls_fetch_each_blob_once() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let (a, b, c) = (layer_with("a", &noise(100_000)), layer_with("b", "b"), layer_with("c", "c"));
@@ -80,7 +80,7 @@ async fn however_many_ask_at_once_every_blob_is_fetched_once() {
 }
 
 #[tokio::test]
-async fn a_layer_goes_on_where_a_broken_connection_ended() {
+async fn layer_download_resumes_after_broken_connection() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let large = layer_with("large", &noise(300_000));
@@ -98,7 +98,7 @@ async fn a_layer_goes_on_where_a_broken_connection_ended() {
 }
 
 #[tokio::test]
-async fn a_pull_that_was_given_up_goes_on_with_the_next_also_elsewhere() {
+async fn abandoned_pull_is_resumed_by_the_next_even_elsewhere() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let large = layer_with("large", &noise(300_000));
@@ -132,7 +132,7 @@ async fn a_pull_that_was_given_up_goes_on_with_the_next_also_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_registry_without_ranges_sends_all_again() {
+async fn download_restarts_if_registry_lacks_range_support() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let image = fixture.image("r", &[layer_with("a", ""), layer_with("large", &noise(200_000))]);
@@ -151,7 +151,7 @@ async fn a_registry_without_ranges_sends_all_again() {
 }
 
 #[tokio::test]
-async fn wrong_bytes_are_refused_and_forgotten() {
+async fn corrupt_download_is_rejected_and_discarded() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let image = fixture.image("r", &[layer_with("a", "a"), layer_with("b", "b")]);
@@ -182,7 +182,7 @@ async fn wrong_bytes_are_refused_and_forgotten() {
 }
 
 #[tokio::test]
-async fn credentials_open_a_registry_and_are_shown_to_no_other() {
+async fn credentials_are_sent_only_to_their_registry() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     registry.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
@@ -215,7 +215,7 @@ async fn credentials_open_a_registry_and_are_shown_to_no_other() {
 }
 
 #[tokio::test]
-async fn mirrors_are_asked_first_and_what_fails_is_said_of_each() {
+async fn mirrors_are_tried_first_and_each_failure_is_reported() {
     let fixture = Fixture::new();
     let (empty, mirror) = (Registry::over(&fixture, "empty").await, Registry::over(&fixture, "r").await);
     mirror.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
@@ -241,7 +241,7 @@ async fn mirrors_are_asked_first_and_what_fails_is_said_of_each() {
 }
 
 #[tokio::test]
-async fn a_mirror_is_asked_for_what_a_repository_is_called_there_and_the_registry_for_itself() {
+async fn repository_rewrite_applies_to_mirror_but_not_to_registry() {
     let fixture = Fixture::new();
     let text = "mirrors: {'*': {endpoint: ['127.0.0.1:5000'], rewrite: {'^library/(.*)': 'hub/$1'}}}";
     fs::write(fixture.store.root().join("registries.yaml"), text).expect("writable");
@@ -257,7 +257,7 @@ async fn a_mirror_is_asked_for_what_a_repository_is_called_there_and_the_registr
 }
 
 #[tokio::test]
-async fn of_an_index_the_image_for_this_machine_is_pulled_and_found_by_both_digests() {
+async fn index_pull_selects_host_platform_and_is_found_by_both_digests() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let (mut ours, mut other) =
@@ -291,7 +291,7 @@ async fn of_an_index_the_image_for_this_machine_is_pulled_and_found_by_both_dige
 
 /// As in containerd, the configuration decides the platform of an entry without one.
 #[tokio::test]
-async fn of_an_index_that_names_no_platforms_the_image_for_this_machine_is_pulled() {
+async fn index_without_platforms_pulls_the_host_platform_image() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let ours = fixture.image("r", &[layer_with("a", "a")]);
@@ -315,7 +315,7 @@ async fn of_an_index_that_names_no_platforms_the_image_for_this_machine_is_pulle
 
 /// The response has no headers, and its body ends when the connection closes.
 #[tokio::test]
-async fn a_registry_may_speak_http_as_it_was_at_first() {
+async fn pull_works_with_legacy_http_registry() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let fixture = Fixture::new();
     let image = fixture.image("r", &[layer_with("a", &noise(100_000)), layer_with("b", "b")]);
@@ -349,7 +349,7 @@ async fn a_registry_may_speak_http_as_it_was_at_first() {
 
 /// Registries redirect to blob storage with signed URLs, which rejects requests that also carry credentials.
 #[tokio::test]
-async fn a_store_of_layers_is_not_shown_the_credentials_of_its_registry() {
+async fn blob_storage_does_not_receive_registry_credentials() {
     let fixture = Fixture::new();
     let (registry, store) = (Registry::over(&fixture, "r").await, Registry::over(&fixture, "r").await);
     registry.tag("1", &fixture.image("r", &[layer_with("a", "a"), layer_with("b", "b")]));
@@ -373,7 +373,7 @@ async fn a_store_of_layers_is_not_shown_the_credentials_of_its_registry() {
 }
 
 #[tokio::test]
-async fn a_policy_wants_signatures_and_finds_them_by_tag_and_as_referrers() {
+async fn required_signatures_are_found_by_tag_and_by_referrers() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let signer = Signer::p256();
@@ -414,7 +414,7 @@ async fn a_policy_wants_signatures_and_finds_them_by_tag_and_as_referrers() {
 }
 
 #[tokio::test]
-async fn a_report_that_is_attached_to_an_image_counts_for_the_policy() {
+async fn attached_scan_report_is_used_by_the_policy() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let policy = "rules: [{images: ['*'], vulnerabilities: {refuse: high, unscanned: refuse}}]";
@@ -443,7 +443,7 @@ async fn a_report_that_is_attached_to_an_image_counts_for_the_policy() {
 
 /// TLS with a private CA, as in most companies.
 #[tokio::test]
-async fn a_private_authority_is_trusted_when_the_file_says_so() {
+async fn private_ca_is_trusted_when_configured() {
     let fixture = Fixture::new();
     let plain = Registry::over(&fixture, "r").await;
     plain.tag("1", &fixture.image("r", &[layer_with("a", "a")]));

@@ -31,7 +31,7 @@ fn attach_bundle(fixture: &Fixture, bundle: &str, image: &Descriptor) -> Value {
 }
 
 #[tokio::test]
-async fn a_bundle_signs_an_image_on_whatever_page_it_is_and_without_pages() {
+async fn signature_bundle_is_found_with_and_without_pagination() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let signer = Signer::p256();
@@ -69,7 +69,7 @@ async fn a_bundle_signs_an_image_on_whatever_page_it_is_and_without_pages() {
 }
 
 #[tokio::test]
-async fn a_bundle_that_signs_the_manifest_itself_counts_for_the_image_and_for_its_index() {
+async fn bundle_signing_the_manifest_covers_image_and_index() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let signer = Signer::p256();
@@ -94,7 +94,7 @@ async fn a_bundle_that_signs_the_manifest_itself_counts_for_the_image_and_for_it
 }
 
 #[test]
-fn the_next_page_is_the_link_that_says_so() {
+fn next_page_comes_from_the_rel_next_link() {
     for (links, next) in [
         (r#"</v2/a/referrers/x?n=1>; rel="next""#, Some("/v2/a/referrers/x?n=1")),
         (r#"<https://r.example/x>; rel=next"#, Some("https://r.example/x")),

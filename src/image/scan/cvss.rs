@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vectors_have_the_scores_that_their_calculators_give() {
+    fn vector_scores_match_reference_calculators() {
         type Version = fn(&Metrics) -> Option<f64>;
         for (version, vector, score) in [
             // CVE-2002-0392, CVE-2003-0818, CVE-2003-0062 (examples of the specification).
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_severity_is_read_however_a_database_writes_it() {
+    fn severity_is_parsed_in_every_database_notation() {
         for (written, expected) in [
             ("CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:H/I:H/A:H", Severity::Critical),
             ("CVSS:3.0/AV:P/AC:H/PR:H/UI:R/S:U/C:L/I:N/A:N", Severity::Low),

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_bad_and_old_closes_the_gate_and_says_why() {
+    fn old_severe_vulnerability_blocks_the_image_with_a_reason() {
         let now = Timestamp::from_second(100 * 86_400).expect("a time");
         let gate = gate("{refuse: high, afterDays: 30, warn: medium}");
         let judge = |findings: &[Finding]| gate.judge(Some(findings), now);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_has_rated_closes_the_gate_only_where_anything_does() {
+    fn unrated_vulnerability_blocks_only_at_threshold_unknown() {
         let judge = |text: &str, severity: Severity| {
             gate(text).judge(Some(&[finding("a", severity, None)]), Timestamp::UNIX_EPOCH)
         };
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_nobody_has_looked_at_may_be_refused() {
+    fn unscanned_image_may_be_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         let gate = gate("{refuse: low, unscanned: refuse}");
         let (digest, other) = (digest_of(b"image").expect("SHA-256"), digest_of(b"other").expect("SHA-256"));

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_affected_from_where_it_began_to_where_it_was_fixed() {
+    fn version_is_affected_from_introduced_until_fixed() {
         let record = json!({"id": "DSA-1", "aliases": ["CVE-2024-1"], "summary": "bad", "published": "2024-01-02T03:04:05Z",
             "severity": [{"type": "CVSS_V3", "score": "CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:H/I:H/A:H"}],
             "affected": [{"package": {"ecosystem": "Debian:12", "name": "ssl"}, "versions": ["0.5-1"],
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn some_distributions_name_each_package_by_itself() {
+    fn some_distributions_match_by_binary_package_name() {
         let record = |name: &str| {
             json!({"id": "CGA-1", "upstream": ["CVE-2024-1"], "affected": [{"package": {"ecosystem": "Wolfi", "name": name},
                 "ranges": [{"type": "ECOSYSTEM", "events": [{"introduced": "0"}, {"fixed": "3.5-r1"}]}]}]})
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn packages_of_rpm_are_known_by_their_own_name_or_their_sources() {
+    fn rpm_packages_match_by_own_or_source_name() {
         let installed = Package {
             name: "openssl-libs".into(),
             version: "1:3.0.7-27.el9".into(),
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn every_ecosystem_says_somewhere_how_bad_it_is() {
+    fn severity_is_found_for_every_ecosystem() {
         let all = json!({"type": "ECOSYSTEM", "events": [{"introduced": "0"}]});
         let record = |id: &str, ecosystem: &str, more: Value, within: Value| {
             let mut affected = json!({"package": {"ecosystem": ecosystem, "name": "a"}, "ranges": [all]});
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_notice_that_does_not_say_how_bad_it_is_is_as_bad_as_what_it_mends() {
+    fn advisory_without_severity_inherits_it_from_what_it_fixes() {
         let dir = tempfile::tempdir().expect("a directory");
         let write = |name: &str, record: Value| fs::write(dir.path().join(name), record.to_string()).expect("writable");
         let ranges = json!([{"type": "ECOSYSTEM", "events": [{"introduced": "0"}]}]);
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ubuntu_mends_for_subscribers_alone_concerns_everybody() {
+    fn ubuntu_subscriber_only_fixes_affect_everyone() {
         let entry = |ecosystem: &str, fixed: &str| {
             json!({"package": {"ecosystem": ecosystem, "name": "ssl"},
                 "ranges": [{"type": "ECOSYSTEM", "events": [{"introduced": "0"}, {"fixed": fixed}]}]})
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_null_is_not_there() {
+    fn null_fields_are_treated_as_absent() {
         let empty = json!({"id": "UBUNTU-CVE-2024-1", "summary": null, "details": null, "aliases": null, "severity": null,
             "affected": null, "database_specific": null, "published": null, "withdrawn": null, "upstream": null});
         let ssl = package(Kind::Deb, "Ubuntu:24.04", "ssl", "3.0");
@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_is_none_is_no_clean_bill() {
+    fn invalid_database_is_not_a_clean_scan() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(
             findings(dir.path(), &[]).is_err_and(|error| error.to_string().contains("contains no vulnerabilities"))

@@ -291,7 +291,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
     }
 
     #[test]
-    fn packages_are_those_that_a_container_sees() {
+    fn only_packages_visible_in_the_container_are_listed() {
         let dir = tempfile::tempdir().expect("a directory");
         let layers = ["lower", "upper"].map(|name| dir.path().join(name));
         write(&layers[0], "etc/os-release", "ID=debian\nVERSION_ID=\"12\"\n");
@@ -328,7 +328,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
     }
 
     #[test]
-    fn alpine_and_npm_have_lists_of_their_own() {
+    fn alpine_and_npm_package_lists_are_read() {
         let dir = tempfile::tempdir().expect("a directory");
         let layer = dir.path().to_owned();
         write(&layer, "etc/os-release", "ID=alpine\nVERSION_ID=3.19.1\n");
@@ -356,7 +356,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
     }
 
     #[test]
-    fn the_database_of_rpm_is_read_and_never_passed_over() {
+    fn rpm_database_is_read_and_never_skipped() {
         let dir = tempfile::tempdir().expect("a directory");
         let layer = dir.path().to_owned();
         write(&layer, "usr/lib/os-release", "ID=\"rocky\"\nVERSION_ID=\"9.3\"\n");
@@ -370,7 +370,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
     }
 
     #[test]
-    fn distributions_are_called_as_osv_calls_them() {
+    fn distributions_use_osv_ecosystem_names() {
         for (id, version, name) in [
             ("debian", "12", "Debian:12"),
             ("rhel", "9.3", "Red Hat:enterprise_linux:9"),

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn report_round_trips() {
         let package = of_purl("pkg:deb/debian/libssl3@3.0.11-1%2Bb1?distro=debian-12.4&upstream=openssl%403.0.11-1")
             .expect("known");
         assert_eq!((&*package.ecosystem, &*package.source.0, &*package.source.1), ("Debian:12", "openssl", "3.0.11-1"));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn package_urls_of_rpm_have_their_epoch_and_source_apart() {
+    fn rpm_purls_carry_epoch_and_source_separately() {
         let url = "pkg:rpm/redhat/openssl-libs@3.0.7-27.el9?arch=x86_64&distro=rhel-9.3&epoch=1&upstream=openssl-3.0.7-27.el9.src.rpm";
         let package = of_purl(url).expect("known");
         assert_eq!((&*package.name, &*package.version), ("openssl-libs", "1:3.0.7-27.el9"));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_packages_is_no_report_that_found_nothing() {
+    fn package_list_is_not_mistaken_for_a_clean_report() {
         let cyclonedx =
             json!({"bomFormat": "CycloneDX", "components": [{"purl": "pkg:npm/%40a/b@1.0.0"}, {"name": "c"}]});
         let spdx = json!({"spdxVersion": "SPDX-2.3", "packages": [{"name": "x", "externalRefs":
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn sarif_says_how_bad_by_score_or_level() {
+    fn sarif_severity_comes_from_score_or_level() {
         let document = json!({"version": "2.1.0", "runs": [{
             "tool": {"driver": {"rules": [{"id": "CVE-1", "properties": {"security-severity": "9.8"}}, {"id": "CVE-2"}]}},
             "results": [{"ruleId": "CVE-1", "message": {"text": "bad\nmore"}}, {"ruleId": "CVE-2", "level": "error"},

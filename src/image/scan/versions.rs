@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_ordered_as_those_who_number_them_do() {
+    fn versions_are_ordered_by_their_ecosystems_rules() {
         ordered(
             Kind::Deb,
             &[

@@ -27,7 +27,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn a_loaded_image_is_ready_by_every_name_that_it_has() {
+async fn loaded_image_is_available_under_all_its_names() {
     let fixture = Fixture::new();
     let mut image = fixture.layout("web");
     let digest = image.digest().to_string();
@@ -53,7 +53,7 @@ async fn a_loaded_image_is_ready_by_every_name_that_it_has() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_had_is_called_as_kubernetes_calls_it() {
+async fn unavailable_image_uses_kubernetes_error_reasons() {
     let fixture = Fixture::new();
     let service = fixture.service();
     for (name, policy, reason) in [
@@ -67,7 +67,7 @@ async fn what_cannot_be_had_is_called_as_kubernetes_calls_it() {
 }
 
 #[tokio::test]
-async fn the_beginning_of_a_digest_is_no_name_for_a_pod() {
+async fn digest_prefix_is_not_a_valid_pod_image_name() {
     let fixture = Fixture::new();
     let digest = fixture.layout("web").digest().digest()[..8].to_owned();
     fixture.load("web").expect("whole");
@@ -76,7 +76,7 @@ async fn the_beginning_of_a_digest_is_no_name_for_a_pod() {
 }
 
 #[test]
-fn a_full_disk_is_emptied_of_the_longest_unused_first_and_of_nothing_in_use() {
+fn gc_removes_least_recently_used_images_and_none_in_use() {
     let fixture = Fixture::new();
     for (name, seconds) in [("third", 300), ("first", 100), ("second", 200), ("used", 50)] {
         fixture.used_at(name, seconds);
@@ -103,7 +103,7 @@ fn a_full_disk_is_emptied_of_the_longest_unused_first_and_of_nothing_in_use() {
 }
 
 #[tokio::test]
-async fn the_policy_is_obeyed_for_images_that_are_here_too_and_warns_before_it_refuses() {
+async fn policy_applies_to_local_images_and_warns_before_rejecting() {
     let fixture = Fixture::new();
     let digest = fixture.layout("web").digest().clone();
     fixture.load("web").expect("whole");

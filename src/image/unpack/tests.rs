@@ -139,7 +139,7 @@ fn root() -> bool {
 }
 
 #[test]
-fn everything_in_a_layer_is_as_the_layer_says() {
+fn unpacked_files_match_the_layer() {
     let dir = Layer::new()
         .entry(EntryType::Directory, "./", "", b"", |header| header.set_mode(0o711))
         .entry(EntryType::Directory, "closed/", "", b"", |header| header.set_mode(0o500))
@@ -181,7 +181,7 @@ fn everything_in_a_layer_is_as_the_layer_says() {
 }
 
 #[test]
-fn a_whiteout_hides_what_is_below_and_nothing_of_its_own_layer() {
+fn whiteout_hides_lower_layers_but_not_its_own() {
     let dir = Layer::new()
         .file("etc/.wh.passwd", "")
         .dir("var/")
@@ -211,13 +211,13 @@ fn a_whiteout_hides_what_is_below_and_nothing_of_its_own_layer() {
 }
 
 #[test]
-fn an_absolute_name_is_one_within_the_layer() {
+fn absolute_path_stays_within_the_layer() {
     let dir = Layer::new().file("//etc//./x", "in").whole();
     assert_eq!(files::read_to_string(at(&dir, "etc/x")).expect("a file"), "in");
 }
 
 #[test]
-fn a_name_that_leads_up_is_refused() {
+fn parent_traversal_path_is_rejected() {
     for path in ["../out", "a/../../out", "..", "a/..", "/../out"] {
         Layer::new().file(path, "out").refused("points outside the layer");
     }
@@ -237,7 +237,7 @@ fn nothing_is_written_through_a_symbolic_link() {
 }
 
 #[test]
-fn a_file_or_directory_takes_the_place_of_a_link_and_does_not_follow_it() {
+fn file_or_directory_replaces_a_symlink_without_following_it() {
     let outside = tempfile::NamedTempFile::new().expect("a file");
     let to = outside.path().to_str().expect("UTF-8");
     let dir = Layer::new().symlink("a", to).file("a", "mine").symlink("b", "/").dir("b/").file("b/x", "mine").whole();
@@ -247,7 +247,7 @@ fn a_file_or_directory_takes_the_place_of_a_link_and_does_not_follow_it() {
 }
 
 #[test]
-fn a_directory_that_became_a_link_does_not_pass_its_mode_on() {
+fn directory_replaced_by_symlink_does_not_apply_its_mode_to_target() {
     let outside = tempfile::tempdir().expect("a directory");
     let to = outside.path().to_str().expect("UTF-8");
     let before = outside.path().metadata().expect("there");
@@ -261,7 +261,7 @@ fn a_directory_that_became_a_link_does_not_pass_its_mode_on() {
 }
 
 #[test]
-fn a_hard_link_leads_to_a_file_of_the_layer_alone() {
+fn hard_link_may_only_target_a_file_in_the_layer() {
     Layer::new().link("x", "../../../../etc/passwd").refused("points outside the layer");
     // An absolute name is relative to the layer's root, which has no such file.
     Layer::new().link("x", "/etc/passwd").refused("not a file in this layer");
@@ -273,7 +273,7 @@ fn a_hard_link_leads_to_a_file_of_the_layer_alone() {
 }
 
 #[test]
-fn a_hard_link_to_a_symbolic_link_does_not_reach_what_that_leads_to() {
+fn hard_link_to_symlink_does_not_follow_it() {
     let outside = tempfile::NamedTempFile::new().expect("a file");
     let to = outside.path().to_str().expect("UTF-8");
     let dir = Layer::new().symlink("way", to).link("x", "way").file("x", "mine").whole();
@@ -283,7 +283,7 @@ fn a_hard_link_to_a_symbolic_link_does_not_reach_what_that_leads_to() {
 }
 
 #[test]
-fn only_devices_that_every_container_may_open_are_made() {
+fn only_default_allowed_devices_are_created() {
     let dir = Layer::new()
         .device("null", EntryType::Char, 1, 3)
         .device("mem", EntryType::Char, 1, 1)
@@ -303,7 +303,7 @@ fn only_devices_that_every_container_may_open_are_made() {
 }
 
 #[test]
-fn attributes_that_steer_overlayfs_are_left_out() {
+fn overlayfs_xattrs_are_dropped() {
     let mut layer = Layer::new();
     let steering = ["trusted.overlay.redirect", "user.overlay.redirect", "trusted.overlay.metacopy", "trusted.any"];
     for name in steering {
@@ -317,14 +317,14 @@ fn attributes_that_steer_overlayfs_are_left_out() {
 }
 
 #[test]
-fn a_whiteout_hides_a_name_and_no_directory_above() {
+fn whiteout_cannot_hide_a_parent_directory() {
     Layer::new().file(".wh.", "").refused("whiteout without a valid name");
     Layer::new().file("a/.wh..", "").refused("whiteout without a valid name");
     Layer::new().file("a/.wh...", "").refused("whiteout without a valid name");
 }
 
 #[test]
-fn names_that_no_file_system_takes_are_the_layers_fault() {
+fn invalid_file_names_are_reported_as_layer_errors() {
     let long = "n".repeat(300);
     let mut layer = Layer::new();
     layer.0.append_pax_extensions([("path", long.as_bytes())]).expect("memory");
@@ -339,7 +339,7 @@ fn names_that_no_file_system_takes_are_the_layers_fault() {
 }
 
 #[test]
-fn a_small_layer_that_unpacks_to_more_than_any_disk_is_cut_short() {
+fn decompression_bomb_is_aborted() {
     let zeros = "\0".repeat(200_000);
     let (_dir, unpacked) = Layer::new().file("zeros", &zeros).unpack_within(100_000);
     let error = unpacked.expect_err("refused").to_string();
@@ -357,7 +357,7 @@ fn a_small_layer_that_unpacks_to_more_than_any_disk_is_cut_short() {
 }
 
 #[test]
-fn a_layer_that_is_not_what_its_diff_id_says_is_refused() {
+fn layer_with_wrong_diff_id_is_rejected() {
     let layer = Layer::new().file("x", "").0.into_inner().expect("memory");
     let dir = tempfile::tempdir().expect("a directory");
     let other = digest_of(b"other").expect("SHA-256");
@@ -367,7 +367,7 @@ fn a_layer_that_is_not_what_its_diff_id_says_is_refused() {
 
 /// Checks the whiteouts with the real overlayfs: two layers are mounted in this thread's private mount namespace.
 #[test]
-fn overlayfs_shows_what_the_upper_layer_left_of_the_lower_one() {
+fn overlayfs_merges_upper_and_lower_layers() {
     let lower = Layer::new()
         .file("kept", "lower")
         .file("gone", "lower")
@@ -401,7 +401,7 @@ fn overlayfs_shows_what_the_upper_layer_left_of_the_lower_one() {
 /// Archives written by GNU tar in each sparse format: 30 segments of 4 KiB at 64 KiB intervals, then a hole up to 2
 /// MiB.
 #[test]
-fn files_keep_their_holes() {
+fn sparse_files_stay_sparse() {
     let mut layer = vec![];
     let packed = &include_bytes!("../testdata/sparse.tar.gz")[..];
     flate2::read::GzDecoder::new(packed).read_to_end(&mut layer).expect("gzip");

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn each_plugin_is_told_the_network_what_was_before_it_and_what_it_can_do() {
+    fn each_plugin_gets_network_previous_result_and_capabilities() {
         let network = Network::parse(LIST, &ranges()).unwrap();
         assert!(network.checks && network.collects);
         let port = HostPort { protocol: Protocol::Tcp, host_ip: None, host_port: 80, container_port: 8080 };
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_network_is_refused_with_the_reason() {
+    fn invalid_network_config_is_rejected_with_the_reason() {
         let single = Network::parse(r#"{"cniVersion": "0.3.1", "name": "n", "type": "ptp"}"#, &[]).unwrap();
         assert!(single.plugins.len() == 1 && !single.checks && !single.collects);
         for (text, says) in [
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_the_machines_end_are_not_the_pods() {
+    fn host_side_addresses_are_not_pod_addresses() {
         let result = json!({
             "interfaces": [{"name": "cni0"}, {"name": "eth0", "sandbox": "/proc/7/ns/net"}],
             "ips": [{"address": "10.0.0.1/24", "interface": 0}, {"address": "10.0.0.7/24", "interface": 1},

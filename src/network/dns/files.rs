@@ -232,7 +232,7 @@ mod tests {
                         options timeout:1 rotate\n";
 
     #[test]
-    fn each_policy_has_its_file() {
+    fn resolv_conf_follows_dns_policy() {
         for (spec, text) in [
             (json!({}), CLUSTER),
             (json!({"dnsPolicy": "ClusterFirst"}), CLUSTER),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_only_the_machine_reaches_are_not_told_to_pods() {
+    fn host_only_nameservers_are_not_passed_to_pods() {
         const STUB: &str = "nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch corp.example\n";
         let cluster = ClusterDns { domain: "cluster.local".into(), addresses: vec!["10.96.0.10".parse().unwrap()] };
         let told = |files: &[(&str, &str)], spec: Value| {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_own_settings_are_added_within_limits() {
+    fn pod_dns_config_is_merged_within_limits() {
         let config = json!({"nameservers": ["192.0.2.9", "10.96.0.10"], "searches": ["my.example", "cluster.local"],
             "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}]});
         assert_eq!(

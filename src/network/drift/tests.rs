@@ -119,7 +119,7 @@ fn service() -> ServicePort {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_others_remove_is_there_again() {
+async fn externally_removed_network_state_is_restored() {
     let Some(machine) = Machine::new().await else { return };
     while !machine.is_whole() {
         tokio::task::yield_now().await;
@@ -158,7 +158,7 @@ async fn whatever_others_remove_is_there_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_that_loses_its_link_finds_the_other_nodes_again() {
+async fn routes_to_other_nodes_are_restored_after_link_loss() {
     let Some(machine) = Machine::new().await else { return };
     machine.interfaces.set_nodes(vec![NodeRoute { number: 7, address: OUTSIDE.parse().unwrap() }]).await.unwrap();
     let way = || machine.host.command("ip", "route show 10.244.7.0/24");
@@ -173,7 +173,7 @@ async fn a_machine_that_loses_its_link_finds_the_other_nodes_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn policies_hold_also_while_their_table_is_gone() {
+async fn policies_stay_enforced_while_their_table_is_deleted() {
     let Some(machine) = Machine::new().await else { return };
     let outside = format!("{OUTSIDE}:8080");
     let mut allowed = machine.pods[0].connect(&format!("{}:8080", PODS[1].1)).unwrap();
@@ -185,7 +185,7 @@ async fn policies_hold_also_while_their_table_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_of_policies_is_looked_at_when_notices_were_lost() {
+async fn policy_table_is_checked_after_lost_notifications() {
     let Some(machine) = Machine::new().await else { return };
     let repair = || machine.policies.repair(&Found { missed: true, ..Found::default() }).unwrap();
     assert!(!repair());
@@ -203,7 +203,7 @@ async fn a_table_of_policies_is_looked_at_when_notices_were_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_came_through_while_policies_were_gone_is_cut_off() {
+async fn connections_opened_while_policies_were_missing_are_cut() {
     let Some(machine) = Machine::new().await else { return };
     // Simulate a kernel without owned tables, where any program may delete any table.
     drop(machine.policies.clone().without_shield());
@@ -222,7 +222,7 @@ async fn what_came_through_while_policies_were_gone_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_only_made_after_a_notice_was_not_removed() {
+async fn table_created_after_a_notification_is_not_reported_as_removed() {
     let Some(machine) = Machine::new().await else { return };
     let found = Found::default();
     // The first IPv6 address creates the IPv6 table.
@@ -243,7 +243,7 @@ async fn what_is_only_made_after_a_notice_was_not_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_work_also_where_somebody_has_just_removed_everything() {
+async fn updates_succeed_right_after_external_flush() {
     let Some(machine) = Machine::new().await else { return };
     machine.host.command("nft", "flush ruleset");
     let more = ServicePort { name: "default/more".into(), port: 81, ..service() };
@@ -269,7 +269,7 @@ async fn changes_work_also_where_somebody_has_just_removed_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_removed_while_no_agent_runs_is_there_again_with_the_next() {
+async fn state_removed_while_agent_is_down_is_restored_on_start() {
     let Some(machine) = Machine::new().await else { return };
     let routes = || machine.host.command("ip", "route show proto 80");
     let before = routes();
@@ -291,7 +291,7 @@ async fn what_is_removed_while_no_agent_runs_is_there_again_with_the_next() {
 }
 
 #[test]
-fn only_deletions_by_others_damage_a_table() {
+fn only_external_deletions_mark_a_table_damaged() {
     let Some(host) = Namespace::new() else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _entered = runtime.enter();

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ingress_without_them_asks_for_nothing() {
+    fn ingress_without_annotations_uses_defaults() {
         assert_eq!(options(&[]), Options::default());
         assert_eq!(
             options(&[("ssl-redirect", "false"), ("app-root", "/"), ("proxy-body-size", "0")]),
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_sent_where_it_says() {
+    fn redirect_annotations_are_parsed() {
         let to = |status, url: &str| Some((status, url.to_owned()));
         let away = options(&[("permanent-redirect", "https://new.example/x")]);
         assert_eq!(sent(&away, "/a?b=c"), to(301, "https://new.example/x"));
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_has_no_effect_and_is_told() {
+    fn invalid_annotation_is_ignored_and_reported() {
         for (name, value) in [
             ("permanent-redirect", "javascript:alert(1)"),
             ("permanent-redirect", "ftp://a.example"),
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn only_those_come_in_who_may() {
+    fn source_range_annotation_restricts_clients() {
         let some = options(&[("whitelist-source-range", "10.0.0.0/24, 192.0.2.7,fd00::/8")]);
         let admits = |options: &Options, client: &str| options.admits(client.parse().expect("an address"));
         for (client, may) in [
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_are_asked_as_they_need_it() {
+    fn backend_annotations_are_parsed() {
         let all = options(&[
             ("backend-protocol", "grpcs"),
             ("upstream-vhost", "inner.example:8080"),
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn expressions_are_bounded_and_only_where_they_are_asked_for() {
+    fn regexes_are_bounded_and_opt_in() {
         let (none, some) = (Options::default(), options(&[("use-regex", "true")]));
         assert!(
             !none.is_expression("ImplementationSpecific", "/a") && some.is_expression("ImplementationSpecific", "/a")

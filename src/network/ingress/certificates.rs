@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_that_is_no_certificate_says_what_is_wrong() {
+    fn invalid_tls_secret_reports_the_reason() {
         let made = || rcgen::generate_simple_self_signed(vec!["a.example".to_owned()]).expect("made");
         let (one, other) = (made(), made());
         let (chain, key) = (one.cert.pem(), one.signing_key.serialize_pem());

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_hears_of_the_client_from_the_proxy_alone() {
+    fn forwarded_headers_are_set_only_by_the_proxy() {
         let forged = [
             ("host", "Shop.Example:8443"),
             ("x-forwarded-for", "10.0.0.1"),
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_could_be_read_in_two_ways_are_refused() {
+    fn ambiguous_requests_are_rejected() {
         assert!(Host::of(&head(Version::HTTP_11, "/", &[("host", "a"), ("host", "b")])).is_err());
         assert!(Host::of(&head(Version::HTTP_11, "/", &[])).is_err());
         assert_eq!(Host::of(&head(Version::HTTP_10, "/", &[])).expect("as it was then").name, "");
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_may_have_another_name_for_itself() {
+    fn upstream_host_header_can_be_overridden() {
         let mut head = head(Version::HTTP_11, "/a", &[("host", "shop.example")]);
         let host = Host::of(&head).expect("one host");
         to_pod(&mut head, &host, origin(), None);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_sent_to_where_tls_is() {
+    fn request_is_redirected_to_https() {
         let at = |host: &str, port, https| {
             let asked = PathAndQuery::from_static("/a/?b=c");
             let to = Host::named(host)?.with_tls(&asked, Origin { port, tls: false, ..origin() }, https)?;
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewritten_path_keeps_the_query_and_leads_nowhere_else() {
+    fn rewritten_path_keeps_query_and_cannot_escape() {
         let to = |path: &str, query| rewritten(path.to_owned(), query).map(|asked| asked.to_string());
         assert_eq!(to("/new", Some("a=b")), Ok("/new?a=b".to_owned()));
         assert_eq!(to("/new?c=d", Some("a=b")), Ok("/new?c=d&a=b".to_owned()));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrades_pass_unless_they_would_hide_requests() {
+    fn upgrades_pass_unless_they_allow_request_smuggling() {
         let wants = |protocol, connection| {
             let head = head(Version::HTTP_11, "/", &[("connection", connection), ("upgrade", protocol)]);
             upgrade_of(head.version, &head.headers)

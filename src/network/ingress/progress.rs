@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_silence_that_is_to_be_borne_ends_nothing() {
+    async fn extended_idle_timeout_delays_stall_detection() {
         let (progress, begun) = (Progress::new(), Instant::now());
         progress.stalled(Duration::from_secs(5)).await;
         assert!(begun.elapsed() < Duration::from_secs(6));

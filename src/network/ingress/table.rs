@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backend_follows_its_service_and_says_what_is_missing() {
+    async fn backend_tracks_its_service_and_reports_what_is_missing() {
         let mut catalog = Catalog::default();
         let class = json!({"metadata": {"name": "c"}, "spec": {"controller": CONTROLLER}});
         catalog.apply([applied("IngressClass", class), ingress(json!({"number": 80}))]);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_waits_for_requests_that_have_chosen() {
+    async fn update_waits_for_requests_that_already_picked_an_endpoint() {
         let mut catalog = Catalog::default();
         let class = json!({"metadata": {"name": "c"}, "spec": {"controller": CONTROLLER}});
         let ports = json!([{"name": "http", "port": 80}]);

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_announcement_is_heard_as_what_it_says() {
+    fn arp_announcement_round_trips() {
         let (mac, address) = ([2, 0, 0, 0, 0, 7], Ipv4Addr::new(192, 168, 1, 240));
         for kind in [REQUEST, REPLY] {
             assert_eq!(claimed(&announcement(kind, address, mac)), Some((address, mac)));

@@ -99,7 +99,7 @@ mod tests {
     use crate::tests::namespace::Namespace;
 
     #[test]
-    fn a_machine_answers_on_the_network_of_an_address() {
+    fn node_answers_arp_on_the_network_containing_the_address() {
         let (Some(host), Some(other)) = (Namespace::new(), Namespace::new()) else { return };
         host.join(&other, "one", "192.168.8.1", "192.168.8.2");
         host.join(&other, "two", "192.168.9.1", "192.168.9.2");

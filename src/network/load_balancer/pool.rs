@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_is_read_as_it_is_written() {
+    fn pool_is_parsed() {
         let pool: AddressPool = "192.168.1.240/30, 10.0.0.9-10.0.0.10\n10.0.0.20".parse().expect("a pool");
         assert_eq!(pool.to_string(), "192.168.1.240-192.168.1.243,10.0.0.9-10.0.0.10,10.0.0.20-10.0.0.20");
         assert_eq!(pool.to_string().parse(), Ok(pool.clone()));

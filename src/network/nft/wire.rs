@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_has_netlinks_form() {
+    fn message_has_netlink_format() {
         let mut writer = Writer::default();
         writer.message(0x0a00, 5, 7, 2, 10, |w| {
             w.text(1, "ab");
@@ -188,7 +188,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_reader_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn reader_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             for message in messages(&bytes).take(100) {
                 for (_, value) in message.attributes() {
                     Attributes(value).for_each(drop);

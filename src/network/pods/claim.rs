@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_sockets_are_read_and_those_of_others_are_not() {
+    fn own_socket_names_are_parsed_and_foreign_ones_ignored() {
         let line = "0000000000000000: 00000002 00000000 00000000 0002 01 53207 @phalanx/10.244.0.0/14/7ffb-1/3";
         assert_eq!(claim(line), Some(("10.244.0.0/14".parse().unwrap(), "7ffb-1", 3)));
         for other in ["0: 2 0 0 1 1 5 /run/phalanx/x", "0: 2 0 0 1 1 5 @phalanx/x", "Num RefCount Protocol"] {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_one_cluster_share_its_ranges_and_no_other_cluster_has_a_part() {
+    fn ranges_are_shared_within_a_cluster_and_exclusive_between_clusters() {
         // Use ranges that no cluster on a test machine has, because socket names are shared within a network namespace.
         let plan = ClusterNetwork::parse(Some("10.201.0.0/16"), Some("10.202.0.0/16")).unwrap();
         let claims = [1, 2].map(|node| Claim::new(&plan, "one", node).unwrap());
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_has_left_belongs_to_the_living_one_that_has_its_number() {
+    fn leftovers_of_a_node_belong_to_the_live_node_with_its_number() {
         let plan = |pods| ClusterNetwork::parse(Some(pods), Some("10.205.0.0/16")).unwrap();
         let (whole, part, other) = (plan("10.204.0.0/16"), plan("10.204.4.0/22"), plan("10.206.0.0/16"));
         let _living = Claim::new(&whole, "new", 1).unwrap();

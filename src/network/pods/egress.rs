@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_place_on_loopback_has_one_port_that_stands_for_it() {
+    fn each_loopback_address_maps_to_one_stand_in_port() {
         let mut stand_ins = StandIns::default();
         let api: SocketAddr = "127.0.0.1:6443".parse().unwrap();
         let other: SocketAddr = "127.0.0.2:6443".parse().unwrap();

@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_jump_belongs_before_the_first_rule_that_no_packet_gets_past() {
+    fn jump_is_inserted_before_the_first_catch_all_rule() {
         for (rules, expected, placed) in [
             ("-A F -s 10.0.0.0/8 -j DROP\n-A F -j PHALANX-a", None, true),
             ("-A F -j PHALANX-a\n-A F -s 10.0.0.0/8 -j DROP", None, false),

@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_follows_from_how_the_machine_is_reached() {
+    fn direct_or_tunnel_route_depends_on_how_the_host_is_reached() {
         let machine: IpAddr = "192.0.2.7".parse().unwrap();
         let node = NodeRoute { number: 7, address: machine };
         let pods: IpNet = "10.244.7.0/24".parse().unwrap();

@@ -47,7 +47,7 @@ fn addresses(of: &[SocketAddr]) -> Vec<String> {
 }
 
 #[test]
-fn a_plain_service_leads_to_its_ready_endpoints() {
+fn plain_service_routes_to_its_ready_endpoints() {
     let node = Node::with([
         web(json!({})),
         slice("b", "web", json!([ready("10.0.0.2"), endpoint("10.0.0.3", "n2", false, false, false)])),
@@ -76,7 +76,7 @@ fn services_without_an_address_have_no_ports() {
 }
 
 #[test]
-fn what_is_going_is_used_only_when_nothing_ready_is_left() {
+fn terminating_endpoints_are_used_only_when_none_is_ready() {
     let going = endpoint("10.0.0.1", "n1", false, true, true);
     let gone = endpoint("10.0.0.2", "n1", false, false, true);
     let mut node = Node::with([
@@ -98,7 +98,7 @@ fn near(node: &Node) -> Vec<String> {
 }
 
 #[test]
-fn who_prefers_near_endpoints_gets_them_while_there_are_any() {
+fn topology_preference_uses_near_endpoints_while_any_exist() {
     let at = |address: &str, node: &str, zone: &str| json!({"addresses": [address], "nodeName": node, "zone": zone, "conditions": {"ready": true}});
     let (here, next, far) = (at("10.0.0.1", "n1", "a"), at("10.0.0.2", "n2", "a"), at("10.0.0.3", "n3", "b"));
     let n1 = |zone: &str| applied("Node", json!({"metadata": {"name": "n1", "labels": {ZONE_LABEL: zone}}}));
@@ -128,7 +128,7 @@ fn who_prefers_near_endpoints_gets_them_while_there_are_any() {
 }
 
 #[test]
-fn ports_find_their_numbers_by_name_and_protocol() {
+fn target_ports_resolve_by_name_and_protocol() {
     let spec = json!({"clusterIP": "10.96.0.10", "ports": [
         {"name": "dns", "port": 53, "protocol": "UDP"}, {"name": "dns-tcp", "port": 53, "protocol": "TCP"}]});
     let slice = json!({"metadata": {"name": "s", "namespace": "shop", "labels": {"kubernetes.io/service-name": "dns"}},
@@ -141,7 +141,7 @@ fn ports_find_their_numbers_by_name_and_protocol() {
 }
 
 #[test]
-fn policies_affinity_and_addresses_from_outside_are_taken_over() {
+fn traffic_policies_affinity_and_external_addresses_are_copied() {
     let change = applied(
         "Service",
         json!({"metadata": {"name": "web", "namespace": "shop"},
@@ -163,7 +163,7 @@ fn policies_affinity_and_addresses_from_outside_are_taken_over() {
 }
 
 #[test]
-fn only_what_changed_is_told() {
+fn only_changes_are_reported() {
     let mut node = Node::with([web(json!({})), slice("a", "web", json!([ready("10.0.0.1")]))]);
     assert!(node.change([web(json!({})), slice("a", "web", json!([ready("10.0.0.1")]))]).is_empty());
     assert!(node.change([web(json!({"selector": {"app": "web"}}))]).is_empty(), "not the data plane's business");

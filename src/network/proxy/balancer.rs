@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn endpoints_take_turns_and_tried_ones_are_passed_over() {
+    async fn endpoints_rotate_round_robin_and_tried_ones_are_skipped() {
         let balancer = Balancer::new(test_port("s", &[at(1), at(2), at(3)]));
         let now = Instant::now();
         let next = |tried: &[SocketAddr]| balancer.choose(client(1), Via::Cluster, tried, now);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_stays_while_its_endpoint_does_and_its_time_lasts() {
+    async fn session_affinity_lasts_until_endpoint_removal_or_timeout() {
         let with = |endpoints: &[SocketAddr]| ServicePort { affinity_s: Some(10), ..test_port("s", endpoints) };
         let balancer = Balancer::new(with(&[at(1), at(2)]));
         let start = Instant::now();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_is_complete_when_older_choices_are_connected() {
+    async fn update_settles_when_earlier_connection_attempts_finish() {
         let balancer = Balancer::new(test_port("s", &[at(1)]));
         let connecting = balancer.connecting();
         let mut settled = balancer.set(test_port("s", &[at(2)]));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn policies_and_ranges_depend_on_where_the_client_came_in() {
+    async fn traffic_policies_and_source_ranges_depend_on_entry_point() {
         let port = ServicePort {
             external_local: true,
             local_endpoints: vec![at(2)],

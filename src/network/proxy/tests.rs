@@ -39,7 +39,7 @@ async fn connect(proxy: &Proxy, port: &str) -> TcpStream {
 }
 
 #[tokio::test]
-async fn connections_outlive_every_change_and_new_ones_go_by_it() {
+async fn open_connections_survive_updates_and_new_ones_follow_them() {
     let dir = tempfile::tempdir().unwrap();
     let (proxy, (a, _a), (b, _b)) = (proxy(&dir), endpoint("a").await, endpoint("b").await);
     let port = |endpoints: &[SocketAddr]| ServicePort { port: 0, ..test_port("shop/web", endpoints) };
@@ -59,7 +59,7 @@ async fn connections_outlive_every_change_and_new_ones_go_by_it() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_has_just_gone_is_passed_over_and_none_is_an_error() {
+async fn just_removed_endpoint_is_skipped_and_no_endpoint_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let (proxy, (gone, task), (b, _b)) = (proxy(&dir), endpoint("a").await, endpoint("b").await);
     task.abort();
@@ -74,7 +74,7 @@ async fn an_endpoint_that_has_just_gone_is_passed_over_and_none_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_service_is_found_where_it_was_after_a_restart_and_beside_another_node() {
+async fn service_address_is_stable_across_restart_and_beside_another_node() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (a, _a) = endpoint("a").await;
     let first = proxy(&dir);
@@ -94,7 +94,7 @@ async fn a_service_is_found_where_it_was_after_a_restart_and_beside_another_node
 }
 
 #[tokio::test]
-async fn the_services_own_address_is_used_where_the_machine_has_it() {
+async fn cluster_ip_is_used_if_the_host_has_it() {
     let dir = tempfile::tempdir().unwrap();
     let (proxy, (a, _a)) = (proxy(&dir), endpoint("a").await);
     // Reserve a port with a bound socket that does not listen, which blocks no listener. The port is outside the
@@ -114,7 +114,7 @@ async fn the_services_own_address_is_used_where_the_machine_has_it() {
 }
 
 #[tokio::test]
-async fn an_address_passes_on_though_somebody_has_a_copy_of_its_socket_for_a_moment() {
+async fn address_is_reusable_despite_a_briefly_duplicated_socket() {
     let held = std::net::TcpListener::bind("127.254.254.253:0").unwrap();
     let at = held.local_addr().unwrap();
     let (passing, ()) = tokio::join!(when_free(|| std::net::TcpListener::bind(at)), async { drop(held) });
@@ -122,7 +122,7 @@ async fn an_address_passes_on_though_somebody_has_a_copy_of_its_socket_for_a_mom
 }
 
 #[tokio::test]
-async fn datagrams_find_the_present_endpoint_and_the_way_back() {
+async fn datagrams_reach_the_current_endpoint_and_replies_return() {
     let dir = tempfile::tempdir().unwrap();
     let proxy = proxy(&dir);
     let mut at = Vec::new();

@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_an_element_for_each_address_and_for_each_endpoint() {
+    fn port_has_one_element_per_address_and_per_endpoint() {
         let plain = content(&port(), Ip::V4);
         assert_eq!(chains(&plain), ["cluster-2"]);
         assert_eq!((count(&plain, Place::Services), count(&plain, Place::Endpoints), plain.elements.len()), (1, 2, 4));
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_say_who_gets_which_endpoints() {
+    fn traffic_policies_select_endpoints_per_client() {
         let near = content(&ServicePort { internal_local: true, ..port() }, Ip::V4);
         assert_eq!(chains(&near), ["cluster-near-1"]);
         let external = ServicePort { external_local: true, node_port: Some(30_080), ..port() };
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_stay_have_members_for_each_way_to_pick() {
+    fn session_affinity_has_member_sets_for_each_selection_mode() {
         let external = ServicePort { external_local: true, node_port: Some(30_080), ..port() };
         let sticky = content(&ServicePort { affinity_s: Some(600), ..external }, Ip::V4);
         let places = [Place::Members, Place::NearMembers, Place::NodePortMembers, Place::NearNodePortMembers];
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_goes_moves_only_its_own_clients() {
+    fn removing_an_endpoint_moves_only_its_own_clients() {
         let endpoints: Vec<SocketAddr> = (1..=8).map(|n| SocketAddr::from(([10, 244, n, 2], 80))).collect();
         let before = slots(&endpoints);
         let after = slots(&endpoints[1..]);

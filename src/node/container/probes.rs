@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_container_grows_older_though_the_clock_was_set_back() {
+    async fn container_age_increases_despite_clock_set_back() {
         let second = Duration::from_secs(1);
         // It had started an hour ago, by a clock that was two hours ahead.
         let age = Age::since(Timestamp::now() + 3600 * second);

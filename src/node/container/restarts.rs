@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_a_pod_has_its_policy() {
+    fn each_container_type_has_its_restart_policy() {
         use RestartPolicy::{Always, Never, OnFailure};
         // What follows success and failure under each of the pod's policies, and of the container's.
         for (part, own, [always, on_failure, never]) in [
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_for_an_exit_code_decides_before_any_policy() {
+    fn first_matching_exit_code_rule_overrides_restart_policy() {
         let rules = json!([rule("Restart", "In", &[42]), rule("RestartAllContainers", "NotIn", &[0, 1, 42])]);
         let own = json!({"restartPolicy": "Never", "restartPolicyRules": rules});
         let main = restarts(Part::Main, own.clone(), RestartPolicy::Always);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_supervisor_restarts_exactly_what_is_to_follow() {
+    fn supervisor_restarts_exactly_the_containers_due_to_restart() {
         let rules = json!([rule("Restart", "In", &[0, 42]), rule("RestartAllContainers", "In", &[88])]);
         for policy in ["Always", "OnFailure", "Never"] {
             for own in [

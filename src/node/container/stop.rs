@@ -248,7 +248,7 @@ mod tests {
     use crate::{Agent, AgentConfig};
 
     #[tokio::test]
-    async fn nothing_begins_of_a_pod_that_was_just_fenced_though_its_actor_has_not_heard_of_it() {
+    async fn fenced_pod_starts_nothing_before_its_actor_is_notified() {
         let dir = tempfile::tempdir().unwrap();
         let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
         let runtime = runtimes.select(None).unwrap();

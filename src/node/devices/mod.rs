@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_claim_is_undone_with_its_last_pod() {
+    async fn claim_is_unprepared_with_its_last_pod() {
         let root = tempfile::tempdir().unwrap();
         let (claims, dir) = (Claims::new(root.path()), root.path().join("devices/claim"));
         let kept = Kept::default();
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_has_ended_needs_no_devices_although_it_is_still_there() {
+    fn terminated_pod_releases_devices_before_deletion() {
         let root = tempfile::tempdir().unwrap();
         let layout = Layout::new(root.path().to_owned());
         let assignments = Assignments::load(layout.clone()).unwrap();

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_plugin_gives_a_container_is_what_it_gets() {
+    fn container_gets_what_the_plugin_allocates() {
         let mut container = Vec::new();
         write_part(1, &message(&[(1, "GPU"), (2, "a")]), &mut container);
         let mut mount = message(&[(1, "/lib/gpu"), (2, "/usr/lib/gpu")]);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_well_only_if_the_plugin_says_so() {
+    fn devices_are_healthy_only_if_the_plugin_reports_so() {
         let mut list = Vec::new();
         for device in [&[(1, "a"), (2, "Healthy")][..], &[(1, "b"), (2, "Unhealthy")], &[(1, "c")]] {
             write_part(1, &message(device), &mut list);

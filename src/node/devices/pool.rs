@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_has_of_devices_follows_their_plugin() {
+    fn node_device_capacity_follows_the_plugin() {
         let now = Instant::now();
         let (mut pool, first) = pool(now);
         assert_eq!(amount(&pool, now), (3, 2));
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_a_device_that_another_has_or_that_is_not_well() {
+    fn allocated_or_unhealthy_device_is_never_assigned() {
         let (mut pool, _) = pool(Instant::now());
         assert_eq!(pool.take(asks("p", "c", 1, &[]), &["c".into(), "b".into()]).unwrap(), ["b"]);
         let why = pool.take(asks("q", "c", 2, &[]), &[]).unwrap_err();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_takes_over_what_those_before_it_had() {
+    fn container_reuses_devices_of_earlier_containers() {
         let (mut pool, _) = pool(Instant::now());
         pool.take(asks("p", "init", 1, &[]), &["b".into()]).unwrap();
         let before = ["init".to_owned()];
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_agent_knows_who_has_what_until_the_machine_starts_again() {
+    fn allocations_survive_agent_restart_but_not_reboot() {
         let now = Instant::now();
         let (mut before, _) = pool(now);
         before.take(asks("p", "c", 1, &[]), &[]).unwrap();

@@ -253,7 +253,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn a_device_plugin_registers_as_with_a_kubelet_and_only_with_what_pods_can_ask_for() {
+    async fn plugin_registers_as_with_kubelet_and_needs_a_valid_resource_name() {
         let dir = tempfile::tempdir().unwrap();
         let (socket, user) = (dir.path().join(SOCKET), nix::unistd::geteuid().as_raw());
         drop(std::os::unix::net::UnixListener::bind(dir.path().join("old.sock")).unwrap());

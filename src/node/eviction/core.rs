@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shortage_is_over_when_the_minimum_is_reclaimed() {
+    fn pressure_ends_when_minimum_reclaim_is_reached() {
         let mut watch = watch("memory.available<100Mi", "", "memory.available=50Mi");
         let look = |watch: &mut Watch, mib, second| watch.look(&seen(&[(MemoryAvailable, mib)]), at(second)).is_some();
         assert!(!look(&mut watch, 120, 0), "nothing was short before");
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pressure_is_told_for_a_while_after_it_has_gone() {
+    fn pressure_condition_persists_for_the_transition_period() {
         let mut watch = watch("imagefs.available<15%", "", "");
         watch.look(&seen(&[(ImagefsAvailable, 100)]), at(10));
         watch.look(&seen(&[(ImagefsAvailable, 900)]), at(11));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn who_exceeds_its_request_goes_first_then_who_matters_least_then_who_uses_most() {
+    fn eviction_order_is_over_request_then_priority_then_usage() {
         let critical = Candidate { critical: true, ..pod("critical", i32::MAX, 900, 0) };
         let unknown = Candidate { of: None, ..pod("unknown", 9, 0, 0) };
         let pods = vec![
@@ -252,13 +252,13 @@ mod tests {
     }
 
     #[test]
-    fn of_processes_the_least_important_go_first() {
+    fn pid_pressure_evicts_lowest_priority_first() {
         let gone = order(PidAvailable, vec![pod("bomb", 1, 900, 0), pod("few", 0, 1, 0), pod("many", 0, 5, 0)]);
         assert_eq!(gone, ["many", "few", "bomb"]);
     }
 
     #[test]
-    fn the_message_says_what_was_short_and_who_took_it() {
+    fn eviction_message_names_resource_and_consumer() {
         let threshold = watch("nodefs.available<10%", "", "").settings.thresholds[0];
         let shortage = Shortage { threshold, observed: Observed { available: 93_424 << 10, capacity: 1000 * MIB } };
         let mut evicted = pod("p", 0, 300, 0);

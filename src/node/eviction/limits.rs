@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_has_its_words() {
+    fn each_limit_has_its_own_message() {
         let said =
             |volumes: &[(&str, u64)], containers: &[(&str, u64, u64)]| exceeded(&pod(), &used(volumes, containers));
         assert_eq!(said(&[("small", 1), ("free", 5), ("memory", 5)], &[("a", 5, 5), ("c", 9, 0)]), None);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_has_limits_is_measured() {
+    fn only_pods_with_limits_are_measured() {
         assert!(has_limits(&pod()));
         let free: Pod = serde_json::from_value(json!({"spec": {
             "containers": [{"name": "c", "resources": {"limits": {"cpu": "1"}}}],

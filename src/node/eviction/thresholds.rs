@@ -260,7 +260,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_defaults_are_a_kubelets() {
+    fn defaults_match_kubelet() {
         let settings = Settings::default();
         let hard = |signal, value| Threshold { signal, value, grace: Duration::ZERO, reclaim: None };
         let expected = [
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_read_as_a_kubelet_reads_them() {
+    fn flags_are_parsed_as_in_kubelet() {
         let soft = "memory.available<1.5Gi, pid.available<20%";
         let periods = "memory.available=1m30s,pid.available=10s";
         let read = Settings::parse("nodefs.available<0%", soft, periods, "memory.available=500Mi", "0s", 7).unwrap();

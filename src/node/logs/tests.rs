@@ -98,7 +98,7 @@ async fn tail_reaches_back_across_rotation() {
 }
 
 #[tokio::test]
-async fn a_tail_ends_where_the_log_ended_unless_it_is_followed() {
+async fn tail_stops_at_current_end_unless_following() {
     for (follow, expected) in [(false, "one\n"), (true, "one\ntwo\n")] {
         let (to, mut from) = mpsc::channel(1);
         let mut out = Output::new(to, LogRequest { tail_lines: Some(1), follow, ..LogRequest::default() });
@@ -138,7 +138,7 @@ async fn following_misses_no_line_across_rotations_and_ends_with_the_run() {
 }
 
 #[tokio::test]
-async fn which_run_is_meant_is_the_kubelets_choice() {
+async fn log_run_is_selected_as_in_kubelet() {
     let pod = Pod::new();
     for attempt in 0..3 {
         pod.log(attempt, 1 << 20).write(&record(0, "F", &attempt.to_string()));

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_run_is_said_in_one_line() {
+    fn unrunnable_manifest_is_reported_in_one_line() {
         let secret = WEB.replace("image: i", "image: i, envFrom: [{secretRef: {name: s}}]");
         for (text, says) in [
             ("", "the file is empty"),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_no_pod_has_is_told_and_keeps_none_from_running() {
+    fn unknown_field_is_reported_but_does_not_block_the_pod() {
         let mut warnings = Vec::new();
         let text = WEB.replace("image: i", "image: i, imagePolicy: Never");
         let found = super::read("web.yaml", &text, "n1", Timestamp::UNIX_EPOCH, &mut warnings);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_file_ends_nothing_and_a_missing_one_does() {
+    fn broken_file_keeps_its_pods_and_deleted_file_stops_them() {
         let (web, other) = (read(WEB).unwrap().remove(0), read(&WEB.replace("web", "other")).unwrap().remove(0));
         let known = [assigned("a", &web), assigned("b", &other)];
         let files = |a: Option<Result<Vec<Arc<Pod>>, String>>| -> Files {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_api_shows_what_runs_and_nothing_else() {
+    fn mirror_pods_match_running_static_pods() {
         let web = read(WEB).unwrap().remove(0);
         let key = ("default".to_owned(), "web-n1".to_owned());
         let hash = web.metadata.uid.clone().unwrap();

@@ -206,7 +206,7 @@ mod tests {
     use crate::volumes::tests::Objects;
 
     #[tokio::test]
-    async fn a_static_pod_that_the_api_refuses_to_show_hides_no_other() {
+    async fn rejected_mirror_pod_does_not_block_others() {
         let dir = tempfile::tempdir().unwrap();
         let assignments = Arc::new(Assignments::load(Layout::new(dir.path().to_owned())).unwrap());
         for namespace in ["absent", "default"] {

@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_has_room_for_its_containers_before_and_after() {
+    fn pod_limits_cover_containers_before_and_after_resize() {
         let limits = |cpu: i64, memory: Option<u64>| Resources {
             cpu_quota_us: Some(cpu),
             memory_limit_bytes: memory,

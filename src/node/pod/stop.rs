@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_that_was_given_more_time_than_it_has_by_itself_can_be_looked_at() {
+    fn pod_with_extended_grace_period_stays_visible_after_stopping() {
         let stays = |own: Option<i64>, given: i64| {
             let pod = json!({"metadata": {"deletionGracePeriodSeconds": given},
                 "spec": {"containers": [], "terminationGracePeriodSeconds": own}});

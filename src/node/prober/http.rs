@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_becomes_what_go_asks_for() {
+    fn path_is_encoded_as_in_go() {
         for (given, asked) in [
             ("", "/"),
             ("healthz", "/healthz"),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_is_followed_on_its_own_host_alone() {
+    fn only_same_host_redirects_are_followed() {
         let headers = vec![("Host".to_owned(), "me".to_owned()), ("X".to_owned(), "y".to_owned())];
         let from =
             Target { tls: false, host: "fd00::1".into(), port: 80, path: "/a/b".into(), headers, is_hook: false };

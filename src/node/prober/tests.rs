@@ -45,7 +45,7 @@ fn ports_and_hosts_are_resolved() {
 }
 
 #[test]
-fn a_command_is_told_the_variables_that_are_written_beside_it() {
+fn exec_probe_expands_container_env_variables() {
     let env = json!([{"name": "PORT", "value": "81"}, {"name": "KEY", "valueFrom": {"fieldRef": {"fieldPath": "a"}}}]);
     let container = serde_json::from_value(json!({"name": "c", "env": env})).unwrap();
     let words = json!({"exec": {"command": ["ask", "$(PORT)", "[$(KEY)]", "$(MISSING)", "$$(PORT)"]}});
@@ -60,7 +60,7 @@ fn a_command_is_told_the_variables_that_are_written_beside_it() {
 }
 
 #[test]
-fn a_command_that_prints_nothing_is_told_by_its_exit_code() {
+fn silent_command_is_reported_by_exit_code() {
     let judged = |code: i32, output: &str| judge(&ExecResult { code, output: output.into() });
     assert_eq!(judged(0, "fine"), Found::Success);
     assert_eq!(judged(1, "\n"), Found::Failure("command exited with code 1".into()));
@@ -68,7 +68,7 @@ fn a_command_that_prints_nothing_is_told_by_its_exit_code() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_asked_says_nothing_of_the_container() {
+async fn probe_that_cannot_run_gives_no_verdict() {
     let (container, pods) = (any_container().await, PodReach::default());
     let nowhere = action(json!({"httpGet": {"port": "nope"}}));
     let found = nowhere.probe(&container, Duration::from_secs(30), &pods).await;
@@ -78,9 +78,9 @@ async fn what_cannot_be_asked_says_nothing_of_the_container() {
 
 /// Uses up all descriptors, so it runs again in a process of its own.
 #[tokio::test]
-async fn a_node_without_descriptors_does_not_blame_the_container() {
+async fn fd_exhaustion_on_node_does_not_fail_the_probe() {
     if open_files::limit() != 64 {
-        let script = "ulimit -n 64 && exec \"$0\" a_node_without_descriptors_does_not_blame_the_container";
+        let script = "ulimit -n 64 && exec \"$0\" fd_exhaustion_on_node_does_not_fail_the_probe";
         let test = std::env::current_exe().unwrap();
         let output = std::process::Command::new("sh").args(["-c", script]).arg(test).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
@@ -186,7 +186,7 @@ fn https(port: u16) -> ProbeAction {
 }
 
 #[tokio::test]
-async fn an_https_probe_takes_any_certificate() {
+async fn https_probe_accepts_any_certificate() {
     let acceptor = old_certificate(&[]);
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let probe = https(server.local_addr().unwrap().port());
@@ -203,7 +203,7 @@ async fn an_https_probe_takes_any_certificate() {
 }
 
 #[tokio::test]
-async fn an_https_probe_speaks_http2_where_the_server_wants_it() {
+async fn https_probe_negotiates_http2() {
     let acceptor = old_certificate(&[b"h2"]);
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let probe = https(server.local_addr().unwrap().port());
@@ -222,7 +222,7 @@ async fn an_https_probe_speaks_http2_where_the_server_wants_it() {
 }
 
 #[tokio::test]
-async fn a_hook_is_called_without_tls_where_the_server_speaks_none() {
+async fn hook_falls_back_to_http_if_server_has_no_tls() {
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hook = https(server.local_addr().unwrap().port());
     let serving = tokio::spawn(async move {

@@ -118,7 +118,7 @@ fn condition<'a>(status: &'a PodStatus, kind: &str) -> &'a PodCondition {
 }
 
 #[test]
-fn the_phase_is_the_kubelets() {
+fn phase_matches_kubelet() {
     for (policy, init, containers, phase) in [
         ("Always", &[][..], &["new", "run"][..], "Pending"),
         ("Always", &[], &["run", "run"], "Running"),
@@ -151,7 +151,7 @@ fn the_phase_is_the_kubelets() {
 }
 
 #[test]
-fn a_pod_that_was_over_stays_so_though_its_containers_are_known_no_more() {
+fn terminal_phase_persists_without_container_state() {
     for containers in ["ok", "bad"] {
         let over = status_of("Never", &[], &[containers], None, 5);
         let later = status_of("Never", &[], &["new"], Some(&over), 9);
@@ -161,7 +161,7 @@ fn a_pod_that_was_over_stays_so_though_its_containers_are_known_no_more() {
 }
 
 #[test]
-fn a_deleted_pod_that_has_ended_is_over_whatever_its_policy() {
+fn deleted_pod_that_exited_is_terminal_regardless_of_restart_policy() {
     for (init, containers, phase, reason) in [
         (&[][..], &["ok", "ok"][..], "Succeeded", "PodCompleted"),
         (&[], &["ok", "bad"], "Failed", "PodFailed"),
@@ -183,7 +183,7 @@ fn a_deleted_pod_that_has_ended_is_over_whatever_its_policy() {
 }
 
 #[test]
-fn a_pod_that_ended_with_its_node_says_so_unless_it_runs_again() {
+fn pod_stopped_by_node_shutdown_reports_it_unless_restarted() {
     let status = |policy: &str, reason: &str| {
         let how = Termination { reason: reason.to_owned(), ..ended(143) };
         let again = RestartPolicy::named(Some(policy)).unwrap().restarts(143);
@@ -201,7 +201,7 @@ fn a_pod_that_ended_with_its_node_says_so_unless_it_runs_again() {
 }
 
 #[test]
-fn a_deleted_pod_that_its_node_does_not_know_has_failed() {
+fn deleted_pod_unknown_to_its_node_is_failed() {
     let lost = |status: serde_json::Value| {
         let pod = Pod { status: serde_json::from_value(status).unwrap(), ..pod("Always", 0, 1) };
         lost_pod_status(&pod, at(9))
@@ -220,7 +220,7 @@ fn a_deleted_pod_that_its_node_does_not_know_has_failed() {
 }
 
 #[test]
-fn conditions_say_which_containers_are_missing() {
+fn conditions_list_unready_containers() {
     let status = status_of("Always", &["ok", "run"], &["new", "new"], None, 5);
     let initialized = condition(&status, "Initialized");
     assert_eq!(
@@ -271,7 +271,7 @@ fn container_statuses_have_kubernetes_shape() {
 }
 
 #[test]
-fn what_was_never_started_waits_for_one_reason_in_all_of_a_pod() {
+fn unstarted_containers_share_one_waiting_reason() {
     let reasons = |init: &[&str]| -> Vec<String> {
         let status = status_of("Always", init, &["new"], None, 5);
         let all = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
@@ -319,7 +319,7 @@ fn init_containers_run_one_after_the_other() {
 }
 
 #[test]
-fn a_post_start_hook_holds_back_the_containers_behind_it() {
+fn post_start_hook_blocks_later_containers() {
     let stuck = ContainerView { state: RunState::waiting("ErrImagePull"), ..view("new") };
     let due = |first: ContainerView, hooks: &[bool]| {
         plan(&[], &[view("new"), first, view("new"), view("new")], hooks).containers.len()
@@ -353,7 +353,7 @@ fn containers_that_restart_wait_for_their_init_containers() {
 }
 
 #[test]
-fn a_sidecar_counts_for_readiness_and_holds_the_others_back() {
+fn sidecar_counts_for_readiness_and_blocks_later_containers() {
     let status = status_of("Always", &["sidecar-unready"], &["run"], None, 5);
     assert_eq!(condition(&status, "Initialized").status, "True");
     let ready = condition(&status, "ContainersReady");

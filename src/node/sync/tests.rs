@@ -28,7 +28,7 @@ async fn a_pending_launch_is_dropped_once_the_pod_is_assigned_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_asks_what_it_is_to_run_as_soon_as_its_lease_is_back() {
+async fn node_resyncs_assignments_as_soon_as_its_lease_is_restored() {
     let dir = tempfile::tempdir().unwrap();
     let (runtimes, control) = (Runtimes::new(Arc::new(SimRuntime::default())), Arc::new(Objects::default()));
     let mut registered = control.registered.subscribe();

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_holds_what_it_is_told_and_nothing_else() {
+    fn volume_contains_exactly_the_given_files() {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path();
         assert!(write(at, &files(&[("a", "1"), ("deep/er/b", "2"), ("deep/c", "3")]), None).unwrap());
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_did_not_change_is_not_touched_and_what_was_interrupted_is_finished() {
+    fn unchanged_files_are_untouched_and_interrupted_write_is_completed() {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path();
         let wanted = files(&[("a", "1"), ("b/c", "2")]);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_a_container_mounts_stays_until_there_is_something_to_show() {
+    fn mount_point_is_kept_until_a_file_replaces_it() {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path();
         assert!(write(at, &files(&[("a", "1")]), None).unwrap());
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_may_read_and_the_owner_is_who_was_named() {
+    fn files_are_group_readable_and_have_the_given_owner() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
             return eprintln!("skipped: giving files away needs root");
@@ -243,7 +243,7 @@ mod tests {
 
     /// Each version has the same letter in both of its files.
     #[test]
-    fn a_reader_never_sees_half_of_a_change() {
+    fn reader_never_sees_a_partial_update() {
         let dir = tempfile::tempdir().unwrap();
         let version = |number: u8| {
             let text = vec![b'a' + number % 26; 20_000];
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn many_files_are_one_change() {
+    fn multiple_files_update_atomically() {
         let dir = tempfile::tempdir().unwrap();
         let many: Files = (0..2_000).map(|number| (format!("key-{number}"), file(number.to_string(), 0o644))).collect();
         assert!(write(dir.path(), &many, None).unwrap());

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_no_directory_and_a_directory_no_disk() {
+    fn block_device_and_directory_are_not_interchangeable() {
         let container: Container = serde_json::from_value(json!({"name": "c",
             "volumeMounts": [{"name": "files", "mountPath": "/files"}],
             "volumeDevices": [{"name": "disk", "devicePath": "/dev/xvda"}]}))
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_device_has_no_capacity_of_one() {
+    fn non_device_has_no_block_capacity() {
         assert_eq!((capacity_bytes(Path::new("/")), capacity_bytes(Path::new("/dev/null"))), (None, None));
     }
 }

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_type_takes_its_own_and_names_what_it_does_not_find() {
+    fn each_host_path_type_is_checked_and_mismatch_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let (file, socket) = (dir.path().join("file"), dir.path().join("socket"));
         std::fs::write(&file, "kept").unwrap();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn plugins_find_the_directories_of_a_kubelet() {
+    fn plugins_find_kubelet_directories() {
         for (path, type_, checked_by) in [
             ("/var/lib/kubelet/device-plugins", "Directory", "DirectoryOrCreate"),
             ("/var/lib/kubelet/plugins_registry/", "Directory", "DirectoryOrCreate"),
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_is_open_to_every_user_whatever_umask_the_agent_has() {
+    fn created_paths_are_world_accessible_regardless_of_umask() {
         let dir = tempfile::tempdir().unwrap();
         let (folder, file) = (dir.path().join("a/b"), dir.path().join("a/b/file"));
         let make = || {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_made_is_made_once() {
+    fn or_create_types_create_the_path_once() {
         let dir = tempfile::tempdir().unwrap();
         let (folder, file) = (dir.path().join("a/b"), dir.path().join("a/b/file"));
         assert!(check(&file, "FileOrCreate").is_err(), "the directory of a file is not made");

@@ -64,7 +64,7 @@ mod tests {
 
     /// In a mount namespace that ends with its thread.
     #[test]
-    fn what_pods_of_a_killed_node_have_mounted_goes_and_nothing_else() {
+    fn only_leftover_pod_mounts_of_a_killed_node_are_removed() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
             return eprintln!("skipped: mounting needs root");

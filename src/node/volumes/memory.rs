@@ -117,7 +117,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn secrets_lie_in_memory_and_end_with_their_agent() {
+    fn secrets_are_in_memory_and_vanish_with_their_agent() {
         let dir = tempfile::tempdir().unwrap();
         let agent = dir.path().join("agent");
         std::fs::create_dir(&agent).unwrap();

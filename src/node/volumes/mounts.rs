@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_deeper_is_mounted_later_and_files_that_the_pod_mounts_itself_are_left_to_it() {
+    fn mounts_are_ordered_by_depth_and_pod_mounts_override_default_files() {
         let found =
             mounts(json!([{"name": "data", "mountPath": "/srv/data/deep/"}, {"name": "conf", "mountPath": "/srv"}]));
         assert_eq!(
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_as_read_only_as_it_was_asked_for_and_its_volume_is() {
+    fn mount_is_read_only_if_requested_or_the_volume_is() {
         let one = |mount: Value| mounts(json!([mount])).unwrap().remove(0);
         let found = one(json!({"name": "data", "mountPath": "/d", "subPathExpr": "logs/$(POD)", "readOnly": true,
                                "recursiveReadOnly": "IfPossible", "mountPropagation": "HostToContainer"}));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_has_a_device_where_it_wants_it() {
+    fn device_appears_at_the_requested_path() {
         let disk = Made { is_block: true, ..Made::at("/dev/sdb".into(), true) };
         let volumes = PodVolumes::new([("disk".to_owned(), disk)].into(), Vec::new());
         let devices = |name: &str, path: &str| {
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_mounted_says_why() {
+    fn mount_failure_reports_the_reason() {
         for (mount, why) in [
             (json!({"name": "no", "mountPath": "/d"}), "the pod has no volume \"no\""),
             (

@@ -278,14 +278,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_private_where_its_reader_is_known() {
+    fn token_is_private_when_its_user_is_known() {
         let volume = json!({"name": "v", "projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}});
         assert_eq!(files(volume.clone(), json!({"fsGroup": 5})).unwrap(), ["t=jwt:600"]);
         assert_eq!(files(volume, json!({"runAsUser": 7})).unwrap(), ["t=jwt:600:7"]);
     }
 
     #[test]
-    fn what_cannot_be_is_said_in_kubernetes_words() {
+    fn projection_errors_match_kubernetes_messages() {
         let path =
             |path: &str| json!({"name": "v", "configMap": {"name": "cm", "items": [{"key": "a", "path": path}]}});
         for (volume, error) in [

@@ -258,7 +258,7 @@ async fn a_pod_has_its_volumes_from_its_start_to_its_end() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_made_is_named_as_the_kubelet_does() {
+async fn setup_errors_match_kubelet_messages() {
     let node = Place::new();
     let missing = node.dir.path().join("missing");
     let disk = json!({"volumeMode": "Block", "local": {"path": "/dev/sdb"}});
@@ -293,7 +293,7 @@ async fn what_cannot_be_made_is_named_as_the_kubelet_does() {
 }
 
 #[tokio::test]
-async fn a_claim_is_the_directory_that_it_is_bound_to() {
+async fn claim_mounts_its_bound_directory() {
     let node = Place::new();
     let kept = node.dir.path().join("kept");
     fs::create_dir(&kept).unwrap();
@@ -307,7 +307,7 @@ async fn a_claim_is_the_directory_that_it_is_bound_to() {
 }
 
 #[tokio::test]
-async fn memory_is_limited_by_the_least_of_all_limits_and_mounted_by_the_sandbox() {
+async fn memory_volume_uses_smallest_limit_and_is_mounted_by_sandbox() {
     let node = Place::new();
     let tmpfs = async |limit: Value, of_container: Value| {
         let mut pod = pod("u1", json!([{"name": "m", "emptyDir": {"medium": "Memory", "sizeLimit": limit}}]));
@@ -343,7 +343,7 @@ async fn a_directory_over_its_limit_is_found() {
 }
 
 #[tokio::test]
-async fn what_pods_left_that_nobody_knows_is_collected() {
+async fn volumes_of_unknown_pods_are_garbage_collected() {
     let node = Place::new();
     node.control.put("sec", json!({"data": {"key": "aHVzaA=="}}));
     let volumes = json!([{"name": "d", "emptyDir": {}}, {"name": "s", "secret": {"secretName": "sec"}}]);
@@ -432,7 +432,7 @@ fn volume(name: &str, path: &Path) -> Value {
 }
 
 #[tokio::test]
-async fn a_directory_is_made_once_for_a_claim_and_its_pods_wait_where_it_is_missing() {
+async fn claim_directory_is_created_once_and_pods_wait_if_it_is_missing() {
     let node = Place::new();
     let (disk, away) = (node.dir.path().join("disk"), node.dir.path().join("away"));
     let path = disk.join("pvc-1_shop_data");
@@ -462,7 +462,7 @@ async fn a_directory_is_made_once_for_a_claim_and_its_pods_wait_where_it_is_miss
 }
 
 #[tokio::test]
-async fn what_an_earlier_version_has_made_for_claims_is_marked_and_nothing_else() {
+async fn only_claim_directories_from_older_versions_are_marked() {
     let node = Place::new();
     let path = node.dir.path().join("made/pvc-1_shop_data");
     node.control.put("data", volume("pvc-1", &path));
@@ -477,7 +477,7 @@ async fn what_an_earlier_version_has_made_for_claims_is_marked_and_nothing_else(
 }
 
 #[tokio::test]
-async fn only_who_mounts_what_has_gone_with_its_disk_misses_it() {
+async fn lost_disk_affects_only_containers_that_mount_it() {
     let node = Place::new();
     let (claimed, host) = (node.dir.path().join("disk/pvc-1_shop_data"), node.dir.path().join("host"));
     fs::create_dir(&host).unwrap();
@@ -498,7 +498,7 @@ async fn only_who_mounts_what_has_gone_with_its_disk_misses_it() {
 }
 
 #[tokio::test]
-async fn a_directory_made_for_a_claim_is_open_to_all_and_goes_with_its_volume() {
+async fn claim_directory_is_world_writable_and_deleted_with_its_volume() {
     let node = Place::new();
     let path = node.dir.path().join("made/pvc-1_shop_data");
     node.control.put("data", volume("pvc-1", &path));
@@ -528,7 +528,7 @@ async fn a_directory_made_for_a_claim_is_open_to_all_and_goes_with_its_volume() 
 }
 
 #[tokio::test]
-async fn a_directory_of_a_server_is_the_sandboxs_to_mount() {
+async fn remote_directory_is_mounted_by_the_sandbox() {
     let node = Place::new();
     let nfs = json!({"server": "s", "path": "/exports"});
     node.control
@@ -553,7 +553,7 @@ async fn a_directory_of_a_server_is_the_sandboxs_to_mount() {
 }
 
 #[tokio::test]
-async fn a_pod_begins_again_without_its_token_where_nobody_gives_one_and_has_it_later() {
+async fn pod_restarts_without_token_if_none_is_issued_and_gets_it_later() {
     let node = Place::new();
     let name = json!([{"path": "name", "fieldRef": {"fieldPath": "metadata.name"}}]);
     let pod = pod(

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_replaced_at_four_fifths_of_its_life_and_holds_to_its_end() {
+    fn token_is_refreshed_at_80_percent_of_lifetime_and_used_until_expiry() {
         let at = |second: i64| Timestamp::from_second(1_800_000_000 + second).unwrap();
         let key = |seconds| TokenKey { audience: None, expiration_seconds: seconds };
         let mut tokens = Tokens::default();
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_was_given_while_the_clock_was_ahead_is_replaced_once_that_is_right() {
+    fn token_issued_with_clock_ahead_is_refreshed_after_clock_is_corrected() {
         let at = |hour: i64| Timestamp::from_second(1_800_000_000 + hour * 3_600).unwrap();
         let key = TokenKey { audience: None, expiration_seconds: 3_600 };
         let mut tokens = Tokens::default();

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_awkward_tree_goes_and_nothing_that_it_points_to() {
+    fn awkward_tree_is_removed_without_following_links() {
         let dir = tempfile::tempdir().unwrap();
         let (tree, outside) = (dir.path().join("tree"), dir.path().join("outside"));
         fs::create_dir_all(tree.join("locked/inner/most")).unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_costs_neither_stack_nor_descriptors() {
+    fn deep_tree_does_not_exhaust_stack_or_descriptors() {
         // Some disks take milliseconds for each directory.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let tree = dir.path().join("tree");
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_what_lies_there_and_not_what_links_say() {
+    fn usage_does_not_follow_links() {
         let dir = tempfile::tempdir().unwrap();
         let (tree, outside) = (dir.path().join("tree"), dir.path().join("outside"));
         fs::create_dir_all(tree.join("a/b")).unwrap();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_gets_a_tree_once_and_nothing_that_it_points_to() {
+    fn fs_group_is_applied_once_without_following_links() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
             return eprintln!("skipped: giving files away needs root");

@@ -51,7 +51,7 @@ NnjJW/g1JtAXTGpVROwE
 ";
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn nobody_asks_to_be_an_administrator() {
+    async fn requesting_an_admin_certificate_is_rejected() {
         let cluster = Cluster::start().await;
         let why = "certificatesigningrequests.certificates.k8s.io \"a\" is forbidden: use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
         for (name, signer, pem, refused) in

@@ -126,7 +126,7 @@ mod tests {
     use crate::write::author;
 
     #[test]
-    fn an_event_is_written_as_the_registry_completes_it() {
+    fn serialized_event_matches_registry_defaulting() {
         let kinds = Kinds::builtin();
         let kind = kinds.by_kind("", "v1", "Event").expect("a kind");
         let now = Timestamp::UNIX_EPOCH;

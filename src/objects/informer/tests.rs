@@ -19,7 +19,7 @@ fn at(map: &ConfigMap) -> &str {
 }
 
 #[tokio::test]
-async fn objects_that_are_held_as_text_are_told_and_given_as_all_others() {
+async fn serialized_objects_are_notified_and_returned_like_decoded_ones() {
     let kind = Kinds::builtin().by_kind("", "v1", "ConfigMap").cloned().expect("a kind");
     let shared = Arc::new(Shared::new(Some(kind.clone()), model::<ConfigMap>(), Cache::with(0, 1)));
     let (events, told) = mpsc::channel(EVENTS_MAX);

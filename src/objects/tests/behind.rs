@@ -73,7 +73,7 @@ impl Store for Behind {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_asks_the_others_before_it_refuses_a_token_of_a_key_that_it_does_not_know() {
+async fn lagging_server_catches_up_before_rejecting_unknown_token_key() {
     let cluster = Cluster::start().await;
     cluster.create(json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot"}})).await.unwrap();
     let order = TokenOrder::default();
@@ -92,7 +92,7 @@ async fn a_server_asks_the_others_before_it_refuses_a_token_of_a_key_that_it_doe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_asks_the_others_before_it_refuses_what_another_object_forbids() {
+async fn lagging_server_catches_up_before_denying_based_on_another_object() {
     let cluster = Cluster::start().await;
     let options = WriteOptions::default();
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "c"}, "provisioner": "x.org/x"});
@@ -151,7 +151,7 @@ async fn a_server_asks_the_others_before_it_refuses_what_another_object_forbids(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_asks_the_others_before_it_says_that_a_namespace_goes() {
+async fn lagging_server_catches_up_before_reporting_terminating_namespace() {
     let cluster = Cluster::start().await;
     let shop = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}});
     cluster.create(shop.clone()).await.unwrap();

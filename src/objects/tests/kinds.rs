@@ -18,7 +18,7 @@ async fn make(cluster: &Cluster, object: Value) -> Result<Object, Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn classes_and_ranges_decide_about_new_pods() {
+async fn classes_and_limit_ranges_apply_to_new_pods() {
     let cluster = Cluster::start().await;
     let mut wanted = pod("a");
     wanted["spec"]["priorityClassName"] = "high".into();
@@ -65,7 +65,7 @@ async fn classes_and_ranges_decide_about_new_pods() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_claim_asks_for_more_only_where_its_class_can_give_it() {
+async fn claim_expands_only_if_its_class_allows_it() {
     let cluster = Cluster::start().await;
     let (registry, options) = (&cluster.registry, WriteOptions::default());
     for (name, grows) in [("fixed", false), ("elastic", true)] {
@@ -91,7 +91,7 @@ async fn a_claim_asks_for_more_only_where_its_class_can_give_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_only_tried_decides_about_nothing() {
+async fn dry_run_objects_do_not_affect_admission() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry;
     let dry = WriteOptions { by_user: true, dry_run: true, ..WriteOptions::default() };
@@ -168,7 +168,7 @@ impl Guard for PodsAlone {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_stored_that_could_not_be_read_again() {
+async fn undecodable_object_is_never_stored() {
     let cluster = Cluster::start().await;
     let revision = |name: &str, levels: usize| {
         let data = (0..levels).fold(json!({}), |below, _| json!({"a": below}));
@@ -239,7 +239,7 @@ pub(crate) async fn define_widgets(cluster: &Cluster, schema: Value) -> Object {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_many_pods_there_should_be_is_the_scale_of_their_controllers_also_of_custom_kinds() {
+async fn expected_pod_count_is_controller_scale_including_custom_kinds() {
     let cluster = Cluster::start().await;
     let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let mut definition = define_widgets(&cluster, json!({"type": "object", "properties": {"spec": open}})).await;
@@ -264,7 +264,7 @@ async fn how_many_pods_there_should_be_is_the_scale_of_their_controllers_also_of
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_is_warned_of_a_rule_that_is_broken_where_he_changes_nothing() {
+async fn rule_violation_in_unchanged_field_is_a_warning() {
     let cluster = Cluster::start().await;
     let spec = json!({"type": "object", "properties": {"size": {"type": "integer"}, "color": {"type": "string"}}});
     let mut definition = define_widgets(&cluster, json!({"type": "object", "properties": {"spec": spec}})).await;
@@ -290,7 +290,7 @@ async fn a_user_is_warned_of_a_rule_that_is_broken_where_he_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_replaces_a_custom_object_only_in_the_version_he_has_seen() {
+async fn custom_object_update_requires_current_resource_version() {
     let cluster = Cluster::start().await;
     let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let schema = json!({"type": "object", "properties": {"spec": open, "status": open}});
@@ -330,7 +330,7 @@ async fn a_user_replaces_a_custom_object_only_in_the_version_he_has_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_tells_of_fields_that_came_later() {
+async fn watch_includes_fields_added_later() {
     let cluster = Cluster::start().await;
     let mut definition = define_widgets(&cluster, json!({"type": "object"})).await;
     let widget = json!({"apiVersion": "example.org/v1", "kind": "Widget", "metadata": {"name": "a"}, "size": 3});
@@ -376,7 +376,7 @@ async fn quotas_count_custom_objects_once_and_services_that_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_claim_that_asks_for_other_attributes_needs_room_and_no_status_or_deadline_does() {
+async fn quota_applies_to_attributes_class_change_but_not_status_or_deadline() {
     let cluster = Cluster::start().await;
     let term = json!({"scopeName": "VolumeAttributesClass", "operator": "In", "values": ["gold"]});
     let spec = json!({"hard": {"persistentvolumeclaims": "1"}, "scopeSelector": {"matchExpressions": [term]}});
@@ -431,7 +431,7 @@ async fn a_pod_that_gets_a_deadline_is_charged_to_its_new_scope() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_requests_cannot_both_take_the_last_place() {
+async fn concurrent_requests_cannot_both_take_the_last_quota_unit() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry;
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "q"}, "spec": {"hard": {"configmaps": "3"}}});
@@ -464,7 +464,7 @@ async fn two_requests_cannot_both_take_the_last_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_is_counted_while_objects_are_made() {
+async fn quota_is_recounted_during_concurrent_creates() {
     let cluster = Cluster::start().await;
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "q"}, "spec": {"hard": {"secrets": "900"}}});
     make(&cluster, quota).await.unwrap();
@@ -491,7 +491,7 @@ async fn a_quota_is_counted_while_objects_are_made() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_namespace_left_behind_goes_and_nothing_else() {
+async fn only_leftovers_of_a_deleted_namespace_are_removed() {
     let cluster = Cluster::start().await;
     define_widgets(&cluster, json!({"type": "object"})).await;
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "old"}});

@@ -25,7 +25,7 @@ async fn make(registry: &Registry, object: Value) -> Result<Object, Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bound_policy_decides_about_writes() {
+async fn bound_policy_validates_writes() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry.asked_by(json!({"username": "ann"}));
     let spec = json!({
@@ -74,7 +74,7 @@ async fn a_bound_policy_decides_about_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_policy_can_warn_and_another_can_change() {
+async fn policies_can_warn_and_mutate() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry.asked_by(json!({"username": "ann"}));
     let warning = json!({
@@ -142,7 +142,7 @@ impl Guard for NoSecrets {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_policy_gives_nobody_rights_that_its_writer_lacks() {
+async fn mutating_policy_cannot_escalate_the_requesters_privileges() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry;
     let rule = "{'apiGroups': [''], 'resources': ['secrets'], 'verbs': ['get']}";
@@ -167,7 +167,7 @@ async fn a_policy_gives_nobody_rights_that_its_writer_lacks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_says_what_its_pods_may_do() {
+async fn namespace_sets_pod_security_level() {
     let cluster = Cluster::start().await;
     let ann = || cluster.registry.asked_by(json!({"username": "ann"}));
     let (namespaces, user) = (cluster.kind("namespaces"), WriteOptions { by_user: true, ..WriteOptions::default() });
@@ -212,7 +212,7 @@ async fn a_namespace_says_what_its_pods_may_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_writes_something_odd_is_told_so() {
+async fn questionable_writes_return_warnings() {
     let cluster = Cluster::start().await;
     define_widgets(&cluster, json!({"type": "object"})).await;
     let ann = || cluster.registry.asked_by(json!({"username": "ann"}));
@@ -259,7 +259,7 @@ fn rule(expression: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_tells_which_objects_a_new_policy_would_refuse() {
+async fn dry_run_lists_objects_a_new_policy_would_reject() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry.asked_by(json!({"username": "ann"}));
     for (name, color) in [("a", "red"), ("b", "blue")] {
@@ -278,7 +278,7 @@ async fn a_dry_run_tells_which_objects_a_new_policy_would_refuse() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_decide_about_evictions_connections_and_the_last_finalizer() {
+async fn policies_apply_to_evictions_connects_and_last_finalizer_removal() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry.asked_by(json!({"username": "ann"}));
     let eviction = rule("object.kind == 'Eviction' && request.name != 'keep'");

@@ -11,7 +11,7 @@ fn service(name: &str, spec: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_address_or_node_port_is_given_twice_and_all_come_back() {
+async fn cluster_ips_and_node_ports_are_unique_and_released() {
     let cluster = Cluster::start().await;
     // A second server over the same store, with room for 62 services.
     let small = cluster.registry.clone().with_services("10.0.0.0/26".parse().unwrap());
@@ -35,7 +35,7 @@ async fn no_address_or_node_port_is_given_twice_and_all_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_gets_the_address_it_names_or_kubernetes_words() {
+async fn service_gets_requested_ip_or_kubernetes_error() {
     let cluster = Cluster::start().await;
     let ports = json!([{"port": 80}]);
     let wished = cluster.create(service("a", json!({"clusterIP": "10.96.0.9", "ports": ports}))).await.unwrap();
@@ -73,7 +73,7 @@ async fn a_service_gets_the_address_it_names_or_kubernetes_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_lead_no_service_to_the_nodes_themselves() {
+async fn users_cannot_point_a_service_at_the_nodes() {
     let cluster = Cluster::start().await;
     let (registry, user) = (&cluster.registry, WriteOptions { by_user: true, ..WriteOptions::default() });
     let slice = |ip: &str| {
@@ -112,7 +112,7 @@ fn range(name: &str, cidr: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_address_of_a_service_has_its_ip_address_until_it_goes() {
+async fn each_service_ip_has_an_ipaddress_object_until_deletion() {
     let cluster = Cluster::start().await;
     let wish = |name: &str, address: &str| service(name, json!({"clusterIP": address, "ports": [{"port": 80}]}));
     cluster.create(wish("web", "10.96.0.9")).await.unwrap();
@@ -146,7 +146,7 @@ async fn each_address_of_a_service_has_its_ip_address_until_it_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_range_widens_what_services_may_take() {
+async fn new_service_cidr_extends_allocatable_range() {
     let cluster = Cluster::start().await;
     // With room for two.
     let small = cluster.registry.clone().with_services("10.0.0.0/30".parse().unwrap());

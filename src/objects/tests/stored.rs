@@ -20,7 +20,7 @@ fn deployment(name: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_that_cannot_be_read_hides_no_other_and_does_not_count_as_gone() {
+async fn undecodable_object_hides_no_other_and_is_not_treated_as_deleted() {
     let cluster = Cluster::start().await;
     for name in ["whole", "broken"] {
         cluster.create(deployment(name)).await.unwrap();
@@ -64,7 +64,7 @@ async fn an_object_that_cannot_be_read_hides_no_other_and_does_not_count_as_gone
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pods_that_nobody_can_do_without_have_the_priority_of_their_class() {
+async fn critical_pods_get_their_class_priority() {
     let cluster = Cluster::start().await;
     for (class, priority) in [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)] {
         let mut wanted = pod(class);
@@ -93,7 +93,7 @@ async fn pods_that_nobody_can_do_without_have_the_priority_of_their_class() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_token_of_a_secret_counts_as_long_as_it_lies_there() {
+async fn secret_token_is_valid_while_the_secret_exists() {
     let cluster = Cluster::start().await;
     let registry = &cluster.registry;
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot"}});
@@ -124,7 +124,7 @@ async fn the_token_of_a_secret_counts_as_long_as_it_lies_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_given_to_what_has_none_is_left_out() {
+async fn namespace_on_cluster_scoped_object_is_dropped() {
     let cluster = Cluster::start().await;
     let change = json!({"metadata": {"namespace": "default", "labels": {"a": "b"}}});
     let patched = cluster.patch("storageclasses", "local-path", change).await.unwrap();

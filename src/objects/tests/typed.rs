@@ -151,7 +151,7 @@ fn same<K: ApiObject + PartialEq>(kinds: &Kinds) -> (String, String) {
 }
 
 #[test]
-fn an_object_of_any_kind_is_the_same_read_in_one_pass() {
+fn single_pass_decoding_gives_the_same_object_for_every_kind() {
     let kinds = Kinds::builtin();
     let checked: BTreeSet<(String, String)> = ALL.iter().map(|same| same(&kinds)).collect();
     // `k8s-openapi` has no types for the kinds that only this program has.
@@ -172,7 +172,7 @@ fn as_value<K: ApiObject + PartialEq>(kinds: &Kinds) {
 }
 
 #[test]
-fn what_a_type_is_read_from_makes_no_difference() {
+fn typed_decoding_is_independent_of_the_source() {
     let kinds = Kinds::builtin();
     as_value::<core_v1::Pod>(&kinds);
     as_value::<core_v1::Secret>(&kinds);
@@ -180,7 +180,7 @@ fn what_a_type_is_read_from_makes_no_difference() {
 }
 
 #[test]
-fn what_does_not_fit_in_one_pass_may_fit_by_its_value() {
+fn failed_single_pass_decoding_falls_back_to_value() {
     let kinds = Kinds::builtin();
     let kind = kinds.by_kind("", "v1", "ConfigMap").expect("a kind");
     let read = |text: &str| {
@@ -198,7 +198,7 @@ fn what_does_not_fit_in_one_pass_may_fit_by_its_value() {
 }
 
 #[test]
-fn a_condition_without_a_time_hides_no_object() {
+fn condition_without_timestamp_does_not_hide_the_object() {
     let kinds = Kinds::builtin();
     let kind = kinds.by_kind("", "v1", "Service").expect("a kind");
     for time in [json!({}), json!({"lastTransitionTime": null})] {
@@ -255,7 +255,7 @@ impl Metadata for Boat {
 }
 
 #[test]
-fn an_object_says_its_kind_also_where_its_type_does_not_write_it() {
+fn object_has_its_kind_even_if_its_type_does_not_serialize_it() {
     let metadata = ObjectMeta { name: Some("a".to_owned()), ..ObjectMeta::default() };
     let boat = Boat { metadata, spec: BoatSpec { home_port: Some("b".to_owned()), sails: None } };
     let object = to_object(&boat).expect("JSON");

@@ -35,7 +35,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_is_what_it_was_at_each_revision_also_when_it_is_gone() {
+async fn object_is_readable_at_each_revision_even_after_deletion() {
     let cluster = Cluster::start().await;
     let made = meta::resource_version(&cluster.create(config_map("a", json!({"k": "1"}))).await.unwrap()).unwrap();
     let second = cluster.change("cm", "a", json!({"data": {"k": "2"}})).await;
@@ -85,7 +85,7 @@ async fn an_object_is_what_it_was_at_each_revision_also_when_it_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn as_many_versions_are_kept_as_are_worth_it() {
+async fn version_retention_is_bounded() {
     let cluster = Cluster::start().await;
     let made = meta::resource_version(&cluster.create(config_map("a", json!({}))).await.unwrap()).unwrap();
     for n in 0..15 {
@@ -129,7 +129,7 @@ async fn as_many_versions_are_kept_as_are_worth_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_and_what_controllers_own_have_no_versions() {
+async fn reports_and_controller_owned_objects_have_no_versions() {
     let cluster = Cluster::start().await;
     let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "l"}, "spec": {}});
     cluster.create(lease).await.unwrap();

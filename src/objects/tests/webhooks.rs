@@ -97,7 +97,7 @@ const MUTATING: &str = "MutatingWebhookConfiguration";
 const VALIDATING: &str = "ValidatingWebhookConfiguration";
 
 #[tokio::test]
-async fn a_webhook_refuses_each_way_to_write() {
+async fn webhook_can_reject_every_kind_of_write() {
     let (cluster, script) = start().await;
     cluster.create(config_map("old", json!({"a": "1"}))).await.unwrap();
     hook(&cluster, VALIDATING, "deny", json!({})).await;
@@ -119,7 +119,7 @@ async fn a_webhook_refuses_each_way_to_write() {
 }
 
 #[tokio::test]
-async fn webhooks_have_their_say_when_a_user_writes_an_object_as_it_is() {
+async fn webhooks_are_called_for_no_op_user_writes() {
     let (cluster, script) = start().await;
     cluster.create(config_map("old", json!({"a": "1"}))).await.unwrap();
     hook(&cluster, MUTATING, "label", json!({})).await;
@@ -142,7 +142,7 @@ async fn webhooks_have_their_say_when_a_user_writes_an_object_as_it_is() {
 }
 
 #[tokio::test]
-async fn webhooks_see_what_those_before_and_after_them_have_changed() {
+async fn webhooks_see_mutations_of_earlier_and_later_webhooks() {
     let (cluster, script) = start().await;
     hook(&cluster, MUTATING, "count", json!({"reinvocationPolicy": "IfNeeded"})).await;
     hook(&cluster, MUTATING, "label", json!({})).await;
@@ -165,7 +165,7 @@ async fn a_container_that_a_webhook_adds_is_admitted_like_the_others() {
 }
 
 #[tokio::test]
-async fn a_webhook_that_fails_stops_only_those_who_need_it() {
+async fn failing_webhook_blocks_only_requests_that_require_it() {
     let (cluster, _) = start().await;
     hook(&cluster, VALIDATING, "down", json!({"failurePolicy": "Ignore"})).await;
     cluster.create(config_map("a", json!({}))).await.unwrap();
@@ -191,7 +191,7 @@ async fn a_webhook_that_fails_stops_only_those_who_need_it() {
 }
 
 #[tokio::test]
-async fn a_webhook_whose_pods_have_all_gone_gets_them_back() {
+async fn webhook_does_not_block_recreation_of_its_own_pods() {
     let (cluster, _) = start().await;
     let spec = json!({"selector": {"app": "guard"}, "ports": [{"port": 443}]});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "guard"}, "spec": spec});
@@ -218,7 +218,7 @@ async fn a_webhook_whose_pods_have_all_gone_gets_them_back() {
 }
 
 #[tokio::test]
-async fn a_webhook_is_told_who_asks_and_that_nothing_is_stored() {
+async fn webhook_receives_user_info_and_dry_run_flag() {
     let (cluster, script) = start().await;
     hook(&cluster, VALIDATING, "warn", json!({})).await;
     let dry = WriteOptions { dry_run: true, by_user: true, ..WriteOptions::default() };
@@ -233,7 +233,7 @@ async fn a_webhook_is_told_who_asks_and_that_nothing_is_stored() {
 }
 
 #[tokio::test]
-async fn a_namespace_keeps_its_objects_from_a_webhook() {
+async fn namespace_can_exclude_its_objects_from_a_webhook() {
     let (cluster, script) = start().await;
     let unless = json!({"matchExpressions": [{"key": "free", "operator": "DoesNotExist"}]});
     hook(&cluster, VALIDATING, "deny", json!({"namespaceSelector": unless})).await;
@@ -249,7 +249,7 @@ async fn a_namespace_keeps_its_objects_from_a_webhook() {
 }
 
 #[tokio::test]
-async fn a_webhook_is_asked_where_its_conditions_hold() {
+async fn webhook_is_called_only_if_match_conditions_hold() {
     let (cluster, script) = start().await;
     let when = |expression: &str| json!({"matchConditions": [{"name": "when", "expression": expression}]});
     let expression =
@@ -267,7 +267,7 @@ async fn a_webhook_is_asked_where_its_conditions_hold() {
 }
 
 #[tokio::test]
-async fn a_scale_is_seen_and_changed_as_such() {
+async fn webhook_sees_and_mutates_scale_subresource() {
     let (cluster, script) = start().await;
     let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let deployment = json!({
@@ -320,7 +320,7 @@ async fn define_widgets(cluster: &Cluster) -> [Arc<Kind>; 2] {
 }
 
 #[tokio::test]
-async fn a_webhook_turns_custom_objects_into_each_version() {
+async fn conversion_webhook_converts_custom_objects_to_each_version() {
     let (cluster, _) = start().await;
     let [v1, v2] = define_widgets(&cluster).await;
     let (registry, options) = (&cluster.registry, WriteOptions::default());
@@ -345,7 +345,7 @@ async fn a_webhook_turns_custom_objects_into_each_version() {
 }
 
 #[tokio::test]
-async fn owners_are_asked_in_the_version_that_they_applied() {
+async fn field_managers_are_checked_in_the_version_they_applied() {
     let (cluster, _) = start().await;
     let [v1, v2] = define_widgets(&cluster).await;
     let apply = |kind: &Arc<Kind>, manager: &str, spec: Value, force: bool| {

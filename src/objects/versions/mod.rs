@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn old_versions_go_and_the_oldest_of_too_many() {
+    fn expired_and_excess_versions_are_pruned() {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         let ago = |days: i64| now.as_millisecond() - days * 24 * 3_600_000;
         let versions = vec![version(30, ago(1)), version(10, ago(31)), version(20, ago(29))];
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_a_note_a_line_feed_and_the_object() {
+    fn version_is_encoded_as_note_newline_and_object() {
         let (note, object) = Note::read(&version(7, 5).value).unwrap();
         assert_eq!((note.until_ms, note.who(), &object[..]), (5, String::new(), &b"{}"[..]));
         assert!(Note::read(&Bytes::from_static(b"{}\n{}")).is_none());

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn each_moment_has_the_state_of_then() {
+    fn each_moment_resolves_to_the_state_at_that_time() {
         // Created at 10, changed at 20 and 30, and deleted at 40. Recreated at 50, and changed at 60 and 70. The
         // version from 50 to 60 is no longer kept.
         let versions = [
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn who_ends_a_version_made_the_next() {
+    fn version_author_is_whoever_ended_the_previous_one() {
         let mut versions =
             [version(10, 10, Some(20), "ann"), version(10, 20, Some(30), "bob"), version(50, 50, None, "")];
         name_makers(&mut versions);

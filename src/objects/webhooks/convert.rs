@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_portion_is_neither_too_many_nor_too_much() {
+    fn conversion_batch_is_bounded_by_count_and_size() {
         assert!(portions(&[]).is_empty());
         assert_eq!(portions(&[1; PORTION_MAX + 1]), [0..PORTION_MAX, PORTION_MAX..PORTION_MAX + 1]);
         let large = PORTION_BYTES_MAX + 1;

@@ -9,7 +9,7 @@ use super::*;
 use crate::{ExitStatus, TerminalSize};
 
 #[test]
-fn frames_are_cut_wherever_the_bytes_come_apart() {
+fn frames_decode_across_any_chunk_boundaries() {
     let mut bytes = BytesMut::new();
     let long = vec![7; FRAME_BYTES_MAX + 1];
     put(Channel::Stdout, &long, &mut bytes);
@@ -28,7 +28,7 @@ fn frames_are_cut_wherever_the_bytes_come_apart() {
 }
 
 #[test]
-fn what_is_no_frame_is_refused() {
+fn invalid_frame_is_rejected() {
     let mut unknown = BytesMut::from(&[9, 0, 0, 0, 0][..]);
     assert!(Frames.decode(&mut unknown).is_err());
     let mut endless = BytesMut::from(&[1, 255, 0, 0, 0][..]);
@@ -98,7 +98,7 @@ async fn a_session_carries_streams_both_ways_and_the_exit_at_last() {
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_off_is_no_exit() {
+async fn broken_connection_is_not_an_exit() {
     let (near, far) = tokio::net::UnixStream::pair().unwrap();
     let session = session(near, false, true);
     drop(far);

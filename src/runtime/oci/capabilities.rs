@@ -125,12 +125,12 @@ mod tests {
     }
 
     #[test]
-    fn the_default_set_is_containerds() {
+    fn default_set_matches_containerd() {
         assert_eq!(chosen(&[], &[]).unwrap(), of_mask(0xa804_25fb));
     }
 
     #[test]
-    fn what_is_dropped_goes_before_what_is_added_comes() {
+    fn drops_are_applied_before_adds() {
         assert_eq!(chosen(&["ALL"], &["NET_BIND_SERVICE"]).unwrap(), Capabilities::from(["NET_BIND_SERVICE"]));
         assert_eq!(chosen(&["all"], &["cap_kill"]).unwrap(), Capabilities::from(["KILL"]));
         assert_eq!(chosen(&[], &["ALL"]).unwrap().len(), 40);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_given_is_refused() {
+    fn ungrantable_capability_is_rejected() {
         assert!(chosen(&[], &["FLY"]).is_err_and(|why| why.contains("unknown capability")));
         assert!(chosen(&[], &["SYS_RESOURCE"]).is_err_and(|why| why.contains("SYS_RESOURCE cannot be granted")));
     }

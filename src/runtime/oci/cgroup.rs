@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_written_in_the_words_of_each_version_and_none_is_lifted() {
+    fn limits_are_written_per_cgroup_version_and_never_lifted() {
         let wanted = Resources {
             cpu_shares: Some(1024),
             cpu_quota_us: Some(20_000),

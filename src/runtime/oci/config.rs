@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_container_has_its_own_view_and_its_pods_network() {
+    fn plain_container_has_own_namespaces_and_pod_network() {
         let config = written(&spec(Privileges::default()), &place());
         let kinds: Vec<&Value> =
             config["linux"]["namespaces"].as_array().unwrap().iter().map(|ns| &ns["type"]).collect();
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_device_is_where_the_pod_wants_it_and_may_be_read_alone() {
+    fn block_device_is_at_requested_path_and_may_be_read_only() {
         let mut place = place();
         let disk = |path: &str, minor: u64, read_only| Disk {
             node: format!("/c/disks/{minor}").into(),
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn the_right_to_install_a_filter_is_in_no_set_that_outlives_exec() {
+    fn capability_for_installing_seccomp_filter_does_not_survive_exec() {
         let mut place = place();
         place.confined = true;
         let sets = |privileges| written(&spec(privileges), &place)["process"]["capabilities"].clone();
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pods_environment_wins_over_what_everybody_gets() {
+    fn pod_env_overrides_default_env() {
         let mut spec = spec(Privileges::default());
         spec.tty = true;
         spec.env = vec![("HOME".into(), "/mine".into()), ("A".into(), "b=c".into())];
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_come_from_where_they_are_held() {
+    fn mounts_use_their_pinned_sources() {
         let mut spec = spec(Privileges::default());
         let mount = |destination: &str, read_only, recursive_read_only| Mount {
             source: "/host".into(),

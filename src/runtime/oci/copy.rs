@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layers_lie_over_each_other_and_links_lead_nowhere() {
+    fn layers_are_merged_without_following_links() {
         let dir = tempfile::tempdir().unwrap();
         let at = |path: &str| dir.path().join(path);
         let put = |path: &str, text: &str| {

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_says_that_it_makes_something_from_its_first_moment_to_its_end() {
+    fn creation_lock_is_held_for_the_whole_life_of_the_child() {
         let dir = tempfile::tempdir().unwrap();
         assert!(is_idle(dir.path()), "nothing has begun");
         let guard = acquire(dir.path()).unwrap();

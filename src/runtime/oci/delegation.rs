@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shared_out_is_where_the_first_node_was_started() {
+    fn delegated_base_is_the_cgroup_where_the_first_node_started() {
         let base = |own: &str| base(&ProcessCGroups::from_buf_read(own.as_bytes()).unwrap().0);
         assert_eq!(base("0::/user.slice/a.scope\n"), Some("user.slice/a.scope".into()));
         assert_eq!(base("4:cpu:/x\n0::/user.slice/a.scope/phalanx-nodes\n"), Some("user.slice/a.scope".into()));

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cause_is_said_once_and_in_words() {
+    fn each_cause_is_printed_once_as_readable_text() {
         let refused: Result<(), OciError> = Err(Errno::EPERM).context(|| "cannot mount /a");
         let all = refused.context(|| "cannot create the pod's namespaces").unwrap_err();
         assert_eq!(all.to_string(), "cannot create the pod's namespaces");

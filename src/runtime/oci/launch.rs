@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_cannot_run_is_told_of_without_what_wraps_it() {
+    fn exec_failure_is_reported_without_its_wrapper() {
         let missing = "exec: \"web\": executable file not found in $PATH";
         let wrapped = "failed to create container: exec process failed with error error in executing process : ";
         assert_eq!([plain(&format!("{wrapped}{missing}")), plain(missing)], [missing, missing]);

@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_shim_that_stands_still_ends_with_what_it_holds_when_an_agent_has_waited_for_it() {
+    async fn frozen_shim_is_killed_with_its_containers_after_agent_timeout() {
         let place = tempfile::tempdir().unwrap();
         let (sandbox, dir) = asked_for(place.path());
         let mut shim = std::process::Command::new("sleep").arg("60").spawn().unwrap();
@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_container_whose_shim_was_killed_before_it_began_has_not_ended() {
+    async fn container_whose_shim_was_killed_before_start_is_not_terminated() {
         let place = tempfile::tempdir().unwrap();
         let (_, dir) = asked_for(place.path());
         assert!(OciRuntime::with_binary("/bin/phalanx".into()).adopt(&dir).await.unwrap().is_none());
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_shim_of_an_earlier_version_finds_command_and_secrets_of_a_container_in_its_spec() {
+    async fn older_shim_finds_command_and_secrets_in_container_spec() {
         let place = tempfile::tempdir().unwrap();
         let (sandbox, dir) = (place.path().join("sandbox"), place.path().join("c"));
         std::fs::create_dir(&sandbox).unwrap();

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_thing_that_is_missing_has_its_reason() {
+    fn each_missing_privilege_has_its_own_reason() {
         let controllers = ["cpu", "memory", "pids"].map(str::to_owned);
         let controllers = controllers.into();
         let mut facts = Facts { rootless: false, ids: u64::MAX, refused: None, controllers, landlock: None };

@@ -484,7 +484,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_made_inside_whatever_links_say() {
+    fn directory_is_created_inside_root_regardless_of_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
         fs::create_dir_all(root.join("srv")).unwrap();
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_link_leads_to_is_made_inside() {
+    fn symlink_target_is_created_inside_root() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
         fs::create_dir_all(root.join("etc")).unwrap();
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_lies_where_links_lead_unless_something_hides_them() {
+    fn mount_targets_follow_symlinks_unless_hidden() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         for made in ["etc", "run", "dev"] {

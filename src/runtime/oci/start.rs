@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_found_in_its_path_or_where_it_says() {
+    fn program_is_found_via_path_or_explicit_location() {
         let sh = find("sh", "/nowhere:/bin", Path::new("/")).unwrap();
         assert_eq!(sh, Path::new("/bin/sh"));
         assert_eq!(find("./sh", "", Path::new("/bin")).unwrap(), Path::new("/bin/./sh"));

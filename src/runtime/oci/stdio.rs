@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pipes_are_a_processes_own_and_what_all_share_is_not() {
+    fn pipes_are_owned_by_the_process_and_shared_files_are_not() {
         let (reader, _writer) = io::pipe().unwrap();
         let pipe = fs::metadata(format!("/proc/self/fd/{}", reader.as_raw_fd())).unwrap();
         assert!(is_own(&pipe));
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_with_its_own_users_is_known_by_others_outside() {
+    fn user_namespace_uids_map_to_host_uids() {
         let users = Some(IdRange { first: 300_000, count: 65_536 });
         assert_eq!([0, 33, 65_536].map(|uid| outside(uid, users)), [Some(300_000), Some(300_033), None]);
         assert_eq!(outside(33, None), Some(33));

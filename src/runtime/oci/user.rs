@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pods_ids_win_over_the_images_and_names_are_the_images_own() {
+    fn pod_ids_override_image_ids_and_names_resolve_in_the_image() {
         let is = |uid, gid, groups: &[u32], home: &str| {
             Ok(Identity { uid, gid, groups: groups.to_vec(), home: home.into() })
         };
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_leads_nowhere_but_into_the_image() {
+    fn symlinks_resolve_only_within_the_image() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
         std::fs::create_dir_all(root.join("etc")).unwrap();

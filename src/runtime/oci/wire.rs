@@ -209,14 +209,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_earlier_shim_knows_nothing_of_it_says_by_its_silence() {
+    fn fields_omitted_by_older_shim_mean_unsupported() {
         let earlier = r#"{"pid": 7, "start_ticks": 1, "boot_id": "b", "user_namespace": null, "pid_namespace": null}"#;
         let earlier: Shim = serde_json::from_str(earlier).unwrap();
         assert!(!earlier.apparmor && !earlier.block_volumes && !earlier.private_specs);
     }
 
     #[test]
-    fn a_message_arrives_whole_with_its_files() {
+    fn message_arrives_complete_with_its_fds() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let (mut reader, writer) = io::pipe().unwrap();
         let request = Request::Attach { dir: "/a".into() };

@@ -642,7 +642,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_container_is_killed_though_its_shim_stands_still() {
+    async fn container_is_killed_even_if_its_shim_is_frozen() {
         let place = tempfile::tempdir().unwrap();
         let dir = place.path();
         // Accepts connections but never answers.

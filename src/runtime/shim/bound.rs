@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_outlives_its_agent_and_the_next_one_continues_it() {
+    fn lease_survives_agent_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (lock, path) = (dir.path().join("lock"), dir.path().join("lease"));
         let bound = Bound { lock: Some(&lock), lease: Some(&path) };
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shim_knows_by_itself_when_the_lease_of_a_frozen_agent_is_over() {
+    fn shim_detects_lease_expiry_of_a_frozen_agent() {
         let dir = tempfile::tempdir().unwrap();
         let (lock, path) = (dir.path().join("lock"), dir.path().join("lease"));
         let held = File::create(&lock).unwrap();

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_private_lies_in_its_own_place_alone_and_is_missed_when_that_is_gone() {
+    fn private_spec_is_stored_separately_and_its_loss_is_detected() {
         let place = tempfile::tempdir().unwrap();
         let (dir, memory) = (place.path().join("c"), place.path().join("memory/c"));
         std::fs::create_dir(&dir).unwrap();

@@ -7,7 +7,7 @@ fn headers(pairs: &[(&str, &str)]) -> Headers {
 }
 
 #[test]
-fn the_dictionary_is_the_one_that_every_peer_has() {
+fn dictionary_matches_the_spdy_standard() {
     // The dictionary's Adler-32 (RFC 1950) follows the two-byte zlib header in the first header block.
     let (mut a, mut b) = (1_u32, 0_u32);
     for byte in dictionary() {
@@ -18,7 +18,7 @@ fn the_dictionary_is_the_one_that_every_peer_has() {
 }
 
 #[test]
-fn frames_come_back_as_they_were_wherever_the_bytes_come_apart() {
+fn frames_round_trip_across_any_chunk_boundaries() {
     let frames = [
         Frame::SynStream { stream: 1, fin: false, headers: headers(&[("streamtype", "error"), ("port", "80")]) },
         Frame::SynStream { stream: 3, fin: true, headers: headers(&[("streamtype", "data"), ("port", "80")]) },
@@ -45,7 +45,7 @@ fn frames_come_back_as_they_were_wherever_the_bytes_come_apart() {
 }
 
 #[test]
-fn what_is_too_much_is_refused() {
+fn oversized_input_is_rejected() {
     let mut decoder = Decoder::default();
     decoder.push(&[0, 0, 0, 1, 0, 255, 255, 255]);
     assert_eq!(decoder.next_frame(), Err(SpdyError::FrameTooLong(0x00ff_ffff)));
@@ -64,7 +64,7 @@ fn what_is_too_much_is_refused() {
 
 proptest! {
     #[test]
-    fn no_bytes_bring_it_down(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..10) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0_u8..10) {
         let mut decoder = Decoder::default();
         decoder.push(&[0x80, 3, 0, kind, 0, 0, 0, bytes.len() as u8]);
         decoder.push(&bytes);

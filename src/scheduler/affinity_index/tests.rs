@@ -42,7 +42,7 @@ fn evenly(key: &str, skew: u32, more: Value) -> Value {
 }
 
 #[test]
-fn the_first_of_a_group_goes_anywhere_and_the_others_follow() {
+fn first_pod_of_affinity_group_goes_anywhere_and_others_follow() {
     let mut snapshot = cluster(&[zoned("a1", "a"), zoned("b1", "b"), zoned("b2", "b")]);
     assert_eq!(place(&mut snapshot, &pod("x", json!({}))), "a1");
     assert_eq!(place(&mut snapshot, &of_app("y", "db", json!({}))), "b1");
@@ -58,7 +58,7 @@ fn the_first_of_a_group_goes_anywhere_and_the_others_follow() {
 }
 
 #[test]
-fn pods_keep_apart_whichever_of_them_came_first() {
+fn anti_affinity_is_symmetric() {
     let mut snapshot = cluster(&[zoned("a", "a"), zoned("b", "b")]);
     let alone = |name: &str| of_app(name, "web", required("podAntiAffinity", term("web", HOST)));
     assert_eq!([place(&mut snapshot, &alone("1")), place(&mut snapshot, &alone("2"))], ["a", "b"]);
@@ -77,7 +77,7 @@ fn pods_keep_apart_whichever_of_them_came_first() {
 }
 
 #[test]
-fn wishes_to_be_near_or_apart_decide_between_nodes_also_those_of_pods_that_run() {
+fn preferred_affinity_scores_nodes_including_terms_of_running_pods() {
     let nodes = [zoned("a", "a"), zoned("b", "b"), zoned("c", "c")];
     let mut snapshot = cluster(&nodes);
     for name in ["1", "2"] {
@@ -93,7 +93,7 @@ fn wishes_to_be_near_or_apart_decide_between_nodes_also_those_of_pods_that_run()
 }
 
 #[test]
-fn namespaces_are_told_by_their_labels() {
+fn namespaces_are_selected_by_labels() {
     let mut snapshot = cluster(&[zoned("a", "a")]);
     assert_eq!(place(&mut snapshot, &of_app("db", "db", json!({}))), "a");
     let mut others = term("db", HOST);
@@ -108,7 +108,7 @@ fn namespaces_are_told_by_their_labels() {
 }
 
 #[test]
-fn constraints_refuse_uneven_places_and_nodes_without_the_label() {
+fn spread_constraints_reject_skew_and_unlabeled_nodes() {
     let mut snapshot =
         cluster(&[zoned("a", "a"), with(zoned("b", "b"), "/spec/unschedulable", json!(true)), node("c", "4", 9)]);
     let web = |name: &str| of_app(name, "web", evenly(ZONE_LABEL, 1, json!({})));
@@ -123,7 +123,7 @@ fn constraints_refuse_uneven_places_and_nodes_without_the_label() {
 }
 
 #[test]
-fn too_few_domains_count_as_an_empty_one_and_nodes_that_the_pod_may_not_use_as_none() {
+fn too_few_domains_count_as_empty_and_ineligible_nodes_are_ignored() {
     let mut snapshot = cluster(&[zoned("a", "a"), zoned("b", "b")]);
     let three = |name: &str| of_app(name, "web", evenly(ZONE_LABEL, 1, json!({"minDomains": 3})));
     assert_eq!([place(&mut snapshot, &three("1")), place(&mut snapshot, &three("2"))], ["a", "b"]);
@@ -136,7 +136,7 @@ fn too_few_domains_count_as_an_empty_one_and_nodes_that_the_pod_may_not_use_as_n
 }
 
 #[test]
-fn constraints_that_merely_wish_prefer_empty_places() {
+fn soft_constraints_prefer_empty_domains() {
     let mut snapshot = cluster(&[zoned("a1", "a"), zoned("a2", "a"), zoned("a3", "a"), zoned("b1", "b")]);
     let anyway = json!({"whenUnsatisfiable": "ScheduleAnyway"});
     let web = |n: usize| of_app(&format!("p{n}"), "web", evenly(ZONE_LABEL, 1, anyway.clone()));
@@ -145,7 +145,7 @@ fn constraints_that_merely_wish_prefer_empty_places() {
 }
 
 #[test]
-fn a_pod_that_leaves_counts_for_nobodys_spread() {
+fn terminating_pod_does_not_count_for_spread() {
     let mut snapshot = cluster(&[zoned("a", "a"), zoned("b", "b")]);
     let web = |name: &str| of_app(name, "web", evenly(ZONE_LABEL, 1, json!({})));
     let mut first = with(web("1"), "/spec/nodeName", json!("a"));
@@ -228,7 +228,7 @@ proptest! {
 
     /// The scheduler may crash between any two bindings, and the next one starts from the store. Both respect the skew.
     #[test]
-    fn spread_outlives_the_death_of_the_scheduler(steps in prop::collection::vec(0usize..10, 1..80), skew in 1u32..3) {
+    fn spread_survives_scheduler_restart(steps in prop::collection::vec(0usize..10, 1..80), skew in 1u32..3) {
         let zones = [0, 0, 1, 1, 2, 2];
         let nodes: Vec<Value> = (0..6).map(|at| zoned(&format!("n{at}"), &format!("z{}", zones[at]))).collect();
         let web = |name: &str| of_app(name, "web", evenly(ZONE_LABEL, skew, json!({})));

@@ -71,12 +71,12 @@ pub(crate) fn with(mut node: Value, path: &str, value: Value) -> Value {
 }
 
 #[test]
-fn without_nodes_the_message_says_so() {
+fn message_reports_no_nodes_available() {
     assert_eq!(place(&mut cluster(&[]), &asking("a", "1")), "no nodes available to schedule pods");
 }
 
 #[test]
-fn refusals_are_counted_by_reason_in_kubernetes_words() {
+fn rejections_are_counted_by_kubernetes_reason() {
     let tainted =
         |name| with(node(name, "4", 9), "/spec/taints", json!([{"key": "k", "value": "v", "effect": "NoSchedule"}]));
     let mut snapshot = cluster(&[node("a", "1", 9), node("b", "1", 9), tainted("c"), tainted("d"), tainted("e")]);
@@ -87,7 +87,7 @@ fn refusals_are_counted_by_reason_in_kubernetes_words() {
 }
 
 #[test]
-fn a_refusal_says_what_would_help() {
+fn rejection_suggests_a_remedy() {
     let taint = json!([{"key": "dedicated", "value": "db", "effect": "NoSchedule"}]);
     let mut snapshot = cluster(&[node("a", "2", 9), with(node("b", "4", 9), "/spec/taints", taint)]);
     assert_eq!(place(&mut snapshot, &asking("p", "1500m")), "a");
@@ -98,7 +98,7 @@ fn a_refusal_says_what_would_help() {
 }
 
 #[test]
-fn nobody_is_told_to_write_on_a_node_what_only_the_node_knows() {
+fn remedy_never_suggests_setting_what_only_the_node_can_report() {
     let arm = json!({"kubernetes.io/arch": "arm64"});
     let mut snapshot = cluster(&[node("a", "2", 9), with(node("b", "2", 9), "/metadata/labels", arm)]);
     for (selector, help) in [
@@ -116,13 +116,13 @@ fn nobody_is_told_to_write_on_a_node_what_only_the_node_knows() {
 }
 
 #[test]
-fn a_node_that_says_it_is_endless_takes_pods_like_others() {
+fn node_with_unbounded_capacity_is_scheduled_like_others() {
     let mut snapshot = cluster(&[with(node("a", "1", 9), "/status/allocatable/memory", json!("7Ei"))]);
     assert_eq!(place(&mut snapshot, &asking("p", "1")), "a");
 }
 
 #[test]
-fn each_filter_refuses_in_its_own_words() {
+fn each_filter_has_its_own_rejection_message() {
     let mut snapshot = cluster(&[node("a", "1", 0)]);
     assert_eq!(place(&mut snapshot, &pod("p", json!({}))), "0/1 nodes are available: 1 Too many pods.");
     let mut snapshot = cluster(&[with(node("a", "1", 9), "/spec/unschedulable", json!(true))]);
@@ -157,7 +157,7 @@ fn a_host_port_is_given_once_on_each_node() {
 }
 
 #[test]
-fn a_node_short_of_memory_takes_who_has_said_what_it_needs_and_one_short_of_disk_nobody() {
+fn memory_pressure_rejects_best_effort_and_disk_pressure_rejects_all() {
     let short = |of: &str| {
         let taint = json!([{"key": format!("node.kubernetes.io/{of}-pressure"), "effect": "NoSchedule"}]);
         cluster(&[with(node("a", "4", 9), "/spec/taints", taint)])
@@ -170,7 +170,7 @@ fn a_node_short_of_memory_takes_who_has_said_what_it_needs_and_one_short_of_disk
 }
 
 #[test]
-fn a_toleration_opens_a_tainted_node_and_only_for_its_taint() {
+fn toleration_applies_only_to_its_taint() {
     let taint = json!([{"key": "k", "value": "v", "effect": "NoSchedule"}]);
     let mut snapshot = cluster(&[with(node("a", "4", 9), "/spec/taints", taint)]);
     let tolerating = |toleration: Value| pod("p", json!({"tolerations": [toleration]}));
@@ -192,7 +192,7 @@ fn a_toleration_opens_a_tainted_node_and_only_for_its_taint() {
 }
 
 #[test]
-fn required_affinity_knows_all_operators() {
+fn required_affinity_supports_all_operators() {
     let mut snapshot = cluster(&[with(node("a", "4", 99), "/metadata/labels", json!({"disk": "ssd", "size": "7"}))]);
     let mut fits = |terms: Value| {
         let affinity =
@@ -269,7 +269,7 @@ fn an_init_container_counts_only_where_it_is_the_largest() {
 }
 
 #[test]
-fn what_is_asked_for_the_pod_as_a_whole_counts_instead_of_its_containers() {
+fn pod_level_requests_replace_container_requests() {
     let shared = |name: &str, resources: Value| {
         let containers = json!([{"name": "c", "resources": {"requests": {"cpu": "500m"}}}, {"name": "d"}]);
         pod(name, json!({"resources": resources, "containers": containers, "overhead": {"cpu": "1"}}))
@@ -283,7 +283,7 @@ fn what_is_asked_for_the_pod_as_a_whole_counts_instead_of_its_containers() {
 }
 
 #[test]
-fn a_pod_that_has_ended_takes_no_room_though_its_object_is_kept() {
+fn terminated_pod_uses_no_capacity() {
     let mut snapshot = cluster(&[node("a", "1", 1)]);
     let mut kept = with(asking("kept", "1"), "/spec/nodeName", json!("a"));
     kept["metadata"]["finalizers"] = json!(["example.org/hold"]);
@@ -296,7 +296,7 @@ fn a_pod_that_has_ended_takes_no_room_though_its_object_is_kept() {
 }
 
 #[test]
-fn no_amount_that_people_can_write_makes_room() {
+fn no_request_quantity_can_increase_free_capacity() {
     let mut snapshot = cluster(&[node("a", "1", 999)]);
     for number in 0..300 {
         let most = json!({"cpu": "9223372036854775807", "memory": "9223372036854775807", "example.com/x": "9223372036854775807"});
@@ -330,7 +330,7 @@ fn quantities_are_read_as_kubernetes_writes_them() {
 }
 
 #[test]
-fn an_assumed_pod_keeps_its_room_until_the_store_shows_it_or_it_is_forgotten() {
+fn assumed_pod_holds_capacity_until_confirmed_or_forgotten() {
     let mut snapshot = cluster(&[node("a", "1", 9)]);
     let mut manifest = asking("p", "1");
     assert_eq!(place(&mut snapshot, &manifest), "a");
@@ -355,7 +355,7 @@ fn an_assumed_pod_keeps_its_room_until_the_store_shows_it_or_it_is_forgotten() {
 }
 
 #[test]
-fn changes_of_a_node_tell_what_they_ease() {
+fn node_updates_report_which_constraints_they_relax() {
     let mut snapshot = cluster(&[]);
     let mut upsert = |node: Value| snapshot.upsert_node(&serde_json::from_value(node).unwrap());
     let plain = node("a", "1", 9);
@@ -411,7 +411,7 @@ proptest! {
 }
 
 #[test]
-fn a_pod_that_is_resized_takes_the_larger_of_what_it_wants_and_what_it_holds() {
+fn resizing_pod_uses_max_of_desired_and_allocated() {
     let running = |wants: &str, allocated: &str, enacted: &str, pending: &str| {
         let mut pod = asking("a", wants);
         pod["spec"]["nodeName"] = "n".into();
@@ -457,7 +457,7 @@ fn team(object: &ObjectMeta) -> Option<String> {
 }
 
 #[test]
-fn a_rule_needs_nothing_but_its_own_lines() {
+fn custom_plugin_is_self_contained() {
     static RULES: [Plugin; 2] = [TEAMS, node_resources::PLUGIN];
     let of = |object: Value, team: &str| with(object, "/metadata/annotations", json!({"team": team}));
     let place = |snapshot: &mut Snapshot, pod: Value| {
@@ -477,7 +477,7 @@ fn a_rule_needs_nothing_but_its_own_lines() {
 }
 
 #[test]
-fn every_plugin_has_a_name_of_its_own() {
+fn plugin_names_are_unique() {
     for (place, plugin) in PLUGINS.iter().enumerate() {
         let first = PLUGINS.iter().position(|other| other.name == plugin.name);
         assert!(!plugin.name.is_empty() && first == Some(place), "{}", plugin.name);

@@ -70,7 +70,7 @@ fn granted(view: &mut DeviceView, pod: &Pod, node: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_pod_goes_where_its_claim_can_be_met_and_then_where_its_devices_are() {
+fn pod_goes_where_its_claim_fits_and_then_follows_its_devices() {
     let mut view = view(&[slice("a", &["x"]), slice("b", &["x", "x"])]);
     let pod = pod("p", "two");
     assert_eq!(needs(&mut view, &pod), Err("resourceclaim \"two\" not found".to_owned()));
@@ -96,7 +96,7 @@ fn a_pod_goes_where_its_claim_can_be_met_and_then_where_its_devices_are() {
 }
 
 #[test]
-fn pods_that_begin_together_have_their_devices_on_trial_until_all_have_some() {
+fn gang_device_allocations_are_tentative_until_all_pods_have_devices() {
     let mut view = view(&[slice("a", &["x"]), slice("b", &["x"])]);
     let pods = ["p", "q", "r"].map(|name| {
         view.upsert_claim(&claim(name, asking(1)));
@@ -119,7 +119,7 @@ fn pods_that_begin_together_have_their_devices_on_trial_until_all_have_some() {
 }
 
 #[test]
-fn requests_have_second_choices_and_constraints_hold_between_devices() {
+fn requests_support_alternatives_and_cross_device_constraints() {
     let mut view = view(&[slice("a", &["x", "x", "y"]), slice("b", &["y"])]);
     let of_model = |model: &str| {
         let selector = json!({"cel": {"expression": format!("device.attributes['{DRIVER}'].model == '{model}'")}});
@@ -138,7 +138,7 @@ fn requests_have_second_choices_and_constraints_hold_between_devices() {
 }
 
 #[test]
-fn what_cannot_be_had_is_said() {
+fn unsatisfiable_claim_is_reported() {
     let mut view = view(&[slice("a", &["x"])]);
     let mut why = |devices: Value| {
         view.upsert_claim(&claim("c", devices));
@@ -157,7 +157,7 @@ fn what_cannot_be_had_is_said() {
 }
 
 #[test]
-fn a_pool_counts_when_all_of_its_slices_are_there_and_a_tainted_device_needs_a_toleration() {
+fn pool_needs_all_slices_and_tainted_device_needs_toleration() {
     let mut part = (*slice("a", &["x"])).clone();
     part.spec.pool.resource_slice_count = 2;
     let mut view = view(&[Arc::new(part)]);
@@ -178,7 +178,7 @@ proptest! {
     /// Claims are added and removed, and the scheduler crashes before it learns the result of a write. No device is
     /// ever allocated twice.
     #[test]
-    fn no_device_is_given_twice(steps in prop::collection::vec((0usize..8, 0usize..4, 0usize..3), 1..60)) {
+    fn no_device_is_allocated_twice(steps in prop::collection::vec((0usize..8, 0usize..4, 0usize..3), 1..60)) {
         let slices = [slice("a", &["x", "x"]), slice("b", &["x", "x", "x"]), slice("c", &["x"])];
         let mut now = view(&slices);
         // The claims in the store.

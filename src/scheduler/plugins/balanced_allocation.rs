@@ -36,7 +36,7 @@ mod tests {
     use crate::core::tests::{cluster, info, node, pod};
 
     #[test]
-    fn a_pod_that_needs_memory_goes_where_processors_are_taken() {
+    fn memory_heavy_pod_prefers_cpu_heavy_node() {
         let asking = |name: &str, cpu: &str, memory: &str| {
             let resources = json!({"requests": {"cpu": cpu, "memory": memory}});
             info(&pod(name, json!({"containers": [{"name": "c", "resources": resources}]})))

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_found_among_those_that_will_do() {
+    fn node_lookup_in_eligible_list_matches_whole_names() {
         let all: Vec<String> = (10..40).map(|number| format!("n{number}")).collect();
         for count in 0..all.len() {
             let (there, others) = all.split_at(count);

@@ -125,7 +125,7 @@ mod tests {
     use crate::core::tests::{cluster, node, place, pod, with};
 
     #[test]
-    fn names_are_completed_as_nodes_write_them() {
+    fn image_names_are_normalized_as_nodes_report_them() {
         for (short, full) in [
             ("busybox", "docker.io/library/busybox:latest"),
             ("grafana/loki:3", "docker.io/grafana/loki:3"),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_where_its_large_image_is() {
+    fn pod_prefers_node_with_its_large_image() {
         let image = json!([{"names": ["docker.io/library/model:1"], "sizeBytes": 900 * MIB}]);
         let mut snapshot = cluster(&[node("a", "4", 9), with(node("b", "4", 9), "/status/images", image)]);
         let using = |name: &str, image: &str| pod(name, json!({"containers": [{"name": "c", "image": image}]}));

@@ -25,7 +25,7 @@ mod tests {
     use crate::core::tests::{asking, cluster, info, node, place, with};
 
     #[test]
-    fn a_pod_says_that_its_node_is_cordoned_and_is_tried_again_when_it_is_not() {
+    fn pod_reports_cordoned_node_and_is_retried_after_uncordon() {
         let (open, pod) = (node("a", "4", 9), asking("p", "1"));
         let mut snapshot = cluster(&[with(open.clone(), "/spec/unschedulable", json!(true))]);
         let why = snapshot.place(&info(&pod)).unwrap_err();

@@ -92,7 +92,7 @@ mod tests {
     use crate::core::tests::{cluster, node, place, pod, with};
 
     #[test]
-    fn a_pod_goes_where_its_runtime_is_and_anywhere_if_that_is_nowhere() {
+    fn pod_goes_to_node_with_its_runtime_or_anywhere_if_none_has_it() {
         let kata =
             |name: &str| with(node(name, "4", 9), "/metadata/labels", json!({"runtime.phalanx.dev/kata": "true"}));
         let vm = pod("vm", json!({"runtimeClassName": "kata"}));

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_to_the_node_that_has_a_volume_left_and_else_says_what_is_missing() {
+    fn pod_goes_to_node_with_free_volume_or_reports_what_is_missing() {
         let mut snapshot = cluster(&[node("a", "4", 9), node("b", "4", 9)]);
         let mut view = VolumeView::default();
         let class = json!({"metadata": {"name": "disks"}, "provisioner": "kubernetes.io/no-provisioner",

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_as_many_volumes_as_the_driver_says_and_shared_ones_count_once() {
+    fn driver_volume_limit_applies_and_shared_volumes_count_once() {
         let mut snapshot = cluster(&[node("a", "4", 9)]);
         let allocatable = json!({"count": 1});
         let drivers = json!([{"name": "d", "nodeID": "i", "allocatable": allocatable}]);

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_of_one_pod_has_one_user_in_the_whole_cluster() {
+    fn read_write_once_pod_claim_has_one_user_cluster_wide() {
         let mut snapshot = cluster(&[node("a", "4", 9), node("b", "4", 9)]);
         let running = with(using("first", 0), "/spec/nodeName", json!("a"));
         snapshot.upsert_pod(&serde_json::from_value(running).unwrap());
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_worth_more_has_the_user_of_its_claim_go_and_nobody_comes_between() {
+    fn higher_priority_pod_preempts_claim_user_and_keeps_the_claim() {
         let mut snapshot = cluster(&[node("a", "4", 9), node("b", "4", 9)]);
         for (name, on) in [("user", "b"), ("other", "a")] {
             let pod = if name == "user" { using(name, 1) } else { pod(name, json!({})) };

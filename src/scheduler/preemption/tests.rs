@@ -42,7 +42,7 @@ fn budget(app: &str, allowed: u32) -> PodDisruptionBudget {
 }
 
 #[test]
-fn only_who_is_worth_less_goes_and_no_more_than_it_takes() {
+fn only_lower_priority_pods_are_preempted_and_as_few_as_needed() {
     let mut snapshot = cluster(&[node("a", "4", 9), node("b", "4", 9)]);
     running(&mut snapshot, worth(asking("cheap", "2"), 1), "a");
     running(&mut snapshot, worth(asking("dear", "2"), 5), "a");
@@ -57,7 +57,7 @@ fn only_who_is_worth_less_goes_and_no_more_than_it_takes() {
 }
 
 #[test]
-fn a_static_pod_makes_way_for_nobody() {
+fn static_pod_is_never_preempted() {
     let mut snapshot = cluster(&[node("a", "4", 9)]);
     let mirror = with(asking("static", "4"), "/metadata/annotations", json!({"kubernetes.io/config.mirror": "x"}));
     running(&mut snapshot, mirror, "a");
@@ -65,7 +65,7 @@ fn a_static_pod_makes_way_for_nobody() {
 }
 
 #[test]
-fn room_that_is_made_is_kept_for_whom_it_is_made() {
+fn freed_capacity_is_reserved_for_the_preemptor() {
     let mut snapshot = cluster(&[node("a", "4", 9)]);
     running(&mut snapshot, worth(asking("low", "4"), 1), "a");
     let high = worth(asking("high", "3"), 9);
@@ -82,7 +82,7 @@ fn room_that_is_made_is_kept_for_whom_it_is_made() {
 }
 
 #[test]
-fn nobody_goes_for_a_pod_while_others_leave_its_node_anyway() {
+fn no_new_preemption_while_pods_on_nominated_node_terminate() {
     let mut snapshot = cluster(&[node("a", "1", 9), node("b", "1", 9)]);
     let leaving = with(asking("leaving", "1"), "/metadata/deletionTimestamp", json!("2026-12-20T00:00:00Z"));
     running(&mut snapshot, leaving, "a");
@@ -97,7 +97,7 @@ fn nobody_goes_for_a_pod_while_others_leave_its_node_anyway() {
 }
 
 #[test]
-fn ports_and_special_resources_are_kept_as_well() {
+fn ports_and_extended_resources_are_reserved_too() {
     let wants = json!({"containers": [{"name": "c",
         "ports": [{"containerPort": 80, "hostPort": 80}], "resources": {"requests": {"ephemeral-storage": "2"}}}]});
     let mut snapshot = cluster(&[with(node("a", "4", 9), "/status/allocatable/ephemeral-storage", json!("2"))]);
@@ -112,7 +112,7 @@ fn ports_and_special_resources_are_kept_as_well() {
 }
 
 #[test]
-fn others_also_go_for_ports_and_for_who_will_not_have_them_near() {
+fn preemption_resolves_port_and_anti_affinity_conflicts() {
     let port = json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
     let mut snapshot = cluster(&[node("a", "4", 9)]);
     running(&mut snapshot, pod("web", port.clone()), "a");
@@ -129,7 +129,7 @@ fn others_also_go_for_ports_and_for_who_will_not_have_them_near() {
 }
 
 #[test]
-fn nodes_where_nobody_worth_less_is_in_the_way_are_not_tried() {
+fn nodes_without_lower_priority_blockers_are_skipped() {
     let port = json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
     let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "dear"}}});
     let apart = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
@@ -146,7 +146,7 @@ fn nodes_where_nobody_worth_less_is_in_the_way_are_not_tried() {
 }
 
 #[test]
-fn a_long_search_goes_on_in_the_next_turn_where_it_ended() {
+fn long_search_resumes_in_the_next_cycle() {
     let nodes: Vec<Value> = (0..250).map(|at| node(&format!("n{at:03}"), "1", 9)).collect();
     let mut snapshot = cluster(&nodes);
     for at in 0..250 {
@@ -170,7 +170,7 @@ fn a_long_search_goes_on_in_the_next_turn_where_it_ended() {
 }
 
 #[test]
-fn a_budget_keeps_its_pods_and_others_go_instead() {
+fn budget_protected_pods_are_spared_and_others_preempted() {
     let mut snapshot = cluster(&[node("a", "2", 9), node("b", "2", 9)]);
     running(&mut snapshot, of_app(asking("kept", "2"), "db"), "a");
     running(&mut snapshot, worth(asking("dear", "2"), 5), "b");

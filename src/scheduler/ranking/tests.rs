@@ -65,7 +65,7 @@ fn nodes() -> Snapshot {
 }
 
 #[test]
-fn pods_that_are_alike_are_placed_by_the_order_of_nodes() {
+fn similar_pods_are_placed_using_cached_node_ranking() {
     for kind in 0..KINDS {
         let mut snapshot = nodes();
         for number in 0..STREAK {
@@ -80,7 +80,7 @@ fn pods_that_are_alike_are_placed_by_the_order_of_nodes() {
 }
 
 #[test]
-fn a_score_without_weight_needs_no_bearing() {
+fn zero_weight_score_needs_no_declared_dependency() {
     static RULES: [Plugin; 1] = [Plugin { bearing: Plugin::SILENT.bearing, ..balanced_allocation::PLUGIN }];
     let is_in_order = |config: &str| {
         let mut snapshot = nodes();
@@ -99,7 +99,7 @@ fn a_score_without_weight_needs_no_bearing() {
 proptest! {
     /// Whatever happens in between, pods go where a full scan would send them.
     #[test]
-    fn the_order_of_nodes_is_never_out_of_date(
+    fn node_ranking_is_never_stale(
         steps in prop::collection::vec((0..KINDS, 1usize..9, 0..NODES, 0usize..12), 1..30),
     ) {
         let (mut snapshot, mut placed) = (nodes(), 0);

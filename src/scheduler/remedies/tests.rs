@@ -37,7 +37,7 @@ fn advice(snapshot: &mut Snapshot, pod: &Value) -> String {
 }
 
 #[test]
-fn what_would_not_be_enough_is_not_named() {
+fn insufficient_remedy_is_not_suggested() {
     let mut snapshot = cluster(&nodes());
     assert_eq!(advice(&mut snapshot, &large("p")), " What would help: add a node with 921600Mi of memory.");
     for name in ["n1", "n2"] {
@@ -48,7 +48,7 @@ fn what_would_not_be_enough_is_not_named() {
 }
 
 #[test]
-fn what_would_help_is_sought_only_for_whoever_asks() {
+fn remedies_are_computed_only_on_request() {
     let mut snapshot = cluster(&nodes());
     let pod = info(&large("p"));
     assert_eq!(snapshot.try_place(&pod).expect_err("refused").advice(), "");
@@ -62,7 +62,7 @@ fn what_would_help_is_sought_only_for_whoever_asks() {
 }
 
 #[test]
-fn a_pod_that_one_node_alone_may_take_says_which_and_what_is_in_the_way_there() {
+fn pod_limited_to_one_node_names_it_and_its_blocker() {
     let mut snapshot = cluster(&nodes());
     let taint = "node(s) had untolerated taint {dedicated: db}";
     let tolerate = "What would help: tolerate the taint dedicated=db";
@@ -102,7 +102,7 @@ fn a_pod_that_one_node_alone_may_take_says_which_and_what_is_in_the_way_there() 
 }
 
 #[test]
-fn two_steps_are_named_where_one_is_not_enough_on_any_node() {
+fn two_remedies_are_suggested_when_one_is_not_enough() {
     let [_, _, cordoned, tainted] = nodes();
     let on_ssd = pod("p", json!({"nodeSelector": {"disk": "ssd"}}));
     let mut snapshot = cluster(&[cordoned]);
@@ -118,7 +118,7 @@ fn two_steps_are_named_where_one_is_not_enough_on_any_node() {
 }
 
 #[test]
-fn nobody_is_told_to_start_a_neighbour_where_none_can_be() {
+fn remedy_never_suggests_an_unschedulable_affinity_peer() {
     let term = json!({"topologyKey": ZONE_LABEL, "labelSelector": {"matchLabels": {"app": "db"}}});
     let near = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
     let web = pod("web", json!({"affinity": near}));
@@ -129,7 +129,7 @@ fn nobody_is_told_to_start_a_neighbour_where_none_can_be() {
 }
 
 #[test]
-fn a_new_node_is_as_the_pod_needs_it() {
+fn suggested_new_node_matches_the_pods_requirements() {
     let zoned =
         |name: &str| with(node(name, "2", 9), "/metadata/labels", json!({(ZONE_LABEL): name, (HOSTNAME): name}));
     let web = |spec: Value| with(pod("p", spec), "/metadata/labels", json!({"app": "web"}));

@@ -76,7 +76,7 @@ async fn a_server_of_another_cluster_never_sees_the_secret() {
 }
 
 #[tokio::test]
-async fn the_clusters_refusal_reaches_the_person_in_its_own_words() {
+async fn join_rejection_shows_the_clusters_message() {
     let ca = Authority::create("a").expect("ca");
     let body = r#"{"kind":"Status","message":"the join token expired 5 s ago"}"#;
     let (address, server) = serve_once(&ca, http("401 Unauthorized", body)).await;
@@ -90,7 +90,7 @@ async fn the_clusters_refusal_reaches_the_person_in_its_own_words() {
 }
 
 #[tokio::test]
-async fn an_address_where_nobody_listens_is_named() {
+async fn unreachable_address_is_named_in_the_error() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
     let address = listener.local_addr().expect("addr").to_string();
     drop(listener);
@@ -108,7 +108,7 @@ async fn an_address_where_nobody_listens_is_named() {
 }
 
 #[test]
-fn a_clock_outside_the_certificates_life_is_told_by_how_much() {
+fn clock_outside_certificate_validity_reports_the_offset() {
     let ca = Authority::create("a").expect("ca");
     let id = server_identity(&ca);
     let chain = id.chain().expect("chain");
@@ -132,7 +132,7 @@ fn a_clock_outside_the_certificates_life_is_told_by_how_much() {
 }
 
 #[test]
-fn a_clock_that_is_off_is_told_by_how_much() {
+fn clock_skew_is_reported_with_its_offset() {
     assert_eq!(check_clock(1_000, 1_000 + CLOCK_SKEW_MAX_S), Ok(()));
     let error = check_clock(8_200, 1_000).expect_err("off");
     assert!(error.contains("7200 s ahead of the cluster's"), "{error}");

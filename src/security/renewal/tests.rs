@@ -52,7 +52,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn whoever_has_a_certificate_that_counts_trusts_all_others(
+    fn holders_of_valid_certificates_trust_each_other(
         dice in prop::collection::vec(0.0f64..1.0, 4), away in prop::collection::vec((0i64..9_000, 0i64..190), 0..6),
     ) {
         let mut world = World::new(dice.len());
@@ -84,7 +84,7 @@ proptest! {
 }
 
 #[test]
-fn a_cluster_that_stood_still_for_half_a_year_has_certificates_that_count() {
+fn cluster_stopped_for_half_a_year_has_valid_certificates() {
     let life = Life { begins_s: 0, ends_s: NODE_CERT_DAYS * DAY_S };
     let latest_s = (0..).map(|day| day * DAY_S).find(|now_s| life.is_due(*now_s, 1.0)).expect("due");
     assert!(!life.has_ended(latest_s + 183 * DAY_S), "renewed on day {} at the latest", latest_s / DAY_S);
@@ -93,7 +93,7 @@ fn a_cluster_that_stood_still_for_half_a_year_has_certificates_that_count() {
 }
 
 #[test]
-fn a_root_that_ended_while_everything_was_off_is_prolonged() {
+fn root_that_expired_during_downtime_is_extended() {
     let mut roots = vec![root(0)];
     assert_eq!(root_step(&roots, 20 * 365 * DAY_S), Some(RootStep::Prolong));
     roots.push(root(DAY_S));
@@ -102,7 +102,7 @@ fn a_root_that_ended_while_everything_was_off_is_prolonged() {
 }
 
 #[test]
-fn a_new_root_that_comes_late_signs_before_the_old_one_ends() {
+fn late_new_root_signs_before_the_old_one_expires() {
     let (old, ends_s) = (root(0), CA_DAYS * DAY_S);
     let late = root(ends_s - 100 * DAY_S);
     assert_eq!(signing(&[old, late], ends_s - 60 * DAY_S), 0);
@@ -111,7 +111,7 @@ fn a_new_root_that_comes_late_signs_before_the_old_one_ends() {
 }
 
 #[test]
-fn a_root_that_all_know_signs_at_once_and_the_one_before_it_stays_for_as_long_as_what_it_has_signed() {
+fn distributed_root_signs_at_once_and_old_root_stays_until_its_certificates_expire() {
     let now_s = 4_000 * DAY_S;
     for age_days in [0, 1, 400, 2_000, 3_300, CA_DAYS - 1] {
         let old = root(now_s - age_days * DAY_S);

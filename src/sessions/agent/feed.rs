@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_follows_itself_and_agents_are_spread() {
+    fn server_prefers_itself_and_agents_spread_over_servers() {
         let servers: Vec<String> = ["s1", "s2", "s3"].map(String::from).to_vec();
         assert_eq!(preference("s2", &servers)[0], "s2");
         let first: std::collections::BTreeSet<String> =

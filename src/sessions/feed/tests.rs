@@ -131,7 +131,7 @@ fn tier(catalog: &Catalog, name: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_gets_everything_and_then_each_change() {
+async fn agent_gets_full_state_then_each_change() {
     let cluster = Cluster::start(1).await;
     cluster.apply(namespace("shop", "one")).await;
     let client = cluster.client(1);
@@ -219,7 +219,7 @@ async fn a_pod_is_withdrawn_when_no_slice_has_it_ready_and_all_nodes_know() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_of_a_pod_does_not_wait_for_a_service_that_publishes_it_until_then() {
+async fn pod_termination_does_not_wait_for_service_publishing_unready_pods() {
     let cluster = Cluster::start(1).await;
     cluster.held.send_replace(vec!["a1".into()]);
     let mut published = slice(true);
@@ -243,7 +243,7 @@ async fn the_end_of_a_pod_does_not_wait_for_a_service_that_publishes_it_until_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_come_with_the_first_policy() {
+async fn pods_are_sent_once_the_first_policy_exists() {
     let cluster = Cluster::start(1).await;
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "namespace": "default"},
         "spec": {"containers": [{"name": "c", "image": "i"}]}});
@@ -261,7 +261,7 @@ async fn pods_come_with_the_first_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_feed_that_breaks_is_noticed_and_begun_anew() {
+async fn broken_feed_is_detected_and_restarted() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client(1);
     let (mut feed, mut catalog) = (client.open(0).await.unwrap(), Catalog::default());
@@ -284,7 +284,7 @@ async fn a_feed_that_breaks_is_noticed_and_begun_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_leader_is_asked_for_a_few_config_maps_at_a_time() {
+async fn config_map_requests_to_slow_leader_are_limited() {
     let cluster = Cluster::start(1).await;
     let (asked, answers) = (watch::Sender::new(BTreeSet::new()), watch::Sender::new(false));
     let (mut seen, now, told) = (asked.subscribe(), asked.clone(), answers.clone());
@@ -314,7 +314,7 @@ async fn a_slow_leader_is_asked_for_a_few_config_maps_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_found_no_leader_for_long_does_not_wait_for_one_at_each_start_of_a_container() {
+async fn container_start_skips_leader_wait_after_long_outage() {
     let agent = transport(&Authority::create("t").expect("authority"), "a1");
     let (lease, servers) = (watch::Sender::new(LeaseStatus::default()), watch::Sender::new(Vec::new()));
     let control = RemoteControlPlane::new(agent.clone(), lease.subscribe(), servers.subscribe());

@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_whose_object_is_gone_has_no_grace_left_whatever_it_had_before() {
+    fn pod_whose_object_is_deleted_has_zero_grace_period() {
         let shared = Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) };
         let (session, mut events) = mpsc::channel(4);
         shared.nodes.lock().entry("n1".to_owned()).or_default().session = Some(session);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_pods_name_follows_their_specs() {
+    fn referenced_objects_follow_pod_specs() {
         let shared = Shared { nodes: Mutex::default(), synced: watch::Sender::new(false) };
         assert_eq!(shared.named("n1", "default"), None);
         for (map, phase) in [("a", "Pending"), ("a", "Running"), ("b", "Running")] {

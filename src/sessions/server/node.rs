@@ -401,7 +401,7 @@ mod tests {
     use phalanx_store::store_of_one;
 
     #[test]
-    fn a_node_that_is_back_before_anybody_has_heard_that_it_was_lost_waits_for_what_becomes_of_its_pods() {
+    fn node_returning_before_its_loss_is_processed_waits_for_pod_decisions() {
         let standings = Standings::new([("n1".to_owned(), Standing::Held), ("n2".to_owned(), Standing::Lost)]);
         standings.wrote("n1", Standing::Held);
         assert!(standings.held("n1", 0).now_or_never().is_some());
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn that_a_node_is_away_stays_written_when_the_leader_changes_until_it_is_heard_of() {
+    async fn node_stays_marked_away_across_leader_change_until_it_reconnects() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_told_once_with_how_the_container_had_ended() {
+    fn restart_is_recorded_once_with_last_termination() {
         let (new, killed) = (pod(json!({})), json!({"exitCode": 137, "reason": "OOMKilled"}));
         assert!(entries(&new, ran(0, Value::Null)).is_empty());
         let first = entries(&new, ran(1, killed.clone()));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_fails_for_good_is_told_of_once() {
+    fn permanent_container_failure_is_recorded_once() {
         let app = json!({"name": "app", "restartCount": 0, "image": "", "imageID": "", "ready": false,
             "state": {"terminated": {"exitCode": 3, "reason": "Error"}}});
         let failed = json!({"phase": "Failed", "containerStatuses": [app]});
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_its_node_ends_is_told_of_by_its_reason() {
+    fn pod_terminated_by_its_node_is_recorded_with_the_reason() {
         let running = pod(ran(0, Value::Null));
         let evicted =
             json!({"phase": "Failed", "reason": "Evicted", "message": "The node was low on resource: memory."});
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_deleted_by_somebodys_wish_has_no_story() {
+    fn user_deleted_pod_leaves_no_history() {
         let running = pod(ran(0, Value::Null));
         assert_eq!(of_end(&running, false), None);
         assert_eq!(of_end(&running, true).as_deref(), Some("Pod web-1 on node n2 left because the node was cordoned"));

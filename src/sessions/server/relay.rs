@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_server_may_speak_for_another_node() {
+    fn only_a_server_may_relay_for_another_node() {
         let (servers, name) = (["s1".to_owned(), "s2".to_owned()], |name: &str| Some(name.to_owned()));
         assert_eq!(route("a1", None, &servers, name("s1")), Ok(Route::Forward("s1".to_owned())));
         assert_eq!(route("s2", name("a1"), &servers, name("s1")), Ok(Route::Serve("a1".to_owned())));

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_writes_its_own_node_without_taints_and_labels_that_pods_are_placed_by() {
+    fn node_may_update_itself_except_taints_and_scheduling_labels() {
         let node = |name: &str, labels: Value, taints: Value| json!({"metadata": {"name": name, "labels": labels}, "spec": {"taints": taints}});
         let taints = json!([{"key": "a", "effect": "NoSchedule"}]);
         let old = node(
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_writes_the_status_of_its_pods_and_ends_them_and_no_others() {
+    fn node_may_update_status_of_and_delete_only_its_own_pods() {
         let pod = |node: &str| json!({"metadata": {"name": "p"}, "spec": {"nodeName": node}});
         let (own, other) = (pod("n2"), pod("n1"));
         assert_eq!(refusal("pod", "status", &own, &own), None);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_creates_mirrors_of_its_own_that_name_nothing() {
+    fn node_may_create_only_own_mirror_pods_without_references() {
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n2", "uid": "u2", "controller": true});
         let mirror = json!({
             "metadata": {"name": "p", "annotations": {meta::MIRROR: "x"}, "ownerReferences": [owner]},
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_the_tokens_that_its_pods_mount() {
+    fn node_gets_only_tokens_that_its_pods_mount() {
         let projected = json!({"sources": [{"serviceAccountToken": {"path": "t"}}, {"serviceAccountToken": {"audience": "vault"}}]});
         let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n2", "volumes": [{"projected": projected}]}});
         let order = |audiences: &[&str], uid: &str| TokenOrder {

@@ -660,7 +660,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_first_node_comes_after_what_every_cluster_has() {
+    async fn first_node_registers_after_bootstrap_objects() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -701,7 +701,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn who_has_started_a_node_is_forgotten_with_its_next_start_and_what_people_put_there_is_not() {
+    async fn started_by_label_resets_on_restart_and_user_labels_stay() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -733,7 +733,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_each_node_asks_about_volumes_all_the_time_is_answered_from_memory() {
+    async fn frequent_volume_queries_are_served_from_cache() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
@@ -750,7 +750,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_volume_tells_that_its_directory_was_made_once_its_own_node_says_so() {
+    async fn volume_is_marked_created_once_its_own_node_reports_it() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_of_one(dir.path()).await.unwrap();
         let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));

@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_a_volume_is_told_on_whom() {
+    fn volume_wait_message_names_the_blocker() {
         let attachment = |status: Value| -> VolumeAttachment {
             let spec = json!({"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "pv"}});
             serde_json::from_value(json!({"metadata": {"name": "a"}, "spec": spec, "status": status})).unwrap()
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_what_its_drivers_call_it_as_long_as_it_has_them() {
+    fn node_reports_driver_node_ids_while_drivers_are_registered() {
         let node: Node = serde_json::from_value(json!({"metadata": {"name": "n", "labels": {"a": "b"}}})).unwrap();
         let driver = StorageDriver {
             name: "d".to_owned(),
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_does_not_say_the_size_of_its_volume_is_behind() {
+    fn claim_smaller_than_its_volume_needs_expansion() {
         let claim = |size: &str| serde_json::from_value(json!({"status": {"capacity": {"storage": size}}})).unwrap();
         let volume = serde_json::from_value(json!({"spec": {"capacity": {"storage": "2Ki"}}})).unwrap();
         assert_eq!((grown(&claim("1Ki"), &volume), grown(&claim("2Ki"), &volume)), (Some(2048), None));

@@ -57,7 +57,7 @@ async fn a_restored_copy_has_all_data_and_unused_revisions() {
 }
 
 #[tokio::test]
-async fn what_a_killed_server_has_left_is_read_with_its_journal_or_not_at_all() {
+async fn killed_servers_data_is_read_with_its_journal_or_not_at_all() {
     let place = tempfile::tempdir().unwrap();
     let (dir, journal, aside) = (place.path(), place.path().join("log.journal"), place.path().join("aside"));
     let store = server(dir, false).await;
@@ -74,7 +74,7 @@ async fn what_a_killed_server_has_left_is_read_with_its_journal_or_not_at_all() 
 }
 
 #[tokio::test]
-async fn what_is_damaged_or_no_copy_is_refused() {
+async fn corrupt_or_invalid_copy_is_rejected() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("copy");
     StoreCopy::new(Image::default(), 1, 1).write(&file).unwrap();
@@ -88,7 +88,7 @@ async fn what_is_damaged_or_no_copy_is_refused() {
 }
 
 #[test]
-fn a_copy_that_its_disk_has_no_room_for_leaves_nothing() {
+fn copy_on_full_disk_leaves_nothing_behind() {
     let place = tempfile::tempdir().unwrap();
     let (file, mut copy) = (place.path().join("copy"), StoreCopy::new(Image::default(), 1, 1));
     let value = Bytes::from(vec![7_u8; 33 << 20]);
@@ -103,7 +103,7 @@ fn a_copy_that_its_disk_has_no_room_for_leaves_nothing() {
 }
 
 #[test]
-fn each_store_that_is_begun_from_one_copy_is_above_the_ones_before() {
+fn each_restore_from_one_copy_starts_at_a_higher_revision() {
     let (first, second) = (far_above(25, 1_797_795_355_000), far_above(25, 1_797_795_360_000));
     assert!(first > 25 + 1_000_000 && second > first + 1_000);
     assert!(far_above(second, 0) > second + 1_000_000, "a machine without a clock");

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_opened_by_its_key_and_in_its_place_alone() {
+    fn value_decrypts_only_with_its_key_and_at_its_location() {
         let key = SecretKey::random();
         for text in [&b"{}"[..], b"", &[7; 5_000]] {
             let value = key.seal(3, "/a", text).expect("sealed");

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_there_until_redb_has_it() {
+    fn writes_stay_in_journal_until_redb_has_them() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Journal::open(&dir.path().join(JOURNAL), 0).unwrap().is_none());
         let mut journal = filled(dir.path());
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_broken_off_is_not_there_and_one_that_was_acknowledged_is_missed() {
+    fn torn_write_is_dropped_and_lost_acknowledged_write_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         filled(dir.path());
         let path = dir.path().join(JOURNAL);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_has_lost_what_it_had_taken_over_is_damaged() {
+    fn log_missing_data_taken_from_journal_is_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         make(dir.path()).unwrap();
         let mut journal = open(dir.path(), 0).unwrap();
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_ends_in_what_lay_there_before_is_none() {
+    fn record_completed_by_stale_bytes_is_invalid() {
         let dir = tempfile::tempdir().unwrap();
         make(dir.path()).unwrap();
         let mut journal = open(dir.path(), 0).unwrap();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn what_users_write_is_never_taken_for_a_record() {
+    fn user_data_is_never_mistaken_for_a_record() {
         let dir = tempfile::tempdir().unwrap();
         make(dir.path()).unwrap();
         let mut journal = open(dir.path(), 0).unwrap();

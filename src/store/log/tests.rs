@@ -54,7 +54,7 @@ fn side_by_side<T: Send>(all: impl IntoIterator<Item = T>, test: impl AsyncFn(T)
 }
 
 #[test]
-fn the_log_and_the_machine_pass_the_suite_of_openraft() {
+fn log_and_state_machine_pass_the_openraft_suite() {
     let builds = [Build(StoreFaults::default, false), Build(StoreFaults::default, true), Build(in_memory, false)];
     side_by_side(builds, async |build: Build| Suite::test_all(build).await.unwrap());
 }
@@ -141,7 +141,7 @@ async fn kill_at_any_step(disk: StoreFaults, has_journal: bool) {
 }
 
 #[test]
-fn in_whatever_order_a_log_is_written_and_ended_it_has_what_was_acknowledged() {
+fn acknowledged_entries_survive_any_order_of_writes_and_shutdowns() {
     side_by_side(0..12_u64, any_order);
 }
 
@@ -200,7 +200,7 @@ async fn any_order(seed: u64) {
 }
 
 #[tokio::test]
-async fn that_a_vote_was_won_is_written_along_with_the_next_entry_and_not_over_a_newer_vote() {
+async fn committed_vote_is_written_with_next_entry_and_never_over_newer_vote() {
     for (disk, has_journal) in disks() {
         let dir = place(has_journal);
         let path = dir.path().join("log.redb");
@@ -292,7 +292,7 @@ async fn old_entries_leave_memory_and_are_read_from_disk_in_bounded_pieces() {
 }
 
 #[tokio::test]
-async fn of_what_all_servers_have_the_last_entries_stay_in_memory() {
+async fn latest_fully_replicated_entries_stay_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = LogStore::open(&dir.path().join("log.redb"), StoreFaults::default()).unwrap();
     let entries: Vec<Entry> = (1..=60).map(|index| entry(index, 100_000)).collect();
@@ -308,7 +308,7 @@ async fn of_what_all_servers_have_the_last_entries_stay_in_memory() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_waited_for_unless_the_server_is_to_end_and_nothing_is_lost() {
+async fn full_disk_blocks_until_space_or_shutdown_without_data_loss() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log.redb");
     let faults = StoreFaults::default();
@@ -347,7 +347,7 @@ async fn a_full_disk_is_waited_for_unless_the_server_is_to_end_and_nothing_is_lo
 }
 
 #[tokio::test]
-async fn nobody_else_has_the_log_before_the_last_step_of_its_end() {
+async fn log_stays_locked_until_the_last_step_of_close() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log.redb");
     let open = |path: &Path| LogStore::open(path, StoreFaults::default());
@@ -360,7 +360,7 @@ async fn nobody_else_has_the_log_before_the_last_step_of_its_end() {
 }
 
 #[tokio::test]
-async fn nothing_is_lost_when_the_disk_has_kept_a_transaction_that_found_no_room() {
+async fn nothing_is_lost_when_transaction_persists_despite_disk_full_error() {
     let dir = place(true);
     let path = dir.path().join("log.redb");
     let faults = StoreFaults::default();
@@ -404,7 +404,7 @@ async fn a_log_that_is_deleted_to_free_space_is_not_recreated() {
 }
 
 #[tokio::test]
-async fn what_was_appended_before_a_start_counts_for_the_next_snapshot() {
+async fn entries_from_before_restart_count_toward_next_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log.redb");
     let mut log = LogStore::open(&path, StoreFaults::default()).unwrap();
@@ -439,7 +439,7 @@ async fn the_file_shrinks_when_most_of_it_is_free_and_keeps_every_entry() {
 }
 
 #[tokio::test]
-async fn a_long_purge_goes_in_steps_that_writes_go_along_with_and_each_leaves_a_whole_log() {
+async fn long_purge_interleaves_with_writes_and_each_step_leaves_valid_log() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log.redb");
     let mut log = LogStore::open(&path, StoreFaults::default()).unwrap();
@@ -520,7 +520,7 @@ impl redb::StorageBackend for Recorded {
 type Rows<'a> = redb::Table<'a, u64, &'static [u8]>;
 
 #[test]
-fn a_log_that_dies_at_any_step_of_shrinking_is_whole() {
+fn log_survives_a_crash_at_any_step_of_shrinking() {
     let file = Recorded::default();
     let mut database = Database::builder().create_with_backend(file.clone()).unwrap();
     let write = |database: &Database, change: &dyn Fn(&mut Rows<'_>)| {
@@ -553,7 +553,7 @@ fn a_log_that_dies_at_any_step_of_shrinking_is_whole() {
 }
 
 #[tokio::test]
-async fn a_log_in_memory_in_which_one_bit_is_wrong_is_not_taken() {
+async fn in_memory_log_with_flipped_bit_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log.redb");
     let disk = in_memory();
@@ -572,7 +572,7 @@ async fn a_log_in_memory_in_which_one_bit_is_wrong_is_not_taken() {
 }
 
 #[tokio::test]
-async fn an_entry_that_is_missing_or_under_another_index_is_missed() {
+async fn missing_or_misindexed_entry_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log.redb");
     let open = || LogStore::open(&path, StoreFaults::default());
@@ -604,7 +604,7 @@ async fn an_entry_that_is_missing_or_under_another_index_is_missed() {
 }
 
 #[test]
-fn a_log_that_finds_no_room_or_may_not_be_written_is_not_called_damaged() {
+fn full_or_read_only_disk_is_not_reported_as_corruption() {
     use nix::errno::Errno;
     let of = |errno: Errno| OpenError::from(io::Error::from_raw_os_error(errno as i32));
     for errno in [Errno::ENOSPC, Errno::EDQUOT, Errno::EACCES, Errno::EPERM, Errno::EROFS] {

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_while_enough_is_under_way_goes_with_the_others() {
+    fn writes_are_batched_when_enough_entries_are_in_flight() {
         let mut state = State::default();
         for _ in 0..UNDER_WAY_MAX {
             assert_eq!(add(&mut state, 1), (None, Some(1)));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_entries_that_do_not_end_or_for_more_than_fits_into_one() {
+    fn batch_is_flushed_on_timeout_or_when_full() {
         let mut state = State::default();
         for _ in 0..UNDER_WAY_MAX {
             add(&mut state, 1);

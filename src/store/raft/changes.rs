@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leaders_that_stand_still_now_and_then_are_soon_no_longer_replaced_for_it() {
+    async fn briefly_pausing_leaders_soon_stop_being_replaced() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         let mut terms = Vec::new();

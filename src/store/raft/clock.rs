@@ -256,7 +256,7 @@ mod tests {
     use crate::{MemoryNetwork, StoreFaults};
 
     #[test]
-    fn the_clock_stands_still_while_a_leader_is_followed_and_no_longer() {
+    fn clock_pauses_only_while_following_a_leader() {
         let (ms, max, now) = (Duration::from_millis, Duration::from_millis(160), Instant::now());
         let mut led = Led::default();
         assert_eq!(led.still(Some(1), now, max), None);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_ticks_once_the_leader_gives_the_lead_away_whatever_it_still_sends() {
+    fn clock_resumes_on_leadership_transfer_despite_further_messages() {
         let (max, now) = (Duration::from_millis(160), Instant::now());
         let (first, next) = (Vote::new_committed(1, 1), Vote::new_committed(2, 1));
         let mut led = Led::default();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_nobody_answers_is_quiet_for_as_long_as_an_election_takes_and_then_sends_again() {
+    fn unanswered_leader_pauses_for_one_election_then_sends_again() {
         let (ms, beat) = (Duration::from_millis, Duration::from_millis(40));
         let quiet = |unanswered_ms| keeps_quiet(ms(unanswered_ms), ms(160), beat);
         assert_eq!([0, 159, 160, 719, 720, 1_279].map(quiet), [false, false, true, true, false, false]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_nobody_can_replace_leads_on_as_soon_as_it_is_answered_again() {
+    async fn irreplaceable_leader_resumes_once_answered_again() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         // Let pending work finish.
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_servers_do_little_more_than_hear_of_each_other() {
+    async fn idle_servers_do_little_more_than_heartbeats() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         // Let pending work finish.

@@ -68,7 +68,7 @@ mod tests {
     use crate::{Consistency, MemoryNetwork, RangeRequest, Role, Store, StoreError, StoreFaults, Txn};
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_whose_raft_panics_says_so_and_leaves_the_rest_to_others() {
+    async fn raft_panic_is_reported_and_other_servers_take_over() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         let leader = stores.iter().position(|store| store.is_heard()).unwrap();

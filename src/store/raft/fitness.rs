@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_go_on_once_any_server_has_room_and_the_lead_does_not_go_round_before() {
+    async fn writes_resume_when_any_server_has_space_and_leadership_does_not_cycle() {
         let (dir, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
         let disks: [StoreFaults; 3] = Default::default();
         let stores = on_disks(&disks, &network, dir.path()).await;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_has_been_short_of_room_for_long_does_not_keep_a_lead_that_comes_back() {
+    async fn server_long_low_on_disk_gives_up_regained_leadership() {
         let (dir, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
         let disks: [StoreFaults; 3] = Default::default();
         let stores = on_disks(&disks, &network, dir.path()).await;

@@ -180,7 +180,7 @@ mod tests {
     use crate::{ElectionTimings, MemoryNetwork, StoreConfig, StoreFaults, Txn, WITNESS_IDS};
 
     #[tokio::test(start_paused = true)]
-    async fn an_heir_and_its_voters_write_their_votes_at_the_same_time() {
+    async fn successor_and_voters_persist_votes_concurrently() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         stores[0].txn(Txn::put("a", "1")).await.unwrap();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_waits_for_a_new_leader_is_written_as_soon_as_that_is_answered() {
+    async fn pending_writes_proceed_once_new_leader_is_acknowledged() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         stores[0].txn(Txn::put("a", "1")).await.unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_whose_heir_dies_beside_a_witness_leads_again() {
+    async fn leader_resumes_if_successor_dies_in_cluster_with_witness() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let mut stores = several(2, &network, dir.path(), &disk).await;
         let (witness, place) = (WITNESS_IDS + 3, dir.path().join("w"));

@@ -188,7 +188,7 @@ mod tests {
     use crate::{MemoryNetwork, ReplicatedStore, Store, StoreFaults};
 
     #[test]
-    fn votes_are_asked_for_in_turn_when_the_silence_is_over() {
+    fn servers_campaign_in_turn_after_election_timeout() {
         let timings = ElectionTimings::default();
         let ms = Duration::from_millis;
         let (times, silence) = (Times::new(timings), ms(timings.max_ms));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_server_leads_soon_after_the_leader_falls_silent_and_also_if_the_first_in_turn_does() {
+    async fn silent_leader_is_replaced_quickly_even_if_first_candidate_is_silent() {
         let ms = Duration::from_millis;
         for (count, silent, within_ms) in [(3, 1, 270), (5, 1, 270), (5, 2, 300)] {
             let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_was_cut_off_for_a_while_disturbs_nobody_and_begins_no_term() {
+    async fn briefly_partitioned_server_causes_no_disruption_or_new_term() {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = three(&network, dir.path(), &disk).await;
         let term = stores[0].status().term;

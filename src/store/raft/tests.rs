@@ -180,7 +180,7 @@ async fn one_server_keeps_all_acknowledged_writes_through_a_crash() {
 
 /// On a single thread, Raft's task runs only while the test awaits something.
 #[tokio::test]
-async fn a_server_that_starts_again_knows_at_once_that_it_votes() {
+async fn restarted_server_knows_immediately_that_it_is_a_voter() {
     let mut servers = Servers::start(1).await;
     for _ in 0..3 {
         servers.abort(1).await;
@@ -442,7 +442,7 @@ async fn leadership_moves_on_request_and_servers_are_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_decided_in_one_term_is_not_written_in_another() {
+async fn decision_from_one_term_is_not_written_in_another() {
     let servers = Servers::start(3).await;
     let leader = servers.leader(None).await;
     let term = servers[leader].leadership().borrow().term;
@@ -463,7 +463,7 @@ async fn what_was_decided_in_one_term_is_not_written_in_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_a_vote_follows_until_it_gets_one_again() {
+async fn non_voter_follows_until_promoted_again() {
     let servers = Servers::start(3).await;
     let id = servers.leader(None).await;
     let other = &servers[id % 3 + 1];
@@ -493,7 +493,7 @@ impl tokio::io::AsyncRead for Breaks {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_broke_off_goes_on_where_it_did() {
+async fn interrupted_snapshot_transfer_resumes() {
     let mut servers = Servers::with_snapshots(1, 50).await;
     for n in 0..150 {
         servers[1].txn(Txn::put(format!("k/{n}"), "v")).await.unwrap();
@@ -599,7 +599,7 @@ async fn a_server_that_has_voted_never_restarts_with_an_empty_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_in_which_an_old_entry_is_damaged_is_called_so() {
+async fn corrupt_old_log_entry_is_reported() {
     let mut servers = Servers::start(1).await;
     // More than is preloaded at startup.
     for n in 0..10 {
@@ -625,7 +625,7 @@ async fn a_log_in_which_an_old_entry_is_damaged_is_called_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_newest_snapshot_is_survived_and_no_snapshot_at_all_is_said() {
+async fn corrupt_newest_snapshot_is_tolerated_and_missing_snapshot_reported() {
     let mut servers = Servers::with_snapshots(1, 50).await;
     for n in 0..300 {
         servers[1].txn(Txn::put(format!("k/{n}"), "v")).await.unwrap();
@@ -655,7 +655,7 @@ async fn a_damaged_newest_snapshot_is_survived_and_no_snapshot_at_all_is_said() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_server_goes_on_alone_and_says_what_only_the_others_knew() {
+async fn last_server_continues_alone_and_reports_what_may_be_lost() {
     let mut servers = Servers::with_snapshots(3, 50).await;
     let last = servers.leader(None).await;
     for n in 0..120 {
@@ -685,7 +685,7 @@ async fn the_last_server_goes_on_alone_and_says_what_only_the_others_knew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_too_large_or_senseless_is_refused_before_it_is_proposed() {
+async fn oversized_or_invalid_request_is_rejected_before_proposal() {
     let servers = Servers::start(1).await;
     let refused = async |txn: Txn| servers[1].txn(txn).await.unwrap_err();
     let large = vec![0; TXN_BYTES_MAX];

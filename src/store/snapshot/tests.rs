@@ -17,7 +17,7 @@ fn image(keys: u64) -> Image {
 }
 
 #[test]
-fn what_is_written_is_read_again_and_only_the_newest_two_are_kept() {
+fn snapshots_round_trip_and_only_newest_two_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = SnapshotDir::open(dir.path(), StoreFaults::default()).unwrap();
     for index in 1..=4 {
@@ -71,7 +71,7 @@ fn a_full_disk_leaves_the_old_snapshot_and_no_half_file() {
 }
 
 #[test]
-fn how_far_a_witness_is_outlives_its_end_and_is_no_empty_state() {
+fn witness_position_survives_restart_and_is_not_an_empty_state() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = SnapshotDir::open(dir.path(), StoreFaults::default()).unwrap();
     let written = snapshots.write_position(meta(7)).unwrap();
@@ -81,7 +81,7 @@ fn how_far_a_witness_is_outlives_its_end_and_is_no_empty_state() {
 }
 
 #[test]
-fn what_was_read_at_the_start_is_not_read_again_and_what_is_known_is_not_in_memory_twice() {
+fn snapshot_read_at_startup_is_not_reread_or_duplicated_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     SnapshotDir::open(dir.path(), StoreFaults::default()).unwrap().write(meta(1), &image(3)).unwrap();
     let opened = SnapshotDir::open(dir.path(), StoreFaults::default()).unwrap();
@@ -101,7 +101,7 @@ fn what_was_read_at_the_start_is_not_read_again_and_what_is_known_is_not_in_memo
 }
 
 #[test]
-fn of_a_large_state_a_snapshot_is_made_when_raft_has_asked_often_enough_or_somebody_needs_it() {
+fn large_state_is_snapshotted_after_enough_requests_or_on_demand() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = SnapshotDir::open(dir.path(), StoreFaults::default()).unwrap();
     let wanted = |often| [(); 3].map(|()| snapshots.is_wanted(often));

@@ -30,7 +30,7 @@ fn values(state: &State, at: Revision) -> Vec<(String, Bytes)> {
 
 /// As commit 9cd00ce wrote them, whose servers may be in the same cluster during an upgrade.
 #[test]
-fn commands_are_written_as_the_first_release_reads_them() {
+fn commands_stay_compatible_with_first_release() {
     let txn = Txn {
         compares: vec![
             Compare::ModRevision { key: "a".into(), equals: 5 },
@@ -58,7 +58,7 @@ fn commands_are_written_as_the_first_release_reads_them() {
 }
 
 #[test]
-fn a_copy_is_of_the_moment_in_which_it_was_begun_whatever_is_written_meanwhile() {
+fn copy_is_point_in_time_despite_concurrent_writes() {
     let key = |n: usize| format!("k{:02}", n * 7 % 40);
     let mut command = commands();
     for count in [1, 3, 100] {
@@ -92,7 +92,7 @@ fn a_copy_is_of_the_moment_in_which_it_was_begun_whatever_is_written_meanwhile()
 }
 
 #[test]
-fn a_revision_is_taken_only_by_a_change_and_shared_by_all_of_it() {
+fn only_changes_consume_a_revision_and_one_txn_shares_it() {
     let mut state = State::new(HistoryLimits::default());
     let mut command = commands();
     let two = Txn { success: vec![put("a", "1"), put("b", "1")], ..Txn::default() };
@@ -104,7 +104,7 @@ fn a_revision_is_taken_only_by_a_change_and_shared_by_all_of_it() {
 }
 
 #[test]
-fn a_value_is_in_memory_once_and_keeps_nothing_else_there() {
+fn value_is_stored_once_and_pins_no_other_memory() {
     let mut state = State::new(HistoryLimits::default());
     let message = Bytes::from(vec![7; 10_000]);
     state.apply(&commands()(vec![Txn::put("a", message.slice(..10))]));
@@ -117,7 +117,7 @@ fn a_value_is_in_memory_once_and_keeps_nothing_else_there() {
 }
 
 #[test]
-fn a_request_that_comes_again_is_answered_and_not_applied() {
+fn duplicate_request_is_answered_without_reapplying() {
     let mut state = State::new(HistoryLimits::default());
     let again = Command::Txns { request: request(1, 1), txns: [Txn::put("a", "1")].into() };
     let first = state.apply(&again);
@@ -139,7 +139,7 @@ fn a_request_that_comes_again_is_answered_and_not_applied() {
 }
 
 #[test]
-fn the_answers_kept_for_a_client_are_bounded() {
+fn cached_responses_per_client_are_bounded() {
     let mut state = State::new(HistoryLimits::default());
     let large = Bytes::from(vec![0; SESSION_BYTES_MAX / 4]);
     for seq in 1..=20 {
@@ -160,7 +160,7 @@ fn the_answers_kept_for_a_client_are_bounded() {
 }
 
 #[test]
-fn pages_at_one_revision_fit_together_while_keys_change() {
+fn pages_at_one_revision_are_consistent_while_keys_change() {
     let mut state = State::new(HistoryLimits::default());
     let mut command = commands();
     for n in 0..10 {
@@ -190,7 +190,7 @@ fn a_compacted_revision_is_refused_and_a_future_one_too() {
 }
 
 #[test]
-fn the_end_of_a_prefix_is_behind_all_that_begin_with_it() {
+fn prefix_end_sorts_after_all_keys_with_the_prefix() {
     assert_eq!(prefix_end("pods/"), "pods0");
     assert_eq!(prefix_end("a\u{10FFFF}"), "b");
     assert_eq!(prefix_end(""), "");

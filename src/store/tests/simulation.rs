@@ -19,7 +19,7 @@ const SOON: Duration = Duration::from_secs(60);
 const SILENCE_MS: u64 = 60;
 
 #[test]
-fn promises_hold_under_faults_from_a_known_and_from_a_new_seed() {
+fn invariants_hold_under_faults_with_fixed_and_random_seed() {
     for seed in [1, phalanx_sim::fresh_seed()] {
         let report = phalanx_sim::run(Plan::new(seed, FAULTS)).unwrap();
         println!("{report}");
@@ -29,7 +29,7 @@ fn promises_hold_under_faults_from_a_known_and_from_a_new_seed() {
 }
 
 #[test]
-fn promises_hold_through_a_storm_and_the_calm_after_it() {
+fn invariants_hold_during_and_after_fault_storm() {
     let plan = Plan { calm: Duration::from_secs(3_600), ..Plan::new(2, SOON / 3) };
     let report = phalanx_sim::run(plan).unwrap();
     assert!(report.broken.is_empty() && report.elapsed >= plan.faults, "{report}");
@@ -49,7 +49,7 @@ async fn server(network: &MemoryNetwork, dir: &Path, id: ServerId, known: bool) 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_starts_again_elects_nobody_while_its_leader_counts_on_it() {
+async fn restarted_server_does_not_vote_while_its_leader_relies_on_it() {
     let (dir, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let first = server(&network, dir.path(), 1, false).await;
     first.bootstrap().await.unwrap();
@@ -111,7 +111,7 @@ pub async fn on_disks(disks: &[StoreFaults], network: &MemoryNetwork, dir: &Path
 }
 
 #[tokio::test(start_paused = true)]
-async fn servers_that_are_just_enough_go_on_when_another_goes_away_as_it_joins() {
+async fn bare_quorum_continues_when_a_joining_server_disappears() {
     for count in [1, 3] {
         let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
         let stores = several(count, &network, dir.path(), &disk).await;
@@ -135,7 +135,7 @@ async fn servers_that_are_just_enough_go_on_when_another_goes_away_as_it_joins()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_has_ended_is_replaced_as_soon_as_nobody_counts_on_it_any_more() {
+async fn dead_leader_is_replaced_as_soon_as_no_server_relies_on_it() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
     stores[0].txn(Txn::put("a", "1")).await.unwrap();
@@ -155,7 +155,7 @@ async fn a_leader_that_has_ended_is_replaced_as_soon_as_nobody_counts_on_it_any_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_ends_after_all_others_waits_for_none_of_them() {
+async fn leader_stopping_last_does_not_wait_for_others() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
     stores[0].txn(Txn::put("a", "1")).await.unwrap();
@@ -171,7 +171,7 @@ async fn a_leader_that_ends_after_all_others_waits_for_none_of_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_heir_has_just_ended_hands_on_to_another() {
+async fn leader_transfers_to_another_server_if_successor_just_stopped() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
     stores[0].txn(Txn::put("a", "1")).await.unwrap();
@@ -190,7 +190,7 @@ async fn a_leader_whose_heir_has_just_ended_hands_on_to_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_is_heard_under_writes_though_every_disk_takes_longer_than_it_may_be_silent() {
+async fn leader_stays_under_writes_when_disks_are_slower_than_election_timeout() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
     let leader = &stores[0];
@@ -217,7 +217,7 @@ async fn a_leader_is_heard_under_writes_though_every_disk_takes_longer_than_it_m
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_is_elected_and_stays_though_every_answer_is_late() {
+async fn leader_is_elected_and_stable_despite_late_responses() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
     stores[0].txn(Txn::put("a", "before")).await.unwrap();
@@ -249,7 +249,7 @@ async fn a_leader_is_elected_and_stays_though_every_answer_is_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_knows_since_when_its_quorum_is_silent_and_is_told_before_it_gives_the_lead_away() {
+async fn leader_tracks_quorum_silence_and_is_notified_before_stepping_down() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
     let mut next = stores[1].leadership();

@@ -14,7 +14,7 @@ fn of(object: Value) -> Facts {
 }
 
 #[test]
-fn a_refusal_of_pods_is_told_by_condition_or_event_until_one_is_made() {
+fn pod_creation_failure_is_shown_by_condition_or_event_until_one_succeeds() {
     let message =
         "pods \"web-1\" is forbidden: exceeded quota: small, requested: pods=1, used: pods=2, limited: pods=2";
     let condition = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
@@ -38,7 +38,7 @@ fn a_refusal_of_pods_is_told_by_condition_or_event_until_one_is_made() {
 }
 
 #[test]
-fn a_quota_that_refused_pods_and_has_room_now_stands_in_nobodys_way() {
+fn quota_with_capacity_again_is_not_a_blocker() {
     let message = "pods \"web-1\" is forbidden: exceeded quota: few, requested: pods=1, used: pods=1, limited: pods=1";
     let condition = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
     let status = json!({"conditions": [condition]});
@@ -60,7 +60,7 @@ fn a_quota_that_refused_pods_and_has_room_now_stands_in_nobodys_way() {
 }
 
 #[test]
-fn pods_that_lack_the_same_are_told_at_once() {
+fn pods_with_the_same_problem_are_grouped() {
     let pod = |name: &str| {
         let waiting = json!({"waiting": {"reason": "ErrImagePull", "message": "no such image"}});
         json!({
@@ -77,7 +77,7 @@ fn pods_that_lack_the_same_are_told_at_once() {
 }
 
 #[test]
-fn a_pod_that_failed_and_was_replaced_stands_in_nobodys_way() {
+fn replaced_failed_pod_is_not_a_blocker() {
     let pod = |name: &str, maker: &str, minute: u32, phase: &str| {
         let owner = json!({"kind": maker, "name": "web-1", "uid": "u", "controller": true});
         let made = format!("2026-01-01T00:{minute:02}:00Z");
@@ -99,7 +99,7 @@ fn a_pod_that_failed_and_was_replaced_stands_in_nobodys_way() {
 }
 
 #[test]
-fn after_a_rollout_the_pods_that_are_ending_stand_in_nobodys_way() {
+fn terminating_pods_after_rollout_are_not_blockers() {
     let pod = |name: &str, until: Value| {
         let (metadata, ready) =
             (json!({"name": name, "deletionTimestamp": until}), json!({"type": "Ready", "status": "True"}));
@@ -120,7 +120,7 @@ fn after_a_rollout_the_pods_that_are_ending_stand_in_nobodys_way() {
 }
 
 #[test]
-fn what_cannot_end_says_who_holds_it() {
+fn stuck_deletion_names_its_blocker() {
     let gone = |kind: &str, finalizer: &str| {
         let since = "2026-01-01T00:00:00Z";
         json!({"kind": kind, "metadata": {"name": "x", "deletionTimestamp": since, "finalizers": [finalizer]}})
@@ -147,7 +147,7 @@ fn what_cannot_end_says_who_holds_it() {
 }
 
 #[test]
-fn a_service_that_leads_nowhere_and_a_claim_without_volume_say_so() {
+fn service_without_endpoints_and_unbound_claim_are_reported() {
     let service = json!({"kind": "Service", "metadata": {"name": "s"}, "spec": {"selector": {"app": "web"}}});
     assert!(said(&of(service)).contains("no pod has the labels app=web."));
     let claim = json!({"kind": "PersistentVolumeClaim", "metadata": {"name": "c"}, "status": {"phase": "Pending"}});
@@ -159,7 +159,7 @@ fn a_service_that_leads_nowhere_and_a_claim_without_volume_say_so() {
 }
 
 #[test]
-fn a_change_of_a_volume_that_was_taken_back_is_nobodys_trouble() {
+fn reverted_volume_change_is_not_a_problem() {
     let error = json!({"type": "ModifyVolumeError", "status": "True", "message": "9000 iops are too many"});
     let change = json!({"status": "Infeasible", "targetVolumeAttributesClassName": "gold"});
     let status = json!({"phase": "Bound", "currentVolumeAttributesClassName": "silver", "modifyVolumeStatus": change,
@@ -173,7 +173,7 @@ fn a_change_of_a_volume_that_was_taken_back_is_nobodys_trouble() {
 }
 
 #[test]
-fn a_range_of_addresses_waits_for_its_services_and_not_for_an_editor() {
+fn service_cidr_waits_for_its_services_not_for_manual_edit() {
     let metadata = json!({"name": "more", "deletionTimestamp": "2026-01-01T00:00:00Z",
         "finalizers": ["networking.k8s.io/service-cidr-finalizer"]});
     let told = said(&of(json!({"kind": "ServiceCIDR", "metadata": metadata})));
@@ -181,7 +181,7 @@ fn a_range_of_addresses_waits_for_its_services_and_not_for_an_editor() {
 }
 
 #[test]
-fn where_nothing_stands_in_the_way_that_is_said() {
+fn absence_of_blockers_is_reported() {
     let map = of(json!({"kind": "ConfigMap", "metadata": {"name": "m"}}));
     assert_eq!((said(&map), well(&map)), (String::new(), "No known problems.".to_owned()));
     let ended = of(json!({"kind": "Pod", "metadata": {"name": "p"}, "status": {"phase": "Succeeded"}}));

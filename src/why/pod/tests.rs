@@ -41,7 +41,7 @@ fn why(object: Value, events: &[Value]) -> String {
 }
 
 #[test]
-fn a_pod_on_a_silent_node_says_what_it_waits_for_and_what_would_move_it() {
+fn pod_on_unresponsive_node_reports_wait_reason_and_remedy() {
     let ready = json!({"type": "Ready", "status": "Unknown", "message": "Node stopped renewing its lease."});
     let node = json!({"metadata": {"name": "n2"}, "status": {"conditions": [ready]}});
     let proof = "`phalanx taint node n2 node.kubernetes.io/out-of-service:NoExecute`";
@@ -66,7 +66,7 @@ fn a_pod_on_a_silent_node_says_what_it_waits_for_and_what_would_move_it() {
 }
 
 #[test]
-fn each_trouble_is_a_sentence_with_what_would_help() {
+fn each_problem_has_a_message_and_remedy() {
     let unplaced = |message: &str| {
         let condition = json!({"type": "PodScheduled", "status": "False", "message": message});
         json!({"kind": "Pod", "metadata": {"name": "p"}, "spec": {}, "status": {"phase": "Pending", "conditions": [condition]}})
@@ -157,7 +157,7 @@ fn each_trouble_is_a_sentence_with_what_would_help() {
 }
 
 #[test]
-fn an_image_is_named_once_before_what_is_wrong_with_it() {
+fn image_is_named_once_before_its_error() {
     let unsigned = "image pull failed for web:1 because the signature validation failed: it has no signature";
     for (reason, message, expected, help) in [
         ("ErrImagePull", "cannot pull docker.io/library/web:1: r: gone", "r: gone", "correct the image name"),
@@ -177,7 +177,7 @@ fn an_image_is_named_once_before_what_is_wrong_with_it() {
 }
 
 #[test]
-fn a_pod_whose_volume_is_still_to_be_made_says_so() {
+fn pod_waiting_for_volume_provisioning_reports_it() {
     let pod = |volume: Value| {
         let spec = json!({"volumes": [volume]});
         json!({"kind": "Pod", "metadata": {"name": "p", "namespace": "d"}, "spec": spec, "status": {"phase": "Pending"}})
@@ -208,7 +208,7 @@ fn a_pod_whose_volume_is_still_to_be_made_says_so() {
 }
 
 #[test]
-fn what_kept_a_pod_from_having_a_node_does_not_keep_it_from_beginning_there() {
+fn earlier_scheduling_failure_is_not_blamed_after_binding() {
     let unplaced = event("FailedScheduling", "0/3 nodes are available: persistentvolumeclaim \"data\" not found.");
     let creating = || waiting("ContainerCreating", "");
     assert_eq!(why(creating(), std::slice::from_ref(&unplaced)), "pod/p: It is starting on n1.");
@@ -217,7 +217,7 @@ fn what_kept_a_pod_from_having_a_node_does_not_keep_it_from_beginning_there() {
 }
 
 #[test]
-fn a_crash_is_told_with_its_exit_code_and_last_words() {
+fn crash_shows_exit_code_and_last_log_lines() {
     let object = crashed(json!({"exitCode": 3, "reason": "Error"}));
     assert_eq!(speakers(&object), [("c", false)]);
     let logs = [(("p".to_owned(), "c".to_owned()), "no database".to_owned())].into();
@@ -228,7 +228,7 @@ fn a_crash_is_told_with_its_exit_code_and_last_words() {
 }
 
 #[test]
-fn an_exit_code_that_stands_for_a_signal_is_told_with_its_meaning() {
+fn signal_exit_code_is_explained() {
     for (code, meaning) in [(139, "SIGSEGV: segmentation fault"), (143, "SIGTERM: termination requested")] {
         let said = why(crashed(json!({"exitCode": code})), &[]);
         assert!(said.contains(&format!("Container c exited with code {code} ({meaning}).")), "{said}");
@@ -236,7 +236,7 @@ fn an_exit_code_that_stands_for_a_signal_is_told_with_its_meaning() {
 }
 
 #[test]
-fn one_that_a_probe_ended_is_not_called_killed() {
+fn container_stopped_by_probe_is_not_reported_as_killed() {
     let events = [
         event("Unhealthy", "Liveness probe failed: timeout"),
         event("Killing", "Container c failed liveness probe, will be restarted"),
@@ -250,14 +250,14 @@ fn one_that_a_probe_ended_is_not_called_killed() {
 }
 
 #[test]
-fn one_whose_hook_failed_was_not_ended_by_somebody() {
+fn hook_failure_is_not_reported_as_external_termination() {
     let events = [event("Killing", "FailedPostStartHook")];
     let said = why(crashed(json!({"exitCode": 143, "reason": "Error"})), &events);
     assert!(said.contains("was stopped because its postStart hook failed.") && !said.contains("SIGTERM"), "{said}");
 }
 
 #[test]
-fn one_that_must_not_run_twice_stays_though_its_node_is_gone() {
+fn exclusive_pod_stays_although_its_node_is_gone() {
     let of = |labels: Value| {
         let mut object = waiting("ContainerCreating", "");
         object["metadata"]["labels"] = labels;
@@ -272,7 +272,7 @@ fn one_that_must_not_run_twice_stays_though_its_node_is_gone() {
 }
 
 #[test]
-fn a_program_that_ends_well_when_a_probe_ends_it_is_not_told_to_go_on() {
+fn clean_exit_after_probe_kill_gets_no_advice_to_keep_running() {
     let mut killing = event("Killing", "Container c failed liveness probe, will be restarted");
     killing["lastTimestamp"] = json!("2026-01-01T00:01:00Z");
     let events = [event("Unhealthy", "Liveness probe failed: timeout"), killing];
@@ -297,7 +297,7 @@ fn a_program_that_ends_well_when_a_probe_ends_it_is_not_told_to_go_on() {
 }
 
 #[test]
-fn who_must_end_first_keeps_the_others_waiting() {
+fn running_init_container_is_reported_as_the_blocker() {
     let mut object = waiting("PodInitializing", "");
     object["status"]["initContainerStatuses"] = json!([{"name": "wait", "state": {"running": {}}}]);
     assert_eq!(speakers(&object), [("wait", false)]);
@@ -305,7 +305,7 @@ fn who_must_end_first_keeps_the_others_waiting() {
 }
 
 #[test]
-fn a_pod_that_should_have_ended_names_who_holds_it() {
+fn pod_stuck_terminating_names_its_blocker() {
     let mut object = pod(json!({"name": "c", "state": {"terminated": {"exitCode": 0}}}));
     object["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:00:00Z");
     let now = jiff::Timestamp::from_second(90).unwrap();

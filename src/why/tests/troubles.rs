@@ -645,7 +645,7 @@ fn all() -> Vec<(Facts, Vec<&'static str>)> {
 }
 
 #[test]
-fn each_trouble_has_its_sentence() {
+fn each_problem_has_its_message() {
     for (facts, expected) in all() {
         let told: Vec<String> = explain(&facts).iter().map(Told::line).collect();
         assert_eq!(told, expected);
@@ -654,7 +654,7 @@ fn each_trouble_has_its_sentence() {
 
 /// Fewer permissions make a finding less specific, but never wrong.
 #[test]
-fn what_was_not_seen_is_never_said_to_be_missing() {
+fn unobserved_object_is_never_reported_missing() {
     type Hide = fn(&mut Facts);
     let hide: [Hide; 6] = [
         |facts| facts.others.clear(),
@@ -681,7 +681,7 @@ fn what_was_not_seen_is_never_said_to_be_missing() {
 }
 
 #[test]
-fn nobody_is_told_to_remove_a_lost_node_that_up_has_started() {
+fn removal_is_not_suggested_for_lost_node_started_by_up() {
     let removes = |facts: &Facts| explain(facts).iter().any(|told| told.line().contains("`phalanx node remove "));
     let label = |node: &mut Value| node["metadata"]["labels"]["phalanx.dev/started-by"] = "up".into();
     let mut lost = object("Node", "m5", json!({}), json!({}));
@@ -697,13 +697,13 @@ fn nobody_is_told_to_remove_a_lost_node_that_up_has_started() {
 }
 
 #[test]
-fn only_a_name_that_is_much_the_same_may_be_meant() {
+fn only_similar_names_are_suggested() {
     let is_meant = |name: &str| crate::service::absent(&no_service(name, "shop")).is_some();
     assert_eq!(["wbe", "we", "webs", "db", "w", "redis"].map(is_meant), [true, true, true, false, false, false]);
 }
 
 #[test]
-fn evidence_and_what_was_before_stand_below_the_sentence() {
+fn evidence_and_history_appear_below_the_message() {
     let (facts, _) = pods().into_iter().find(|(facts, _)| facts.events.len() == 2).unwrap();
     let before = json!({"message": "Pod web-0 left", "lastTimestamp": "2026-01-01T03:00:00Z"});
     let told = lines(&Facts { past: vec![before], ..facts });
@@ -719,7 +719,7 @@ fn evidence_and_what_was_before_stand_below_the_sentence() {
 }
 
 #[test]
-fn what_is_well_says_what_is_worth_knowing() {
+fn healthy_object_shows_useful_details() {
     let said: Vec<String> = healthy().iter().map(|(facts, _)| well(facts)).collect();
     let service =
         "No problems found; its pod is healthy. It accepts only connections that the NetworkPolicy deny allows.";
@@ -747,7 +747,7 @@ fn what_is_well_says_what_is_worth_knowing() {
 }
 
 #[test]
-fn the_manual_has_each_sentence() {
+fn manual_lists_every_message() {
     let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/why.md"));
     // The published crate does not include the manual.
     let Ok(manual) = manual else { return };

@@ -56,7 +56,7 @@ fn run(pods: &[Value], version: u32, wanted: &[(&str, usize)], lost: &str) -> bo
 }
 
 #[test]
-fn a_node_that_dies_in_the_middle_of_all_rollouts_holds_none_up_and_nothing_exclusive_runs_twice() {
+fn node_death_blocks_no_rollout_and_duplicates_no_exclusive_pod() {
     let cluster = Cluster::with_nodes(u32::try_from(NODES).expect("few"), 1);
     let locks = cluster.dir().join("locks");
     std::fs::create_dir(&locks).expect("made");

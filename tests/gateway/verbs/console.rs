@@ -44,7 +44,7 @@ async fn hear(port: u16, path: &str, token: &str, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_console_is_for_who_has_its_key_and_its_pages_hold_nothing() {
+async fn console_requires_its_key_and_static_pages_contain_no_data() {
     let server = Server::start().await;
     server.node_and_pod().await;
     let phalanx = Phalanx::of(&server);
@@ -121,7 +121,7 @@ async fn the_console_is_for_who_has_its_key_and_its_pages_hold_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn programs_without_certificates_reach_the_api_and_pages_of_others_do_not() {
+async fn proxy_serves_local_programs_and_rejects_cross_origin_pages() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let mut child = phalanx.command("proxy --port 0").stdout(Stdio::piped()).spawn().unwrap();

@@ -20,7 +20,7 @@ spec: {resourceAttributes: {verb: create, resource: pods, subresource: exec, nam
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_edit_with_a_misspelt_field_costs_nothing() {
+async fn edit_with_misspelled_field_loses_no_data() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.file("cm.yaml", CONFIG_MAP);
@@ -52,7 +52,7 @@ async fn an_edit_with_a_misspelt_field_costs_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_dry_run_prints_belongs_into_any_namespace() {
+async fn dry_run_output_omits_namespace() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.file("web.yaml", DEPLOYMENT);
@@ -77,7 +77,7 @@ async fn what_a_dry_run_prints_belongs_into_any_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_of_several_containers_has_one_that_is_meant() {
+async fn multi_container_pod_has_default_container() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     server.node_and_pod().await;
@@ -110,7 +110,7 @@ async fn a_pod_of_several_containers_has_one_that_is_meant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_create_a_connection_into_a_pod_need_not_get_it() {
+async fn exec_needs_only_create_permission() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     server.node_and_pod().await;
@@ -153,7 +153,7 @@ async fn a_flat_kubeconfig_needs_no_other_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_that_is_missing_keeps_no_other_from_its_turn() {
+async fn missing_object_does_not_stop_processing_of_others() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.file("web.yaml", DEPLOYMENT);
@@ -181,7 +181,7 @@ async fn an_object_that_is_missing_keeps_no_other_from_its_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_read_what_they_expect() {
+async fn output_for_scripts_matches_kubectl() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.ok("create cm one").await;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_stands_in_the_way_of_an_object_is_said() {
+async fn why_reports_what_blocks_an_object() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: later}\nspec:\n  schedulingGates: [{name: x.org/later}]\n  \
@@ -29,7 +29,7 @@ async fn what_stands_in_the_way_of_an_object_is_said() {
 }
 
 #[tokio::test]
-async fn the_scheduler_is_measured_without_a_cluster_and_leaves_nothing_behind() {
+async fn scheduler_benchmark_needs_no_cluster_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let rows = bench("schedule --nodes 9 --pods 200 --affinity --spread", dir.path()).await;
     assert_eq!((&rows["place"]["count"], &rows["create"]["count"]), (&json!(200), &json!(209)));
@@ -38,7 +38,7 @@ async fn the_scheduler_is_measured_without_a_cluster_and_leaves_nothing_behind()
 }
 
 #[tokio::test]
-async fn a_new_leader_is_measured_with_and_without_what_it_has_read_ahead() {
+async fn takeover_benchmark_runs_with_and_without_warm_cache() {
     let dir = tempfile::tempdir().unwrap();
     let rows = bench("takeover --objects 220", dir.path()).await;
     for leader in ["cold", "warm"] {

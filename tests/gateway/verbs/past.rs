@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_are_shown_and_brought_back_as_they_were() {
+async fn past_object_versions_are_shown_and_restored() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.file("cm.yaml", CONFIG_MAP);
@@ -62,7 +62,7 @@ async fn objects_are_shown_and_brought_back_as_they_were() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_goes_back_and_its_jobs_do_not_run_again() {
+async fn namespace_rollback_does_not_rerun_jobs() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     for name in ["once", "often"] {
@@ -85,7 +85,7 @@ async fn a_namespace_goes_back_and_its_jobs_do_not_run_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_that_is_gone_comes_back_before_what_was_in_it() {
+async fn rollback_recreates_namespace_before_its_contents() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.ok("create namespace shop").await;
@@ -115,7 +115,7 @@ async fn a_namespace_that_is_gone_comes_back_before_what_was_in_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_still_being_deleted_goes_back_once_it_is_gone() {
+async fn rollback_restores_terminating_object_after_deletion() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.file("cm.yaml", &CONFIG_MAP.replace("cm1", "cm1, finalizers: [example.com/wait]"));
@@ -133,7 +133,7 @@ async fn what_is_still_being_deleted_goes_back_once_it_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_was_made_anew_goes_back_and_keeps_its_address() {
+async fn rollback_of_recreated_service_keeps_its_address() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let service = |app: &str, address: &str, node_port: &str| {
@@ -157,7 +157,7 @@ async fn a_service_that_was_made_anew_goes_back_and_keeps_its_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_role_comes_back_before_who_is_bound_to_it() {
+async fn rollback_restores_role_before_its_bindings() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.ok("create role boss --verb get,create,update --resource roles,rolebindings").await;
@@ -177,7 +177,7 @@ async fn a_role_comes_back_before_who_is_bound_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kinds_that_a_user_may_not_list_are_left_out_where_he_names_none() {
+async fn unlistable_kinds_are_skipped_unless_named() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.ok("create role maps --verb get,list,create,update --resource configmaps").await;
@@ -211,7 +211,7 @@ async fn kinds_that_a_user_may_not_list_are_left_out_where_he_names_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_secret_of_an_account_that_was_made_anew_is_the_new_ones() {
+async fn token_secret_belongs_to_recreated_service_account() {
     const UID: &str = "kubernetes.io/service-account.uid";
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);

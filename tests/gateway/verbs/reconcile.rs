@@ -22,7 +22,7 @@ metadata: {name: beside}
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rights_are_added_and_none_is_lost_unless_that_is_asked_for() {
+async fn auth_reconcile_removes_permissions_only_on_request() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.file("rights.yaml", RIGHTS);
@@ -61,7 +61,7 @@ async fn rights_are_added_and_none_is_lost_unless_that_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_says_where_it_is_and_all_that_helps_to_find_a_fault() {
+async fn cluster_info_shows_address_and_diagnostics() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     phalanx.file("web.yaml", DEPLOYMENT);

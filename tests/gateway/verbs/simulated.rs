@@ -6,7 +6,7 @@ use nix::unistd::Pid;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn simulated_nodes_say_that_their_pods_run_and_go_with_the_command() {
+async fn simulated_nodes_report_running_pods_and_are_removed_on_exit() {
     let server = Server::start().await;
     let phalanx = Phalanx::of(&server);
     let pod = |name: &str, node: &str, policy: &str| {

@@ -261,7 +261,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(3_600);
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_does_nothing_while_it_is_calm_is_noticed() {
+    async fn stalled_server_is_detected_in_fault_free_phase() {
         let world = Arc::new(World::new(&Plan::new(1, Duration::ZERO)).unwrap());
         crate::found(&world, 3).await.unwrap();
         world.set_calm(true);

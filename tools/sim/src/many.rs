@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_seed_is_run_once_until_it_is_enough() {
+    fn each_seed_runs_once_until_time_limit() {
         let (mut seeds, mut last) = (Vec::new(), Tally::default());
         let plan = Plan::new(5, Duration::from_millis(20));
         let told = |report: &Report, tally: &Tally| {

@@ -87,7 +87,7 @@ mod tests {
     use crate::Plan;
 
     #[test]
-    fn promises_hold_in_a_cluster_with_nodes_under_faults() {
+    fn invariants_hold_in_cluster_with_nodes_under_faults() {
         // Two machines stay down for longer than their leases, one of them with proof.
         let report = crate::run(Plan { nodes: 3, ..Plan::new(202, Duration::from_secs(2)) }).unwrap();
         assert!(report.broken.is_empty() && report.counts.contains_key("lost nodes"), "{report}");

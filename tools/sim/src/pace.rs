@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_rests_in_a_storm_nor_through_the_beginning_of_one() {
+    async fn clients_do_not_pause_during_a_storm_and_wake_when_one_starts() {
         let (pace, begun, long) = (Pace::default(), Instant::now(), Duration::from_secs(60));
         pace.calm(long).await;
         assert_eq!(begun.elapsed(), Duration::ZERO);

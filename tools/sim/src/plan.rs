@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_is_told_as_it_is_asked_for() {
+    fn plan_is_printed_as_its_arguments() {
         let plan = Plan::new(7, Duration::from_secs(30));
         assert_eq!(plan.to_string(), "--seed 7 --seconds 30");
         let plan = Plan { calm: Duration::from_secs(300), far: true, with_witness: true, ..plan };
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_among_many_is_the_same_when_it_is_asked_for_alone() {
+    fn run_from_a_batch_reproduces_alone() {
         let of = |seed| Plan { calm: Duration::from_secs(300), ..Plan::new(seed, Duration::from_secs(3_600)) };
         let far = (0..300).filter(|seed| of(*seed).one_of_many().far).count();
         assert!((50..150).contains(&far), "{far} of 300");

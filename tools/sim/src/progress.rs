@@ -143,7 +143,7 @@ mod tests {
     use crate::Storms;
 
     #[test]
-    fn people_hear_how_far_it_is_and_what_came_of_it() {
+    fn progress_and_result_are_printed() {
         let mut tally = Tally {
             runs: 2,
             elapsed: Duration::from_secs(7_200),

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_with_a_panic_is_broken_also_when_nobody_has_noticed() {
+    fn run_with_unnoticed_panic_fails() {
         let plan = Plan::new(1, Duration::ZERO);
         let report = run(plan, LOOK, move |_| {
             let _ = thread::spawn(|| panic!("of somebody else")).join();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_hangs_is_broken_and_holds_up_nobody() {
+    fn hung_run_fails_without_blocking_others() {
         let plan = Plan::new(1, Duration::ZERO);
         let hangs = |seconds: u64| {
             let (end, ended) = channel::<()>();

@@ -12,7 +12,7 @@ fn tell(path: &str, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_frame_comes_out_as_it_went_in() {
+fn frame_round_trips() {
     let mut decoder = Decoder::new(LIMIT);
     decoder.push(&tell("agent/pods", b"abc"));
     let frame = decoder.next().expect("valid").expect("whole");
@@ -29,7 +29,7 @@ fn a_body_is_bytes_on_the_wire_not_an_array_of_integers() {
 }
 
 #[test]
-fn four_gigabytes_announced_are_refused_from_the_header_alone() {
+fn four_gigabyte_length_is_rejected_from_the_header() {
     let mut decoder = Decoder::new(LIMIT);
     decoder.push(&[0xff, 0xff, 0xff, 0xff, FRAME_VERSION, Kind::Tell as u8]);
     assert_eq!(decoder.next(), Err(FrameError::TooLarge { bytes: u32::MAX as usize, limit: LIMIT }));
@@ -56,7 +56,7 @@ fn a_message_over_the_limit_is_not_encoded() {
 }
 
 #[test]
-fn a_large_frame_among_small_ones_comes_out_whole_however_it_is_cut() {
+fn large_frame_among_small_ones_decodes_for_any_chunking() {
     let bodies = [vec![1; 10], vec![2; LARGE_FRAME_BYTES + 1_000], vec![3; 20], vec![4; LARGE_FRAME_BYTES], vec![]];
     let bytes: Vec<u8> = bodies.iter().flat_map(|b| tell("a/b", b)).collect();
     for cut in [1, 7, 1_000, 32 << 10, bytes.len()] {
@@ -96,7 +96,7 @@ proptest! {
     }
 
     #[test]
-    fn frames_survive_any_cutting(bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..20), cut in 1usize..97) {
+    fn frames_survive_any_chunking(bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..20), cut in 1usize..97) {
         let bytes: Vec<u8> = bodies.iter().flat_map(|b| tell("a/b", b)).collect();
         let mut decoder = Decoder::new(LIMIT);
         let mut got = vec![];

@@ -22,7 +22,7 @@ fn judge(me: &Me, hello: &Hello, view: View) -> Verdict {
 }
 
 #[test]
-fn of_two_dials_at_once_exactly_one_survives() {
+fn exactly_one_of_two_simultaneous_dials_survives() {
     let both_sent = View { hello_sent: true, ..View::default() };
     assert_eq!(judge(&me("a"), &hello_of("b"), both_sent), Verdict::Duplicate);
     assert!(matches!(judge(&me("b"), &hello_of("a"), both_sent), Verdict::Accept(_)));

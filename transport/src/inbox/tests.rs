@@ -87,7 +87,7 @@ fn inboxes(messages_max: usize, wait_ms: u64) -> Arc<Inboxes> {
 }
 
 #[test]
-fn a_batch_gives_its_messages_as_they_were_put_in() {
+fn batch_yields_messages_as_inserted() {
     let receiver = gated("p", 0, &mpsc::unbounded_channel().0);
     let mut batch = Batch::new(receiver);
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
@@ -102,7 +102,7 @@ fn a_batch_gives_its_messages_as_they_were_put_in() {
 }
 
 #[tokio::test]
-async fn a_path_handles_in_order_and_another_path_does_not_wait_for_it() {
+async fn path_is_handled_in_order_without_blocking_other_paths() {
     let inboxes = inboxes(100, 1_000);
     let (done, mut handled) = mpsc::unbounded_channel();
     let (slow, quick) = (gated("slow", 0, &done), gated("quick", 99, &done));
@@ -119,7 +119,7 @@ async fn a_path_handles_in_order_and_another_path_does_not_wait_for_it() {
 }
 
 #[test]
-fn what_waits_is_let_go_with_its_runtime() {
+fn queued_messages_are_dropped_with_their_runtime() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     let receiver = gated("p", 0, &mpsc::unbounded_channel().0);
     let inboxes = {
@@ -137,7 +137,7 @@ fn what_waits_is_let_go_with_its_runtime() {
 }
 
 #[tokio::test]
-async fn a_full_inbox_waits_then_drops_and_takes_again_once_there_is_room() {
+async fn full_inbox_waits_then_drops_and_recovers() {
     let inboxes = inboxes(2, 50);
     let (done, mut handled) = mpsc::unbounded_channel();
     let receiver = gated("p", 0, &done);
@@ -158,7 +158,7 @@ async fn a_full_inbox_waits_then_drops_and_takes_again_once_there_is_room() {
 }
 
 #[tokio::test]
-async fn of_a_batch_that_does_not_fit_goes_what_does_and_the_rest_when_there_is_room() {
+async fn oversized_batch_is_delivered_in_parts_as_capacity_frees() {
     let inboxes = inboxes(4, 5_000);
     let (done, mut handled) = mpsc::unbounded_channel();
     let receiver = gated("p", 0, &done);
@@ -183,7 +183,7 @@ async fn the_control_lane_never_waits() {
 }
 
 #[tokio::test]
-async fn all_paths_together_are_bounded_and_one_where_nothing_waits_still_takes_a_small_message() {
+async fn total_is_bounded_but_idle_path_still_accepts_a_small_message() {
     let bounds = Bounds { messages_max: 100, bytes_max: 1 << 20, total_bytes_max: 20 << 10 };
     let inboxes = Arc::new(Inboxes::new(Handle::current(), bounds, Duration::from_millis(20)));
     let (done, mut handled) = mpsc::unbounded_channel();
@@ -214,7 +214,7 @@ async fn all_paths_together_are_bounded_and_one_where_nothing_waits_still_takes_
 proptest! {
     /// However messages are batched, none is lost, each path stays in order, and all counters return to zero.
     #[test]
-    fn in_whatever_batches_they_come_messages_keep_their_order_and_their_number(
+    fn any_batching_preserves_message_order_and_count(
         batches in prop::collection::vec((0..3usize, prop::collection::vec(4..400usize, 1..20)), 1..12),
         messages_max in 1..20usize,
     ) {

@@ -51,7 +51,7 @@ const QUIET: Duration = Duration::from_millis(1_300);
 const BACKLOG_MAX: Duration = Duration::from_secs(10);
 
 #[test]
-fn the_contract_holds_in_calm() {
+fn contract_holds_without_faults() {
     over_seeds(Weather::Calm);
 }
 
@@ -81,7 +81,7 @@ fn the_contract_holds_over_cuts_and_reconnects() {
 }
 
 #[test]
-fn the_contract_holds_over_standstills() {
+fn contract_holds_over_pauses() {
     over_seeds(Weather::Standstill);
 }
 

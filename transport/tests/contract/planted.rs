@@ -110,7 +110,7 @@ fn events(records: &mut Records) -> (&Boot, &mut Vec<Event>) {
 }
 
 #[test]
-fn histories_have_something_of_everything_and_nothing_wrong() {
+fn generated_histories_are_varied_and_valid() {
     for (weather, downs_min) in [(Weather::Calm, 0), (Weather::Cuts, 4)] {
         let records = history(weather);
         let told: usize = records.told.values().map(Vec::len).sum();
@@ -130,7 +130,7 @@ fn histories_have_something_of_everything_and_nothing_wrong() {
 }
 
 #[test]
-fn tells_handled_twice_or_in_the_wrong_order_or_side_by_side_are_found() {
+fn duplicate_reordered_or_concurrent_tells_are_detected() {
     planted(TELLS, |records| {
         let (_, told) = told(records, 5);
         told.insert(2, told[2].clone());
@@ -183,7 +183,7 @@ fn a_tell_lost_in_the_middle_of_a_lost_connection_is_found() {
 }
 
 #[test]
-fn the_last_tell_of_a_connection_that_lasts_lost_is_found() {
+fn lost_last_tell_on_live_connection_is_detected() {
     let lose = |records: &mut Records, all: bool| {
         let flow = records.told.keys().find(|flow| lasts(records, &flow.from, &flow.to, 1)).expect("a flow").clone();
         let told = records.told.get_mut(&flow).expect("found");
@@ -217,7 +217,7 @@ fn a_refused_tell_or_datagram_that_is_handled_is_found() {
 }
 
 #[test]
-fn a_tell_taken_without_a_connection_or_refused_without_a_reason_is_found() {
+fn tell_accepted_while_disconnected_or_rejected_without_reason_is_detected() {
     let plant = |plant: fn(&Flow, &mut Tell)| {
         planted(REASON, |records| {
             let before = records.tells.iter_mut().find(|(_, tells)| !tells[0].up);
@@ -284,7 +284,7 @@ fn an_ask_handled_twice_or_answered_wrongly_is_found() {
 }
 
 #[test]
-fn a_handler_that_lives_on_is_found() {
+fn leaked_handler_is_detected() {
     planted(NOBODY, |records| {
         let (id, _) = ask(records, |records, id, ask| ask.given_up && records.handled.contains_key(&id));
         records.handling.insert(id, 1);
@@ -340,7 +340,7 @@ fn a_monitor_that_fires_twice_or_never_or_without_a_reason_is_found() {
 }
 
 #[test]
-fn events_out_of_turn_and_a_monitor_after_its_down_are_found() {
+fn out_of_order_events_and_monitor_after_down_are_detected() {
     let down = || Change::Down(LossReason::IdleTimeout);
     let push = |change: Change, boots: u64| {
         planted(EVENTS, |records| {
@@ -389,7 +389,7 @@ fn events_out_of_turn_and_a_monitor_after_its_down_are_found() {
 }
 
 #[test]
-fn a_body_a_byte_short_or_read_twice_or_unfinished_is_found() {
+fn truncated_duplicated_or_unfinished_body_is_detected() {
     planted(BODIES, |records| {
         let body = body(records, was_whole);
         body.read = vec![Ok(body.bytes - 1)];
@@ -410,7 +410,7 @@ fn a_body_a_byte_short_or_read_twice_or_unfinished_is_found() {
 }
 
 #[test]
-fn a_datagram_that_comes_twice_or_from_nowhere_is_found() {
+fn duplicate_or_unsent_datagram_is_detected() {
     planted(DATAGRAMS, |records| *records.datagrams.values_mut().next().expect("arrived") = 2);
     planted(DATAGRAMS, |records| {
         records.datagrams.insert(u64::MAX, 1);
@@ -418,7 +418,7 @@ fn a_datagram_that_comes_twice_or_from_nowhere_is_found() {
 }
 
 #[test]
-fn what_was_seen_to_be_wrong_at_once_is_not_forgotten() {
+fn violations_seen_during_the_run_are_kept() {
     let mut records = history(Weather::Calm);
     records.wrong.push("other bytes".into());
     assert_eq!(super::promises::broken(&records), ["seen at once: other bytes"]);
@@ -437,7 +437,7 @@ fn a_network_that_does_not_recover_is_found() {
 }
 
 #[test]
-fn what_waits_for_a_receiver_is_a_backlog_until_it_is_handled() {
+fn queued_messages_count_as_backlog_until_handled() {
     let mut records = history(Weather::Calm);
     let flow = records.told.keys().next().expect("told").clone();
     let last = records.told.get_mut(&flow).expect("told").pop().expect("handled");

@@ -18,7 +18,7 @@ fn left(ids: impl IntoIterator<Item = u64>) -> News<'static> {
 }
 
 #[tokio::test]
-async fn announcements_that_lie_repeat_or_cannot_be_read_cost_nothing_but_what_they_say() {
+async fn false_repeated_or_malformed_announcements_have_no_side_effects() {
     let ca = Ca::new();
     let mut narrow = config(&ca, "a", 1);
     narrow.limits.group_members = 1_000;
@@ -77,7 +77,7 @@ async fn announcements_that_lie_repeat_or_cannot_be_read_cost_nothing_but_what_t
 }
 
 #[tokio::test]
-async fn whoever_asks_for_members_without_end_and_reads_nothing_is_thrown_out() {
+async fn peer_flooding_member_requests_without_reading_is_disconnected() {
     let ca = Ca::new();
     let mut narrow = config(&ca, "a", 1);
     narrow.limits.outbox_bytes = 1 << 10;

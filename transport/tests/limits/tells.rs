@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn tells_to_nowhere_are_counted_and_forgotten() {
+async fn tells_to_unknown_paths_are_counted_and_dropped() {
     let (ca, node, decent) = scene().await;
     let (evil, mut control, _recv) = Evil::welcomed(&ca, &node).await;
     let mut lane = evil.conn.open_uni().await.expect("the first");
@@ -55,7 +55,7 @@ fn lies(path: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn credit_for_what_it_does_not_read_makes_a_node_hold_no_more() {
+async fn credit_without_reading_does_not_grow_node_memory() {
     const OUTBOX_BYTES: usize = 64 << 10;
     for first in [window(0, 0), window(40, 4 << 10), window(u32::MAX, u64::MAX)] {
         let (ca, node, decent) = scene_with(|config| config.limits.outbox_bytes = OUTBOX_BYTES).await;
@@ -85,7 +85,7 @@ async fn credit_for_what_it_does_not_read_makes_a_node_hold_no_more() {
 }
 
 #[tokio::test]
-async fn a_path_that_is_given_no_credit_or_too_much_of_it_stops_no_other() {
+async fn path_with_zero_or_excess_credit_blocks_no_other() {
     let (ca, node, decent) = scene_with(|config| config.limits.outbox_messages = 50).await;
     let (evil, mut control, _recv) = Evil::welcomed(&ca, &node).await;
     // A window of one message, and no credit for `stuck` afterward.
@@ -125,7 +125,7 @@ async fn a_path_that_is_given_no_credit_or_too_much_of_it_stops_no_other() {
 }
 
 #[tokio::test]
-async fn tells_by_numbers_go_where_the_numbers_say_and_no_more_are_kept_than_the_limit() {
+async fn numbered_routes_deliver_correctly_and_are_limited() {
     let (ca, node, decent) = scene().await;
     let (evil, _control, _recv) = Evil::welcomed(&ca, &node).await;
     let (told, mut said) = tokio::sync::mpsc::unbounded_channel();

@@ -162,7 +162,7 @@ fn today() -> u64 {
 }
 
 #[test]
-fn the_core_does_what_otp_does() {
+fn the_supervisor_core_matches_the_otp_model() {
     if let Ok(numbers) = std::env::var("ACTORS_MODEL_SCRIPT") {
         let script = Script::parse(&numbers).expect("ACTORS_MODEL_SCRIPT: numbers as printed");
         println!("{script:#?}");
@@ -200,7 +200,7 @@ fn the_core_does_what_otp_does() {
 }
 
 #[test]
-fn a_script_can_be_replayed_from_what_is_printed() {
+fn a_script_can_be_replayed_from_its_printed_form() {
     let (tree, steps) = ([u64::MAX / 3, 7, 0], [u64::MAX / 5, 1 << 40]);
     let script = Script::decode(&tree, &steps);
     let again = Script::parse(&Script::print(&tree, &steps)).expect("as printed");

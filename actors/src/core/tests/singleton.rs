@@ -325,7 +325,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn at_most_one_runs_at_every_moment_and_one_does_when_the_faults_are_over(
+    fn at_most_one_instance_runs_and_one_runs_after_faults_heal(
         seed in any::<u64>(),
         nodes in 1usize..6,
         faults in faults(),
@@ -349,7 +349,7 @@ const ROUGH: Faults = Faults {
 };
 
 #[test]
-fn the_histories_see_many_starts_and_kills() {
+fn generated_histories_cover_many_starts_and_kills() {
     let (mut starts, mut kills) = (0, 0);
     for seed in 0..200 {
         let mut world = World::new(seed << 32, 3, ROUGH);
@@ -360,7 +360,7 @@ fn the_histories_see_many_starts_and_kills() {
 }
 
 #[test]
-fn a_kill_that_takes_longer_than_its_margin_is_seen_as_two_that_run() {
+fn a_kill_slower_than_the_margin_is_detected_as_two_running_instances() {
     // Shows that the check can fail.
     let slow = Faults { kill_max_ms: 4 * TTL_MS, stop_max_ms: 8 * TTL_MS, ..ROUGH };
     let most = (0..200).map(|seed| World::new(seed << 32, 3, slow).run()).max();
@@ -385,7 +385,7 @@ fn running() -> Singleton {
 }
 
 #[test]
-fn the_lease_counts_from_the_moment_of_asking_and_the_child_is_stopped_and_killed_before_it_ends() {
+fn lease_counts_from_the_request_and_the_child_is_stopped_and_killed_before_expiry() {
     let mut core = running();
     assert_eq!(core.kill_at(), Some(ms(TTL_MS - MARGIN_MS)));
     assert_eq!(core.on_event(Event::Timer, ms(1_000)), [Action::Renew { request: 1, token: 7 }]);
@@ -400,7 +400,7 @@ fn the_lease_counts_from_the_moment_of_asking_and_the_child_is_stopped_and_kille
 }
 
 #[test]
-fn a_renewal_in_time_keeps_the_child_and_one_that_comes_while_it_stops_starts_it_again() {
+fn timely_renewal_keeps_the_child_and_renewal_during_stop_restarts_it() {
     let mut core = running();
     assert_eq!(core.on_event(Event::Timer, ms(1_000)), [Action::Renew { request: 1, token: 7 }]);
     assert_eq!(granted(&mut core, 1, 1_600), []);
@@ -425,7 +425,7 @@ fn a_refused_renewal_stops_the_child_and_a_lost_lease_kills_it() {
 }
 
 #[test]
-fn who_stands_down_stops_the_child_gives_the_lease_back_and_keeps_away() {
+fn standing_down_stops_the_child_releases_the_lease_and_pauses_candidacy() {
     let mut core = running();
     assert_eq!(core.on_event(Event::StandDown(ms(10_000)), ms(100)), [Action::Stop]);
     assert_eq!(core.on_event(Event::ChildExited, ms(200)), [Action::Release { token: 7 }]);
@@ -435,7 +435,7 @@ fn who_stands_down_stops_the_child_gives_the_lease_back_and_keeps_away() {
 }
 
 #[test]
-fn an_answer_that_came_too_late_to_stop_in_time_starts_nothing() {
+fn a_grant_too_late_to_allow_a_timely_stop_starts_nothing() {
     let mut core = Singleton::new(Limits { answer: ms(10_000), ..limits() });
     core.on_event(Event::Boot, ms(0));
     let actions = granted(&mut core, 0, TTL_MS - STOP_MS - MARGIN_MS);
@@ -443,7 +443,7 @@ fn an_answer_that_came_too_late_to_stop_in_time_starts_nothing() {
 }
 
 #[test]
-fn a_stop_that_begins_late_ends_no_later() {
+fn a_late_stop_does_not_postpone_the_kill_deadline() {
     let mut core = running();
     core.on_event(Event::Timer, ms(1_000));
     let late = core.on_event(Event::Timer, ms(2_600));
@@ -459,7 +459,7 @@ fn a_stop_that_begins_late_ends_no_later() {
 }
 
 #[test]
-fn times_without_end_are_as_good_as_never() {
+fn maximum_durations_never_expire() {
     let ever = Duration::MAX;
     let mut core = running();
     assert_eq!(core.on_event(Event::StandDown(ever), ms(100)), [Action::Stop]);

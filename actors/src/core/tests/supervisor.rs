@@ -208,7 +208,7 @@ proptest! {
     /// After any history the supervisor settles: either it has exited and no child is alive, or every permanent child
     /// is running.
     #[test]
-    fn permanent_children_run_or_the_supervisor_has_ended(
+    fn permanent_children_run_unless_the_supervisor_has_exited(
         strategy in strategy(),
         auto_shutdown in auto_shutdown(),
         restarts in restarts(),
@@ -233,7 +233,7 @@ proptest! {
 
     /// A stop always ends the supervisor and all its children, and every command gets exactly one reply.
     #[test]
-    fn a_stop_always_ends_it_and_everybody_is_answered(
+    fn stop_always_terminates_the_supervisor_and_answers_every_caller(
         strategy in strategy(),
         auto_shutdown in auto_shutdown(),
         restarts in restarts(),
@@ -295,14 +295,14 @@ fn dynamic_children_are_asked_to_stop_all_at_once() {
 }
 
 #[test]
-fn others_are_asked_to_stop_one_after_the_other() {
+fn static_children_are_stopped_sequentially() {
     let mut core = up(Strategy::OneForOne, &[Restart::Permanent; 2]);
     assert_eq!(act(&mut core, Event::Stop(Exit::Shutdown))[0], Action::Stop { key: 1 });
     assert!(act(&mut core, Event::Exited { key: 1, inc: 2, exit: Exit::Shutdown }).contains(&Action::Stop { key: 0 }));
 }
 
 #[test]
-fn a_child_that_has_had_its_time_is_killed_and_a_late_timer_is_ignored() {
+fn a_child_is_killed_after_its_shutdown_timeout_and_a_late_timer_is_ignored() {
     let mut core = up(Strategy::OneForOne, &[Restart::Permanent]);
     act(&mut core, Event::TerminateChild { id: "c0".into(), asker: 1 });
     let timeout = Timer::StopTimeout { key: 0, inc: 1 };
@@ -314,7 +314,7 @@ fn a_child_that_has_had_its_time_is_killed_and_a_late_timer_is_ignored() {
 }
 
 #[test]
-fn a_stop_comes_between_the_tries_of_a_failing_restart() {
+fn stop_is_handled_between_retries_of_a_failing_restart() {
     let mut core = up(Strategy::OneForOne, &[Restart::Permanent]);
     act(&mut core, Event::Exited { key: 0, inc: 1, exit: Exit::Killed });
     let failed = act(&mut core, Event::Exited { key: 0, inc: 2, exit: Exit::Error("no".into()) });
@@ -326,7 +326,7 @@ fn a_stop_comes_between_the_tries_of_a_failing_restart() {
 }
 
 #[test]
-fn two_that_wait_for_the_same_termination_are_both_answered() {
+fn two_callers_waiting_for_the_same_termination_are_both_answered() {
     let mut core = up(Strategy::OneForOne, &[Restart::Temporary]);
     act(&mut core, Event::TerminateChild { id: "c0".into(), asker: 1 });
     act(&mut core, Event::TerminateChild { id: "c0".into(), asker: 2 });
@@ -337,7 +337,7 @@ fn two_that_wait_for_the_same_termination_are_both_answered() {
 }
 
 #[test]
-fn a_start_that_is_terminated_meanwhile_answers_both() {
+fn terminating_a_starting_child_answers_both_callers() {
     let mut core = up(Strategy::Dynamic, &[]);
     let start = Event::StartChild { data: child("x", Restart::Permanent), asker: 1 };
     assert_eq!(act(&mut core, start), [Action::Start { key: 0, inc: 1, restart: false }]);
@@ -349,7 +349,7 @@ fn a_start_that_is_terminated_meanwhile_answers_both() {
 }
 
 #[test]
-fn a_killed_supervisor_asks_none_of_its_children() {
+fn a_killed_supervisor_does_not_stop_its_children_gracefully() {
     for strategy in [Strategy::OneForOne, Strategy::OneForAll, Strategy::RestForOne, Strategy::Dynamic] {
         let mut core = up(strategy, &[Restart::Permanent; 3]);
         let expected: Vec<_> = (0..3).map(|key| Action::Kill { key }).collect();
@@ -368,7 +368,7 @@ fn a_kill_overtakes_a_stop() {
 }
 
 #[test]
-fn dynamic_children_have_their_time_to_stop_side_by_side_and_each_its_own() {
+fn dynamic_children_have_concurrent_individual_shutdown_timeouts() {
     let mut core = Supervisor::new(Strategy::Dynamic, AutoShutdown::Never, None, 1);
     for ms in [100, 200] {
         let shutdown = Shutdown::Timeout(Duration::from_millis(ms));
@@ -386,7 +386,7 @@ fn dynamic_children_have_their_time_to_stop_side_by_side_and_each_its_own() {
 }
 
 #[test]
-fn a_retry_that_comes_due_while_another_group_restarts_is_made_after_that() {
+fn a_retry_due_during_another_group_restart_is_deferred() {
     let mut core = up(Strategy::RestForOne, &[Restart::Permanent]);
     let crash = || Exit::Error("crash".into());
     act(&mut core, Event::Exited { key: 0, inc: 1, exit: crash() });
@@ -405,7 +405,7 @@ fn a_retry_that_comes_due_while_another_group_restarts_is_made_after_that() {
 }
 
 #[test]
-fn a_retry_of_a_child_that_was_started_with_a_group_meanwhile_is_not_made() {
+fn a_retry_is_skipped_if_a_group_restart_already_started_the_child() {
     let mut core = up(Strategy::RestForOne, &[Restart::Permanent; 2]);
     let crash = || Exit::Error("crash".into());
     act(&mut core, Event::Exited { key: 1, inc: 2, exit: crash() });
@@ -417,7 +417,7 @@ fn a_retry_of_a_child_that_was_started_with_a_group_meanwhile_is_not_made() {
 }
 
 #[test]
-fn a_retry_is_counted_when_it_is_made() {
+fn a_retry_is_counted_when_it_runs() {
     let mut core = Supervisor::new(Strategy::OneForOne, AutoShutdown::Never, Some((1, PERIOD)), 1);
     core.add(child("c0", Restart::Permanent)).expect("added");
     act(&mut core, Event::Boot);
@@ -431,7 +431,7 @@ fn a_retry_is_counted_when_it_is_made() {
 }
 
 #[test]
-fn the_jitter_of_a_backoff_is_decided_by_the_seed_alone() {
+fn backoff_jitter_depends_only_on_the_seed() {
     let delays = |seed| {
         let mut core = Supervisor::new(Strategy::OneForOne, AutoShutdown::Never, None, seed);
         let mut one = child("c0", Restart::Permanent);

@@ -29,7 +29,7 @@ fn with_rules(rules: Value) -> Value {
 }
 
 #[test]
-fn a_rule_that_does_not_hold_is_told_as_its_author_wants() {
+fn a_failed_rule_is_reported_as_its_author_configured() {
     let rule = "self.least <= self.most";
     let object = json!({"spec": {"least": 3, "most": 2}});
     for (more, cause) in [
@@ -69,7 +69,7 @@ fn a_rule_that_does_not_hold_is_told_as_its_author_wants() {
 }
 
 #[test]
-fn rules_about_changes_are_for_changes() {
+fn transition_rules_apply_only_to_updates_unless_old_self_is_optional() {
     let schema = with_rules(json!([{"rule": "self.name == oldSelf.name", "message": "the name stays"}]));
     let (a, b) = (json!({"spec": {"name": "a"}}), json!({"spec": {"name": "b"}}));
     assert_eq!(check(&schema, None, &a), [""; 0]);
@@ -85,7 +85,7 @@ fn rules_about_changes_are_for_changes() {
 }
 
 #[test]
-fn what_did_not_change_does_not_hold_an_object_up() {
+fn unchanged_values_do_not_fail_validation_rules() {
     let schema = json!({"type": "object", "properties": {
         "parts": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"], "items": {
             "type": "object", "x-kubernetes-validations": [{"rule": "self.size < 5", "message": "too large"}, {"rule": "self.size >= oldSelf.size", "message": "shrinks"}],
@@ -124,7 +124,7 @@ fn all_rules_of_an_object_share_a_budget() {
 }
 
 #[test]
-fn a_definition_whose_rules_make_no_sense_is_refused() {
+fn a_crd_with_invalid_rules_is_rejected() {
     let spec = |rule: Value| json!({"type": "object", "properties": {"a": {"type": "integer"}}, "x-kubernetes-validations": [rule]});
     for (rule, field, why) in [
         (json!({"rule": " "}), "rule", "Required value: rule is not specified"),
@@ -162,7 +162,7 @@ fn a_definition_whose_rules_make_no_sense_is_refused() {
 }
 
 #[test]
-fn a_rule_that_must_cost_too_much_is_refused_with_its_definition() {
+fn a_crd_with_a_rule_over_the_estimated_cost_limit_is_rejected() {
     let list = |limits: Value, rule: &str| {
         let mut list =
             json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-validations": [{"rule": rule}]});

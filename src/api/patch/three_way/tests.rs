@@ -45,7 +45,7 @@ fn applied(last: Option<&Value>, wanted: &Value, live: &Value) -> Value {
 }
 
 #[test]
-fn what_the_server_added_is_no_difference() {
+fn server_added_fields_produce_no_patch() {
     let wanted = deployment("nginx:1");
     assert_eq!(strategic(Some(&wanted), &wanted, &defaulted("nginx:1")), None);
 }
@@ -62,7 +62,7 @@ fn a_changed_field_of_a_list_element_is_sent_with_its_key() {
 }
 
 #[test]
-fn what_is_no_longer_wanted_is_deleted_and_what_others_own_stays() {
+fn removed_fields_are_deleted_and_fields_of_others_are_kept() {
     let last = config_map(json!({"a": "1", "b": "2"}));
     let wanted = config_map(json!({"a": "1"}));
     let live = config_map(json!({"a": "1", "b": "2", "others": "3"}));
@@ -120,7 +120,7 @@ fn ports_of_containers_and_of_services_have_different_keys() {
 }
 
 #[test]
-fn ports_that_differ_in_their_protocol_alone_stay_apart() {
+fn ports_that_differ_only_in_protocol_stay_distinct() {
     let udp = json!({"name": "dns", "port": 53, "protocol": "UDP"});
     let tcp = json!({"name": "dns-tcp", "port": 53});
     let live = |ports: &[&Value]| {
@@ -165,7 +165,7 @@ fn variables_may_repeat() {
 }
 
 #[test]
-fn a_value_left_empty_is_an_empty_text_each_time() {
+fn a_null_map_value_is_always_treated_as_an_empty_string() {
     let wanted = config_map(json!({"PROXY": null, "MODE": "fast"}));
     let created = config_map(json!({"PROXY": "", "MODE": "fast"}));
     assert_eq!(strategic(Some(&wanted), &wanted, &created), None);
@@ -176,7 +176,7 @@ fn a_value_left_empty_is_an_empty_text_each_time() {
 }
 
 #[test]
-fn another_source_of_a_volume_or_strategy_replaces_the_one_before() {
+fn a_new_volume_source_or_strategy_replaces_the_previous_one() {
     let volume = |source: Value| pod(json!({"containers": [{"name": "c", "image": "i"}], "volumes": [source]}));
     let live = volume(json!({"name": "v", "configMap": {"name": "m", "defaultMode": 420}}));
     let wanted = volume(json!({"name": "v", "emptyDir": {}}));
@@ -218,14 +218,14 @@ fn finalizers_are_a_set() {
 }
 
 #[test]
-fn an_explicit_null_deletes_what_is_there_only() {
+fn an_explicit_null_deletes_only_existing_fields() {
     let wanted = json!({"spec": {"a": null, "b": null}});
     assert_eq!(strategic(None, &wanted, &json!({"spec": {"a": 1}})), Some(json!({"spec": {"a": null}})));
     assert_eq!(strategic(None, &wanted, &json!({"spec": {}})), None);
 }
 
 #[test]
-fn last_applied_is_kubectls_and_never_nests() {
+fn last_applied_matches_kubectl_and_never_nests() {
     let object = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "a"}, "data": {"x": "1"}});
     let once = with_last_applied(&object);
     let text = once["metadata"]["annotations"][LAST_APPLIED].as_str().expect("set").to_owned();

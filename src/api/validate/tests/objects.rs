@@ -46,7 +46,7 @@ fn secrets() {
 }
 
 #[test]
-fn what_counts_of_data_is_what_it_stands_for() {
+fn the_data_size_limit_applies_to_decoded_bytes() {
     // Four base64 characters encode three bytes: one mebibyte, and one byte more.
     let most = format!("{}AA==", "AAAA".repeat((1 << 20) / 3));
     let more = format!("{}AAA=", "AAAA".repeat((1 << 20) / 3));
@@ -267,7 +267,7 @@ fn claims_keep_their_class_and_have_sizes() {
 }
 
 #[test]
-fn a_claim_names_no_class_of_attributes_less_than_its_volume_has() {
+fn a_claim_cannot_unset_the_attributes_class_its_volume_has() {
     let spec = json!({"resources": {"requests": {"storage": "1Gi"}}, "accessModes": ["ReadWriteOnce"],
         "volumeAttributesClassName": "gold"});
     let (kind, old) = create(object("v1/PersistentVolumeClaim", json!({"spec": spec})));
@@ -286,7 +286,7 @@ fn a_claim_names_no_class_of_attributes_less_than_its_volume_has() {
 }
 
 #[test]
-fn a_queue_decides_about_a_job_while_no_pod_of_it_runs() {
+fn job_resources_and_placement_are_mutable_while_suspended_without_pods() {
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
     let (kind, old) = create(object("batch/v1/Job", json!({"spec": {"suspend": true, "template": {"spec": pod}}})));
     let takes = |status: Value, change: fn(&mut Value)| {
@@ -309,7 +309,7 @@ fn a_queue_decides_about_a_job_while_no_pod_of_it_runs() {
 }
 
 #[test]
-fn nodes_classes_and_events() {
+fn nodes_classes_and_events_are_validated() {
     let node = |spec: Value| object("v1/Node", json!({"spec": spec}));
     let event = |fields: Value| {
         let mut event = object("v1/Event", json!({"involvedObject": {"namespace": "default"}}));
@@ -351,7 +351,7 @@ fn nodes_classes_and_events() {
 }
 
 #[test]
-fn counts_of_a_status() {
+fn status_replica_counts_are_validated() {
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template});
     for kind in ["apps/v1/Deployment", "apps/v1/ReplicaSet"] {
@@ -404,7 +404,7 @@ fn metadata() {
 }
 
 #[test]
-fn what_an_earlier_version_took_can_still_be_changed() {
+fn objects_accepted_by_an_earlier_version_can_still_be_updated() {
     let bad = json!([{"name": "v", "secret": {"secretName": "s", "defaultMode": 640}}]);
     let (kind, old) = create(pod(json!({"containers": [{"name": "c", "image": "i"}], "volumes": bad})));
     assert_eq!(crate::validate_create(&kind, &old).len(), 1, "no new one may be so");

@@ -36,7 +36,7 @@ pub(crate) fn all_refused(table: Vec<(Object, &str)>) {
 }
 
 #[test]
-fn what_kubernetes_takes_is_taken() {
+fn pods_accepted_by_kubernetes_are_accepted() {
     let token = json!({"serviceAccountToken": {"path": "t/token", "expirationSeconds": 600}});
     for object in [
         with(json!({"terminationGracePeriodSeconds": 0})),
@@ -298,7 +298,7 @@ fn resources() {
 }
 
 #[test]
-fn resources_of_the_pod_as_a_whole() {
+fn pod_level_resources_are_validated() {
     let of = |whole: Value| {
         let mut pod = container(json!({"resources": {"requests": {"cpu": "1"}, "limits": {"memory": "1Gi"}}}));
         pod["spec"]["resources"] = whole;
@@ -318,7 +318,7 @@ fn resources_of_the_pod_as_a_whole() {
 }
 
 #[test]
-fn what_a_pod_asks_for_as_a_whole_is_what_its_containers_do_or_its_limit() {
+fn pod_level_requests_default_to_container_requests_or_the_limit() {
     let mut pod = container(json!({"resources": {"requests": {"cpu": "1"}}}));
     pod["spec"]["resources"] = json!({"limits": {"cpu": "2", "memory": "1Gi"}});
     let (_, pod) = super::create(pod);
@@ -424,7 +424,7 @@ fn security() {
 }
 
 #[test]
-fn profiles_that_are_named_twice_are_the_same() {
+fn security_profiles_in_annotation_and_field_must_match() {
     let named = |context: Value, key: &str, value: &str| {
         let mut pod = container(json!({"securityContext": context}));
         pod["metadata"]["annotations"] = json!({(key): value});
@@ -551,7 +551,7 @@ fn places_and_names() {
 }
 
 #[test]
-fn a_grace_that_cannot_be_is_the_shortest() {
+fn a_negative_grace_period_becomes_one_second() {
     let (_, pod) = super::create(with(json!({"terminationGracePeriodSeconds": -5})));
     assert_eq!(pod["spec"]["terminationGracePeriodSeconds"], 1);
 }

@@ -104,7 +104,7 @@ fn volumes() {
 }
 
 #[test]
-fn volumes_of_storage_systems() {
+fn storage_system_volumes_are_validated() {
     let iqn = "iqn.2001-04.com.example:storage.disk1";
     let iscsi = |fields: Value| {
         let mut of = json!({"targetPortal": "10.0.0.1:3260", "iqn": iqn, "lun": 0});

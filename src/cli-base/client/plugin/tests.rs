@@ -86,7 +86,7 @@ async fn a_plugin_runs_once_for_a_command_and_again_when_its_token_is_refused() 
 }
 
 #[tokio::test]
-async fn a_token_counts_until_it_ends() {
+async fn a_token_is_used_until_it_expires() {
     let dir = tempfile::tempdir().expect("a directory");
     for (ends, expected) in [("2000-01-01T00:00:00Z", 2), ("2999-01-01T00:00:00Z", 1)] {
         let file = dir.path().join(ends);
@@ -101,7 +101,7 @@ async fn a_token_counts_until_it_ends() {
 }
 
 #[test]
-fn what_a_plugin_is_told_and_what_is_wrong_with_it() {
+fn a_plugin_gets_its_inputs_and_its_failures_are_reported() {
     let exec = |changes: Value| -> ExecConfig {
         let mut exec = json!({"command": "sh", "interactiveMode": "Never"});
         exec.as_object_mut().expect("an object").extend(changes.as_object().expect("changes").clone());
@@ -134,7 +134,7 @@ fn what_a_plugin_is_told_and_what_is_wrong_with_it() {
 }
 
 #[test]
-fn a_certificate_that_can_be_shown_to_nobody_is_the_plugins_fault() {
+fn an_unusable_certificate_is_reported_as_a_plugin_error() {
     let ca = phalanx_security::Authority::create("c").expect("an authority");
     let [eve, bob] = ["eve", "bob"].map(|user| ca.issue_client(user, &[]).expect("a client"));
     let given = |certificate: &str, key: &str| {
@@ -147,7 +147,7 @@ fn a_certificate_that_can_be_shown_to_nobody_is_the_plugins_fault() {
 }
 
 #[tokio::test]
-async fn a_plugin_is_run_only_where_nothing_else_says_who_asks() {
+async fn a_plugin_runs_only_when_no_other_credentials_are_set() {
     for (user, is_run) in [
         (json!({}), true),
         (json!({"username": "u"}), true),

@@ -53,7 +53,7 @@ fn status_of(code: StatusCode) -> Router {
 }
 
 #[tokio::test]
-async fn what_a_lost_server_may_have_done_is_looked_at_and_not_done_twice() {
+async fn a_write_to_a_lost_server_is_verified_and_not_applied_twice() {
     let list = "/api/v1/namespaces/default/configmaps";
     let (checked_at, made) = (format!("GET {list}/a"), format!("POST {list}"));
     let (named, unnamed) = (json!({"metadata": {"name": "a"}}), json!({"metadata": {"generateName": "a-"}}));
@@ -82,7 +82,7 @@ async fn what_a_lost_server_may_have_done_is_looked_at_and_not_done_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_longer_than_a_second_for_a_server_that_is_frozen() {
+async fn a_frozen_server_delays_a_request_by_at_most_a_second() {
     let frozen = Router::new().fallback(std::future::pending::<String>);
     let (client, _) = two(frozen, Some(json!({})));
     let begun = Instant::now();
@@ -91,7 +91,7 @@ async fn nobody_waits_for_longer_than_a_second_for_a_server_that_is_frozen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_since_nobody_leads_is_told_so_once_and_within_two_seconds() {
+async fn waiting_for_a_leader_is_reported_once_within_two_seconds() {
     let silent = || -> Router { Router::new().fallback(std::future::pending::<String>) };
     let alone = silent().route(LIVENESS_PATH, axum::routing::get(|| std::future::ready("ok")));
     let all = [alone, silent(), silent()].map(|router| ("memory".to_owned(), kube::Client::new(router, "default")));
@@ -109,7 +109,7 @@ async fn who_waits_since_nobody_leads_is_told_so_once_and_within_two_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_refused_at_once_since_nobody_leads_goes_on_for_as_long_as_others() {
+async fn an_immediate_no_leader_error_is_retried_for_the_full_window() {
     let is_alive = axum::routing::get(|| std::future::ready("ok"));
     let alone = status_of(StatusCode::SERVICE_UNAVAILABLE).route(LIVENESS_PATH, is_alive);
     let silent = || -> Router { Router::new().fallback(std::future::pending::<String>) };
@@ -122,7 +122,7 @@ async fn who_is_refused_at_once_since_nobody_leads_goes_on_for_as_long_as_others
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_is_far_away_is_not_taken_for_a_frozen_one() {
+async fn a_high_latency_server_is_not_mistaken_for_a_frozen_one() {
     let far = Router::new().fallback(|request: axum::extract::Request| async move {
         let takes_ms = if request.uri().path() == LIVENESS_PATH { 450 } else { 3_000 };
         tokio::time::sleep(Duration::from_millis(takes_ms)).await;
@@ -134,7 +134,7 @@ async fn a_server_that_is_far_away_is_not_taken_for_a_frozen_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_servers_refuse_that_serve_is_told_soon() {
+async fn an_error_from_a_healthy_server_is_returned_quickly() {
     let probed = axum::routing::get(|| std::future::ready("{}"));
     let router = status_of(StatusCode::SERVICE_UNAVAILABLE).route(PROBE_PATH, probed);
     let server = Server::new("memory".to_owned(), kube::Client::new(router, "default"));
@@ -148,7 +148,7 @@ async fn what_servers_refuse_that_serve_is_told_soon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_goes_on_at_the_next_server_behind_its_last_event() {
+async fn a_watch_resumes_on_the_next_server_after_its_last_event() {
     let event = |version: &str| json!({"type": "ADDED", "object": {"metadata": {"resourceVersion": version}}});
     let (begun, words) = (Arc::new(AtomicBool::new(false)), format!("{}\n{{\"type\":", event("7")));
     let killed = Router::new().fallback(move || {
@@ -168,7 +168,7 @@ async fn a_watch_goes_on_at_the_next_server_behind_its_last_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_goes_on_for_ever_ends_when_a_request_may_take_no_longer() {
+async fn endless_streams_stop_at_the_request_timeout() {
     let words = format!("{}\n", json!({"type": "ADDED", "object": {}}));
     let endless =
         Router::new().route(LIVENESS_PATH, axum::routing::get(|| std::future::ready("ok"))).fallback(move || {
@@ -190,7 +190,7 @@ async fn what_goes_on_for_ever_ends_when_a_request_may_take_no_longer() {
 
 // In virtual time: an idle runtime skips to its next deadline.
 #[tokio::test(start_paused = true)]
-async fn of_several_servers_one_that_is_frozen_costs_a_moment_and_one_that_serves_is_preferred() {
+async fn a_frozen_server_causes_a_short_delay_and_a_healthy_one_is_preferred() {
     let ask = |(name, takes_ms, answer): (&'static str, u64, Answer)| async move {
         tokio::time::sleep(Duration::from_millis(takes_ms)).await;
         (name, answer)
@@ -212,7 +212,7 @@ async fn of_several_servers_one_that_is_frozen_costs_a_moment_and_one_that_serve
 }
 
 #[test]
-fn a_cluster_tells_where_its_servers_are_and_so_does_the_directory_of_one() {
+fn servers_are_discovered_from_the_cluster_and_from_its_directory() {
     let slice = json!({"ports": [{"name": "https", "port": 6443}],
         "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["fd00::2"]}]});
     let urls = |all: Vec<Uri>| all.iter().map(|url| url.to_string()).collect::<Vec<_>>();
@@ -238,7 +238,7 @@ fn a_cluster_tells_where_its_servers_are_and_so_does_the_directory_of_one() {
 }
 
 #[test]
-fn other_servers_of_the_same_authority_are_tried_after_the_current_one() {
+fn other_servers_with_the_same_ca_are_tried_after_the_current_one() {
     let text = r#"{"current-context":"c","contexts":[{"name":"c","context":{"cluster":"b","user":"u"}}],"clusters":[
         {"name":"a","cluster":{"server":"https://h:1","certificate-authority-data":"QQ=="}},
         {"name":"b","cluster":{"server":"https://h:2","certificate-authority-data":"QQ=="}},

@@ -110,7 +110,7 @@ fn find<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
 }
 
 #[test]
-fn names_and_all_that_calls_by_them_change_together() {
+fn renaming_an_object_updates_all_references_to_it() {
     let objects = over_base("namePrefix: a-\nnameSuffix: -z\nnamespace: shop\n").expect("built");
     let kinds: Vec<&str> = objects.iter().filter_map(|object| object["kind"].as_str()).collect();
     assert_eq!(kinds, ["ServiceAccount", "ClusterRoleBinding", "ConfigMap", "Service", "Deployment"]);
@@ -155,7 +155,7 @@ fn copies_of_one_base_do_not_mix() {
 }
 
 #[test]
-fn labels_reach_selectors_if_they_are_to() {
+fn labels_are_added_to_selectors_only_when_requested() {
     let objects = over_base("commonLabels: {team: a}\ncommonAnnotations: {note: b}\n").expect("built");
     let deployment = find(&objects, "Deployment");
     assert_eq!(deployment["spec"]["selector"], json!({"matchLabels": {"team": "a"}}));
@@ -170,7 +170,7 @@ fn labels_reach_selectors_if_they_are_to() {
 }
 
 #[test]
-fn patches_of_all_forms_fit() {
+fn all_patch_formats_apply() {
     let objects = built(&[
         ("/mid/kustomization.yaml", "resources: [../base]\nnamePrefix: a-\n"),
         (
@@ -248,7 +248,7 @@ fn generated_objects_are_merged_and_replaced_by_overlays() {
 }
 
 #[test]
-fn components_change_what_is_there() {
+fn components_modify_existing_resources() {
     let component =
         "apiVersion: kustomize.config.k8s.io/v1alpha1\nkind: Component\nimages: [{name: nginx, newName: my}]\n";
     let top = "resources: [../base]\ncomponents: [../part]\nnamePrefix: a-\n";
@@ -270,7 +270,7 @@ fn values_are_copied_from_object_to_object() {
 }
 
 #[test]
-fn files_of_windows_make_the_same() {
+fn windows_files_produce_the_same_output() {
     let text = "# a\tremark\nresources:\n- service.yaml\t# one\nnamePrefix: a-\n";
     let of = |text: &str, service: &str| {
         built(&[("/top/kustomization.yaml", text), ("/top/service.yaml", service)]).expect("built")
@@ -280,7 +280,7 @@ fn files_of_windows_make_the_same() {
 }
 
 #[test]
-fn what_cannot_be_made_is_said_with_file_and_reason() {
+fn build_errors_report_the_file_and_reason() {
     for (text, says) in [
         ("resources: [nowhere.yaml]\n", "/top/kustomization.yaml: nowhere.yaml does not exist"),
         ("resources: [https://example.com/a.yaml]\n", "remote resources are not supported"),

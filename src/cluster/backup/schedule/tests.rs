@@ -15,7 +15,7 @@ fn schedule(text: &str) -> Result<Schedule, String> {
 }
 
 #[test]
-fn a_schedule_says_when_the_next_is_due() {
+fn a_schedule_computes_when_the_next_backup_is_due() {
     let daily = schedule("").expect("read");
     assert_eq!((daily.every_s(), daily.keep), (Ok(24 * HOUR_S), 7));
     let hourly = schedule("every: 1h\nkeep: 2\n").expect("read");
@@ -68,7 +68,7 @@ fn a_schedule_says_when_the_next_is_due() {
 }
 
 #[test]
-fn only_old_backups_of_this_cluster_go_and_what_never_became_whole() {
+fn only_old_or_incomplete_backups_of_this_cluster_are_deleted() {
     let at = |hour: i64| name("shop", hour * HOUR_S);
     assert_eq!(at(1), "shop-19700101T010000Z.backup");
     let begun = |hour: i64| format!("{}.77.tmp", at(hour));
@@ -83,7 +83,7 @@ fn only_old_backups_of_this_cluster_go_and_what_never_became_whole() {
 }
 
 #[tokio::test]
-async fn uploads_of_killed_servers_end_a_day_later_and_nobody_elses() {
+async fn only_uploads_of_killed_servers_are_aborted_after_a_day() {
     let mock = Mock::start().await;
     let now = Timestamp::now();
     let path = |name: String| format!("bucket/backups/{name}");
@@ -98,7 +98,7 @@ async fn uploads_of_killed_servers_end_a_day_later_and_nobody_elses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_makes_backups_as_its_file_says_and_tells_why_not() {
+async fn a_server_takes_backups_as_configured_and_reports_failures() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let (member, dir) = (n1.shared(), world.config("n1", TokenRole::Server, None).dir);
@@ -158,7 +158,7 @@ async fn a_server_makes_backups_as_its_file_says_and_tells_why_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clusters_of_one_name_keep_their_backups_in_one_place() {
+async fn clusters_with_the_same_name_can_share_a_backup_location() {
     let place = tempfile::tempdir().expect("tempdir");
     let schedule = Schedule::parse(&format!("to: {}\nkeep: 1\n", place.path().display())).expect("a schedule");
     for clusters in 1..=2 {
@@ -174,7 +174,7 @@ async fn clusters_of_one_name_keep_their_backups_in_one_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_makes_none_tells_of_failures_also_after_a_clock_was_ahead() {
+async fn other_servers_report_backup_failures_even_after_clock_skew() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let (member, now_s) = (n1.shared(), now_s(&world.clock()));
@@ -194,7 +194,7 @@ async fn who_makes_none_tells_of_failures_also_after_a_clock_was_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_lacked_something_is_made_as_soon_as_that_is_there() {
+async fn a_failed_backup_runs_as_soon_as_its_prerequisite_is_available() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let (store, key) = (n1.shared().as_server().expect("a server").store.clone(), SecretKey::random());
@@ -229,7 +229,7 @@ async fn a_backup_that_lacked_something_is_made_as_soon_as_that_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_leader_begins_no_backup_beside_one_that_is_under_way() {
+async fn a_new_leader_starts_no_backup_while_one_is_in_progress() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let (member, dir) = (n1.shared(), world.config("n1", TokenRole::Server, None).dir);

@@ -49,7 +49,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_server_that_a_fault_has_ended_returns_to_its_pods_unless_it_is_stopped() {
+async fn a_crashed_server_restarts_and_adopts_its_pods_unless_stopped() {
     let runtime = Arc::new(Adoptable::default());
     let builder = Cluster::builder().runtime(runtime.clone()).default_runtime("lasting");
     let cluster = builder.start().await.expect("started");

@@ -19,7 +19,7 @@ fn takes_pods(node: &Node) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_power_cut_nobody_is_sent_to_a_machine_that_is_not_back() {
+async fn after_a_power_cut_a_machine_is_marked_away_until_it_is_back() {
     let world = World::new();
     let server = world.found("n1").await;
     let join = token(&server, TokenRole::Agent, 1).await;
@@ -38,7 +38,7 @@ async fn after_a_power_cut_nobody_is_sent_to_a_machine_that_is_not_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_power_cut_a_machine_has_its_time_whoever_leads() {
+async fn after_a_power_cut_a_machine_keeps_its_grace_period_under_any_leader() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
@@ -72,7 +72,7 @@ async fn after_a_power_cut_a_machine_has_its_time_whoever_leads() {
 }
 
 #[test]
-fn pods_are_not_sent_to_a_server_that_only_its_own_machine_reaches() {
+fn pods_are_not_routed_to_a_server_reachable_only_from_its_own_machine() {
     let server = |index: u32, api: &str| MemberRecord {
         name: format!("n{index}"),
         index,

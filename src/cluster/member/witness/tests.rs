@@ -12,7 +12,7 @@ use crate::layout::NodeDir;
 use crate::pki::renewal::tests::{World, eventually, token};
 
 #[tokio::test]
-async fn who_joins_on_a_full_disk_is_told_so_at_once() {
+async fn joining_on_a_full_disk_fails_immediately_with_the_reason() {
     let full = std::future::ready(StoreError::DiskFull { server: 1, reason: "no space".to_owned() });
     let joins = server::unless_full(&NodeDir("/c".into()), full, std::future::pending()).await;
     let why = joins.expect_err("full").to_string();
@@ -20,7 +20,7 @@ async fn who_joins_on_a_full_disk_is_told_so_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_goes_on_with_a_witness_when_the_other_one_is_lost() {
+async fn a_server_and_a_witness_keep_serving_when_the_other_server_is_lost() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let (servers, votes) = (token(&n1, TokenRole::Server, 1).await, token(&n1, TokenRole::Witness, 1).await);
@@ -54,7 +54,7 @@ async fn a_server_goes_on_with_a_witness_when_the_other_one_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_store_meets_a_fault_asks_to_be_started_again() {
+async fn a_member_whose_store_panics_requests_a_restart() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let votes = token(&n1, TokenRole::Witness, 1).await;

@@ -37,7 +37,7 @@ fn is_told(error: Option<MemberError>, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_that_is_gone_leaves_its_name_to_the_next_and_cannot_come_back() {
+async fn a_removed_machine_frees_its_name_and_cannot_rejoin() {
     let world = World::new();
     let server = world.found("n1").await;
     let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
@@ -68,7 +68,7 @@ async fn a_machine_that_is_gone_leaves_its_name_to_the_next_and_cannot_come_back
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_was_freed_by_a_clock_that_was_ahead_is_not_given_away_before_its_time() {
+async fn a_name_freed_under_a_fast_clock_is_not_reused_before_the_recorded_time() {
     let world = World::new();
     let server = world.found("n1").await;
     let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
@@ -86,7 +86,7 @@ async fn a_name_that_was_freed_by_a_clock_that_was_ahead_is_not_given_away_befor
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_removed_while_it_lives_ends_with_its_pods() {
+async fn a_live_member_exits_with_its_pods_when_removed() {
     let world = World::new();
     let server = world.found("n1").await;
     let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
@@ -103,7 +103,7 @@ async fn a_member_that_is_removed_while_it_lives_ends_with_its_pods() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removal_waits_for_who_has_time_to_come_back_after_a_power_cut() {
+async fn removal_waits_for_the_grace_period_after_a_power_cut() {
     let (dir, network) = (tempfile::tempdir().expect("tempdir"), MemoryNetwork::new());
     let config = StoreConfig::new("test", 1, "s1", "memory", dir.path(), network.transport(1));
     config.faults.virtual_time();
@@ -122,7 +122,7 @@ async fn a_removal_waits_for_who_has_time_to_come_back_after_a_power_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_gone_votes_no_more_and_another_takes_its_place() {
+async fn a_removed_server_stops_voting_and_another_replaces_it() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
@@ -175,7 +175,7 @@ pub async fn for_steps<T>(steps: usize, work: impl Future<Output = T>) -> Option
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removal_that_is_interrupted_anywhere_ends_when_it_is_repeated() {
+async fn an_interrupted_removal_completes_when_repeated() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
@@ -196,7 +196,7 @@ async fn a_removal_that_is_interrupted_anywhere_ends_when_it_is_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_interrupted_while_it_joins_goes_on_when_it_is_started_again() {
+async fn an_interrupted_server_join_resumes_on_restart() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
@@ -220,7 +220,7 @@ async fn a_server_that_is_interrupted_while_it_joins_goes_on_when_it_is_started_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_that_were_let_in_and_never_came_can_be_removed_one_after_the_other() {
+async fn admitted_servers_that_never_started_can_be_removed_one_by_one() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
@@ -236,7 +236,7 @@ async fn servers_that_were_let_in_and_never_came_can_be_removed_one_after_the_ot
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_deleted_registers_again_while_it_lives_and_else_gives_way() {
+async fn a_deleted_node_reregisters_if_alive_and_otherwise_frees_its_name() {
     let world = World::new();
     let server = world.found("n1").await;
     let (removal, join) = (removal(&server), token(&server, TokenRole::Agent, 1).await);
@@ -263,7 +263,7 @@ async fn a_node_that_is_deleted_registers_again_while_it_lives_and_else_gives_wa
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_lost_the_number_of_its_boots_comes_back_and_an_older_copy_says_why_it_is_kept_out() {
+async fn a_member_that_lost_its_boot_number_rejoins_and_a_stale_copy_reports_rejection() {
     let world = World::new();
     let server = world.found("n1").await;
     let join = token(&server, TokenRole::Agent, 1).await;

@@ -10,7 +10,7 @@ use phalanx_security::TokenRole;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 #[test]
-fn nobody_who_lives_is_left_behind_and_who_is_lost_only_if_somebody_says_so() {
+fn rotation_waits_for_all_live_members_and_skips_lost_ones_only_on_request() {
     let judged = |answers: Vec<(&str, Answer)>, without_lost: bool| {
         let answers = answers.into_iter().map(|(name, answer)| (name.to_owned(), answer)).collect();
         let waits = blockers(&answers, without_lost);
@@ -31,7 +31,7 @@ fn nobody_who_lives_is_left_behind_and_who_is_lost_only_if_somebody_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_authority_takes_over_at_once_and_no_connection_is_lost() {
+async fn a_new_ca_takes_over_immediately_without_dropping_connections() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let before = token(&n1, TokenRole::Agent, 1).await;
@@ -148,7 +148,7 @@ async fn one_authority_is_left(server: &Member, agent: &Member) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_is_interrupted_anywhere_ends_when_it_is_repeated() {
+async fn an_interrupted_rotation_completes_when_repeated() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Agent, 1).await;
@@ -167,7 +167,7 @@ async fn a_change_that_is_interrupted_anywhere_ends_when_it_is_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_start_by_the_command_that_they_joined_by_also_after_another_authority() {
+async fn members_restart_with_their_original_join_command_after_ca_rotation() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let before = token(&n1, TokenRole::Server, 1).await;
@@ -212,7 +212,7 @@ async fn members_start_by_the_command_that_they_joined_by_also_after_another_aut
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_was_off_for_long_needs_nobody_although_its_token_is_of_an_earlier_authority() {
+async fn a_long_offline_server_starts_unaided_with_a_token_from_an_earlier_ca() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let before = token(&n1, TokenRole::Server, 1).await;
@@ -228,7 +228,7 @@ async fn a_server_that_was_off_for_long_needs_nobody_although_its_token_is_of_an
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_hear_of_the_new_authority_before_servers_show_certificates_of_it() {
+async fn pods_get_the_new_ca_before_servers_present_its_certificates() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Agent, 1).await;
@@ -249,7 +249,7 @@ async fn pods_hear_of_the_new_authority_before_servers_show_certificates_of_it()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_not_done_as_long_as_the_old_key_for_tokens_counts() {
+async fn rotation_is_incomplete_while_the_old_token_key_is_valid() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Agent, 1).await;
@@ -285,7 +285,7 @@ async fn it_is_not_done_as_long_as_the_old_key_for_tokens_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_end_at_any_stage_of_it_come_back() {
+async fn members_that_exit_at_any_stage_of_rotation_rejoin() {
     let world = World::new();
     let mut n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Agent, 1).await;

@@ -212,7 +212,7 @@ pub async fn token(server: &Member, role: TokenRole, days: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_that_was_off_for_too_long_is_told_how_to_come_back_and_keeps_its_name() {
+async fn a_worker_offline_for_too_long_gets_rejoin_instructions_and_keeps_its_name() {
     let world = World::new();
     let server = world.found("n1").await;
     let join = token(&server, TokenRole::Agent, 1).await;
@@ -254,7 +254,7 @@ async fn a_worker_that_was_off_for_too_long_is_told_how_to_come_back_and_keeps_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_lost_its_key_gets_another_where_the_authority_is_and_else_hears_what_to_do() {
+async fn a_lost_key_is_reissued_where_the_ca_is_and_otherwise_instructions_are_given() {
     let world = World::new();
     let server = world.found("n1").await;
     let join = token(&server, TokenRole::Agent, 1).await;
@@ -277,7 +277,7 @@ async fn who_has_lost_its_key_gets_another_where_the_authority_is_and_else_hears
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_one_machine_comes_up_again_after_any_time() {
+async fn a_single_machine_cluster_restarts_after_any_downtime() {
     let world = World::new();
     let server = world.found("nodes/n1").await;
     let join = token(&server, TokenRole::Agent, 1).await;
@@ -322,7 +322,7 @@ async fn a_cluster_of_one_machine_comes_up_again_after_any_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_was_ahead_for_a_moment_locks_nobody_out() {
+async fn a_temporary_forward_clock_jump_locks_no_member_out() {
     let world = World::new();
     let dir = world.config("nodes/n1", TokenRole::Server, None).dir.0;
     // The clock is ahead by a time zone, by more than a certificate's lifetime, and by more than the CA's.
@@ -355,7 +355,7 @@ async fn a_clock_that_was_ahead_for_a_moment_locks_nobody_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_gets_a_certificate_for_itself_alone_and_none_once_it_is_removed() {
+async fn a_node_gets_a_certificate_only_for_itself_and_none_after_removal() {
     let world = World::new();
     let server = world.found("n1").await;
     let join = token(&server, TokenRole::Agent, 1).await;
@@ -412,7 +412,7 @@ async fn a_node_gets_a_certificate_for_itself_alone_and_none_once_it_is_removed(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_a_kubeconfig_that_has_ended_is_told_what_to_do_and_the_one_in_place_never_ends() {
+async fn an_expired_kubeconfig_copy_gets_instructions_and_the_original_is_renewed() {
     use std::os::unix::fs::PermissionsExt;
     let world = World::new();
     let server = world.found("n1").await;

@@ -37,7 +37,7 @@ async fn replaced(server: &Shared, keep_s: u32) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_key_signs_tokens_and_only_who_runs_a_server_may_ask_for_it() {
+async fn only_a_server_operator_can_rotate_the_token_signing_key() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Agent, 1).await;

@@ -51,7 +51,7 @@ fn ask(metric: &MetricSpec, answer: Answer, pods: &[Arc<Pod>], replicas: i32) ->
 }
 
 #[test]
-fn each_type_is_asked_for_where_kubernetes_asks() {
+fn each_metric_type_is_fetched_from_the_same_path_as_in_kubernetes() {
     let resource_of = |object: &CrossVersionObjectReference| {
         (object.kind == "Ingress").then(|| "ingresses.networking.k8s.io".to_owned())
     };
@@ -77,7 +77,7 @@ fn each_type_is_asked_for_where_kubernetes_asks() {
 }
 
 #[test]
-fn pods_are_as_many_as_bring_their_average_to_the_target() {
+fn the_replica_count_brings_the_pod_average_to_the_target() {
     let (metric, two) = (of_pods("100"), pods(&[("a", true), ("b", true)]));
     let (replicas, status) = ask(&metric, said(&[("a", "250"), ("b", "150"), ("gone", "9k")]), &two, 2).unwrap();
     assert_eq!((replicas, &status["pods"]["current"]), (4, &json!({"averageValue": "200"})));
@@ -88,7 +88,7 @@ fn pods_are_as_many_as_bring_their_average_to_the_target() {
 }
 
 #[test]
-fn one_amount_is_held_against_all_pods_or_against_each() {
+fn a_single_metric_is_compared_as_a_total_or_per_pod() {
     let three = pods(&[("a", true), ("b", true), ("starting", false)]);
     let whole = json!({"type": "Value", "value": "100"});
     let each = json!({"type": "AverageValue", "averageValue": "100"});
@@ -108,7 +108,7 @@ fn one_amount_is_held_against_all_pods_or_against_each() {
 }
 
 #[test]
-fn what_nobody_serves_is_told_in_kubernetes_words() {
+fn an_unserved_metric_is_reported_with_the_kubernetes_message() {
     let target = json!({"type": "Value", "value": "1"});
     let why = |metric: &MetricSpec, answer: Answer| {
         let why = ask(metric, answer, &pods(&[("a", true)]), 1).unwrap_err();

@@ -34,7 +34,7 @@ fn step(spec: &HorizontalPodAutoscalerSpec, replicas: i32, wanted: i32, history:
 }
 
 #[test]
-fn it_grows_at_once_and_shrinks_when_the_last_minutes_agree() {
+fn scale_up_is_immediate_and_scale_down_waits_for_the_stabilization_window() {
     let (spec, mut history) = (spec(Value::Null), History::default());
     assert_eq!(step(&spec, 4, 20, &mut history, 0), 8, "twice as many in 15 seconds");
     assert_eq!(step(&spec, 8, 20, &mut history, 5), 8);
@@ -45,7 +45,7 @@ fn it_grows_at_once_and_shrinks_when_the_last_minutes_agree() {
 }
 
 #[test]
-fn policies_say_how_fast() {
+fn policies_limit_the_scaling_rate() {
     let policy = |of: &str, value: i32| json!({"type": of, "value": value, "periodSeconds": 60});
     let both = json!([policy("Pods", 1), policy("Percent", 50)]);
     let down = |select: &str| json!({"scaleDown": {"stabilizationWindowSeconds": 0, "selectPolicy": select, "policies": both}});
@@ -54,7 +54,7 @@ fn policies_say_how_fast() {
 }
 
 #[test]
-fn what_is_not_known_takes_no_pods_away() {
+fn unknown_metrics_never_cause_a_scale_down() {
     let spec = spec(json!({"scaleDown": {"stabilizationWindowSeconds": 0}}));
     let decided = |proposals: &[Result<Proposal, Unknown>]| decide(&spec, 5, proposals, &mut History::default(), at(0));
     assert_eq!(decided(&[wants(3), silent()]).replicas, 5);
@@ -70,7 +70,7 @@ fn what_is_not_known_takes_no_pods_away() {
 }
 
 #[test]
-fn each_metric_is_told_in_its_own_place() {
+fn each_metric_status_keeps_its_index() {
     let metadata = serde_json::from_value(json!({"name": "web"})).unwrap();
     let autoscaler = HorizontalPodAutoscaler { metadata, spec: spec(Value::Null), status: None };
     let memory = MetricStatus { type_: "Resource".to_owned(), ..MetricStatus::default() };
@@ -87,7 +87,7 @@ proptest! {
     /// The count stays within its limits, at most doubles (or grows by four) in 15 seconds, and never drops below a
     /// recommendation of the last 5 minutes.
     #[test]
-    fn it_keeps_its_promises(wanted in prop::collection::vec((1i64..40, 0i32..80), 1..80)) {
+    fn replicas_respect_limits_scaling_rate_and_stabilization_window(wanted in prop::collection::vec((1i64..40, 0i32..80), 1..80)) {
         let (spec, mut history) = (spec(Value::Null), History::default());
         let (mut now, mut replicas, mut past) = (0, 5, vec![(0i64, 5i32, 5i32)]);
         for (seconds, wanted) in wanted {

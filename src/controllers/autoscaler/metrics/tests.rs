@@ -50,7 +50,7 @@ fn wanted(pods: &[Arc<Pod>], used: &[(&str, u64)]) -> i32 {
 }
 
 #[test]
-fn use_above_its_target_asks_for_more_pods_and_below_for_fewer() {
+fn usage_above_target_scales_up_and_below_target_scales_down() {
     let two = [old("a"), old("b")];
     assert_eq!(wanted(&two, &[("a", 100), ("b", 100)]), 4);
     assert_eq!(wanted(&two, &[("a", 10), ("b", 30)]), 1);
@@ -62,7 +62,7 @@ fn use_above_its_target_asks_for_more_pods_and_below_for_fewer() {
 }
 
 #[test]
-fn pods_of_which_nothing_is_known_hold_it_back() {
+fn pods_without_metrics_dampen_scaling() {
     let three = [old("a"), old("b"), old("silent")];
     assert_eq!(wanted(&three, &[("a", 100), ("b", 100)]), 4, "as if the third did nothing");
     assert_eq!(wanted(&three, &[("a", 20), ("b", 20)]), 3, "as if it did all that it may");

@@ -106,7 +106,7 @@ fn pods_follow_the_load_up_at_once_and_down_after_five_quiet_minutes() {
 }
 
 #[test]
-fn policies_and_windows_hold_both_ways() {
+fn policies_and_windows_apply_in_both_directions() {
     let policy = |of: &str, value: i32, seconds: i32| json!([{"type": of, "value": value, "periodSeconds": seconds}]);
     let mut web = Workload::new(json!({
         "scaleUp": {"stabilizationWindowSeconds": 30, "policies": policy("Percent", 50, 30)},

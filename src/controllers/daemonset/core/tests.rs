@@ -139,7 +139,7 @@ fn rolling(unavailable: usize, surge: usize) -> Value {
 }
 
 #[test]
-fn a_node_has_its_pod_as_soon_as_it_is_there_and_a_cordoned_one_keeps_it() {
+fn a_new_node_gets_its_pod_immediately_and_a_cordoned_one_keeps_it() {
     let mut sim = Sim::new(2, rolling(1, 0));
     sim.settle();
     assert_eq!(sim.placed(), ["n0", "n1"]);
@@ -157,7 +157,7 @@ fn a_node_has_its_pod_as_soon_as_it_is_there_and_a_cordoned_one_keeps_it() {
 
 /// Compares each step with the recorded behavior of Kubernetes.
 #[test]
-fn a_daemon_set_comes_to_what_kubernetes_made_of_it() {
+fn a_daemon_set_matches_the_recorded_kubernetes_result() {
     let mut sim = Sim::new(3, rolling(1, 0));
     let seen = |sim: &mut Sim| {
         sim.settle();
@@ -180,7 +180,7 @@ fn a_daemon_set_comes_to_what_kubernetes_made_of_it() {
 }
 
 #[test]
-fn an_update_waits_for_deletions_on_delete_and_what_ended_is_replaced() {
+fn on_delete_updates_wait_for_deletion_and_terminated_pods_are_replaced() {
     let mut sim = Sim::new(2, json!({"type": "OnDelete"}));
     sim.settle();
     sim.hash = "h1".to_owned();
@@ -217,7 +217,7 @@ fn another_revision_of_the_same_template_restarts_nothing() {
 }
 
 #[test]
-fn an_update_that_never_runs_goes_back_and_one_that_waits_for_a_lost_node_does_not() {
+fn a_failing_update_rolls_back_but_one_waiting_for_a_lost_node_does_not() {
     let mut sim = Sim::new(2, rolling(1, 0));
     sim.settle();
     sim.hash = "h1".to_owned();
@@ -243,7 +243,7 @@ fn an_update_that_never_runs_goes_back_and_one_that_waits_for_a_lost_node_does_n
 }
 
 #[test]
-fn a_pod_that_waits_for_a_node_that_is_gone_goes() {
+fn a_pending_pod_for_a_deleted_node_is_deleted() {
     let mut sim = Sim::new(1, rolling(1, 0));
     let mut pod = new_pod(&sim.set, "h0", "gone");
     pod.metadata.name = Some("d-0".to_owned());

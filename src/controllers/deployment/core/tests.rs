@@ -276,7 +276,7 @@ fn a_rolling_update_takes_kubernetes_steps() {
 }
 
 #[test]
-fn going_back_reuses_the_old_set_under_a_new_revision() {
+fn rollback_reuses_the_old_replica_set_under_a_new_revision() {
     let mut sim = Sim::new(json!({}));
     sim.settle();
     sim.image("nginx:2");
@@ -310,7 +310,7 @@ fn a_paused_deployment_scales_but_does_not_roll() {
 }
 
 #[test]
-fn a_change_of_size_holds_up_no_rollout() {
+fn scaling_does_not_block_a_rollout() {
     let mut sim = Sim::new(json!({}));
     sim.settle();
     // Both at once: `kubectl scale rs`, and `kubectl scale deploy`.
@@ -330,7 +330,7 @@ fn a_change_of_size_holds_up_no_rollout() {
 }
 
 #[test]
-fn a_rollout_that_stands_still_exceeds_its_deadline_and_recovers_when_it_is_undone() {
+fn a_stalled_rollout_exceeds_its_deadline_and_recovers_after_undo() {
     let mut sim = Sim::new(json!({"replicas": 6, "progressDeadlineSeconds": 3}));
     sim.settle();
     sim.image("broken");
@@ -354,7 +354,7 @@ fn a_rollout_that_stands_still_exceeds_its_deadline_and_recovers_when_it_is_undo
 }
 
 #[test]
-fn a_rollout_that_misses_its_deadline_goes_back_by_itself_once_where_that_is_asked_for() {
+fn a_rollout_past_its_deadline_rolls_back_once_if_auto_rollback_is_enabled() {
     let mut sim = Sim::new(json!({}));
     let image =
         |sim: &Sim| sim.deployment.spec.as_ref().unwrap().template.spec.clone().unwrap().containers[0].image.clone();
@@ -390,7 +390,7 @@ fn a_rollout_that_misses_its_deadline_goes_back_by_itself_once_where_that_is_ask
 }
 
 #[test]
-fn a_rollout_has_its_time_anew_after_nobody_led() {
+fn the_progress_deadline_restarts_after_a_leaderless_period() {
     let mut sim = Sim::new(json!({}));
     sim.deployment.metadata.annotations = Some([("phalanx.dev/auto-rollback".to_owned(), "true".to_owned())].into());
     sim.settle();
@@ -479,7 +479,7 @@ fn a_set_of_the_same_labels_is_adopted_before_anything_else() {
 }
 
 #[test]
-fn a_name_that_is_taken_leads_to_another() {
+fn a_name_collision_produces_a_new_name() {
     let mut sim = Sim::new(json!({}));
     let first = plan(&sim.deployment, &[], &[], (sim.since, sim.now)).create.unwrap();
     sim.deployment.status = Some(after_collision(&sim.deployment));
@@ -500,7 +500,7 @@ fn a_new_annotation_of_the_deployment_reaches_its_current_set() {
 }
 
 #[test]
-fn surge_rounds_up_and_unavailable_rounds_down_and_both_zero_lets_one_go() {
+fn surge_rounds_up_unavailable_rounds_down_and_both_zero_allows_one_unavailable() {
     let bounds = |replicas: i32, unavailable: Value, surge: Value| {
         let sim = Sim::new(json!({
             "replicas": replicas,

@@ -30,7 +30,7 @@ fn budget(spec: &Value, status: &Value) -> PodDisruptionBudget {
 }
 
 #[test]
-fn a_budget_says_what_it_comes_to_in_kubernetes_words_and_says_it_once() {
+fn budget_status_matches_kubernetes_and_is_written_once() {
     let pods =
         [pod("a", true, false), pod("b", true, false), pod("c", false, false), pod("d", true, true)].map(Arc::new);
     let mut counted = budget(&json!({"maxUnavailable": "50%"}), &json!({}));
@@ -56,7 +56,7 @@ fn a_budget_says_what_it_comes_to_in_kubernetes_words_and_says_it_once() {
 }
 
 #[test]
-fn who_was_to_be_evicted_counts_again_after_two_minutes_and_is_named() {
+fn a_pod_whose_eviction_never_happened_counts_after_two_minutes_and_is_reported() {
     let pods = [pod("a", true, false), pod("b", true, false)].map(Arc::new);
     let evicted = json!({"disruptedPods": {"a": NOW, "gone": NOW}});
     let mut counted = budget(&json!({"minAvailable": 1}), &evicted);
@@ -74,7 +74,7 @@ fn who_was_to_be_evicted_counts_again_after_two_minutes_and_is_named() {
 }
 
 #[test]
-fn a_pod_is_spared_when_nobody_has_deleted_it_in_time_unless_its_node_ends_it() {
+fn a_stale_disruption_target_is_cleared_unless_set_by_the_node() {
     let target = |reason: &str, is_terminating: bool, since: Option<&str>| {
         let mut pod = pod("a", true, is_terminating);
         let told =

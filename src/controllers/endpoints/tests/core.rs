@@ -80,7 +80,7 @@ fn conditions(endpoint: &Endpoint) -> [Option<bool>; 3] {
 }
 
 #[test]
-fn a_slice_says_where_each_pod_is_and_whether_it_is_ready() {
+fn a_slice_lists_the_location_and_readiness_of_each_pod() {
     let waiting = pod(1, &[("/status/conditions/0/status", json!("False"))]);
     let going = pod(2, &[("/metadata/deletionTimestamp", json!("2026-01-01T00:00:00Z"))]);
     let done = pod(3, &[("/status/phase", json!("Succeeded"))]);
@@ -101,7 +101,7 @@ fn a_slice_says_where_each_pod_is_and_whether_it_is_ready() {
 }
 
 #[test]
-fn a_pod_on_a_suspect_node_stays_only_where_no_other_can_answer() {
+fn a_pod_on_a_suspect_node_stays_only_if_no_other_endpoint_can_serve() {
     let silent = |reason: &str, host: Value| {
         let ready = json!({"type": "Ready", "status": "False", "reason": reason});
         pod(0, &[("/status/conditions/0", ready), ("/spec/hostname", host), ("/spec/subdomain", json!("web"))])
@@ -165,7 +165,7 @@ fn one_change_among_many_pods_is_one_write_of_one_slice() {
 }
 
 #[test]
-fn slices_that_become_empty_go_but_for_the_last() {
+fn empty_slices_are_deleted_except_the_last() {
     let service = service(json!({}));
     let slices = settled(&service, &pods(150), &[]);
     let slices = settled(&service, &pods(60), &slices);
@@ -212,7 +212,7 @@ fn each_family_of_a_service_has_slices_of_its_own() {
 }
 
 #[test]
-fn the_older_form_leaves_out_who_is_leaving() {
+fn legacy_endpoints_omit_terminating_pods() {
     let going = pod(2, &[("/metadata/deletionTimestamp", json!("2026-01-01T00:00:00Z"))]);
     let waiting = pod(1, &[("/status/conditions/0/status", json!("False"))]);
     let service = service(json!({"clusterIP": "None"}));
@@ -247,7 +247,7 @@ fn endpoints_written_by_hand_become_slices_of_one_family_each() {
 }
 
 #[test]
-fn an_endpoint_says_for_whom_it_is_first_of_all() {
+fn endpoint_hints_follow_the_traffic_distribution() {
     let hints = |distribution: &str, changes: &[(&str, Value)]| {
         let service = service(json!({"trafficDistribution": distribution}));
         let plan = plan(&service, &[pod(1, changes)], &zone, &[]);

@@ -168,7 +168,7 @@ fn a_job_is_complete_when_enough_pods_have_succeeded_and_are_counted() {
 }
 
 #[test]
-fn a_job_that_takes_too_long_ends_its_pods_and_counts_them_as_failed() {
+fn a_job_past_its_deadline_terminates_its_pods_and_counts_them_as_failed() {
     let mut sim = Sim::new(json!({"activeDeadlineSeconds": 2}));
     let deadline = sim.now + SignedDuration::from_secs(2);
     assert_eq!(sim.pass(usize::MAX), Some(deadline));
@@ -182,7 +182,7 @@ fn a_job_that_takes_too_long_ends_its_pods_and_counts_them_as_failed() {
 }
 
 #[test]
-fn a_failed_pod_is_replaced_after_a_pause_and_a_lost_one_at_once() {
+fn a_failed_pod_is_replaced_after_backoff_and_a_lost_one_immediately() {
     let mut sim = Sim::new(json!({"backoffLimit": 2}));
     sim.pass(usize::MAX);
     sim.delete("p0", 0);
@@ -201,7 +201,7 @@ fn a_failed_pod_is_replaced_after_a_pause_and_a_lost_one_at_once() {
 }
 
 #[test]
-fn a_job_whose_nodes_were_all_stopped_goes_on_at_once_and_counts_no_failure() {
+fn a_job_resumes_immediately_without_failures_after_all_nodes_were_stopped() {
     let status = |phase: &str, restarts: i32, states: Value| {
         let mut container = json!({"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": restarts});
         container.as_object_mut().unwrap().extend(states.as_object().unwrap().clone());
@@ -234,7 +234,7 @@ fn a_job_whose_nodes_were_all_stopped_goes_on_at_once_and_counts_no_failure() {
 }
 
 #[test]
-fn a_pod_that_was_lost_with_a_node_that_never_began_it_is_no_failure() {
+fn a_pod_lost_before_its_node_started_it_is_not_a_failure() {
     let mut sim = Sim::new(json!({"backoffLimit": 0}));
     sim.pass(usize::MAX);
     let state = json!({"waiting": {"reason": "NodeStopped"}});
@@ -247,7 +247,7 @@ fn a_pod_that_was_lost_with_a_node_that_never_began_it_is_no_failure() {
 }
 
 #[test]
-fn suspending_a_job_ends_its_pods_and_counts_none() {
+fn suspending_a_job_terminates_its_pods_without_counting_them() {
     let mut sim = Sim::new(json!({"parallelism": 3, "completions": 3, "completionMode": "Indexed"}));
     sim.pass(usize::MAX);
     sim.spec().suspend = Some(true);
@@ -260,7 +260,7 @@ fn suspending_a_job_ends_its_pods_and_counts_none() {
 }
 
 #[test]
-fn each_index_may_fail_so_often_and_the_others_go_on() {
+fn each_index_has_its_own_backoff_limit_and_others_continue() {
     let spec = json!({"parallelism": 2, "completions": 2, "completionMode": "Indexed", "backoffLimit": i32::MAX,
         "backoffLimitPerIndex": 1});
     let mut sim = Sim::new(spec);
@@ -280,7 +280,7 @@ fn each_index_may_fail_so_often_and_the_others_go_on() {
 }
 
 #[test]
-fn a_success_policy_ends_the_others() {
+fn meeting_the_success_policy_terminates_the_remaining_pods() {
     let policy = json!({"rules": [{"succeededIndexes": "0"}]});
     let spec = json!({"parallelism": 3, "completions": 3, "completionMode": "Indexed", "successPolicy": policy});
     let mut sim = Sim::new(spec);

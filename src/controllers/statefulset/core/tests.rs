@@ -199,7 +199,7 @@ fn all(ordinals: Range<i32>, image: &str) -> Vec<(i32, String)> {
 }
 
 #[test]
-fn pods_are_made_in_order_and_carry_their_identity() {
+fn pods_are_created_in_order_with_their_identity() {
     let mut sim = Sim::new(json!({"ordinals": {"start": 5}}));
     sim.pass(usize::MAX);
     assert_eq!(sim.images(), all(5..6, "0"));
@@ -234,7 +234,7 @@ fn an_update_stops_at_its_partition_and_counts_what_kubernetes_counts() {
 
 /// Compares each step with the recorded behavior of Kubernetes.
 #[test]
-fn a_stateful_set_comes_to_what_kubernetes_made_of_it() {
+fn a_stateful_set_matches_the_recorded_kubernetes_result() {
     let mut sim = Sim::new(json!({}));
     let seen = |sim: &mut Sim| {
         sim.settle();
@@ -261,7 +261,7 @@ fn a_stateful_set_comes_to_what_kubernetes_made_of_it() {
 }
 
 #[test]
-fn pods_that_never_ran_hold_up_no_correction() {
+fn pods_that_never_ran_do_not_block_a_corrected_update() {
     for policy in ["OrderedReady", "Parallel"] {
         let mut sim = Sim::new(json!({"podManagementPolicy": policy}));
         sim.image(BAD);
@@ -276,7 +276,7 @@ fn pods_that_never_ran_hold_up_no_correction() {
 }
 
 #[test]
-fn an_update_that_never_runs_takes_no_pod_that_only_begins_again() {
+fn a_stuck_update_does_not_replace_a_pod_that_is_only_restarting() {
     let mut sim = Sim::new(json!({}));
     sim.settle();
     sim.image(BAD);
@@ -293,7 +293,7 @@ fn an_update_that_never_runs_takes_no_pod_that_only_begins_again() {
 }
 
 #[test]
-fn an_update_that_never_runs_goes_back_where_the_set_asks_for_it() {
+fn a_stuck_update_rolls_back_if_auto_rollback_is_enabled() {
     let mut sim = Sim::new(json!({}));
     sim.settle();
     sim.image(BAD);
@@ -314,7 +314,7 @@ fn an_update_that_never_runs_goes_back_where_the_set_asks_for_it() {
 }
 
 #[test]
-fn nothing_is_updated_by_itself_on_delete() {
+fn the_on_delete_strategy_updates_nothing_automatically() {
     let mut sim = Sim::new(json!({"updateStrategy": {"type": "OnDelete"}}));
     sim.settle();
     sim.image(1);
@@ -326,7 +326,7 @@ fn nothing_is_updated_by_itself_on_delete() {
 }
 
 #[test]
-fn a_pod_waits_for_the_end_of_a_claim_that_is_going() {
+fn a_pod_waits_until_a_terminating_claim_is_deleted() {
     let mut sim = Sim::new(json!({"replicas": 1, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}));
     sim.settle();
     sim.spec().replicas = Some(0);
@@ -341,7 +341,7 @@ fn a_pod_waits_for_the_end_of_a_claim_that_is_going() {
 }
 
 #[test]
-fn a_pod_that_waits_has_the_claim_again_that_somebody_deleted() {
+fn a_deleted_claim_is_recreated_for_a_pending_pod() {
     let mut sim = Sim::new(json!({"replicas": 2}));
     sim.settle();
     sim.claims.clear();

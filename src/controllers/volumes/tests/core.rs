@@ -64,7 +64,7 @@ fn a_claim_gets_the_smallest_volume_that_suits_it() {
 }
 
 #[test]
-fn a_claim_gets_a_volume_of_the_attributes_that_it_names_and_says_which_it_has() {
+fn a_claim_binds_a_volume_of_its_attributes_class_and_reports_the_current_class() {
     let driven = |class: Value| {
         let source = json!({"driver": "disks.example.com", "volumeHandle": "h"});
         [volume("v", "1Gi", json!({"csi": source, "volumeAttributesClassName": class}))]
@@ -105,7 +105,7 @@ fn a_claim_gets_a_block_device_or_a_file_system_as_it_asks() {
 }
 
 #[test]
-fn binding_goes_on_from_wherever_it_was_interrupted() {
+fn binding_resumes_after_an_interruption_at_any_step() {
     let (free, mine) = (volume("v", "1Gi", json!({})), claim(json!({})));
     let bound = Arc::new(bound_volume(&free, &mine).expect("a change"));
     assert!(bound_volume(&bound, &mine).is_none());
@@ -120,7 +120,7 @@ fn binding_goes_on_from_wherever_it_was_interrupted() {
 }
 
 #[test]
-fn a_late_class_makes_a_directory_on_the_node_that_was_chosen() {
+fn wait_for_first_consumer_creates_a_directory_on_the_selected_node() {
     let late = class("WaitForFirstConsumer");
     let mut claim = claim(json!({"storageClassName": "local"}));
     let ClaimStep::Wait(reason, _) = step(&claim, &[], Some(&late)) else { panic!("no pod yet") };
@@ -144,7 +144,7 @@ fn a_late_class_makes_a_directory_on_the_node_that_was_chosen() {
 }
 
 #[test]
-fn a_claim_that_finds_no_volume_on_its_node_looks_for_another_node() {
+fn a_claim_with_no_volume_on_its_node_is_rescheduled() {
     let class = json!({"metadata": {"name": "disks"}, "provisioner": "kubernetes.io/no-provisioner",
         "volumeBindingMode": "WaitForFirstConsumer"});
     let class: StorageClass = serde_json::from_value(class).unwrap();
@@ -165,7 +165,7 @@ fn a_claim_that_finds_no_volume_on_its_node_looks_for_another_node() {
 }
 
 #[test]
-fn a_directory_grows_with_its_claim_and_the_claim_says_so_then() {
+fn a_directory_volume_expands_with_its_claim_and_the_claim_status_follows() {
     let class = class("WaitForFirstConsumer");
     let made = |size: &str| {
         let mut volume = volume("v", size, json!({"claimRef": {"namespace": "default", "name": "data", "uid": "c"}}));
@@ -213,7 +213,7 @@ fn a_claim_that_is_deleted_stays_while_a_pod_holds_it() {
 }
 
 #[test]
-fn a_volume_waits_for_its_directory_to_be_removed_where_somebody_can() {
+fn a_volume_waits_for_its_directory_to_be_removed_when_that_is_possible() {
     let late = class("WaitForFirstConsumer");
     let mut claim = claim(json!({"storageClassName": "local"}));
     claim.metadata.annotations =
@@ -231,7 +231,7 @@ fn a_volume_waits_for_its_directory_to_be_removed_where_somebody_can() {
 }
 
 #[test]
-fn who_makes_volumes_elsewhere_is_named_on_the_claim_and_removes_them_too() {
+fn an_external_provisioner_is_named_on_the_claim_and_deletes_its_volumes() {
     let class = StorageClass { provisioner: "disks.example.com".to_owned(), ..class("Immediate") };
     let claim = claim(json!({"storageClassName": "local"}));
     let ClaimStep::Ask(provisioner) = step(&claim, &[], Some(&class)) else { panic!("nobody is asked") };

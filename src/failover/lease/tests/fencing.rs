@@ -668,7 +668,7 @@ fn an_exclusive_pod_runs_at_most_once_and_again_when_faults_are_over() {
 }
 
 #[test]
-fn a_node_that_holds_on_to_its_lease_for_a_moment_too_long_is_found() {
+fn a_node_holding_its_lease_slightly_too_long_is_detected() {
     let longer = LeaseTimes { ttl_ms: LeaseTimes::default().ttl_ms + 70, ..LeaseTimes::default() };
     let found = (1..=50).any(|seed| World::new(seed, &longer).play().is_err_and(|why| why.contains("it runs on")));
     assert!(found);

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_with_a_version_of_its_own_knows_that_of_its_source() {
+    fn subpackage_with_own_version_keeps_its_source_version() {
         let header = |name: &str, epoch, version: &str| Header {
             name: name.into(),
             epoch,
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_an_error_and_no_shorter_list() {
+    fn truncated_database_is_an_error_not_a_shorter_list() {
         for database in [unzipped(SQLITE), unzipped(BDB), ndb()] {
             assert!(installed(&database[..database.len() / 2]).is_err());
         }

@@ -69,7 +69,7 @@ fn pod(uid: &str) -> PluginPod {
 }
 
 #[tokio::test]
-async fn plugins_run_in_their_order_and_backwards_to_undo() {
+async fn plugins_run_in_order_and_in_reverse_on_delete() {
     let site = Site::new(&["first", "second"]);
     let attached = site.networks().attach(&pod("a"), Path::new("/ns"), true).await.unwrap();
     assert_eq!(attached.ips, ["10.9.0.7".parse::<IpAddr>().unwrap()]);
@@ -87,7 +87,7 @@ async fn plugins_run_in_their_order_and_backwards_to_undo() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_a_network_that_a_plugin_refuses() {
+async fn failed_plugin_add_is_rolled_back() {
     let site = Site::new(&["first", "broken"]);
     let refused = site.networks().attach(&pod("a"), Path::new("/ns"), true).await.unwrap_err().to_string();
     assert_eq!(refused, "plugin broken of the network \"net\" failed to ADD: no room; all taken");
@@ -99,7 +99,7 @@ async fn nothing_is_left_of_a_network_that_a_plugin_refuses() {
 }
 
 #[tokio::test]
-async fn what_is_left_of_a_crash_is_undone() {
+async fn crash_leftovers_are_cleaned_up() {
     let site = Site::new(&["first"]);
     for uid in ["known", "gone"] {
         site.networks().attach(&pod(uid), Path::new("/ns"), true).await.unwrap();
@@ -115,7 +115,7 @@ async fn what_is_left_of_a_crash_is_undone() {
 }
 
 #[tokio::test]
-async fn what_an_agent_that_never_starts_again_has_left_is_undone_with_its_own_plugins() {
+async fn leftovers_of_a_removed_agent_are_cleaned_up_with_its_own_plugins() {
     let site = Site::new(&["first", "second"]);
     for uid in ["a", "b"] {
         site.networks().attach(&pod(uid), Path::new("/ns"), true).await.unwrap();

@@ -92,7 +92,7 @@ async fn it_answers_over_udp_and_tcp_and_follows_changes_at_once() {
 }
 
 #[tokio::test]
-async fn a_long_answer_is_cut_short_over_udp_and_whole_over_tcp() {
+async fn long_response_is_truncated_over_udp_and_complete_over_tcp() {
     let endpoints: Vec<_> = (1..=200).map(|n| json!({"addresses": [format!("10.244.0.{n}")]})).collect();
     let slice = json!({"metadata": {"name": "s", "namespace": "shop", "labels": {"kubernetes.io/service-name": "many"}},
         "addressType": "IPv4", "endpoints": endpoints, "ports": []});
@@ -108,7 +108,7 @@ async fn a_long_answer_is_cut_short_over_udp_and_whole_over_tcp() {
 }
 
 #[tokio::test]
-async fn foreign_names_are_asked_of_others_and_kept() {
+async fn external_names_are_forwarded_and_cached() {
     // The upstream is another instance of this server, with its own domain.
     let outside = Arc::new(RwLock::new(Zone::new("example.org").unwrap()));
     let none = || Upstreams::These(Vec::new());
@@ -142,7 +142,7 @@ async fn foreign_names_are_asked_of_others_and_kept() {
 }
 
 #[tokio::test]
-async fn aliases_in_a_circle_end() {
+async fn cname_loop_terminates() {
     let alias = |name: &str, to: &str| {
         let to = format!("{to}.shop.svc.cluster.local");
         service(name, json!({"type": "ExternalName", "externalName": to}))

@@ -59,7 +59,7 @@ fn database() -> [Change; 2] {
 }
 
 #[test]
-fn a_service_has_its_address_its_named_ports_and_the_way_back() {
+fn service_has_address_srv_and_ptr_records() {
     let cluster = Cluster::with([web()]);
     for (name, kind, answer) in [
         ("web.shop.svc.cluster.local", RecordType::A, "10.96.0.20"),
@@ -82,7 +82,7 @@ fn a_service_has_its_address_its_named_ports_and_the_way_back() {
 }
 
 #[test]
-fn what_is_no_name_is_told_from_what_has_no_such_record() {
+fn nxdomain_is_distinguished_from_nodata() {
     let cluster = Cluster::with([web()]);
     for (name, answer) in [
         ("cluster.local", "NODATA"),
@@ -132,7 +132,7 @@ fn a_headless_service_has_the_addresses_and_names_of_its_ready_endpoints() {
 }
 
 #[test]
-fn endpoints_have_names_below_a_service_with_an_address_too() {
+fn endpoints_of_cluster_ip_service_also_have_names() {
     let named = json!({"addresses": ["10.244.0.6"], "hostname": "first"});
     let waiting = json!({"addresses": ["10.244.0.8"], "conditions": {"ready": false}});
     let endpoints = json!([named, ready("10.244.0.7"), ready("fd00::7"), waiting]);
@@ -165,7 +165,7 @@ fn endpoints_have_names_below_a_service_with_an_address_too() {
 }
 
 #[test]
-fn aliases_and_pods_are_made_from_their_names() {
+fn cname_and_pod_records_are_derived_from_names() {
     let alias = service("mirror", json!({"type": "ExternalName", "externalName": "mirror.example.org"}));
     let cluster = Cluster::with([alias]);
     for (name, kind, answer) in [
@@ -181,7 +181,7 @@ fn aliases_and_pods_are_made_from_their_names() {
 }
 
 #[test]
-fn the_address_that_a_node_announces_takes_the_place_of_the_services_own() {
+fn node_announced_address_replaces_cluster_ip() {
     let mut cluster = Cluster::with([web()]);
     let touched = [ServiceKey::new("shop", "web")];
     cluster.zone.update(&cluster.catalog, &touched, |_| Some("127.255.3.4".parse().unwrap()));

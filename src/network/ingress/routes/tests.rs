@@ -50,7 +50,7 @@ fn found<'a>(routes: &'a Routes, host: &str, path: &str) -> &'a str {
 }
 
 #[test]
-fn paths_match_as_the_documentation_of_kubernetes_says() {
+fn paths_match_as_in_kubernetes_docs() {
     // The table from the documentation: path type, rule path, request path, and whether they match.
     for (kind, ruled, asked, matches) in [
         ("Prefix", "/", "/any/path", true),
@@ -86,7 +86,7 @@ fn the_longest_path_wins_then_the_exact_one_then_the_oldest() {
 }
 
 #[test]
-fn the_most_specific_host_decides_and_a_star_is_one_label() {
+fn most_specific_host_wins_and_wildcard_matches_one_label() {
     let rules = [
         rule("*.foo.com", &[("/", "Prefix", "star")]),
         rule("bar.foo.com", &[("/only", "Prefix", "bar")]),
@@ -104,7 +104,7 @@ fn the_most_specific_host_decides_and_a_star_is_one_label() {
 }
 
 #[test]
-fn what_matches_nothing_goes_to_a_default_backend() {
+fn unmatched_request_goes_to_default_backend() {
     let ruled = json!({"defaultBackend": to("own"), "rules": [rule("a.example", &[("/x", "Prefix", "x")])]});
     let without = json!({"rules": [rule("b.example", &[("/x", "Prefix", "x")])]});
     let routes = routes_of(&catalog(&[ruled.clone(), without.clone()]));
@@ -115,7 +115,7 @@ fn what_matches_nothing_goes_to_a_default_backend() {
 }
 
 #[test]
-fn only_ingresses_of_our_class_count_also_by_the_old_annotation() {
+fn only_own_ingress_class_is_served_including_legacy_annotation() {
     let mut catalog = catalog(&[json!({"defaultBackend": to("other"), "ingressClassName": "other"})]);
     assert_eq!(routes_of(&catalog).ingresses, 0);
     let annotated = json!({"name": "old", "namespace": "shop", "annotations": {CLASS_ANNOTATION: "phalanx"}});
@@ -127,7 +127,7 @@ fn only_ingresses_of_our_class_count_also_by_the_old_annotation() {
 }
 
 #[test]
-fn a_name_has_the_certificate_of_its_host() {
+fn server_name_selects_its_hosts_certificate() {
     let tls = |hosts: Value, secret: &str| json!({"hosts": hosts, "secretName": secret});
     let first = json!({"tls": [tls(json!(["A.example"]), "a"), tls(json!(["*.example"]), "star")],
                        "rules": [rule("a.example", &[])]});
@@ -150,7 +150,7 @@ fn asked(routes: &Routes, path: &str) -> (String, String) {
 }
 
 #[test]
-fn paths_are_rewritten_with_what_their_expressions_catch() {
+fn paths_are_rewritten_with_regex_captures() {
     let to = |target: &str| json!({"nginx.ingress.kubernetes.io/rewrite-target": target});
     // Rewrite target, path type, rule path, request path, and backend path.
     for (target, kind, ruled, path, wanted) in [
@@ -172,7 +172,7 @@ fn paths_are_rewritten_with_what_their_expressions_catch() {
 }
 
 #[test]
-fn expressions_stand_between_other_paths_by_their_length() {
+fn regex_paths_are_ordered_among_others_by_length() {
     let expressions = json!({"nginx.ingress.kubernetes.io/use-regex": "true"});
     let kind = "ImplementationSpecific";
     let paths = [("/foo/[a-z]+", kind, "letters"), ("/foo/.*", kind, "all"), ("/b(", kind, "broken")];
@@ -188,7 +188,7 @@ fn expressions_stand_between_other_paths_by_their_length() {
 }
 
 #[test]
-fn an_expression_takes_no_whole_path_from_another_namespace() {
+fn regex_cannot_take_over_a_path_of_another_namespace() {
     let old = json!({"rules": [rule("a.example", &[("/", "Prefix", "root"), ("/api", "Prefix", "api")])]});
     let kind = "ImplementationSpecific";
     let paths = [("/(.*)", kind, "all"), ("/api/(.*)", kind, "below"), ("/(cart|orders)/.*", kind, "cart")];
@@ -208,7 +208,7 @@ fn an_expression_takes_no_whole_path_from_another_namespace() {
 }
 
 #[test]
-fn an_ingress_has_no_more_expressions_than_nodes_bear() {
+fn regexes_per_ingress_are_limited() {
     let texts: Vec<String> = (0..=EXPRESSIONS_MAX).map(|n| format!("/p{n}/.*")).collect();
     let paths: Vec<_> = texts.iter().map(|text| (text.as_str(), "ImplementationSpecific", "web")).collect();
     let spec = json!({"rules": [rule("a.example", &paths)]});
@@ -221,7 +221,7 @@ fn an_ingress_has_no_more_expressions_than_nodes_bear() {
 }
 
 #[test]
-fn an_expression_is_compiled_once_for_as_long_as_a_path_has_it() {
+fn regex_is_compiled_once_and_cached_while_in_use() {
     let with = |path: &str| {
         let rules = [rule("a.example", &[(path, "ImplementationSpecific", "web")])];
         (json!({"nginx.ingress.kubernetes.io/use-regex": "true"}), json!({"rules": rules}))
@@ -234,7 +234,7 @@ fn an_expression_is_compiled_once_for_as_long_as_a_path_has_it() {
 }
 
 #[test]
-fn the_root_of_an_application_is_where_nothing_else_is() {
+fn app_root_redirect_applies_only_if_root_has_no_other_route() {
     let root = json!({"nginx.ingress.kubernetes.io/app-root": "/app"});
     let app = json!({"rules": [rule("a.example", &[("/app", "Prefix", "app")])]});
     let leaves = |routes: &Routes| {

@@ -153,7 +153,7 @@ fn annotated(asks: &[(&str, &str)], rules: &[(&str, &str, &str)], tls: Value) ->
 }
 
 #[tokio::test]
-async fn requests_find_their_pods_or_hear_why_not() {
+async fn requests_reach_their_pods_or_get_an_explanatory_error() {
     let (web_pod, api_pod) = (Pod::start("web").await, Pod::start("api").await);
     let rules = [
         ("a.example", "/", "web"),
@@ -182,7 +182,7 @@ async fn requests_find_their_pods_or_hear_why_not() {
 }
 
 #[tokio::test]
-async fn a_name_gets_its_certificate_over_http_1_and_2() {
+async fn certificate_is_selected_by_name_over_http_1_and_2() {
     let pod = Pod::start("web").await;
     let tls = json!([{"hosts": ["a.example"], "secretName": "a"}, {"hosts": ["*.b.example"], "secretName": "b"}]);
     let rules = [("a.example", "/", "web"), ("x.b.example", "/", "web")];
@@ -226,7 +226,7 @@ async fn a_name_gets_its_certificate_over_http_1_and_2() {
 }
 
 #[tokio::test]
-async fn clients_are_sent_to_where_tls_is_once_there_is_a_certificate() {
+async fn clients_are_redirected_to_https_once_a_certificate_exists() {
     let pod = Pod::start("web").await;
     let (rules, tls) = ([("a.example", "/", "web")], json!([{"hosts": ["a.example"], "secretName": "a"}]));
     let rules = annotated(&[("ssl-redirect", "true")], &rules, tls);
@@ -250,7 +250,7 @@ async fn clients_are_sent_to_where_tls_is_once_there_is_a_certificate() {
 }
 
 #[tokio::test]
-async fn a_pod_that_speaks_tls_is_asked_for_what_its_ingress_makes_of_the_path() {
+async fn tls_backend_receives_the_rewritten_path() {
     let made = rcgen::generate_simple_self_signed(vec!["nobody.example".to_owned()]).expect("made");
     let key = certified(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).expect("whole");
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
@@ -276,7 +276,7 @@ async fn a_pod_that_speaks_tls_is_asked_for_what_its_ingress_makes_of_the_path()
 }
 
 #[tokio::test]
-async fn a_body_that_is_longer_than_its_ingress_allows_is_refused() {
+async fn body_over_the_ingress_limit_is_rejected() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let at = listener.local_addr().expect("an address");
     // The pod responds only after the whole body.
@@ -324,7 +324,7 @@ async fn grpc_pod() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn calls_of_grpc_stream_both_ways_and_end_with_their_trailers() {
+async fn grpc_calls_stream_both_ways_and_end_with_trailers() {
     let ports = json!([{"port": 80, "name": "http", "appProtocol": "kubernetes.io/h2c"}]);
     let mut changes = web("web", &[grpc_pod().await]);
     changes.extend([service("web", json!({"ports": ports})), ingress(&[("a.example", "/", "web")], json!([]))]);
@@ -362,7 +362,7 @@ async fn calls_of_grpc_stream_both_ways_and_end_with_their_trailers() {
 }
 
 #[tokio::test]
-async fn a_client_with_too_many_connections_is_turned_away_until_one_ends() {
+async fn client_over_connection_limit_is_rejected_until_one_closes() {
     let pod = Pod::start("web").await;
     let scene = Scene::new([web("web", &[pod.at]), vec![ingress(&[("a.example", "/", "web")], json!([]))]].concat());
     let places = &scene.proxy.shared.places;
@@ -375,7 +375,7 @@ async fn a_client_with_too_many_connections_is_turned_away_until_one_ends() {
 }
 
 #[tokio::test]
-async fn a_head_that_is_too_long_is_refused_in_both_versions() {
+async fn oversized_headers_are_rejected_in_http_1_and_2() {
     let pod = Pod::start("web").await;
     let scene = Scene::new([web("web", &[pod.at]), vec![ingress(&[("a.example", "/", "web")], json!([]))]].concat());
     let many = "x: y\r\n".repeat(200);
@@ -400,7 +400,7 @@ async fn a_head_that_is_too_long_is_refused_in_both_versions() {
 }
 
 #[tokio::test]
-async fn bodies_pass_both_ways_as_they_come() {
+async fn bodies_are_streamed_in_both_directions() {
     let pod = Pod::start("web").await;
     let scene = Scene::new([web("web", &[pod.at]), vec![ingress(&[("a.example", "/", "web")], json!([]))]].concat());
     let mut stream = scene.connect().await;
@@ -518,7 +518,7 @@ async fn no_request_fails_while_endpoints_come_and_go() {
 }
 
 #[tokio::test]
-async fn a_dead_endpoint_is_passed_over_and_nothing_is_sent_twice() {
+async fn dead_endpoint_is_skipped_and_nothing_is_sent_twice() {
     let pod = Pod::start("alive").await;
     let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port").local_addr().expect("an address");
     let rules = ingress(&[("a.example", "/", "web")], json!([]));
@@ -547,7 +547,7 @@ async fn a_dead_endpoint_is_passed_over_and_nothing_is_sent_twice() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_lets_requests_end() {
+async fn node_shutdown_drains_requests() {
     let pod = Pod::start("web").await;
     let scene = Scene::new([web("web", &[pod.at]), vec![ingress(&[("a.example", "/", "web")], json!([]))]].concat());
     let mut stream = scene.connect().await;
@@ -567,7 +567,7 @@ async fn a_node_that_stops_lets_requests_end() {
 }
 
 #[test]
-fn ports_are_read_as_they_are_written() {
+fn ports_are_parsed() {
     for text in ["80,443", "8080,8443", "0,0", "off"] {
         assert_eq!(text.parse::<IngressPorts>().expect("ports").to_string(), text);
     }

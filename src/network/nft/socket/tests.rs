@@ -42,7 +42,7 @@ fn list(socket: &mut Socket) -> Result<(Vec<u32>, bool), Errno> {
 }
 
 #[test]
-fn nobody_waits_for_what_was_lost_and_late_answers_are_none_to_the_next_question() {
+fn lost_replies_do_not_block_and_late_replies_are_discarded() {
     let (mut socket, kernel) = Socket::to_made_up(&[]);
     assert_eq!(list(&mut socket), Err(Errno::ENOBUFS));
     assert_eq!(socket.change(THING, 0, |_| {}), Err(Errno::ENOBUFS));
@@ -54,7 +54,7 @@ fn nobody_waits_for_what_was_lost_and_late_answers_are_none_to_the_next_question
 }
 
 #[test]
-fn a_list_that_changed_or_was_cut_is_not_taken_for_whole() {
+fn interrupted_or_truncated_dump_is_not_treated_as_complete() {
     for (first, last) in [(INTERRUPTED, 0), (0, INTERRUPTED)] {
         let says = [message(THING, first, 1, 7), message(DONE, last, 1, 0)];
         assert_eq!(list(&mut Socket::to_made_up(&says).0), Ok((vec![7], false)));
@@ -67,7 +67,7 @@ fn a_list_that_changed_or_was_cut_is_not_taken_for_whole() {
 }
 
 #[test]
-fn a_list_is_asked_for_again_when_the_one_that_was_given_up_is_over() {
+fn dump_is_retried_after_the_abandoned_one_finishes() {
     let given_up = [message(THING, 0, 0, 1), message(DONE, 0, 0, 0)];
     let says = [
         given_up[0].clone(),
@@ -83,7 +83,7 @@ fn a_list_is_asked_for_again_when_the_one_that_was_given_up_is_over() {
 }
 
 #[test]
-fn a_batch_is_refused_by_answers_to_it_alone() {
+fn batch_fails_only_on_its_own_replies() {
     let mut batch = Batch::new();
     batch.add_table(&Table::new(Family::Ipv4, "t"));
     let bytes = batch.clone().finish();

@@ -47,7 +47,7 @@ fn rules(namespace: &Namespace, ip: Ip, family: Family, rules: Vec<(Rule, &str)>
 }
 
 #[test]
-fn nft_reads_every_rule_as_it_was_meant() {
+fn nft_lists_every_rule_as_intended() {
     let Some(namespace) = Namespace::new() else { return };
     let rule = || Rule::new(Ip::V4);
     let key = [Field::Destination, Field::Protocol, Field::DestinationPort];
@@ -124,7 +124,7 @@ fn nft_reads_every_rule_as_it_was_meant() {
 }
 
 #[test]
-fn the_same_holds_for_ipv6_and_for_tables_of_both() {
+fn nft_lists_ipv6_and_inet_rules_as_intended() {
     let Some(namespace) = Namespace::new() else { return };
     let rule = || Rule::new(Ip::V6);
     let key = [Field::Destination, Field::Protocol, Field::DestinationPort];
@@ -148,7 +148,7 @@ fn the_same_holds_for_ipv6_and_for_tables_of_both() {
 }
 
 #[test]
-fn elements_come_back_as_they_were_sent_however_many() {
+fn set_elements_round_trip_at_any_count() {
     let Some(namespace) = Namespace::new() else { return };
     let mut socket = namespace.run(Socket::open).unwrap();
     let table = Table::new(Family::Ipv4, "many");
@@ -205,7 +205,7 @@ fn elements_come_back_as_they_were_sent_however_many() {
 }
 
 #[test]
-fn a_refused_batch_changes_nothing_and_says_what_was_wrong() {
+fn rejected_batch_changes_nothing_and_reports_the_error() {
     let Some(namespace) = Namespace::new() else { return };
     let mut socket = namespace.run(Socket::open).unwrap();
     let table = Table::new(Family::Ipv4, "mine");

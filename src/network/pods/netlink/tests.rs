@@ -152,7 +152,7 @@ fn a_bandwidth_limit_is_a_token_bucket() {
 }
 
 #[test]
-fn what_a_list_passed_over_while_it_changed_is_taken_from_the_one_before() {
+fn entries_skipped_by_interrupted_dump_come_from_the_previous_dump() {
     const DONE: u16 = 3;
     const CHANGED: u16 = 0x10;
     let replies = |seq: u32, flags: u16, links: &[u32]| {

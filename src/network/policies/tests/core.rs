@@ -65,7 +65,7 @@ fn types_default_to_ingress_and_to_egress_if_there_are_rules_for_it() {
 }
 
 #[test]
-fn no_rule_is_nothing_and_an_empty_rule_is_everything() {
+fn no_rules_deny_all_and_empty_rule_allows_all() {
     assert_eq!(allowed(&planned(&[json!({"podSelector": {}})])), Vec::<String>::new());
     assert_eq!(
         allowed(&planned(&[json!({"podSelector": {}, "ingress": [{}]})])),
@@ -108,7 +108,7 @@ fn ports_have_names_ranges_and_a_default_protocol() {
 }
 
 #[test]
-fn a_block_is_a_network_without_parts_of_it() {
+fn ip_block_excludes_its_except_ranges() {
     let block = json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}});
     let said = allowed(&planned(&[json!({"podSelector": {}, "ingress": [{"from": [block]}]})]));
     assert_eq!(said, ["Allowed { peer: Block(10.0.0.0/8, [10.1.0.0/16]), ports: Any }"]);
@@ -117,7 +117,7 @@ fn a_block_is_a_network_without_parts_of_it() {
 }
 
 #[test]
-fn policies_add_up_and_pods_elsewhere_change_no_chain() {
+fn policies_are_additive_and_remote_pods_change_no_chain() {
     let web = json!({"podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"ports": [{"port": 80}]}]});
     let all = json!({"podSelector": {}, "ingress": [{"from": [{"namespaceSelector": {}}]}]});
     let both = planned(&[web, all.clone()]);

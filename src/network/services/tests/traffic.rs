@@ -90,7 +90,7 @@ fn names(answers: &BTreeSet<(String, IpAddr)>) -> String {
 }
 
 #[test]
-fn connections_are_spread_from_everywhere_and_pods_reach_themselves() {
+fn connections_are_balanced_from_all_sources_and_hairpin_works() {
     let Some(node) = Node::new() else { return };
     node.replace(vec![service("abc")]);
     let pod_a: IpAddr = PODS[0].1.parse().unwrap();
@@ -124,7 +124,7 @@ fn an_endpoint_may_be_the_node_itself() {
 }
 
 #[test]
-fn a_service_without_endpoints_refuses_and_one_that_is_gone_is_unknown() {
+fn service_without_endpoints_rejects_and_deleted_service_is_unknown() {
     let Some(node) = Node::new() else { return };
     node.replace(vec![service("")]);
     let refused = |address| [&node.pods[0], &node.host, &node.outside].map(|from| from.ask(address).unwrap_err());
@@ -155,7 +155,7 @@ fn connections_live_on_when_their_endpoint_leaves_the_service() {
 }
 
 #[test]
-fn a_client_stays_with_its_endpoint_while_the_service_changes() {
+fn session_affinity_survives_service_changes() {
     let Some(node) = Node::new() else { return };
     let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
     // Try each, because a new endpoint takes its share of the slots.
@@ -184,7 +184,7 @@ fn a_client_stays_with_its_endpoint_while_the_service_changes() {
 }
 
 #[test]
-fn a_client_stays_with_its_endpoint_when_somebody_deletes_the_table() {
+fn session_affinity_survives_table_deletion() {
     let Some(node) = Node::new() else { return };
     let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
     for first in ["a", "b", "c"] {
@@ -205,7 +205,7 @@ fn a_client_stays_with_its_endpoint_when_somebody_deletes_the_table() {
 }
 
 #[test]
-fn a_client_that_was_away_for_long_is_sent_as_if_it_were_new() {
+fn session_affinity_expires_after_timeout() {
     let Some(node) = Node::new() else { return };
     let sticky = |pods| ServicePort { affinity_s: Some(1), ..service(pods) };
     node.replace(vec![sticky("abc")]);
@@ -246,7 +246,7 @@ fn a_pending_connection_to_a_dead_machine_reaches_another_endpoint() {
 }
 
 #[test]
-fn who_is_connected_to_a_lost_machine_hears_of_it_when_he_speaks() {
+fn client_connected_to_lost_node_gets_an_error_on_next_send() {
     let Some(node) = Node::new() else { return };
     node.replace(vec![service("c")]);
     let clients =
@@ -269,7 +269,7 @@ fn who_is_connected_to_a_lost_machine_hears_of_it_when_he_speaks() {
 }
 
 #[test]
-fn pods_that_run_on_where_an_agent_stands_still_are_answered() {
+fn pods_keep_working_while_their_agent_is_frozen() {
     let Some(node) = Node::new() else { return };
     node.replace(vec![service("b")]);
     let mut open = node.pods[2].connect(VIP).unwrap();
@@ -282,7 +282,7 @@ fn pods_that_run_on_where_an_agent_stands_still_are_answered() {
 }
 
 #[test]
-fn policies_and_source_ranges_hold() {
+fn traffic_policies_and_source_ranges_are_enforced() {
     let Some(node) = Node::new() else { return };
     let local = |pods: &str| ServicePort {
         external_local: true,
@@ -310,7 +310,7 @@ fn policies_and_source_ranges_hold() {
 }
 
 #[test]
-fn questions_to_the_clusters_dns_reach_the_nodes_own_server() {
+fn cluster_dns_queries_reach_the_node_local_server() {
     let Some(node) = Node::new() else { return };
     let _dns = Server::start_at(&node.host, "dns", "169.254.1.1", 5353);
     node.replace(vec![]);
@@ -330,7 +330,7 @@ fn questions_to_the_clusters_dns_reach_the_nodes_own_server() {
 }
 
 #[test]
-fn who_asks_for_names_from_one_port_again_and_again_reaches_the_next_agents_resolver() {
+fn dns_client_reusing_one_port_reaches_the_restarted_agents_resolver() {
     let Some(node) = Node::new() else { return };
     let _resolvers =
         [("former", 5353), ("next", 5354)].map(|(name, port)| Server::start_at(&node.host, name, "169.254.1.1", port));
@@ -353,7 +353,7 @@ fn who_asks_for_names_from_one_port_again_and_again_reaches_the_next_agents_reso
 }
 
 #[test]
-fn ports_of_a_node_answer_at_its_address_also_where_that_is_loopback() {
+fn node_ports_work_on_node_address_even_if_loopback() {
     let Some(node) = Node::new() else { return };
     for name in ["pod-a", "pod-b", "pod-c"] {
         let setting = format!("/proc/sys/net/ipv4/conf/{name}/route_localnet");
@@ -406,7 +406,7 @@ fn pods_are_served_and_refused_by_the_table_of_their_own_node() {
 }
 
 #[test]
-fn a_table_outlives_its_agent_and_the_next_one_changes_only_what_differs() {
+fn table_survives_agent_restart_and_only_differences_are_applied() {
     let Some(node) = Node::new() else { return };
     let other = ServicePort { name: "default/other:http".into(), port: 81, node_port: None, ..service("a") };
     node.replace(vec![service("ab"), other]);
@@ -445,7 +445,7 @@ fn a_table_outlives_its_agent_and_the_next_one_changes_only_what_differs() {
 }
 
 #[test]
-fn services_of_ipv6_have_a_table_of_their_own() {
+fn ipv6_services_have_their_own_table() {
     let Some(node) = Node::new() else { return };
     let pod = &node.pods[1];
     node.host.run(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1")).unwrap();

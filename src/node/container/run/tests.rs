@@ -68,7 +68,7 @@ fn reason(run: &Run<u32>) -> &str {
 }
 
 #[test]
-fn a_failing_container_is_restarted_at_once_and_then_waits_longer_and_longer() {
+fn failing_container_restarts_immediately_then_backs_off() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     let mut pauses = Vec::new();
     for attempt in 0..4 {
@@ -89,7 +89,7 @@ fn a_failing_container_is_restarted_at_once_and_then_waits_longer_and_longer() {
 }
 
 #[test]
-fn nothing_is_started_again_that_is_over() {
+fn finished_container_is_not_restarted() {
     let mut run = new(Part::Main, RestartPolicy::OnFailure);
     runs(&mut run);
     assert_eq!((ends(&mut run, 0), reason(&run), run.wants_actor()), (None, "ended", false));
@@ -103,7 +103,7 @@ fn nothing_is_started_again_that_is_over() {
 }
 
 #[test]
-fn one_that_does_not_start_says_why_before_it_backs_off() {
+fn start_failure_is_reported_before_backoff() {
     let fails = |run: &mut Run<u32>| {
         run.begin(ResourceRequirements::default(), None);
         run.fails_to_start("RunContainerError", "exec: \"nope\": executable file not found in $PATH".into());
@@ -129,7 +129,7 @@ fn one_that_does_not_start_says_why_before_it_backs_off() {
 }
 
 #[test]
-fn one_that_waits_with_an_image_that_it_no_longer_has_begins_at_once() {
+fn waiting_container_starts_immediately_when_its_image_changes() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     let (old, other) = (Some("web:1".to_owned()), Some("web:2".to_owned()));
     assert!(!run.waits_for_other_image(other.as_ref()), "its turn has not come");
@@ -152,7 +152,7 @@ fn one_that_waits_with_an_image_that_it_no_longer_has_begins_at_once() {
 }
 
 #[test]
-fn one_that_cannot_be_made_waits_for_the_same_run_and_keeps_its_last_end() {
+fn create_failure_retries_the_same_run_and_keeps_last_termination() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     run.take_up();
     assert!(!run.is_idle(), "an actor is about to begin");
@@ -168,7 +168,7 @@ fn one_that_cannot_be_made_waits_for_the_same_run_and_keeps_its_last_end() {
 }
 
 #[test]
-fn a_container_is_told_to_end_once_and_is_not_ready_from_then_on() {
+fn container_is_stopped_once_and_becomes_unready() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     run.begin(ResourceRequirements::default(), None);
     assert_eq!(run.end(Ending::Stopped), None, "it is just being started");
@@ -181,7 +181,7 @@ fn a_container_is_told_to_end_once_and_is_not_ready_from_then_on() {
 }
 
 #[test]
-fn one_that_has_ended_does_not_run_again_when_its_post_start_hook_is_done() {
+fn exited_container_stays_exited_when_post_start_hook_finishes() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     run.begin(ResourceRequirements::default(), None);
     run.started(0, id(0), None);
@@ -192,7 +192,7 @@ fn one_that_has_ended_does_not_run_again_when_its_post_start_hook_is_done() {
 }
 
 #[test]
-fn one_whose_pod_is_deleted_is_ready_for_as_long_as_it_answers() {
+fn container_of_deleted_pod_stays_ready_while_probes_pass() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     runs(&mut run);
     assert_eq!((run.end(Ending::Deleted), run.end(Ending::Deleted)), (Some(0), None), "it is told once");
@@ -220,7 +220,7 @@ fn a_replaced_container_restarts_whatever_its_exit_code() {
 }
 
 #[test]
-fn probes_decide_when_it_has_started_and_is_ready() {
+fn probes_determine_started_and_ready() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     run.begin(ResourceRequirements::default(), None);
     run.started(0, id(0), None);
@@ -244,7 +244,7 @@ fn probes_decide_when_it_has_started_and_is_ready() {
 }
 
 #[test]
-fn a_later_agent_asks_the_runtime_what_became_of_a_run() {
+fn restarted_agent_queries_runtime_for_run_outcome() {
     let status = json!({"containerID": id(2), "restartCount": 2, "ready": true, "started": true,
         "resources": {"limits": {"cpu": "1"}}, "state": {"running": {"startedAt": "2027-01-15T08:00:00Z"}}});
     let mut run = again(Part::Main, RestartPolicy::Always, status.clone(), Some(2));
@@ -264,7 +264,7 @@ fn a_later_agent_asks_the_runtime_what_became_of_a_run() {
 }
 
 #[test]
-fn what_was_told_of_an_end_counts_for_that_run_alone() {
+fn reported_termination_applies_only_to_that_run() {
     let status = json!({"containerID": id(2), "restartCount": 2,
         "state": {"terminated": {"exitCode": 0, "containerID": id(2)}}});
     let told = |on_disk| again(Part::Main, RestartPolicy::OnFailure, status.clone(), Some(on_disk)).reported_end();
@@ -279,7 +279,7 @@ fn what_was_told_of_an_end_counts_for_that_run_alone() {
 }
 
 #[test]
-fn what_left_nothing_on_disk_ended_with_its_agent() {
+fn run_without_state_on_disk_ended_with_its_agent() {
     let ran = json!({"containerID": id(0), "state": {"running": {}}, "ready": true, "started": true});
     let run = again(Part::Main, RestartPolicy::Always, ran.clone(), None);
     let lost = run.view().terminated().unwrap();

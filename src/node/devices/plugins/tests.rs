@@ -82,7 +82,7 @@ async fn serve(listener: UnixListener, lists: watch::Receiver<Vec<u8>>, asked: m
 }
 
 #[tokio::test]
-async fn a_container_has_its_devices_from_a_plugin_until_its_pod_is_over() {
+async fn container_holds_plugin_devices_until_its_pod_terminates() {
     let (root, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let plugins = Arc::new(Plugins::new(root.path(), dir.path().to_owned()));
     let keeping = tokio::spawn({

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_driver_says_of_the_node_is_read() {
+    fn driver_node_info_is_parsed() {
         let (mut segment, mut topology, mut answer) = (Vec::new(), Vec::new(), Vec::new());
         write_part(1, b"zone", &mut segment);
         write_part(2, b"a", &mut segment);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_those_that_a_driver_knows() {
+    fn access_modes_map_to_those_the_driver_supports() {
         let (mut rpc, mut capability, mut answer) = (Vec::new(), Vec::new(), Vec::new());
         write_number(1, 5, &mut rpc);
         write_part(1, &rpc, &mut capability);

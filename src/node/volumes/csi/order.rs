@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_is_told_of_the_pod_what_it_wants_to_know() {
+    fn driver_gets_pod_info_when_requested() {
         let claimed = volume(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
         let plain =
             order(&pod(), &claimed, &found(json!({}), json!(["ReadWriteOnce"])), Capabilities::default()).unwrap();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_given_to_the_group_as_the_driver_says() {
+    fn fs_group_follows_driver_policy() {
         let claimed = volume(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
         let group = |policy: Value, modes: Value, capabilities: Capabilities| {
             order(&pod(), &claimed, &found(json!({"fsGroupPolicy": policy}), modes), capabilities).unwrap().group
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_device_has_neither_files_nor_a_group() {
+    fn block_volume_has_no_filesystem_or_fs_group() {
         let claimed = volume(json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}}));
         let mut found = found(json!({"fsGroupPolicy": "File"}), json!(["ReadWriteOnce"]));
         found.volume.as_mut().unwrap().spec.as_mut().unwrap().volume_mode = Some("Block".to_owned());
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_of_the_pod_itself_needs_a_driver_that_has_such() {
+    fn inline_volume_requires_driver_with_ephemeral_support() {
         let inline = volume(json!({"name": "v", "csi": {"driver": "d", "readOnly": true}}));
         let with_modes = |modes: Value| {
             order(&pod(), &inline, &found(json!({"volumeLifecycleModes": modes}), json!([])), Capabilities::default())

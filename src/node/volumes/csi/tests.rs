@@ -105,7 +105,7 @@ fn calls(asked: &Asked) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_volume_is_mounted_for_each_pod_and_for_the_node_until_the_last_has_ended() {
+async fn volume_is_published_per_pod_and_staged_until_the_last_pod_ends() {
     let dir = tempfile::tempdir().unwrap();
     let (root, control) = (dir.path(), Arc::new(Objects::default()));
     let (kubelet, asked) = install(root);
@@ -138,7 +138,7 @@ async fn a_volume_is_mounted_for_each_pod_and_for_the_node_until_the_last_has_en
 }
 
 #[tokio::test]
-async fn a_block_device_is_made_by_its_driver_grows_and_is_taken_back() {
+async fn block_volume_is_published_expanded_and_unpublished() {
     let dir = tempfile::tempdir().unwrap();
     let (root, control) = (dir.path(), Arc::new(Objects::default()));
     let (kubelet, asked) = install(root);
@@ -158,7 +158,7 @@ async fn a_block_device_is_made_by_its_driver_grows_and_is_taken_back() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_with_its_pods_lets_go_of_all_volumes() {
+async fn node_shutdown_with_its_pods_releases_all_volumes() {
     let dir = tempfile::tempdir().unwrap();
     let (root, control) = (dir.path(), Arc::new(Objects::default()));
     let (kubelet, asked) = install(root);
@@ -182,7 +182,7 @@ async fn a_node_that_stops_with_its_pods_lets_go_of_all_volumes() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_pod_waits_until_its_volumes_are_taken_back() {
+async fn pod_termination_waits_for_volume_unpublish() {
     let dir = tempfile::tempdir().unwrap();
     // A record of an earlier agent, except that it is a directory, so removing it as a file fails.
     let volume = dir.path().join("storage/a/v");
@@ -200,7 +200,7 @@ async fn the_end_of_a_pod_waits_until_its_volumes_are_taken_back() {
 }
 
 #[tokio::test]
-async fn the_file_system_of_a_mounted_volume_grows_with_it_and_once() {
+async fn mounted_filesystem_is_expanded_once() {
     let dir = tempfile::tempdir().unwrap();
     let (root, control) = (dir.path(), Arc::new(Objects::default()));
     let (kubelet, asked) = install(root);
@@ -229,7 +229,7 @@ async fn the_file_system_of_a_mounted_volume_grows_with_it_and_once() {
 }
 
 #[tokio::test]
-async fn a_driver_is_made_known_and_hears_of_it() {
+async fn driver_is_registered_and_notified() {
     let dir = tempfile::tempdir().unwrap();
     let control = Arc::new(Objects::default());
     let (kubelet, asked) = install(dir.path());
@@ -245,7 +245,7 @@ async fn a_driver_is_made_known_and_hears_of_it() {
 }
 
 #[tokio::test]
-async fn a_plugin_that_hangs_holds_up_no_driver() {
+async fn hung_plugin_does_not_block_other_drivers() {
     let dir = tempfile::tempdir().unwrap();
     let (kubelet, _) = install(dir.path());
     let _silent =

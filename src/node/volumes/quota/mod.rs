@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_has_its_own_project_as_long_as_numbers_of_inodes_are_small() {
+    fn small_inode_numbers_map_to_unique_project_ids() {
         let first = |inode| projects(inode).next().unwrap();
         let all: std::collections::HashSet<u32> = (2..100_000).map(first).collect();
         assert_eq!(all.len(), 99_998);
@@ -95,7 +95,7 @@ mod tests {
 
     /// Needs a kernel and a file system with project quotas. `tests/vm/run` provides them.
     #[test]
-    fn who_fills_a_directory_is_refused_more_and_its_neighbour_is_not() {
+    fn quota_blocks_a_full_directory_but_not_its_neighbour() {
         let dir = tempfile::tempdir().unwrap();
         if !kernel::is_enforced(&File::open(dir.path()).unwrap()) {
             let chosen = std::env::var_os("PHALANX_REQUIRE_KERNEL").is_some_and(|all| all == "1");

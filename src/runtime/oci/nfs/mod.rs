@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_system_on_a_path_is_the_one_on_top() {
+    fn filesystem_of_a_path_is_the_topmost_mount() {
         let mounts = b"22 1 8:1 / / rw - ext4 /dev/sda rw\n\
                       40 22 0:51 / /a\\040b/v rw,relatime shared:1 - nfs4 s:/x rw\n\
                       41 40 0:52 / /a\\040b/v rw - nfs4 s:/y rw\n";

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn options_of_mount_nfs_become_what_the_kernel_reads() {
+    fn mount_nfs_options_convert_to_kernel_options() {
         let of = plan(&["hard,timeo=600, retrans=2", "noatime", "nosuid", "_netdev", "retry=5", "x-systemd.automount"]);
         let of = of.unwrap();
         assert_eq!((&of.versions[..], of.read_only), (&["4.2", "4.1", "4.0"][..], false));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_the_one_that_was_chosen() {
+    fn nfs_version_follows_the_options() {
         for (options, versions) in [
             (&["vers=4"][..], &["4.2", "4.1", "4.0"][..]),
             (&["nfsvers=4.1"], &["4.1"]),

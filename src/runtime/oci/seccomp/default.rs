@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_programs_run_and_the_machine_is_out_of_reach() {
+    fn default_profile_allows_ordinary_programs_and_protects_the_host() {
         let filter = compile(&profile(&Capabilities::from(["SYS_CHROOT", "KILL"]))).unwrap();
         for name in ["read", "execve", "openat", "futex", "chroot", "ptrace", "io_pgetevents", "seccomp", "mseal"] {
             assert_eq!(says(&filter, name, 0), ALLOW, "{name}");
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_capability_opens_what_it_is_for() {
+    fn capability_unlocks_its_syscalls() {
         let filter = compile(&profile(&Capabilities::from(["SYS_ADMIN"]))).unwrap();
         for name in ["mount", "unshare", "clone3", "bpf", "setns"] {
             assert_eq!(says(&filter, name, 0x1000_0000), ALLOW, "{name}");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_of_32_bits_run_and_reach_no_further() {
+    fn default_profile_also_confines_32_bit_programs() {
         let Some(arch) = Arch::COMPAT else { return };
         let filter = compile(&profile(&Capabilities::from(["KILL"]))).unwrap();
         let says = |name: &str, first| answer_to(arch, &filter, arch.number(name).unwrap(), [first, 0, 0, 0, 0, 0]);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_that_is_refused_is_a_call() {
+    fn every_denied_name_is_a_real_syscall() {
         let foreign = |name: &&str| names::number(name).is_none() && !names::is_foreign(name);
         assert_eq!(NEVER.iter().find(|name| foreign(name)), None);
         assert_eq!(PRIVILEGED.iter().flat_map(|(_, calls)| *calls).find(|name| foreign(name)), None);

@@ -207,7 +207,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_strictest_answer_counts_and_unknown_calls_do_not_exist() {
+    fn strictest_action_wins_and_unknown_syscalls_are_enosys() {
         let rule = |call: &str, action| Rule { calls: vec![call.to_owned()], action, conditions: vec![] };
         let profile = Profile {
             otherwise: SeccompAction::Errno(1),
@@ -229,7 +229,7 @@ pub(super) mod tests {
 
     /// 32-bit programs use their own numbers: 4 is `write` for them but a different call natively.
     #[test]
-    fn programs_of_32_bits_obey_the_same_rules() {
+    fn same_rules_apply_to_32_bit_programs() {
         let rule = |call: &str, action| Rule { calls: vec![call.to_owned()], action, conditions: vec![] };
         for arch in [Arch::X86, Arch::Arm] {
             let mut profile = Profile {

@@ -216,7 +216,7 @@ mod tests {
     }"#;
 
     #[test]
-    fn a_profile_of_docker_means_what_it_says() {
+    fn docker_profile_is_applied_as_written() {
         let filter = compile(&parse(PROFILE, &Capabilities::from(["SYS_BOOT"])).unwrap()).unwrap();
         let says = |name: &str, first| answer(&filter, names::number(name).unwrap(), [first, 0, 0, 0, 0, 0]);
         assert_eq!(filter.flags, FLAG_LOG);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused() {
+    fn unsupported_profile_is_rejected() {
         let refuses = |text: &str, why: &str| {
             let error = parse(text, &Capabilities::new()).map(|_| ()).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");

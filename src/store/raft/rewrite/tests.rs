@@ -41,7 +41,7 @@ fn is_on_disk(dir: &Path, text: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn secrets_are_encrypted_with_keys_that_change_and_are_lost_with_them() {
+async fn secrets_are_encrypted_with_rotating_keys_and_lost_without_them() {
     let (place, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let (first, second) = (SecretKey::random(), SecretKey::random());
     let store = founder(&network, place.path()).await;
@@ -112,7 +112,7 @@ async fn secrets_are_encrypted_with_keys_that_change_and_are_lost_with_them() {
 }
 
 #[tokio::test]
-async fn nothing_is_encrypted_before_every_server_can_read_it_and_all_can_be_undone() {
+async fn encryption_waits_for_all_servers_and_is_reversible() {
     let (place, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let key = SecretKey::random();
     let leader = founder(&network, place.path()).await;
@@ -159,7 +159,7 @@ async fn nothing_is_encrypted_before_every_server_can_read_it_and_all_can_be_und
 }
 
 #[tokio::test]
-async fn the_lead_goes_to_whoever_has_the_key_and_not_to_who_had_it_before_a_start() {
+async fn leadership_goes_to_current_key_holder_not_one_from_before_restart() {
     let (place, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let first = founder(&network, place.path()).await;
     give(&first, &[&SecretKey::random()]).await;
@@ -197,7 +197,7 @@ async fn the_lead_goes_to_whoever_has_the_key_and_not_to_who_had_it_before_a_sta
 }
 
 #[tokio::test]
-async fn a_leader_without_room_gives_the_lead_to_none_that_lacks_the_key() {
+async fn leader_with_full_disk_never_transfers_to_server_without_key() {
     for without_room in [StoreFaults::low_disk, StoreFaults::disk_full] {
         who_has_room_and_the_key_leads(without_room).await;
     }
@@ -233,7 +233,7 @@ async fn who_has_room_and_the_key_leads(without_room: fn(&StoreFaults, bool)) {
 }
 
 #[tokio::test]
-async fn the_lead_is_not_given_to_a_server_with_the_key_whose_log_takes_nothing() {
+async fn leadership_is_not_given_to_key_holder_with_unwritable_log() {
     let (place, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let first = founder(&network, place.path()).await;
     give(&first, &[&SecretKey::random()]).await;
@@ -261,7 +261,7 @@ async fn the_lead_is_not_given_to_a_server_with_the_key_whose_log_takes_nothing(
 }
 
 #[tokio::test]
-async fn what_a_lost_key_opened_is_kept_by_whoever_has_it_in_memory() {
+async fn data_of_a_lost_key_is_kept_by_servers_holding_it_in_memory() {
     let (place, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let (lost, new, secret) = (SecretKey::random(), SecretKey::random(), "/registry/secrets/a/one");
     let first = founder(&network, place.path()).await;

@@ -115,7 +115,7 @@ async fn make_snapshots(store: &ReplicatedStore, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_takes_the_log_more_slowly_than_it_grows_does_not_keep_it_from_being_purged() {
+async fn slow_follower_does_not_block_log_purge() {
     let (mut servers, way) = leader().await;
     servers.restart(2).await;
     servers[1].add_server(2, "s2", "memory").await.unwrap();
@@ -141,7 +141,7 @@ async fn a_server_that_takes_the_log_more_slowly_than_it_grows_does_not_keep_it_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_has_taken_a_snapshot_goes_on_with_the_log_however_much_was_written_meanwhile() {
+async fn follower_continues_from_log_after_snapshot_despite_heavy_writes() {
     let (mut servers, way) = leader().await;
     make_snapshots(&servers[1], 3).await;
     eventually(|| servers[1].inner.log.purged()).await;
@@ -158,7 +158,7 @@ async fn a_server_that_has_taken_a_snapshot_goes_on_with_the_log_however_much_wa
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_sent_a_damaged_snapshot_soon_gets_a_whole_one() {
+async fn corrupt_snapshot_is_resent_promptly() {
     let (mut servers, _) = leader().await;
     make_snapshots(&servers[1], 3).await;
     servers[1].txn(Txn::put("a", "1")).await.unwrap();
@@ -175,7 +175,7 @@ async fn a_server_that_is_sent_a_damaged_snapshot_soon_gets_a_whole_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_whose_answer_is_lost_is_not_sent_again() {
+async fn snapshot_is_not_resent_when_its_response_is_lost() {
     let (mut servers, way) = leader().await;
     make_snapshots(&servers[1], 3).await;
     eventually(|| servers[1].inner.log.purged()).await;
@@ -188,7 +188,7 @@ async fn a_snapshot_whose_answer_is_lost_is_not_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_without_room_for_a_snapshot_says_so_and_is_sent_it_once_it_has_some() {
+async fn snapshot_on_full_disk_is_reported_and_resent_once_space_frees() {
     let (dir, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
     let start = async |id: ServerId, transport: Arc<dyn RaftTransport>| {
         let faults = StoreFaults::default();

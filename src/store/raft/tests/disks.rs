@@ -81,7 +81,7 @@ async fn another_leads(mark: fn(&LogStore)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_room_lets_another_lead_and_comes_back_by_itself() {
+async fn server_with_full_disk_yields_leadership_and_recovers() {
     let servers = Servers::start(3).await;
     let full = servers.leader(None).await;
     // A nearly full disk goes unnoticed as long as another server has space.
@@ -119,7 +119,7 @@ async fn a_server_without_room_lets_another_lead_and_comes_back_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_room_lets_one_of_an_earlier_version_lead() {
+async fn server_with_full_disk_yields_leadership_to_older_version() {
     let mut servers = Servers::start(1).await;
     servers.stores.remove(&1).unwrap().shutdown().await;
     let transport = Arc::new(Earlier(servers.network.transport(1)));
@@ -134,7 +134,7 @@ async fn a_server_without_room_lets_one_of_an_earlier_version_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leads_no_more_refuses_nothing_for_want_of_room() {
+async fn former_leader_does_not_reject_writes_for_its_own_low_disk() {
     let servers = Servers::start(2).await;
     let follower = servers.leader(None).await % 2 + 1;
     servers.faults[&follower].low_disk(true);
@@ -150,7 +150,7 @@ async fn who_leads_no_more_refuses_nothing_for_want_of_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_no_server_has_room_nothing_new_comes_and_reads_and_deletions_go_on() {
+async fn all_disks_full_rejects_new_data_but_allows_reads_and_deletes() {
     for count in [1, 3] {
         let servers = Servers::start(count).await;
         servers[1].txn(Txn::put("old", "1")).await.unwrap();
@@ -177,7 +177,7 @@ async fn where_no_server_has_room_nothing_new_comes_and_reads_and_deletions_go_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_begins_on_a_full_disk_hears_so_and_waits_for_no_leader() {
+async fn start_on_full_disk_reports_it_without_waiting_for_leader() {
     let (place, faults) = (tempfile::tempdir().unwrap(), StoreFaults::default());
     let mut config = StoreConfig::new("test", 1, "s1", "memory", place.path(), MemoryNetwork::new().transport(1));
     config.faults = faults.clone();
@@ -197,7 +197,7 @@ async fn who_begins_on_a_full_disk_hears_so_and_waits_for_no_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_of_the_only_server_holds_up_writes_alone() {
+async fn full_disk_on_single_server_blocks_only_writes() {
     let servers = Servers::start(1).await;
     servers[1].txn(Txn::put("a", "1")).await.unwrap();
     servers.faults[&1].disk_full(true);
@@ -213,7 +213,7 @@ async fn a_full_disk_of_the_only_server_holds_up_writes_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_failure_of_a_snapshot_ends_a_server() {
+async fn snapshot_failure_never_stops_a_server() {
     let servers = Servers::with_snapshots(1, 50).await;
     let write = async |count: u64| {
         for n in 0..count {
@@ -239,7 +239,7 @@ async fn no_failure_of_a_snapshot_ends_a_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_the_disk_does_not_keep_ends_no_server_and_may_come_again() {
+async fn unsaved_snapshot_does_not_stop_server_and_can_be_resent() {
     let mut servers = Servers::with_snapshots(1, 50).await;
     for n in 0..150 {
         servers[1].txn(Txn::put(format!("k/{n}"), "v")).await.unwrap();
@@ -265,7 +265,7 @@ async fn a_snapshot_that_the_disk_does_not_keep_ends_no_server_and_may_come_agai
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_wait_for_the_next_leader_where_a_broken_disk_has_ended_the_raft_of_one() {
+async fn requests_wait_for_next_leader_when_disk_failure_stops_a_raft() {
     let servers = Servers::start(3).await;
     let broken = servers.leader(None).await;
     let next = broken % 3 + 1;

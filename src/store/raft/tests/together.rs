@@ -5,7 +5,7 @@ use futures::future::join_all;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_come_together_share_entries_and_each_has_its_own_answer() {
+async fn concurrent_writes_share_entries_with_individual_results() {
     let servers = Servers::start(3).await;
     for id in 1..=3 {
         let before = servers[id].status().last_log_index;
@@ -26,7 +26,7 @@ async fn writes_that_come_together_share_entries_and_each_has_its_own_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deletion_is_not_refused_for_what_it_came_with() {
+async fn delete_is_not_rejected_because_of_its_batch() {
     let servers = Servers::start(1).await;
     servers[1].txn(Txn::put("old", "1")).await.unwrap();
     servers.faults[&1].low_disk(true);

@@ -21,7 +21,7 @@ fn state(servers: &Servers, id: ServerId) -> ServerState {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn either_of_two_servers_dies_and_the_other_has_what_only_the_witness_had_taken() {
+async fn surviving_server_recovers_entries_only_the_witness_had() {
     let mut servers = with_witness(10_000).await;
     let key = SecretKey::random();
     for id in [1, 2] {
@@ -61,7 +61,7 @@ async fn either_of_two_servers_dies_and_the_other_has_what_only_the_witness_had_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_gets_what_it_lacks_from_the_witness_though_the_key_of_what_it_has_is_gone() {
+async fn server_catches_up_from_witness_even_if_key_of_old_entries_is_gone() {
     let mut servers = with_witness(10_000).await;
     let change_key = |servers: &Servers| {
         let key = SecretKey::random();
@@ -89,7 +89,7 @@ async fn a_server_gets_what_it_lacks_from_the_witness_though_the_key_of_what_it_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_witness_is_answered_when_it_votes_and_not_when_it_acts_as_a_server() {
+async fn witness_may_vote_but_not_act_as_a_server() {
     let servers = with_witness(10_000).await;
     let service = Service { inner: Arc::downgrade(&servers[1].inner) };
     let vote = Request::Vote(VoteRequest::new(Vote::new(1, WITNESS), None));
@@ -140,7 +140,7 @@ impl RaftTransport for Way {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_witness_that_leads_is_not_told_what_clients_write() {
+async fn leading_witness_does_not_receive_client_writes() {
     let mut servers = with_witness(10_000).await;
     let dies = servers.leader(None).await;
     let stays = 3 - dies;
@@ -161,7 +161,7 @@ async fn a_witness_that_leads_is_not_told_what_clients_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_witness_that_joins_on_a_full_disk_hears_so() {
+async fn witness_joining_on_full_disk_gets_an_error() {
     let mut servers = Servers::start(1).await;
     servers.faults.insert(WITNESS, StoreFaults::default());
     let witness = crate::Witness::start(servers.config(WITNESS)).await.unwrap();
@@ -177,7 +177,7 @@ async fn a_witness_that_joins_on_a_full_disk_hears_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_was_off_finds_at_the_witness_what_was_written_meanwhile() {
+async fn restarted_server_recovers_missed_writes_from_witness() {
     // A witness makes a snapshot after 57 entries, and one after 8 MiB, which are 56 of these.
     let (mut servers, value, count) = (with_witness(48).await, Bytes::from(vec![0; 150_000]), 60);
     let dies = servers.leader(None).await;
@@ -194,7 +194,7 @@ async fn a_server_that_was_off_finds_at_the_witness_what_was_written_meanwhile()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_witness_and_an_outdated_server_take_back_nothing() {
+async fn witness_and_stale_server_roll_back_nothing() {
     let mut servers = with_witness(50).await;
     let knows = servers.leader(None).await;
     let outdated = 3 - knows;

@@ -50,7 +50,7 @@ impl Drop for Console {
 }
 
 #[test]
-fn a_browser_shows_what_happens_to_a_cluster_and_what_users_wrote_stays_text() {
+fn console_shows_live_cluster_state_and_escapes_user_text() {
     let Some(mut browser) = Browser::start() else { return };
     let cluster = Cluster::with_nodes(MACHINES, 1);
     let workloads = [("web", 5), ("shop", 4), ("api", 3)];

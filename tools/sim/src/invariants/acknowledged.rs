@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_doubled_and_refused_writes_are_found() {
+    fn lost_duplicated_and_rejected_writes_are_detected() {
         let kv = |key: &str, version| KeyValue {
             key: key.into(),
             value: "v".into(),

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_request_without_faults_from_its_beginning_to_its_end_must_not_fail() {
+    fn only_fault_free_requests_must_succeed() {
         let mut all = Answered::default();
         for calms in [[None, None], [Some(1), None], [None, Some(1)], [Some(1), Some(2)]] {
             all.failed(1, "a", calms, &StoreError::Closed);

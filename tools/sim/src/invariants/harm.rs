@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fenced_container_may_not_be_stopped_by_a_fault_that_it_is_to_survive() {
+    fn fenced_container_must_not_be_stopped_by_a_survivable_fault() {
         let mut harm = Harm { spares_fenced: true, ..Harm::default() };
         harm.list(vec![pod("fenced", "p", None)]);
         assert!(!may_stop(&mut harm, "p"));

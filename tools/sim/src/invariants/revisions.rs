@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn revisions_that_go_back_or_come_twice_are_found() {
+    fn regressing_or_duplicate_revisions_are_detected() {
         let mut all = Revisions::default();
         all.wrote(0, 2, "a", Some(1));
         // Concurrent requests.

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_doubles_and_disorder_are_found() {
+    fn gaps_duplicates_and_reordering_are_detected() {
         let event = |revision: Revision| (revision, "k".to_owned(), Some(revision));
         let changes: BTreeMap<_, _> = (1..=5).map(|revision| (revision, ("k".to_owned(), Some(revision)))).collect();
         let check = |batches: &[(Revision, &[Revision])]| {
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_delivers_nothing_more_is_found() {
+    fn stalled_watch_is_detected() {
         let mut all = Watches::default();
         all.begin(1, 1);
         all.note(1, 3, vec![(3, "k".to_owned(), None)]);

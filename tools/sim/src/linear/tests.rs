@@ -74,13 +74,13 @@ fn each_kind_of_broken_history_is_found() {
 }
 
 #[test]
-fn too_much_work_is_said_and_not_guessed() {
+fn exhausted_search_budget_is_reported_not_guessed() {
     let calls: Vec<Call> = (0..40).map(|n| call(n, 100 + n, write(n))).chain([call(200, 201, read(99))]).collect();
     assert_eq!(check(&calls, 1_000), Verdict::Undecided);
 }
 
 #[test]
-fn a_broken_history_is_found_behind_many_deletions_without_an_answer() {
+fn broken_history_is_detected_behind_many_unanswered_deletes() {
     let mut calls = vec![call(0, 1, Action::Read(None))];
     for n in 1..=20 {
         calls.extend([lost(10 * n, Action::Write(None)), call(10 * n + 1, 10 * n + 2, write(n))]);
@@ -102,7 +102,7 @@ fn has_order(calls: &[Call], value: Value) -> bool {
 }
 
 #[test]
-fn it_agrees_with_a_search_through_all_orders() {
+fn checker_agrees_with_exhaustive_search() {
     let mut chance = Chance::of(1, 1);
     let mut verdicts = [0, 0];
     for _ in 0..3_000 {

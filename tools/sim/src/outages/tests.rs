@@ -58,7 +58,7 @@ fn has(broken: &[String], invariant: &str, kind: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blink_stops_only_fenced_pods_and_extra_replicas_and_a_long_cut_evicts() {
+async fn brief_outage_stops_only_fenced_pods_and_extra_replicas_and_long_one_evicts() {
     let world = world(1).await;
     suffer(&world, Outage::Cut, VICTIM, BLINK).await;
     for what in ["lost nodes", "pods removed after fencing", "stopped fenced containers", "stopped extra replicas"] {

@@ -378,7 +378,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_refusal_says_that_nothing_was_done() {
+    async fn only_a_rejection_means_not_applied() {
         let said = |code, reason: &'static str| {
             let status = Status { code, reason: reason.to_owned(), ..Status::default() };
             ask(async move { Err::<(), _>(kube::Error::Api(Box::new(status))) })

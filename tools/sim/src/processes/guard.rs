@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_works_in_the_directory_is_ended_and_nobody_else() {
+    fn only_processes_working_in_the_directory_are_killed() {
         let (ours, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         // Imitates the command line `PROGRAM server --dir DIR`.
         let start = |dir: &Path| {

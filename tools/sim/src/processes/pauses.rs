@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_write_after_a_kill_is_one_that_began_after_it() {
+    fn first_write_after_a_kill_must_have_started_after_it() {
         let mut pauses = Pauses::default();
         pauses.wrote(ms(5), ms(10));
         pauses.killed(ms(20));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_of_what_was_measured() {
+    fn percentiles_are_measured_values() {
         let all: Vec<Duration> = (1..=200).map(ms).collect();
         assert_eq!([50, 99, 100].map(|percent| percentile(&all, percent)), [100, 198, 200].map(|n| Some(ms(n))));
         assert_eq!((percentile(&all[..1], 50), percentile(&[], 50)), (Some(ms(1)), None));

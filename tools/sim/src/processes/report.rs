@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_says_what_was_done_and_how_to_repeat_what_broke() {
+    fn report_lists_actions_and_how_to_reproduce_failures() {
         let mut report = ProcessReport {
             plan: ProcessPlan { program: "target/debug/phalanx".into(), minutes: 1, seed: 7 },
             elapsed: Duration::from_secs(61),

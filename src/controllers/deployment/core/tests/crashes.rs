@@ -49,7 +49,7 @@ proptest! {
     /// The desired count never exceeds the surge limit, no needed pod is removed while others are missing, and in the
     /// end all pods are new.
     #[test]
-    fn a_rollout_outlives_its_nodes_and_its_controller(
+    fn a_rollout_survives_node_and_controller_crashes(
         wanted in 1i32..12, unavailable in 0i32..5, surge in 0i32..5, steps in steps(),
     ) {
         let mut sim = Sim::new(json!({

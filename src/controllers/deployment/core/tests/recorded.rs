@@ -35,7 +35,7 @@ fn note_of(deployment: &Deployment) -> &str {
 }
 
 #[test]
-fn a_deployment_comes_to_what_kubernetes_made_of_it() {
+fn a_deployment_matches_the_recorded_kubernetes_result() {
     let mut sim = Sim::new(json!({}));
     sim.settle();
     assert_eq!(seen(&sim), ["1: 4 4 4 4 0 True NewReplicaSetAvailable", "nginx:1: 4 of 4/5, revision 1 ()"]);

@@ -29,7 +29,7 @@ impl Sim {
 }
 
 #[test]
-fn a_job_that_succeeds_and_one_that_fails() {
+fn succeeding_and_failing_jobs_match_the_kubernetes_recording() {
     let mut good = Sim::new(json!({"parallelism": 2, "completions": 2}));
     good.catch_up();
     let runs = json!({
@@ -61,7 +61,7 @@ fn a_job_that_succeeds_and_one_that_fails() {
 }
 
 #[test]
-fn an_indexed_job_that_rests_for_a_while_and_one_that_is_late() {
+fn suspended_indexed_and_timed_out_jobs_match_the_kubernetes_recording() {
     let mut indexed = Sim::new(json!({"parallelism": 3, "completions": 3, "completionMode": "Indexed"}));
     indexed.catch_up();
     let of = |conditions: Value| {
