@@ -36,7 +36,7 @@
 //!     let ready = |deployment: &Deployment| deployment.status.as_ref().and_then(|s| s.ready_replicas) == Some(2);
 //!     cluster.wait_for("default", "greeter", ready, Duration::from_secs(60)).await?;
 //!
-//!     cluster.shutdown().await;
+//!     cluster.shutdown().await?;
 //!     Ok(())
 //! }
 //! ```
