@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: first}\ndata: {a: b}\n";
 const DEPLOYMENT: &str = "apiVersion: apps/v1
@@ -125,7 +125,7 @@ impl Cluster {
     fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) {
         let start = Instant::now();
         while !wanted(&self.status()) {
-            assert!(start.elapsed() < PATIENCE, "never {what}: {:#}", self.status());
+            assert!(start.elapsed() < TIMEOUT, "never {what}: {:#}", self.status());
         }
     }
 
@@ -400,7 +400,7 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
     let pods = || cluster.must(&["get", "pods", "-o", "name"]);
     let start = Instant::now();
     while pods().is_empty() {
-        assert!(start.elapsed() < PATIENCE, "no pod");
+        assert!(start.elapsed() < TIMEOUT, "no pod");
     }
     cluster.refuses(&format!("logs {}", pods().trim()), &["is not scheduled yet", "`phalanx describe pod web-"]);
     for (line, wanted) in [
@@ -577,7 +577,7 @@ fn interrupted_command_exits_as_shells_expect() {
     let line = ["server", "--runtime", "process", "--name", "n2", "--dir", "n2", "--join", join.as_str()];
     let mut server = phalanx(place.path(), &line);
     let server = server.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("run");
-    let connection = comes.recv_timeout(PATIENCE);
+    let connection = comes.recv_timeout(TIMEOUT);
     tell(&server, Signal::SIGTERM);
     let output = server.wait_with_output().expect("ended");
     let said = String::from_utf8_lossy(&output.stderr);
@@ -729,7 +729,7 @@ async fn garbage_from_untrusted_clients_does_not_block_valid_ones() {
     let mut raw = tokio::net::TcpStream::connect(api).await.expect("connected");
     raw.write_all(&[0xff; 4096]).await.expect("written");
     let mut rest = Vec::new();
-    let _ = tokio::time::timeout(PATIENCE, raw.read_to_end(&mut rest)).await.expect("thrown out");
+    let _ = tokio::time::timeout(TIMEOUT, raw.read_to_end(&mut rest)).await.expect("thrown out");
 
     // Packets that are not QUIC.
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bound");
@@ -765,7 +765,7 @@ async fn garbage_from_untrusted_clients_does_not_block_valid_ones() {
     }
     let mut refused = 0;
     for _ in PLACES..SLOW_JOINS {
-        let answer = tokio::time::timeout(PATIENCE, slow.next()).await.expect("in time").expect("one of them");
+        let answer = tokio::time::timeout(TIMEOUT, slow.next()).await.expect("in time").expect("one of them");
         refused += usize::from(&answer == b"HTTP/1.1 429");
         // On a very slow machine, some admitted requests time out in the meantime.
         assert!([b"HTTP/1.1 429", b"HTTP/1.1 400"].contains(&&answer), "{}", String::from_utf8_lossy(&answer));
@@ -778,7 +778,7 @@ async fn garbage_from_untrusted_clients_does_not_block_valid_ones() {
     let token = cluster.token(600).await;
     let begun = Instant::now();
     while let Err(error) = join(&token, &request(&token, 0)).await {
-        assert!(begun.elapsed() < PATIENCE, "who is decent does not come in: {error}");
+        assert!(begun.elapsed() < TIMEOUT, "who is decent does not come in: {error}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     cluster.lives_on();

@@ -288,7 +288,7 @@ fn containerd_pod_works_normally_and_is_cleaned_up() {
         ("network namespaces", "ls /run/netns".to_owned()),
         ("interfaces", "ip -o link show type veth | grep ' px' || true".to_owned()),
         ("mounts", format!("grep {} /proc/self/mountinfo || true", agent.display())),
-        ("control groups", "find /sys/fs/cgroup/*/phalanx/containerd-* -name 'pod*' 2>/dev/null || true".to_owned()),
+        ("cgroups", "find /sys/fs/cgroup/*/phalanx/containerd-* -name 'pod*' 2>/dev/null || true".to_owned()),
     ] {
         let mut left = String::new();
         world.wait_for(&format!("no {what} left"), |world| {

@@ -193,8 +193,8 @@ pub fn warn(line: &str) {
 
 /// Like [`warn`], while a [`Progress`](crate::progress::Progress) is shown. The spinner is redrawn below the line.
 pub fn remark(line: &str) {
-    let anew = if draws(&io::stderr()) { "\r\x1b[2K" } else { "" };
-    warn(&format!("{anew}{line}"));
+    let clear_line = if draws(&io::stderr()) { "\r\x1b[2K" } else { "" };
+    warn(&format!("{clear_line}{line}"));
 }
 
 /// Prints `error: <one line>` to standard error. Server errors keep their own prefix.

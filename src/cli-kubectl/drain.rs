@@ -90,8 +90,8 @@ fn action(pod: &Value, args: &DrainArgs, now: Timestamp) -> Action {
     if !pod["metadata"]["annotations"][MIRROR].is_null() {
         return Action::Stays;
     }
-    let (patience_s, ends) = (args.skip_wait_for_delete_timeout, &pod["metadata"]["deletionTimestamp"]);
-    if patience_s > 0 && text::parse_time(ends).is_some_and(|ends| now.as_second() - ends.as_second() > patience_s) {
+    let (timeout_s, ends) = (args.skip_wait_for_delete_timeout, &pod["metadata"]["deletionTimestamp"]);
+    if timeout_s > 0 && text::parse_time(ends).is_some_and(|ends| now.as_second() - ends.as_second() > timeout_s) {
         return Action::Stays;
     }
     let is_over = pod_has_ended(str_at(pod, "/status/phase"));
@@ -343,9 +343,9 @@ mod tests {
         }
         let mut late = owned("ReplicaSet");
         late["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
-        for (patience_s, fated) in [("0", Action::Goes), ("30", Action::Stays), ("90", Action::Goes)] {
-            let flags = args(&format!("phalanx drain n1 --skip-wait-for-delete-timeout {patience_s}"));
-            assert_eq!(action(&late, &flags, now), fated, "{patience_s}");
+        for (timeout_s, fated) in [("0", Action::Goes), ("30", Action::Stays), ("90", Action::Goes)] {
+            let flags = args(&format!("phalanx drain n1 --skip-wait-for-delete-timeout {timeout_s}"));
+            assert_eq!(action(&late, &flags, now), fated, "{timeout_s}");
         }
     }
 

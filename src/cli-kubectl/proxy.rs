@@ -140,9 +140,9 @@ impl Listener for Clients {
     }
 }
 
-async fn answer(State(door): State<Arc<ProxyState>>, request: Request) -> Response {
-    let mut response = match check_origin(request.headers(), &door.hosts, &[""]) {
-        Ok(()) => door.forwarder.carry(request).await,
+async fn answer(State(state): State<Arc<ProxyState>>, request: Request) -> Response {
+    let mut response = match check_origin(request.headers(), &state.hosts, &[""]) {
+        Ok(()) => state.forwarder.carry(request).await,
         Err(status) => error_response(&status),
     };
     for (name, value) in INERT {

@@ -266,25 +266,26 @@ mod tests {
         backup::keep(Path::new(made["path"].as_str().expect("a path")), &file, None).expect("kept");
         let kept = std::fs::read(&file).expect("read");
         assert!(!kept.windows(account.len()).any(|part| *part == *account), "its thief could be any account");
-        let (anew, clock) = (world.config("new/n1", TokenRole::Server, None).dir, world.clock());
-        let refusal = backup::restore(&file, None, None, &anew, None, &clock).await.expect_err("nobody's");
+        let (restored_dir, clock) = (world.config("new/n1", TokenRole::Server, None).dir, world.clock());
+        let refusal = backup::restore(&file, None, None, &restored_dir, None, &clock).await.expect_err("nobody's");
         let id = store.encryption().await.expect("told").key.expect("a key");
         let is_named = refusal.to_string().contains(&id);
         assert!(is_named && refusal.to_string().contains("specify --encryption FILE"), "{refusal}");
         let newer = "keys: [{command: [echo, AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=]}]\n";
         std::fs::write(&keys, newer).expect("written");
-        let refusal = backup::restore(&file, None, Some(&keys), &anew, None, &clock).await.expect_err("another key");
+        let refusal =
+            backup::restore(&file, None, Some(&keys), &restored_dir, None, &clock).await.expect_err("another key");
         let lacks = format!("with the key {id}, which is not listed in {}", keys.display());
         assert!(refusal.to_string().contains(&lacks), "{refusal}");
         std::fs::write(&keys, "keys: [{file: /does/not/exist}]\n").expect("written");
-        let refusal = backup::restore(&file, None, Some(&keys), &anew, None, &clock).await.expect_err("gone");
+        let refusal = backup::restore(&file, None, Some(&keys), &restored_dir, None, &clock).await.expect_err("gone");
         assert!(refusal.to_string().starts_with("/does/not/exist: "), "{refusal}");
         // The second key is unused.
         let two = format!("keys: [{{command: [echo, \"{key}\"]}}, {{file: /does/not/exist}}]\n");
         std::fs::write(&keys, two).expect("written");
-        backup::restore(&file, None, Some(&keys), &anew, None, &clock).await.expect("restored");
-        assert_eq!(std::fs::read(anew.encryption()).expect("kept"), std::fs::read(&keys).expect("read"));
-        let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(anew.encryption()).expect("kept"));
+        backup::restore(&file, None, Some(&keys), &restored_dir, None, &clock).await.expect("restored");
+        assert_eq!(std::fs::read(restored_dir.encryption()).expect("kept"), std::fs::read(&keys).expect("read"));
+        let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(restored_dir.encryption()).expect("kept"));
         assert_eq!(mode & 0o777, 0o600, "a command in it may have secrets among its arguments");
 
         std::fs::write(dir.encryption(), "keys: [{command: [\"false\"]}]\n").expect("written");

@@ -382,12 +382,12 @@ mod tests {
 
     #[test]
     fn dropped_events_metric_starts_at_zero_only_when_auditing_is_enabled() {
-        let (dir, figures) = (tempfile::tempdir().unwrap(), Metrics::default());
+        let (dir, metrics) = (tempfile::tempdir().unwrap(), Metrics::default());
         let file = dir.path().join("policy.yaml");
-        let open = || figures.record(|| Audit::open(&file, dir.path())).unwrap();
-        assert!(open().is_none() && !figures.text().contains("phalanx_audit"));
+        let open = || metrics.record(|| Audit::open(&file, dir.path())).unwrap();
+        assert!(open().is_none() && !metrics.text().contains("phalanx_audit"));
         std::fs::write(&file, "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: None}]").unwrap();
-        assert!(open().is_some() && figures.says("phalanx_audit_events_dropped_total 0"));
+        assert!(open().is_some() && metrics.says("phalanx_audit_events_dropped_total 0"));
     }
 
     #[test]

@@ -42,11 +42,11 @@ pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<
             Ok(respond::value(200, Encoding::Json, &list))
         }
         ["metrics"] => {
-            let (figures, summary) =
+            let (metrics, summary) =
                 tokio::join!(gate.node_access.figures(&wanted.name), gate.node_access.summary(&wanted.name));
             // Serve the member's metrics even if the usage summary is unavailable.
             let of_volumes = summary.map(|summary| volumes(&summary)).unwrap_or_default();
-            Ok(respond::of(200, METRICS, figures? + &of_volumes))
+            Ok(respond::of(200, METRICS, metrics? + &of_volumes))
         }
         _ => Ok(respond::page_not_found()),
     }

@@ -51,14 +51,14 @@ fn build() -> String {
 
 /// Unknown values are omitted.
 fn text(cpu_ns: u64, resident_bytes: u64, open_files: Option<usize>, began_s: Option<f64>) -> String {
-    let figures = [
+    let metrics = [
         ("cpu_seconds_total", "counter", "Total user and system CPU time spent in seconds.", Some(cpu_ns as f64 / 1e9)),
         ("resident_memory_bytes", "gauge", "Resident memory size in bytes.", Some(resident_bytes as f64)),
         ("open_fds", "gauge", "Number of open file descriptors.", open_files.map(|files| files as f64)),
         ("start_time_seconds", "gauge", "Start time of the process since unix epoch in seconds.", began_s),
     ];
     let mut text = String::new();
-    for (name, kind, help, value) in figures {
+    for (name, kind, help, value) in metrics {
         if let Some(value) = value {
             let name = format!("process_{name}");
             // Writing to a `String` never fails.
@@ -75,9 +75,9 @@ mod tests {
     #[test]
     fn each_metric_line_starts_with_its_name() {
         let text = text(1_230_000_000, 4096, Some(7), None);
-        let figures: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
+        let metrics: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
         assert_eq!(
-            figures,
+            metrics,
             ["process_cpu_seconds_total 1.23", "process_resident_memory_bytes 4096", "process_open_fds 7"]
         );
     }

@@ -23,20 +23,20 @@ const APPLY: &str = "application/apply-patch";
 
 /// The request metrics of one gateway.
 pub struct Requests {
-    figures: Metrics,
+    metrics: Metrics,
     reading: Gauge,
     changing: Gauge,
 }
 
 impl Requests {
-    pub fn of(figures: &Metrics) -> Requests {
+    pub fn of(metrics: &Metrics) -> Requests {
         let of_kind = |kind: &'static str| ::metrics::gauge!(IN_FLIGHT, "request_kind" => kind);
-        figures.record(|| {
+        metrics.record(|| {
             ::metrics::describe_counter!(COUNT, "Requests, by verb, resource and response code");
             ::metrics::describe_histogram!(DURATION, "Latency of requests that are not long-running");
             ::metrics::describe_histogram!(SLI_DURATION, "Request latency, as measured for service level indicators");
             ::metrics::describe_gauge!(IN_FLIGHT, "Requests in flight");
-            Requests { figures: figures.clone(), reading: of_kind("readOnly"), changing: of_kind("mutating") }
+            Requests { metrics: metrics.clone(), reading: of_kind("readOnly"), changing: of_kind("mutating") }
         })
     }
 
@@ -53,7 +53,7 @@ impl Requests {
             _ => "other",
         };
         Counted {
-            figures: self.figures.clone(),
+            metrics: self.metrics.clone(),
             in_flight: in_flight.clone(),
             began: Instant::now(),
             verb,
@@ -65,7 +65,7 @@ impl Requests {
 
 /// A request in flight. It is not counted if its client disconnects before the response.
 pub struct Counted {
-    figures: Metrics,
+    metrics: Metrics,
     in_flight: Gauge,
     began: Instant,
     verb: &'static str,
@@ -98,7 +98,7 @@ impl Counted {
         if asked.is_empty() {
             asked = labels(self.verb, [""; 4].map(SharedString::from), [""; 2]);
         }
-        self.figures.record(|| {
+        self.metrics.record(|| {
             if !lasts {
                 ::metrics::histogram!(DURATION, asked.clone()).record(took);
                 let is_wanted = |label: &&Label| matches!(label.key(), "component" | "verb" | "resource" | "scope");
@@ -158,8 +158,8 @@ mod tests {
 
     #[test]
     fn requests_are_counted_by_verb_and_resource() {
-        let (figures, kinds) = (Metrics::default(), Kinds::builtin());
-        let requests = Requests::of(&figures);
+        let (metrics, kinds) = (Metrics::default(), Kinds::builtin());
+        let requests = Requests::of(&metrics);
         let ask = |method: Method, path: &str, query: &str| {
             let (query, headers) = (Query::parse(Some(query)), HeaderMap::new());
             let mut counted = requests.begin(&method);
@@ -169,7 +169,7 @@ mod tests {
             counted
         };
         let open = ask(Method::GET, "/api/v1/pods", "");
-        assert!(figures.says(r#"apiserver_current_inflight_requests{request_kind="readOnly"} 1"#));
+        assert!(metrics.says(r#"apiserver_current_inflight_requests{request_kind="readOnly"} 1"#));
         open.end(StatusCode::OK);
         ask(Method::GET, "/api/v1/pods", "watch=1").end(StatusCode::OK);
         ask(Method::POST, "/apis/apps/v1/namespaces/d/deployments", "dryRun=All").end(StatusCode::CREATED);
@@ -179,7 +179,7 @@ mod tests {
         drop(ask(Method::GET, "/api/v1/pods", ""));
         let counts = |verb: &str, of: &str, code: u16| {
             let line = format!(r#"{COUNT}{{component="apiserver",verb="{verb}",{of},code="{code}"}} 1"#);
-            assert!(figures.says(&line), "{line}\n{}", figures.text());
+            assert!(metrics.says(&line), "{line}\n{}", metrics.text());
         };
         let of_pods = r#"group="",version="v1",resource="pods",subresource="""#;
         counts("LIST", &format!(r#"{of_pods},scope="cluster",dry_run="""#), 200);
@@ -193,8 +193,8 @@ mod tests {
         counts("POST", &format!(r#"{of_others},scope="resource",dry_run="All""#), 201);
         counts("GET", r#"group="",version="",resource="",subresource="",scope="",dry_run="""#, 404);
         let promised = r#"apiserver_request_sli_duration_seconds_count{component="apiserver",verb="LIST",resource="pods",scope="cluster"} 1"#;
-        assert!(figures.says(promised), "{}", figures.text());
-        assert!(figures.says(r#"apiserver_current_inflight_requests{request_kind="readOnly"} 0"#));
-        assert!(!figures.text().contains(&format!("{DURATION}_count{{component=\"apiserver\",verb=\"WATCH\"")));
+        assert!(metrics.says(promised), "{}", metrics.text());
+        assert!(metrics.says(r#"apiserver_current_inflight_requests{request_kind="readOnly"} 0"#));
+        assert!(!metrics.text().contains(&format!("{DURATION}_count{{component=\"apiserver\",verb=\"WATCH\"")));
     }
 }

@@ -142,6 +142,6 @@ mod tests {
         assert!(look("u_c_0", 3).is_empty(), "before this agent began");
         assert_eq!(look("u_c_0", 5), [2]);
         assert!(look("u_c_0", 5).is_empty());
-        assert_eq!(look("u_c_1", 1), [1], "it began anew since");
+        assert_eq!(look("u_c_1", 1), [1], "it restarted since");
     }
 }

@@ -376,7 +376,7 @@ async fn write_batch(registry: &Registry, names: &mut Names, records: Vec<Record
             series_of_new.insert(series);
             new.push((Some(series), record));
         } else {
-            write_patiently(registry, names, &record).await;
+            write_with_retries(registry, names, &record).await;
         }
     }
     create_all(registry, &kind, names, new).await;
@@ -398,12 +398,12 @@ async fn create_all(registry: &Registry, kind: &Kind, names: &mut Names, new: Ve
         match (result, series) {
             (Ok(()), Some(series)) => drop(names.known.insert(series, name(&record))),
             (Ok(()), None) => {}
-            (Err(_), _) => write_patiently(registry, names, &record).await,
+            (Err(_), _) => write_with_retries(registry, names, &record).await,
         }
     }
 }
 
-async fn write_patiently(registry: &Registry, names: &mut Names, record: &Record) {
+async fn write_with_retries(registry: &Registry, names: &mut Names, record: &Record) {
     let mut tries = 1;
     while let Err(status) = write(registry, names, record).await {
         // A terminating namespace rejects new events, which is expected.

@@ -269,14 +269,14 @@ pub fn quoted(value: &str) -> String {
 mod tests {
     use super::*;
 
-    fn lines(figures: &Metrics) -> Vec<String> {
-        figures.text().lines().map(str::to_owned).collect()
+    fn lines(metrics: &Metrics) -> Vec<String> {
+        metrics.text().lines().map(str::to_owned).collect()
     }
 
     #[test]
     fn metrics_are_written_in_prometheus_format() {
-        let figures = Metrics::default();
-        let bound = figures.record(|| {
+        let metrics = Metrics::default();
+        let bound = metrics.record(|| {
             metrics::describe_counter!("asked_total", "Questions\nasked");
             metrics::counter!("asked_total", "who" => "a\"b\\c\nd").increment(2);
             metrics::gauge!("waiting").set(1.5);
@@ -286,7 +286,7 @@ mod tests {
         });
         // A handle works from any thread.
         std::thread::spawn(move || bound.increment(3)).join().unwrap();
-        let lines = lines(&figures);
+        let lines = lines(&metrics);
         for line in [
             r"# HELP asked_total Questions\nasked",
             "# TYPE asked_total counter",
@@ -318,8 +318,8 @@ mod tests {
 
     #[test]
     fn the_number_of_series_is_bounded() {
-        let figures = Metrics::default();
-        figures.record(|| {
+        let metrics = Metrics::default();
+        metrics.record(|| {
             for number in 0..LINES_OF_NAME_MAX + 3 {
                 metrics::counter!("many_total", "number" => number.to_string()).increment(1);
             }
@@ -327,7 +327,7 @@ mod tests {
             // Existing series keep counting.
             metrics::counter!("many_total", "number" => "0").increment(1);
         });
-        let lines = lines(&figures);
+        let lines = lines(&metrics);
         assert!(lines.contains(&r#"many_total{number="0"} 2"#.to_owned()));
         assert!(lines.contains(&format!("{REFUSED} 3")));
         assert_eq!(lines.iter().filter(|line| line.starts_with("many_total")).count(), LINES_OF_NAME_MAX);
@@ -336,9 +336,9 @@ mod tests {
 
     #[test]
     fn forgotten_name_frees_capacity_for_its_next_series() {
-        let figures = Metrics::default();
+        let metrics = Metrics::default();
         let fill = |of: &'static str| {
-            figures.record(|| {
+            metrics.record(|| {
                 for number in 0..LINES_OF_NAME_MAX {
                     metrics::gauge!("nodes", "of" => of, "number" => number.to_string()).set(1.0);
                 }
@@ -346,12 +346,12 @@ mod tests {
             });
         };
         fill("one");
-        figures.forget("nodes");
-        figures.forget("nodes");
-        assert!(!figures.text().contains("nodes"), "{}", figures.text());
+        metrics.forget("nodes");
+        metrics.forget("nodes");
+        assert!(!metrics.text().contains("nodes"), "{}", metrics.text());
         fill("other");
         for line in [r#"nodes{of="other",number="0"} 1"#, "beats_total 2", &format!("{REFUSED} 0")] {
-            assert!(figures.says(line), "{line}");
+            assert!(metrics.says(line), "{line}");
         }
     }
 }

@@ -12,7 +12,7 @@ use phalanx::node::{AssignmentEvent, ControlPlane, ControlPlaneError, EventRecor
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct Control {
@@ -157,7 +157,7 @@ impl Control {
 
     /// Waits until the closure returns a value. On timeout, panics with all statuses and events.
     pub async fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let changed = self.changed.notified();
             if let Some(found) = look(self) {

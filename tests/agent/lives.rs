@@ -131,7 +131,7 @@ async fn running_pod_accepts_new_image_and_deadline() {
     node.control.ready("u1").await;
     let mut spec = sh_with(SLEEP, json!({"image": "shop:2"}));
     node.control.apply("web", "u1", spec.clone());
-    let again = node.control.container("u1", "begun anew", |of| of.restart_count == 1 && of.ready).await;
+    let again = node.control.container("u1", "started again", |of| of.restart_count == 1 && of.ready).await;
     assert_eq!(again.image, "shop:2");
     assert_eq!(node.control.event("u1", "Killing").await, "Container c definition changed, will be restarted");
     spec["activeDeadlineSeconds"] = 1.into();

@@ -51,7 +51,7 @@ async fn static_pods_run_without_control_plane() {
     node.control.until("the other one has ended", |_| (!alive(other)).then_some(())).await;
     assert!(alive(web));
     fs::write(node.manifests().join("web.yaml"), manifest("web", "exec sleep 1003")).unwrap();
-    let changed = node.control.until("it runs anew", |_| node.process("web-n1").filter(|pid| *pid != web)).await;
+    let changed = node.control.until("it runs again", |_| node.process("web-n1").filter(|pid| *pid != web)).await;
     assert!(!alive(web), "never two of one name");
 
     kill(changed);

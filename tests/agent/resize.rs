@@ -58,6 +58,6 @@ async fn deferred_resize_survives_agent_restart_and_honors_resize_policy() {
     assert_eq!(node.control.status("u1").map(|status| pending(&status)), Some(None));
 
     node.control.apply("web", "u1", asking("2500m", "2Gi"));
-    node.control.container("u1", "begun anew with more memory", |of| of.restart_count == 1 && of.ready).await;
+    node.control.container("u1", "started again with more memory", |of| of.restart_count == 1 && of.ready).await;
     assert!(node.control.event("u1", "Killing").await.ends_with("resize requires restart"));
 }

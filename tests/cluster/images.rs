@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A process that is killed on drop.
 struct Ends(Child);
@@ -160,7 +160,7 @@ fn kill_when(store: &Path, archive: &Path, seen: impl Fn() -> bool) {
                 return;
             }
             kill(pid, Signal::SIGCONT).expect("ours");
-            assert!(start.elapsed() < PATIENCE, "never seen");
+            assert!(start.elapsed() < TIMEOUT, "never seen");
             std::thread::sleep(Duration::from_micros(200));
         }
         must(store, &["rm", "web:1"]);

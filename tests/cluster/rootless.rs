@@ -15,7 +15,7 @@ use crate::support::ask::Asker;
 const USER: u32 = 54_322;
 const BUSYBOX: &str = "/bin/busybox";
 /// The timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The unprivileged user's cluster.
 struct Cluster {
@@ -104,7 +104,7 @@ impl Cluster {
     fn wait_for(&self, what: &str, mut done: impl FnMut() -> bool) {
         let start = Instant::now();
         while !done() {
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > TIMEOUT {
                 let said = [&["get", "pods", "-o", "wide"][..], &["events"]]
                     .map(|args| String::from_utf8_lossy(&self.run(args).stdout).into_owned());
                 panic!("never {what}:\n{}", said.join("\n"));
@@ -141,7 +141,7 @@ impl Delegated {
     fn new(controllers: &str) -> Option<Self> {
         let root = Path::new("/sys/fs/cgroup");
         if !nix::unistd::geteuid().is_root() || !root.join("cgroup.controllers").exists() {
-            eprintln!("skipped: not root, or control groups of version 1");
+            eprintln!("skipped: not root, or cgroup v1");
             return None;
         }
         std::fs::write(root.join("cgroup.subtree_control"), "+cpu +memory +pids").unwrap();
@@ -183,7 +183,7 @@ impl Drop for Delegated {
                 if std::thread::panicking() {
                     return;
                 }
-                assert!(start.elapsed() < PATIENCE, "{}: {error}", group.display());
+                assert!(start.elapsed() < TIMEOUT, "{}: {error}", group.display());
                 std::thread::sleep(Duration::from_millis(50));
             }
         }

@@ -125,16 +125,15 @@ async fn bad_requests_get_one_clear_line() {
 
     let never = |_: &ConfigMap| false;
     // Increase the timeout until it is long enough to observe the object.
-    let mut patience = Duration::from_millis(200);
+    let mut timeout = Duration::from_millis(200);
     let error = loop {
-        let error = cluster.wait_for(None, "good", never, patience).await.expect_err("never").to_string();
-        if error.contains('{') || patience > WITHIN {
+        let error = cluster.wait_for(None, "good", never, timeout).await.expect_err("never").to_string();
+        if error.contains('{') || timeout > WITHIN {
             break error;
         }
-        patience *= 2;
+        timeout *= 2;
     };
-    let says =
-        format!("ConfigMap default/good did not reach the expected state within {} ms: {{", patience.as_millis());
+    let says = format!("ConfigMap default/good did not reach the expected state within {} ms: {{", timeout.as_millis());
     assert!(error.starts_with(&says), "{error}");
     let wait = cluster.wait_for(None, "nothing", never, Duration::from_millis(200)).await;
     let says = "ConfigMap default/nothing did not reach the expected state within 200 ms: it does not exist";

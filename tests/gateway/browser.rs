@@ -182,8 +182,8 @@ async fn exec_requires_permission_and_rejects_cross_origin_pages() {
         make(&mut admin, &roles, role(name, verb)).await;
         make(&mut admin, &bindings, binding(name, ("Role", name), account.clone())).await;
         until(&mut robot, &[&bearer], &format!("/api/v1/namespaces/default/{may}"), 200).await;
-        let stranger = server.connect(None, "http/1.1").await.unwrap();
-        assert_eq!(WebSocket::of(stranger, exec, &protocols, "").await.err(), Some(403), "a {name}");
+        let outsider = server.connect(None, "http/1.1").await.unwrap();
+        assert_eq!(WebSocket::of(outsider, exec, &protocols, "").await.err(), Some(403), "a {name}");
     }
     make(&mut admin, &roles, role("runner", "create")).await;
     make(&mut admin, &bindings, binding("runner", ("Role", "runner"), account)).await;

@@ -262,8 +262,8 @@ async fn reviews_report_identity_and_permissions() {
     assert_eq!(known["status"]["authenticated"], true, "{known}");
     assert_eq!(known["status"]["user"]["username"], "system:serviceaccount:default:robot");
     assert_eq!(known["status"]["audiences"], json!(["https://kubernetes.default.svc"]));
-    let stranger = admin.post(path, &json!({"spec": {"token": "a.b.c"}})).await.json();
-    assert_eq!(stranger["status"], json!({"error": "invalid bearer token"}));
+    let outsider = admin.post(path, &json!({"spec": {"token": "a.b.c"}})).await.json();
+    assert_eq!(outsider["status"], json!({"error": "invalid bearer token"}));
     // Reviews are not stored.
     assert_eq!(admin.get(path).await.code, 405);
     server.end().await;

@@ -110,9 +110,9 @@ fn pods_on_every_node_reach_the_api_also_when_a_server_dies() {
     }
 
     // Check that it is the token that grants access.
-    let stranger =
+    let outsider =
         ["exec", "ask-n1", "--", "sh", "-c", "/usr/bin/curl -sk -m 30 https://$KUBERNETES_SERVICE_HOST/api/v1"];
-    assert!(String::from_utf8_lossy(&world.run(0, &stranger).stdout).contains("Unauthorized"));
+    assert!(String::from_utf8_lossy(&world.run(0, &outsider).stdout).contains("Unauthorized"));
 
     pods_reach_what_is_in_the_machines_network_at_its_own_address(&world);
 

@@ -210,11 +210,11 @@ fn exclusive_pod_never_runs_twice_under_any_fault() {
     // The pod stops in the meantime, and only the leader could restart it.
     let fault = |world| {
         let leader = leader(world);
-        let lasting = between(world, AGENT, |other| other == leader);
+        let outage = between(world, AGENT, |other| other == leader);
         let lapses = || world.log(AGENT).matches("the lease has lapsed").count();
         let (before, _passing) = (lapses(), between(world, AGENT, |other| other < SERVERS));
         world.wait_for("its lease has lapsed", |_| lapses() > before);
-        lasting
+        outage
     };
     endure(&world, "an agent's machine reaches no server, then all but the leader", AGENT, Runs::Anywhere, fault);
     rest(&world);

@@ -93,7 +93,7 @@ impl Switch {
         self.cables.push(socat.stdout(Stdio::null()).spawn().expect("socat starts"));
         let begun = Instant::now();
         while !machine.sh("ip link show eth0").status.success() {
-            assert!(begun.elapsed() < super::world::PATIENCE, "socat made no interface");
+            assert!(begun.elapsed() < super::world::TIMEOUT, "socat made no interface");
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -26,7 +26,7 @@ use super::switch::{Switch, Weather};
 
 pub const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 /// The polling interval.
 const LOOK: Duration = Duration::from_millis(50);
 /// A machine's init process, which reaps orphans.
@@ -323,7 +323,7 @@ impl World {
                 self.answered.store(machine, Ordering::Relaxed);
                 return found;
             }
-            assert!(start.elapsed() < PATIENCE, "nobody lists {resource}: {}", self.log(0));
+            assert!(start.elapsed() < TIMEOUT, "nobody lists {resource}: {}", self.log(0));
             std::thread::sleep(LOOK);
         }
     }
@@ -346,7 +346,7 @@ impl World {
             if left.is_empty() {
                 return;
             }
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > TIMEOUT {
                 let pods = self.run(0, &["get", "pods", "-o", "wide"]).stdout;
                 let events = self.run(0, &["events"]).stdout;
                 let said = [pods, events].map(|text| String::from_utf8_lossy(&text).into_owned()).join("\n");

@@ -74,7 +74,7 @@ async fn as_an_ordinary_user() {
                 nc 127.0.0.1 9 2>&1 | grep -c 'Permission denied'"
                     .into(),
             ],
-            PATIENCE,
+            TIMEOUT,
         )
         .await
         .unwrap();
@@ -106,7 +106,7 @@ fn root_runs_containers_without_mounted_cgroups() {
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", unmounted])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "alone::without_control_groups", "--nocapture"])
+        .args(["--exact", "alone::without_cgroups", "--nocapture"])
         .env(NO_GROUPS, "1")
         .output()
         .unwrap();
@@ -116,7 +116,7 @@ fn root_runs_containers_without_mounted_cgroups() {
 
 /// Run by the test above. Does nothing otherwise.
 #[tokio::test]
-async fn without_control_groups() {
+async fn without_cgroups() {
     let Some(node) = std::env::var_os(NO_GROUPS).and_then(|_| node()) else { return };
     assert!(Cgroup::at(Path::new("")).roots().is_empty());
     let (code, said) = node.run("cat /proc/1/comm; hostname", |pod, _| pod.resources.pids_max = Some(9)).await;

@@ -42,7 +42,7 @@ async fn fork_bomb_hits_pid_limit_without_affecting_other_containers() {
     let bomb = node.start(spec).await;
     bomb.wait().await;
     assert!(node.log("bomb", "stderr").contains("can't fork"), "{}", node.log("bomb", "stderr"));
-    assert_eq!(neighbour.exec(&["true".into()], PATIENCE).await.unwrap().code, 0);
+    assert_eq!(neighbour.exec(&["true".into()], TIMEOUT).await.unwrap().code, 0);
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn cpu_time_is_limited_measured_and_changed_while_it_runs() {
         (after.cpu_ns.unwrap() - before.cpu_ns.unwrap()) as f64 / during.as_nanos() as f64
     };
     let share = used(Duration::from_secs(1)).await;
-    assert!(share < 0.2, "{share} of a processor with a limit of 0.1");
+    assert!(share < 0.2, "{share} of a CPU with a limit of 0.1");
     let stats = container.stats().await.unwrap();
     assert!(stats.memory_working_set_bytes.unwrap() < 64 << 20 && stats.processes == Some(1), "{stats:?}");
     container
@@ -68,7 +68,7 @@ async fn cpu_time_is_limited_measured_and_changed_while_it_runs() {
         .await
         .unwrap();
     let look = "cd /sys/fs/cgroup; cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us || cat memory.max cpu.max";
-    let limit = container.exec(&["sh".into(), "-c".into(), look.into()], PATIENCE).await.unwrap();
+    let limit = container.exec(&["sh".into(), "-c".into(), look.into()], TIMEOUT).await.unwrap();
     let said = String::from_utf8_lossy(&limit.output);
     assert!(said.contains(&format!("{}\n50000", 32 << 20)), "{said}");
     container.kill().await.unwrap();
@@ -87,13 +87,13 @@ async fn memory_limit_below_usage_is_rejected_without_killing() {
     let container = node.start(spec).await;
     let began = Instant::now();
     while node.log("c", "stdout").is_empty() {
-        assert!(began.elapsed() < PATIENCE, "it never held its memory");
+        assert!(began.elapsed() < TIMEOUT, "it never held its memory");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let less = container.update(&Resources { memory_limit_bytes: Some(8 << 20), ..limits.clone() }).await;
     assert!(matches!(less, Err(RuntimeError::Config(_))), "{less:?}");
     container.update(&Resources { memory_limit_bytes: Some(128 << 20), ..limits }).await.unwrap();
-    assert_eq!(container.exec(&["true".into()], PATIENCE).await.unwrap().code, 0, "it lives");
+    assert_eq!(container.exec(&["true".into()], TIMEOUT).await.unwrap().code, 0, "it lives");
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn a_container_and_its_commands_run_under_their_profile_of_apparmor() {
         ..Privileges::default()
     };
     let container = node.start(spec).await;
-    let asked = container.exec(&["cat".into(), "/proc/self/attr/current".into()], PATIENCE).await.unwrap();
+    let asked = container.exec(&["cat".into(), "/proc/self/attr/current".into()], TIMEOUT).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&asked.output), "phalanx-default (enforce)\n");
     let said = node.log("c", "stdout") + &node.log("c", "stderr");
     assert!(said.starts_with("phalanx-default (enforce)\n") && said.contains("mount: "), "{said}");
@@ -272,10 +272,8 @@ async fn root_in_user_namespace_is_unprivileged_on_host() {
     let container = node.start(spec).await;
     let status = std::fs::read_to_string(format!("/proc/{}/status", container.pid().unwrap())).unwrap();
     assert_eq!(field(&status, "Uid"), "300000\t300000\t300000\t300000");
-    let said = container
-        .exec(&["sh".into(), "-c".into(), "id -u; cat /proc/self/uid_map; ps".into()], PATIENCE)
-        .await
-        .unwrap();
+    let said =
+        container.exec(&["sh".into(), "-c".into(), "id -u; cat /proc/self/uid_map; ps".into()], TIMEOUT).await.unwrap();
     let said = String::from_utf8_lossy(&said.output).into_owned();
     assert!(said.starts_with("0\n") && said.contains("300000") && said.contains("pod-first"), "{said}");
     let log = node.log("c", "stdout");
@@ -298,7 +296,7 @@ async fn namespaces_are_shared_within_a_pod_but_not_between_pods() {
     let second = node.start(node.spec("one", "second", "sleep 1000")).await;
     let other = node.start(node.spec("two", "other", "sleep 1000")).await;
     let said = async |container: &Arc<dyn Container>, script: &str| {
-        let result = container.exec(&["sh".into(), "-c".into(), script.into()], PATIENCE).await.unwrap();
+        let result = container.exec(&["sh".into(), "-c".into(), script.into()], TIMEOUT).await.unwrap();
         String::from_utf8(result.output).unwrap()
     };
     assert!(said(&second, "ps").await.contains("sleep 1234"));

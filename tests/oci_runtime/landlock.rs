@@ -57,14 +57,14 @@ async fn landlock_rules_confine_container_and_exec() {
             continue;
         }
         let container = node.start(spec).await;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while !node.log(name, "stdout").contains("NoNewPrivs") && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let privileges = i32::from(!escalation);
         assert_eq!(node.log(name, "stdout"), format!("{expected}NoNewPrivs:\t{privileges}\n"));
         let command = format!("{TRIES}kill -0 1 2>&1 | grep -c permitted; grep CapEff /proc/self/status");
-        let said = container.exec(&["sh".into(), "-c".into(), command], PATIENCE).await.unwrap();
+        let said = container.exec(&["sh".into(), "-c".into(), command], TIMEOUT).await.unwrap();
         let capabilities = if uid == 0 { "00000000a80425fb" } else { "0000000000000000" };
         assert_eq!(String::from_utf8_lossy(&said.output), format!("{expected}1\nCapEff:\t{capabilities}\n"));
         container.kill().await.unwrap();

@@ -10,7 +10,7 @@ use super::*;
 async fn said(node: &Node, container: &str, word: &str) {
     let began = Instant::now();
     while !node.log(container, "stdout").contains(word) {
-        assert!(began.elapsed() < PATIENCE, "it never said {word:?}: {}", node.log(container, "stderr"));
+        assert!(began.elapsed() < TIMEOUT, "it never said {word:?}: {}", node.log(container, "stderr"));
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -61,7 +61,7 @@ async fn volumes_are_accessible_to_any_user_despite_agent_umask() {
         let container = node.start(spec).await;
         said(&node, pod, "him\n0022\n").await;
         let command = ["sh", "-c", "umask"].map(String::from);
-        assert_eq!(container.exec(&command, PATIENCE).await.unwrap().output, b"0022\n", "{pod}");
+        assert_eq!(container.exec(&command, TIMEOUT).await.unwrap().output, b"0022\n", "{pod}");
     }
 }
 

@@ -21,7 +21,7 @@ use phalanx::runtime::oci::{OciRuntime, cgroup::Cgroup, kill_node_sandboxes};
 use phalanx::runtime::{Container, ContainerSpec, Isolation, Runtime, RuntimeError, SandboxSpec};
 
 const BUSYBOX: &str = "/bin/busybox";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 static NODES: AtomicU32 = AtomicU32::new(0);
 
 /// A test node that cleans up on drop.
@@ -35,7 +35,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         kill_node_sandboxes(&self.dir.path().join("pods"));
         let group = Cgroup::at(&self.cgroup);
-        let ended = group.destroy(PATIENCE);
+        let ended = group.destroy(TIMEOUT);
         if !std::thread::panicking() {
             ended.expect("nothing is left");
         }
@@ -142,7 +142,7 @@ impl Node {
         let _ = std::fs::remove_file(self.log_path("c"));
         self.runtime.create_sandbox(pod.clone()).await.unwrap();
         let container = self.start(spec).await;
-        let exit = tokio::time::timeout(PATIENCE, container.wait()).await.expect("it ends");
+        let exit = tokio::time::timeout(TIMEOUT, container.wait()).await.expect("it ends");
         container.cleanup().await.unwrap();
         self.runtime.remove_sandbox(&pod.dir).await.unwrap();
         assert!(!pod.dir.exists() && Cgroup::at(&pod.cgroup).processes().is_empty());

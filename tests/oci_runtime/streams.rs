@@ -19,7 +19,7 @@ async fn until(session: &mut Session, wanted: &str) -> String {
     let mut chunk = [0; 1024];
     while !said.contains(wanted) {
         let read = session.stdout.as_mut().unwrap().read(&mut chunk);
-        let count = tokio::time::timeout(PATIENCE, read).await.expect("output").unwrap();
+        let count = tokio::time::timeout(TIMEOUT, read).await.expect("output").unwrap();
         assert!(count > 0, "{wanted:?} was never said: {said:?}");
         said.push_str(&String::from_utf8_lossy(&chunk[..count]));
     }
@@ -30,7 +30,7 @@ async fn until(session: &mut Session, wanted: &str) -> String {
 async fn logged(node: &Node, end: &str) {
     let began = Instant::now();
     while !node.log("c", "stdout").ends_with(end) {
-        assert!(began.elapsed() < PATIENCE, "the container goes on whoever leaves");
+        assert!(began.elapsed() < TIMEOUT, "the container goes on whoever leaves");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -39,12 +39,12 @@ async fn logged(node: &Node, end: &str) {
 async fn a_command_gives_its_output_and_exit_code() {
     let Some(node) = node() else { return };
     let container = idle(&node).await;
-    let result = container.exec(&sh("echo $GREETING; hostname; echo oops >&2; exit 5"), PATIENCE).await.unwrap();
+    let result = container.exec(&sh("echo $GREETING; hostname; echo oops >&2; exit 5"), TIMEOUT).await.unwrap();
     let mut lines: Vec<String> = String::from_utf8(result.output).unwrap().lines().map(str::to_owned).collect();
     lines.sort();
     assert_eq!((result.code, lines), (5, ["hello world", "oops", "p"].map(String::from).to_vec()));
-    assert_eq!(container.exec(&sh("exit 127"), PATIENCE).await.unwrap().code, 127);
-    let missing = container.exec(&["no-such-program".into()], PATIENCE).await.unwrap_err();
+    assert_eq!(container.exec(&sh("exit 127"), TIMEOUT).await.unwrap().code, 127);
+    let missing = container.exec(&["no-such-program".into()], TIMEOUT).await.unwrap_err();
     assert!(matches!(&missing, RuntimeError::Start(why) if why.contains("executable file not found")), "{missing:?}");
     for (command, code) in [("no-such-program", 127), ("/etc/passwd", 126)] {
         let request = ExecRequest { command: vec![command.into()], ..ExecRequest::default() };
@@ -55,7 +55,7 @@ async fn a_command_gives_its_output_and_exit_code() {
     assert!(matches!(late, Err(RuntimeError::Timeout { .. })), "{late:?}");
     let mut left = true;
     while left {
-        let ps = container.exec(&["ps".into()], PATIENCE).await.unwrap();
+        let ps = container.exec(&["ps".into()], TIMEOUT).await.unwrap();
         left = String::from_utf8_lossy(&ps.output).contains("sleep 4321");
     }
 }
@@ -142,12 +142,12 @@ async fn any_user_can_open_standard_streams_by_path() {
             spec.isolation.as_mut().unwrap().user.uid = Some(uid);
             let container = node.start(spec).await;
             let said =
-                container.exec(&sh("echo more > /dev/stdout && echo told > /proc/1/fd/1"), PATIENCE).await.unwrap();
+                container.exec(&sh("echo more > /dev/stdout && echo told > /proc/1/fd/1"), TIMEOUT).await.unwrap();
             assert_eq!((said.code, &said.output[..]), (0, &b"more\n"[..]), "{pod}");
             let began = Instant::now();
             let log = || node.log(&pod, "stdout") + &node.log(&pod, "stderr");
             while !["out", "err", "told"].iter().all(|word| log().lines().any(|line| line.trim_end() == *word)) {
-                assert!(began.elapsed() < PATIENCE, "{pod}: {}", log());
+                assert!(began.elapsed() < TIMEOUT, "{pod}: {}", log());
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }

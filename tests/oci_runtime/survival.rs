@@ -170,7 +170,7 @@ async fn exec_launcher_of_killed_shim_exits_before_pod_removal() {
     let (tell, reads) = tokio::sync::oneshot::channel();
     // The open returns once there is a reader.
     std::thread::spawn(move || tell.send(std::fs::File::options().write(true).open(file)));
-    let _writer = tokio::time::timeout(PATIENCE, reads).await.expect("the command begins").unwrap().unwrap();
+    let _writer = tokio::time::timeout(TIMEOUT, reads).await.expect("the command begins").unwrap().unwrap();
 
     let shim = shim(&node, "p");
     let begins = |pid: &i32| procfs::arguments(*pid).iter().any(|word| word == "pod-exec");
@@ -190,7 +190,7 @@ async fn a_bound_container_ends_with_its_agent() {
     let bound = node.start(ContainerSpec { bound_to: Some(path), ..node.spec("p", "bound", "sleep 1000") }).await;
     let free = node.start(node.spec("p", "free", "sleep 1000")).await;
     drop(lock);
-    assert_eq!(tokio::time::timeout(PATIENCE, bound.wait()).await.expect("killed").code, 137);
+    assert_eq!(tokio::time::timeout(TIMEOUT, bound.wait()).await.expect("killed").code, 137);
     assert!(lives(free.pid().unwrap() as i32));
 }
 
@@ -220,7 +220,7 @@ async fn a_pods_shim_is_small() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let container = node.start(node.spec("p", "c", "seq 100000; sleep 1000")).await;
-    container.exec(&["true".into()], PATIENCE).await.unwrap();
+    container.exec(&["true".into()], TIMEOUT).await.unwrap();
     let text = std::fs::read_to_string(format!("/proc/{}/smaps_rollup", shim(&node, "p"))).unwrap();
     let kib = |name: &str| -> u64 {
         let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap();

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 const BUSYBOX: &str = "/bin/busybox";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const UID: &str = "volumes-pod";
 
 type Answer<T> = Result<T, ControlPlaneError>;
@@ -82,7 +82,7 @@ struct Machine {
 impl Drop for Machine {
     fn drop(&mut self) {
         kill_node_sandboxes(&self.dir.path().join("pods"));
-        let ended = Cgroup::at(&self.cgroup).destroy(PATIENCE);
+        let ended = Cgroup::at(&self.cgroup).destroy(TIMEOUT);
         memory::forget(self.dir.path());
         if !std::thread::panicking() {
             ended.expect("nothing is left");
@@ -181,7 +181,7 @@ impl Machine {
     }
 
     async fn ended(&self, name: &str, container: &Arc<dyn Container>) -> String {
-        let exit = tokio::time::timeout(PATIENCE, container.wait()).await.expect("it ends");
+        let exit = tokio::time::timeout(TIMEOUT, container.wait()).await.expect("it ends");
         assert_eq!(exit.code, 0, "{}", self.said(name));
         self.said(name)
     }
@@ -222,7 +222,7 @@ async fn containers_get_their_volumes_and_cannot_escape_them() {
     let first = machine.start(&volumes, "a", all, script).await.unwrap();
     let start = Instant::now();
     while !machine.said("a").contains("hello") {
-        assert!(start.elapsed() < PATIENCE, "{}", machine.said("a"));
+        assert!(start.elapsed() < TIMEOUT, "{}", machine.said("a"));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     *machine.control.0.lock() = "changed";

@@ -22,7 +22,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute,
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 /// The timeout for every wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait before concluding that an address is unreachable.
 const UNREACHED: Duration = Duration::from_millis(300);
 
@@ -210,7 +210,7 @@ fn config(number: u32, node_ip: &str) -> PodNetworkConfig {
 /// Connects from one namespace to an address in another and sends more than fits in a packet. Returns the source
 /// address that the receiver sees.
 fn reach(from: &Namespace, to: &Namespace, address: IpAddr) -> io::Result<IpAddr> {
-    reach_within(from, to, address, PATIENCE)
+    reach_within(from, to, address, TIMEOUT)
 }
 
 fn reach_within(from: &Namespace, to: &Namespace, address: IpAddr, time: Duration) -> io::Result<IpAddr> {
@@ -220,7 +220,7 @@ fn reach_within(from: &Namespace, to: &Namespace, address: IpAddr, time: Duratio
     let to = SocketAddr::new(address, listener.local_addr()?.port());
     let mut client = from.within(move || TcpStream::connect_timeout(&to, time))?;
     let (mut server, source) = listener.accept()?;
-    server.set_read_timeout(Some(PATIENCE))?;
+    server.set_read_timeout(Some(TIMEOUT))?;
     let writer = std::thread::spawn(move || client.write_all(&vec![7; BYTES]));
     let mut got = vec![];
     server.read_to_end(&mut got)?;
@@ -232,7 +232,7 @@ fn reach_within(from: &Namespace, to: &Namespace, address: IpAddr, time: Duratio
 async fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < PATIENCE, "never {what}");
+        assert!(start.elapsed() < TIMEOUT, "never {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -467,10 +467,10 @@ async fn pods_have_ipv6_and_ipv4_addresses() {
     let listener = pods[0].namespace.within(|| TcpListener::bind("[::]:80")).expect("bound");
     // The first address of a range belongs to the machine's tunnel endpoint.
     for (from, to) in [(&site.a, "127.0.0.1:8080"), (&pods[4].namespace, "[fd00:10:244::]:8080")] {
-        from.within(move || TcpStream::connect_timeout(&to.parse().expect("an address"), PATIENCE)).expect(to);
+        from.within(move || TcpStream::connect_timeout(&to.parse().expect("an address"), TIMEOUT)).expect(to);
         listener.accept().expect(to);
     }
-    let nobody = site.a.within(|| TcpStream::connect_timeout(&"[::1]:8080".parse().expect("an address"), PATIENCE));
+    let nobody = site.a.within(|| TcpStream::connect_timeout(&"[::1]:8080".parse().expect("an address"), TIMEOUT));
     assert_eq!(nobody.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
 
     let agent = agents.remove(0);
@@ -592,7 +592,7 @@ async fn host_port_forwards_to_pod_for_its_lifetime() {
     let listener = pod.namespace.within(|| TcpListener::bind("0.0.0.0:80")).expect("bound");
     let connect = |from: &Namespace, to: &str| {
         let to: SocketAddr = to.parse().expect("an address");
-        from.within(move || TcpStream::connect_timeout(&to, PATIENCE))
+        from.within(move || TcpStream::connect_timeout(&to, TIMEOUT))
             .map(|_| listener.accept().expect("accepted").1.ip())
     };
     let check = || {
@@ -653,7 +653,7 @@ async fn udp_host_port_traffic_moves_to_next_pod() {
         pod.attachment.host_ports = vec![port];
         pods.attach(&pod.attachment).await.expect("attached");
         let server = pod.namespace.within(|| UdpSocket::bind("0.0.0.0:53")).expect("bound");
-        server.set_read_timeout(Some(PATIENCE)).expect("set");
+        server.set_read_timeout(Some(TIMEOUT)).expect("set");
         client.send(uid.as_bytes()).expect("sent");
         let mut got = [0; 8];
         assert_eq!(server.recv(&mut got).expect("received"), 1);
@@ -749,13 +749,13 @@ async fn pods_in_separate_network_have_egress_through_node() {
     // Unassigned pod addresses are never sent to the egress, even when the node list changes.
     pods.set_nodes(nodes(&[(2, "127.0.0.1")])).await.expect("the nodes");
     let nobody: SocketAddr = "10.244.9.9:80".parse().expect("an address");
-    let refused = pod.namespace.within(move || TcpStream::connect_timeout(&nobody, PATIENCE));
+    let refused = pod.namespace.within(move || TcpStream::connect_timeout(&nobody, TIMEOUT));
     assert_eq!(refused.expect_err("no pod has it").kind(), io::ErrorKind::HostUnreachable);
 
     let tcp = TcpListener::bind("127.0.0.1:0").expect("a port");
     let to = way_out.for_pods(tcp.local_addr().expect("bound"));
     let serving = std::thread::spawn(move || tcp.accept()?.0.write_all(b"hello"));
-    let mut client = pod.namespace.within(move || TcpStream::connect_timeout(&to, PATIENCE)).expect("connected");
+    let mut client = pod.namespace.within(move || TcpStream::connect_timeout(&to, TIMEOUT)).expect("connected");
     let mut said = String::new();
     client.read_to_string(&mut said).expect("an answer");
     assert_eq!(said, "hello");
@@ -763,10 +763,10 @@ async fn pods_in_separate_network_have_egress_through_node() {
 
     // Send to two servers from one port. Each reply must come from the address that was queried.
     let client = pod.namespace.within(|| UdpSocket::bind("0.0.0.0:0")).expect("a port");
-    client.set_read_timeout(Some(PATIENCE)).expect("set");
+    client.set_read_timeout(Some(TIMEOUT)).expect("set");
     for name in [b"one", b"two"] {
         let server = UdpSocket::bind("127.0.0.1:0").expect("a port");
-        server.set_read_timeout(Some(PATIENCE)).expect("set");
+        server.set_read_timeout(Some(TIMEOUT)).expect("set");
         let to = way_out.for_pods(server.local_addr().expect("bound"));
         client.send_to(b"?", to).expect("sent");
         let (_, from) = server.recv_from(&mut [0; 8]).expect("a question");
@@ -779,8 +779,8 @@ async fn pods_in_separate_network_have_egress_through_node() {
     // The machine's loopback interface is unreachable, except for forwarded ports.
     let closed = SocketAddr::new(to.ip(), 1);
     let refused = pod.namespace.within(move || {
-        let mut client = TcpStream::connect_timeout(&closed, PATIENCE)?;
-        client.set_read_timeout(Some(PATIENCE))?;
+        let mut client = TcpStream::connect_timeout(&closed, TIMEOUT)?;
+        client.set_read_timeout(Some(TIMEOUT))?;
         client.read(&mut [0])
     });
     assert_eq!(refused.expect_err("nobody is there").kind(), io::ErrorKind::ConnectionReset);

@@ -16,7 +16,7 @@ use ask::Asker;
 
 pub const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The polling interval.
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -88,7 +88,7 @@ impl Cluster {
                     return status;
                 }
             }
-            assert!(start.elapsed() < PATIENCE, "never {what}: {:#}", self.status());
+            assert!(start.elapsed() < TIMEOUT, "never {what}: {:#}", self.status());
             std::thread::sleep(LOOK);
         }
     }
@@ -132,7 +132,7 @@ impl Cluster {
     pub fn wait_for(&self, what: &str, mut done: impl FnMut() -> bool) {
         let start = Instant::now();
         while !done() {
-            assert!(start.elapsed() < PATIENCE, "never {what}: {}", self.explain());
+            assert!(start.elapsed() < TIMEOUT, "never {what}: {}", self.explain());
             std::thread::sleep(LOOK);
         }
     }

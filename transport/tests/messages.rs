@@ -30,7 +30,7 @@ fn collect(transport: &Transport, path: &str) -> mpsc::UnboundedReceiver<u64> {
     receiver
 }
 
-async fn tell_patiently(from: &Transport, to: &str, path: &str, n: u64) {
+async fn tell_with_retries(from: &Transport, to: &str, path: &str, n: u64) {
     loop {
         match from.tell(to, path, &Number(n)) {
             Ok(()) => return,
@@ -45,7 +45,7 @@ async fn tells_are_handled_in_the_order_sent() {
     let (_ca, a, b) = pair().await;
     let mut numbers = collect(&b, "numbers");
     for n in 0..20_000 {
-        tell_patiently(&a, "b", "numbers", n).await;
+        tell_with_retries(&a, "b", "numbers", n).await;
     }
     for n in 0..20_000 {
         assert_eq!(within(numbers.recv()).await, Some(n));
@@ -348,7 +348,7 @@ async fn stuck_path_keeps_its_messages_and_other_paths_continue() {
         tokio::task::yield_now().await;
     }
     for n in 0..50 {
-        tell_patiently(&a, "b", "numbers", n).await;
+        tell_with_retries(&a, "b", "numbers", n).await;
     }
     for n in 0..50 {
         assert_eq!(within(numbers.recv()).await, Some(n));
@@ -357,7 +357,7 @@ async fn stuck_path_keeps_its_messages_and_other_paths_continue() {
     for n in 0..taken {
         assert_eq!(within(handled.recv()).await, Some(n));
     }
-    tell_patiently(&a, "b", "stuck", 99).await;
+    tell_with_retries(&a, "b", "stuck", 99).await;
     assert_eq!(within(handled.recv()).await, Some(99));
     assert_eq!(b.peers()[0].dropped_messages, 0);
     close(&[&a, &b]).await;

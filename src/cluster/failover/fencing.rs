@@ -130,9 +130,9 @@ pub(crate) async fn keep_in_touch(
 ) {
     // Begins with the current state: after a restart of this loop, `serving` may be false although the lease is back.
     loop {
-        let mut patience_ms = OUT_OF_TOUCH_MS;
+        let mut timeout_ms = OUT_OF_TOUCH_MS;
         loop {
-            match tokio::time::timeout(Duration::from_millis(patience_ms), lease.wait_for(is_in_touch)).await {
+            match tokio::time::timeout(Duration::from_millis(timeout_ms), lease.wait_for(is_in_touch)).await {
                 Ok(Ok(_)) => break,
                 Ok(Err(_)) => return,
                 Err(_) => {}
@@ -141,7 +141,7 @@ pub(crate) async fn keep_in_touch(
             // other has none either, and keeps serving.
             sockets.vouch(false);
             serving.send_replace(!sockets.others_answer().await);
-            patience_ms = OTHERS_LOOK_MS;
+            timeout_ms = OTHERS_LOOK_MS;
         }
         sockets.vouch(true);
         serving.send_replace(true);

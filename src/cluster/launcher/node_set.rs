@@ -133,7 +133,7 @@ mod tests {
         assert_eq!((turn.resumed.as_ref(), turn.left.as_ref()), (None, Some(&file(3))));
         turn.clear().expect("cleared");
         assert!(!store.exists());
-        dir.begin(&file(1)).expect("begun anew");
+        dir.begin(&file(1)).expect("started again");
 
         std::fs::create_dir_all(&store).expect("made");
         dir.save(&file(1)).expect("it is a cluster now");

@@ -67,8 +67,8 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
 }
 
 /// Counts a node that the leader has declared lost or back.
-pub(crate) fn note(figures: &Metrics, event: &NodeEvent) {
-    figures.record(|| match event {
+pub(crate) fn note(metrics: &Metrics, event: &NodeEvent) {
+    metrics.record(|| match event {
         NodeEvent::Lost { silent_ms, .. } => {
             counter!(description: "Nodes that this server declared lost", "phalanx_nodes_lost_total").increment(1);
             histogram!(description: "Time since the last heartbeat when a node was declared lost", "phalanx_node_loss_silence_seconds")
@@ -82,8 +82,8 @@ pub(crate) fn note(figures: &Metrics, event: &NodeEvent) {
 }
 
 /// Counts a leader change.
-pub(crate) fn note_leader(figures: &Metrics) {
-    figures.record(|| {
+pub(crate) fn note_leader(metrics: &Metrics) {
+    metrics.record(|| {
         counter!(description: "Leader changes seen by this server", "etcd_server_leader_changes_seen_total")
             .increment(1);
     });
@@ -91,13 +91,13 @@ pub(crate) fn note_leader(figures: &Metrics) {
 
 /// `all` is the leader's lease table. Other members export no lease counts, because zeros would suggest that all nodes
 /// are gone.
-fn leases(figures: &Metrics, own: &LeaseStatus, all: &[LeaseView]) {
+fn leases(metrics: &Metrics, own: &LeaseStatus, all: &[LeaseView]) {
     gauge!(description: "Whether this node holds its lease", "phalanx_lease_held").set(number(!own.fenced));
     counter!(description: "Times that this node's lease has expired", "phalanx_lease_lapses_total")
         .absolute(own.lapses);
     if all.is_empty() {
-        figures.forget(LEASES);
-        figures.forget(LEASE_AGE);
+        metrics.forget(LEASES);
+        metrics.forget(LEASE_AGE);
         return;
     }
     for (state, name) in [(LeaseState::Held, "held"), (LeaseState::Suspect, "suspect"), (LeaseState::Lost, "lost")] {
@@ -162,44 +162,44 @@ fn number(is_so: bool) -> f64 {
 mod tests {
     use super::*;
 
-    fn has(figures: &Metrics, lines: &[&str]) {
+    fn has(metrics: &Metrics, lines: &[&str]) {
         for line in lines {
-            assert!(figures.says(line), "{line}\n{}", figures.text());
+            assert!(metrics.says(line), "{line}\n{}", metrics.text());
         }
     }
 
     #[test]
     fn leases_are_counted_by_their_state_and_only_while_this_server_leads() {
-        let figures = Metrics::default();
+        let metrics = Metrics::default();
         let lease = |state, age_ms| LeaseView { node: "n".to_owned(), state, age_ms, timeout_ms: 250 };
         let all = [lease(LeaseState::Held, 40), lease(LeaseState::Held, 250), lease(LeaseState::Lost, 9_000)];
         let own = LeaseStatus { leader: None, fenced: false, lapses: 2 };
-        let look = |own: &LeaseStatus, all: &[LeaseView]| figures.record(|| leases(&figures, own, all));
+        let look = |own: &LeaseStatus, all: &[LeaseView]| metrics.record(|| leases(&metrics, own, all));
         look(&own, &all);
-        has(&figures, &[r#"phalanx_leases{state="held"} 2"#, r#"phalanx_leases{state="lost"} 1"#]);
-        has(&figures, &["phalanx_lease_age_max_seconds 0.25", "phalanx_lease_lapses_total 2", "phalanx_lease_held 1"]);
+        has(&metrics, &[r#"phalanx_leases{state="held"} 2"#, r#"phalanx_leases{state="lost"} 1"#]);
+        has(&metrics, &["phalanx_lease_age_max_seconds 0.25", "phalanx_lease_lapses_total 2", "phalanx_lease_held 1"]);
         look(&LeaseStatus::default(), &[]);
-        has(&figures, &["phalanx_lease_held 0"]);
-        let text = figures.text();
+        has(&metrics, &["phalanx_lease_held 0"]);
+        let text = metrics.text();
         assert!(!text.contains(LEASES) && !text.contains(LEASE_AGE), "{text}");
         look(&own, &all[..1]);
-        has(&figures, &[r#"phalanx_leases{state="held"} 1"#, "phalanx_lease_age_max_seconds 0.04"]);
+        has(&metrics, &[r#"phalanx_leases{state="held"} 1"#, "phalanx_lease_age_max_seconds 0.04"]);
     }
 
     #[test]
     fn a_lost_node_is_counted_with_its_silence_duration() {
-        let figures = Metrics::default();
-        note(&figures, &NodeEvent::Lost { node: "n4".to_owned(), incarnation: 1, silent_ms: 460 });
-        note(&figures, &NodeEvent::Back { node: "n4".to_owned(), incarnation: 2 });
+        let metrics = Metrics::default();
+        note(&metrics, &NodeEvent::Lost { node: "n4".to_owned(), incarnation: 1, silent_ms: 460 });
+        note(&metrics, &NodeEvent::Back { node: "n4".to_owned(), incarnation: 2 });
         has(
-            &figures,
+            &metrics,
             &["phalanx_nodes_lost_total 1", "phalanx_nodes_back_total 1", "phalanx_node_loss_silence_seconds_sum 0.46"],
         );
     }
 
     #[test]
     fn store_metrics_use_the_names_etcd_dashboards_expect() {
-        let figures = Metrics::default();
+        let metrics = Metrics::default();
         let status = StoreStatus {
             server_id: 1,
             name: "n1".to_owned(),
@@ -220,10 +220,10 @@ mod tests {
             log_begins: [0; 3],
             log_ends: [3, 1, 42],
         };
-        figures.record(|| store(&status, true));
-        has(&figures, &["etcd_server_has_leader 0"]);
-        figures.record(|| store(&status, false));
-        has(&figures, &["etcd_server_has_leader 1", "etcd_server_is_leader 1", "etcd_debugging_mvcc_keys_total 7"]);
-        has(&figures, &["phalanx_raft_unapplied_entries 2", "phalanx_store_disk_free_bytes 5"]);
+        metrics.record(|| store(&status, true));
+        has(&metrics, &["etcd_server_has_leader 0"]);
+        metrics.record(|| store(&status, false));
+        has(&metrics, &["etcd_server_has_leader 1", "etcd_server_is_leader 1", "etcd_debugging_mvcc_keys_total 7"]);
+        has(&metrics, &["phalanx_raft_unapplied_entries 2", "phalanx_store_disk_free_bytes 5"]);
     }
 }

@@ -256,7 +256,7 @@ impl Leadership {
     fn office(&mut self, office: Office, ctx: &mut Ctx<Self>) {
         if office.leader.is_some() && office.leader != self.leader {
             self.leader = office.leader;
-            note_leader(&self.server.figures);
+            note_leader(&self.server.metrics);
         }
         let is_isolated = office.in_office && !office.is_self;
         if let Some(timer) = self.isolated.take_if(|_| !is_isolated) {
@@ -717,7 +717,7 @@ impl Handler<Changed> for Leadership {
     fn handle(&mut self, Changed { nth, event }: Changed, ctx: &mut Ctx<Self>) -> Reply<()> {
         // Ignore events of a previous term, because each term has its own table.
         let Some(now) = self.term.as_mut().filter(|term| term.nth == nth) else { return ().into() };
-        note(&self.server.figures, &event);
+        note(&self.server.metrics, &event);
         match event {
             NodeEvent::Lost { node, incarnation, .. } => {
                 now.marks.lost(&node, incarnation);

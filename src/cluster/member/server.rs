@@ -69,7 +69,7 @@ pub struct Server {
     /// Reads metrics from aggregated API servers.
     metrics: Arc<MetricsReader>,
     /// The member's metrics registry.
-    pub(crate) figures: Metrics,
+    pub(crate) metrics: Metrics,
     /// The current problem with scheduled backups, if any.
     pub(crate) backups: Mutex<Option<String>>,
     /// The current problem with `encryption.yaml`, if any.
@@ -98,13 +98,13 @@ pub(crate) async fn store_config(
     roster: &Roster,
     transport: &Transport,
     round_trip: Duration,
-    figures: &Metrics,
+    metrics: &Metrics,
 ) -> StoreConfig {
     let allowed = roster.voters();
     let network = QuicTransport::new(transport.clone(), move |peer| allowed.borrow().iter().any(|s| s == peer));
     let (cluster, member) = (&me.node.cluster_id, me.record());
     let mut config = StoreConfig::new(cluster, id, &member.name, &member.transport, me.dir.store(), network);
-    config.figures = figures.clone();
+    config.figures = metrics.clone();
     config.log_keys = me.credentials.log_keys();
     // The identity is saved after the store, so a returning member must have a store.
     config.known = entry == Entry::Returns;
@@ -140,7 +140,7 @@ impl Server {
         roster: &Arc<Roster>,
         transport: &Transport,
         leases: &LeaseEndpoint,
-        figures: &Metrics,
+        metrics: &Metrics,
     ) -> Self {
         let (registry, leases) = (Registry::new(Kinds::builtin(), Arc::new(store.clone())), leases.clone());
         // Reach pods through their nodes, because a server may have no pod network.
@@ -165,7 +165,7 @@ impl Server {
         let feed = FeedServer::new(transport, roster.servers(), Arc::new(held));
         let sessions = SessionServer::start(transport);
         phalanx_sessions::server::relay::serve(transport, sessions.clone(), status, roster.servers());
-        let (figures, backups) = (figures.clone(), Mutex::default());
+        let (metrics, backups) = (metrics.clone(), Mutex::default());
         let server = Self {
             store,
             sessions,
@@ -176,7 +176,7 @@ impl Server {
             network,
             webhooks,
             metrics,
-            figures,
+            metrics,
             backups,
             encryption: Mutex::default(),
             feed,
@@ -226,7 +226,7 @@ impl Server {
             .with_services(self.network.services)
             .with_services_v6(self.network.services_v6)
             .with_webhooks(self.webhooks.clone())
-            .with_metrics(self.figures.clone())
+            .with_metrics(self.metrics.clone())
             .with_runtime(phalanx_runtime::added::runtime().map(|added| added.name()))
     }
 

@@ -252,8 +252,12 @@ mod tests {
         assert_eq!(believed, ["n1", "n2", "n3"], "and no agent");
         assert_eq!(leader_names(&believed, &restored, &restored), believed);
 
-        let anew = [member("n1", 5, None), member("n2", 2, Some(2)), member("n4", 4, None)];
-        assert_eq!(leader_names(&believed, &restored, &anew), ["n2"], "n3 was removed, and n1 is another machine");
+        let new_members = [member("n1", 5, None), member("n2", 2, Some(2)), member("n4", 4, None)];
+        assert_eq!(
+            leader_names(&believed, &restored, &new_members),
+            ["n2"],
+            "n3 was removed, and n1 is another machine"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -178,7 +178,7 @@ fn deleted_pod_that_exited_is_terminal_regardless_of_restart_policy() {
         }
     }
     let crashed = with_facts("Always", &[], &["crash"], None, 5, last_pod_status).container_statuses.unwrap().remove(0);
-    assert_eq!(crashed.state.unwrap().terminated.unwrap().exit_code, 1, "it does not wait to begin anew");
+    assert_eq!(crashed.state.unwrap().terminated.unwrap().exit_code, 1, "it does not wait to restart");
     assert_eq!(crashed.restart_count, 4);
 }
 

@@ -540,15 +540,15 @@ impl Shim {
         let mut done = Vec::new();
         for (dir, held) in &mut self.containers {
             let Phase::Ending { since, .. } = &held.phase else { continue };
-            let patient = since.elapsed() < LEFTOVERS_TIMEOUT;
+            let in_time = since.elapsed() < LEFTOVERS_TIMEOUT;
             // Check this first; see `end_group`.
             let made = creation_lock::is_idle(dir);
-            if (held.group.kill() || !made) && patient {
+            if (held.group.kill() || !made) && in_time {
                 continue;
             }
             held.drain(buffer);
             let (killed_for_memory, memory_peak_bytes) = (held.group.oom_kills() > 0, held.group.memory_peak_bytes());
-            if held.group.remove().is_err() && patient {
+            if held.group.remove().is_err() && in_time {
                 continue;
             }
             done.push((dir.clone(), killed_for_memory, memory_peak_bytes));

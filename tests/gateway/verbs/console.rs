@@ -107,16 +107,16 @@ async fn console_requires_its_key_and_static_pages_contain_no_data() {
     let said = String::from_utf8(ended.unwrap().stderr).unwrap();
     assert!(said.contains("requires a terminal"), "{said}");
 
-    let mut stranger = server.connect(None, "http/1.1").await.unwrap();
-    let page = stranger.get("/console/").await;
+    let mut outsider = server.connect(None, "http/1.1").await.unwrap();
+    let page = outsider.get("/console/").await;
     assert!(page.code == 200 && page.header("content-security-policy").contains("frame-ancestors 'none'"), "{page:?}");
     assert!(page.text.starts_with("<!doctype html>"), "{page:?}");
     for method in ["GET", "HEAD"] {
-        let packed = stranger.send(method, "/console/", &["accept-encoding: gzip"], "").await;
+        let packed = outsider.send(method, "/console/", &["accept-encoding: gzip"], "").await;
         assert_eq!((packed.code, packed.header("content-encoding")), (200, "gzip"), "{method}");
     }
-    assert_eq!(stranger.get("/console/nope.js").await.code, 404);
-    assert_eq!(stranger.get(explained).await.code, 401, "the pages are for anybody, what they show is not");
+    assert_eq!(outsider.get("/console/nope.js").await.code, 404);
+    assert_eq!(outsider.get(explained).await.code, 401, "the pages are for anybody, what they show is not");
     server.end().await;
 }
 

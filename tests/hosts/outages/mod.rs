@@ -24,87 +24,87 @@ const OTHER: usize = 5;
 const CLIENTS: [usize; 3] = [0, VICTIM, OTHER];
 
 /// The victim's agent is frozen while its pods keep serving.
-fn pause(cluster: &mut Cluster, lasting: Duration) {
+fn pause(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("pause", &CLIENTS, &[], |cluster| {
         let _frozen = freeze(&cluster.world, VICTIM);
         cluster.wait_until_suspect(&[VICTIM]);
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
-fn pause_leader(cluster: &mut Cluster, lasting: Duration) {
+fn pause_leader(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("pause-leader", &CLIENTS, &[], |cluster| {
         let leader = leader(&cluster.world);
         let _frozen = freeze(&cluster.world, leader);
         cluster.wait_until_suspect(&[leader]);
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
 /// The victim's link is down until its Deployment has an extra pod elsewhere.
-fn cut_link(cluster: &mut Cluster, lasting: Duration) {
+fn cut_link(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("cut", &[VICTIM], &[0, OTHER], |cluster| {
         let _cut = apart(&cluster.world, &[VICTIM]);
         cluster.wait_for_replacement("web");
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
 /// The switch forwards nothing.
-fn blink(cluster: &mut Cluster, lasting: Duration) {
+fn blink(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("blink", &[VICTIM], &[0, OTHER], |cluster| {
         let _cut = cut(&cluster.world, |_, _| true);
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
 /// Like [`blink`], but the agents' ports come back only after the servers have noticed their absence.
-fn blink_uneven(cluster: &mut Cluster, lasting: Duration) {
+fn blink_uneven(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("blink-uneven", &[VICTIM], &[0, OTHER], |cluster| {
         let servers = cut(&cluster.world, |_, _| true);
         let _agents = cut(&cluster.world, |from, to| from >= SERVERS || to >= SERVERS);
-        sleep(lasting);
+        sleep(duration);
         drop(servers);
         leader(&cluster.world);
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
 /// The leader and one more server are killed. Their machines and the network are fine.
-fn quorum(cluster: &mut Cluster, lasting: Duration) {
+fn quorum(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("quorum", &CLIENTS, &[], |cluster| {
         let leader = leader(&cluster.world);
         let down = [leader, (leader + 1) % SERVERS];
         faults::stop(&mut cluster.world, &down, Signal::SIGKILL);
-        sleep(lasting);
+        sleep(duration);
         faults::start_again(&mut cluster.world, &down, "server");
     });
 }
 
 /// Two agents are cut off together.
-fn zone(cluster: &mut Cluster, lasting: Duration) {
+fn zone(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("zone", &[VICTIM, NEIGHBOUR], &[0, OTHER], |cluster| {
         let _cut = apart(&cluster.world, &[VICTIM, NEIGHBOUR]);
         cluster.wait_until_suspect(&[VICTIM, NEIGHBOUR]);
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
 /// All agents lose all servers.
-fn uplink(cluster: &mut Cluster, lasting: Duration) {
+fn uplink(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("uplink", &AGENTS, &[0], |cluster| {
         let _cut = apart(&cluster.world, &AGENTS);
         cluster.wait_until_suspect(&AGENTS);
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
 /// The victim reaches every node except the leader, and still receives and reports pods.
-fn no_leader(cluster: &mut Cluster, lasting: Duration) {
+fn no_leader(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("no-leader", &[VICTIM, OTHER], &[], |cluster| {
         let leader = leader(&cluster.world);
         let _cut = between(&cluster.world, VICTIM, |other| other == leader);
-        sleep(lasting);
+        sleep(duration);
         cluster.runs_a_new_pod();
     });
 }
@@ -132,10 +132,10 @@ fn flap(cluster: &mut Cluster, times: usize) {
 }
 
 /// The switch drops every tenth IP packet. ARP is spared: three lost requests in a row would fail a connection with any orchestrator.
-fn loss(cluster: &mut Cluster, lasting: Duration) {
+fn loss(cluster: &mut Cluster, duration: Duration) {
     cluster.survives("loss", &CLIENTS, &[], |cluster| {
         let _loss = faults::drop_frames(&cluster.world, ["ether type ip numgen random mod 10 == 0".to_owned()]);
-        sleep(lasting);
+        sleep(duration);
     });
 }
 
@@ -158,9 +158,9 @@ fn death(mut cluster: Cluster) {
     });
 }
 
-fn each_outage(cluster: &mut Cluster, lasting: Duration) {
+fn each_outage(cluster: &mut Cluster, duration: Duration) {
     for scenario in [cut_link, pause, pause_leader, blink, blink_uneven, quorum, zone, uplink, no_leader] {
-        scenario(cluster, lasting);
+        scenario(cluster, duration);
     }
     upgrade(cluster);
 }

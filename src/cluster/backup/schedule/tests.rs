@@ -128,8 +128,8 @@ async fn a_server_takes_backups_as_configured_and_reports_failures() {
     names.sort_unstable();
     let cluster = title(member);
     assert_eq!((names.len(), names.last()), (7, Some(&name(&cluster, now_s + 8))));
-    let anew = world.config("new/n1", TokenRole::Server, None).dir;
-    restore(&to.join(&names[6]), None, None, &anew, None, &world.clock()).await.expect("restored");
+    let restored_dir = world.config("new/n1", TokenRole::Server, None).dir;
+    restore(&to.join(&names[6]), None, None, &restored_dir, None, &world.clock()).await.expect("restored");
 
     let mock = Mock::start().await;
     let folder = Folder::Store(Box::new(mock.place("s3://bucket/backups")));

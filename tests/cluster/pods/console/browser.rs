@@ -17,7 +17,7 @@ use nix::unistd::{Pid, geteuid};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{PATIENCE, text};
+use crate::support::{TIMEOUT, text};
 
 const CHROMIUM: &str = "/usr/bin/chromium";
 /// Chromium reads commands from descriptor 3 and responds on descriptor 4.
@@ -43,7 +43,7 @@ const FLAGS: [&str; 17] = [
     "--disable-features=DialMediaRouteProvider,MediaRouter,OptimizationHints,Translate",
 ];
 /// Longer than any wait inside the page, so that the page times out first and reports its contents.
-const SILENCE_MAX: Duration = PATIENCE.saturating_add(Duration::from_secs(10));
+const SILENCE_MAX: Duration = TIMEOUT.saturating_add(Duration::from_secs(10));
 /// The page width of screenshots, in pixels.
 pub const WIDTH: u32 = 1_280;
 const HEIGHT: u32 = 800;
@@ -290,7 +290,7 @@ impl Drop for Browser {
         }
         let _ = self.process.wait();
         let begun = Instant::now();
-        while std::fs::remove_dir_all(self.profile.path()).is_err() && begun.elapsed() < PATIENCE {
+        while std::fs::remove_dir_all(self.profile.path()).is_err() && begun.elapsed() < TIMEOUT {
             std::thread::sleep(REMOVAL_PAUSE);
         }
     }

@@ -1,6 +1,6 @@
 // What tests ask of a page. It is there before the page's own scripts.
 
-const PATIENCE_MS = 60_000;
+const TIMEOUT_MS = 60_000;
 
 /** What the page's policy has kept from it. */
 const forbidden = [];
@@ -14,7 +14,7 @@ function until(what, is) {
     const timer = setTimeout(() => {
       observer.disconnect();
       fail(new Error(`never: ${what}; there is ${trouble}\n${document.body.innerText}`));
-    }, PATIENCE_MS);
+    }, TIMEOUT_MS);
     function look() {
       let found = null;
       try {
