@@ -8,7 +8,7 @@
 //! containerd manages images, sandboxes, containers and their output, and keeps running without the agent. Ownership is
 //! recorded in containerd labels, so a killed agent finds its pods again and nothing leaks between two steps. Objects
 //! with another agent's label are never touched. `node` calls this like any other runtime. Code that runs before or
-//! after an agent calls it through [`AddedRuntime`].
+//! after an agent calls it through `AddedRuntime`.
 //!
 //! The crate is empty without the `cri` feature, because compiling the interface needs `protoc`, which not every
 //! machine has.

@@ -68,7 +68,7 @@ fn shared(pod: &Pod) -> ResourceRequirements {
 }
 
 impl Assignment {
-    /// Updates the pod. The allocated resources do not change until [`settle`] grants the new ones.
+    /// Updates the pod. The allocated resources do not change until `settle` grants the new ones.
     pub fn renew(&mut self, pod: std::sync::Arc<Pod>) {
         let before = Resize::granted(&self.pod);
         if self.resize.is_none() && !before.grants(&pod) {

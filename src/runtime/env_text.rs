@@ -2,7 +2,7 @@
 //! program must receive it unchanged.
 //!
 //! Each invalid byte is mapped to one of the last 128 Unicode code points, which have no assigned meaning. If those
-//! code points occur in the input, they are escaped byte by byte, so [`bytes`] returns exactly what [`text`] was given.
+//! code points occur in the input, they are escaped byte by byte, so [`bytes()`] returns exactly what [`text`] was given.
 //! `node` encodes values when it builds an environment, and the runtimes decode them when they start a process.
 #[cfg(unix)]
 use std::ffi::OsString;
@@ -43,12 +43,12 @@ pub fn bytes(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// Like [`bytes`], for consumers that accept only UTF-8. Invalid bytes become U+FFFD.
+/// Like [`bytes()`], for consumers that accept only UTF-8. Invalid bytes become U+FFFD.
 pub fn lossy(text: &str) -> String {
     String::from_utf8_lossy(&bytes(text)).into_owned()
 }
 
-/// Like [`bytes`], for the environment of a process.
+/// Like [`bytes()`], for the environment of a process.
 #[cfg(unix)]
 pub fn os(text: &str) -> OsString {
     std::os::unix::ffi::OsStringExt::from_vec(bytes(text))

@@ -29,7 +29,7 @@ pub const RELAY_PATH: &str = "session/relay";
 /// The maximum frame size in bytes. A Kubernetes object is at most 3 MiB in a request.
 pub const ASSIGNMENT_FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// A [`Request`] as JSON.
+/// A `Request` as JSON.
 #[derive(Serialize, Deserialize)]
 pub struct SessionCall {
     pub(super) body: ByteBuf,

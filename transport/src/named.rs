@@ -154,7 +154,7 @@ impl<A: RemoteActor> RemoteNamed<A> {
         }
     }
 
-    /// Asks the current incarnation to stop. See [`Pid::stop`].
+    /// Asks the current incarnation to stop. See `Pid::stop`.
     ///
     /// # Errors
     /// If the node is not connected.
@@ -166,7 +166,7 @@ impl<A: RemoteActor> RemoteNamed<A> {
         Ok(())
     }
 
-    /// Kills the current incarnation. See [`Pid::kill`].
+    /// Kills the current incarnation. See `Pid::kill`.
     ///
     /// # Errors
     /// The same as for [`stop`](Self::stop).

@@ -205,7 +205,7 @@ pub struct Kind {
     pub namespaced: bool,
     pub verbs: Vec<String>,
     pub subresources: Vec<Subresource>,
-    /// Its fields in [`schema`].
+    /// Its fields in `schema`.
     pub schema: TypeId,
     /// The fields that a field selector may use besides `metadata.name` and `metadata.namespace`.
     pub selectable_fields: Vec<String>,

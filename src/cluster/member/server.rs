@@ -67,7 +67,7 @@ pub struct Server {
     /// The admission webhooks for writes through this server.
     webhooks: Arc<Webhooks>,
     /// Reads metrics from aggregated API servers.
-    metrics: Arc<MetricsReader>,
+    metrics_reader: Arc<MetricsReader>,
     /// The member's metrics registry.
     pub(crate) metrics: Metrics,
     /// The current problem with scheduled backups, if any.
@@ -152,7 +152,7 @@ impl Server {
             removal: None,
         };
         let access: Arc<dyn NodeAccess> = Arc::new(access);
-        let metrics = Arc::new(MetricsReader::new(registry.clone(), access.clone()));
+        let metrics_reader = Arc::new(MetricsReader::new(registry.clone(), access.clone()));
         let webhooks = Webhooks::new(Arc::new(Callout::new(registry, access)));
         let (members, status) = (roster.members(), leases.status());
         let held = move || -> Vec<String> {
@@ -175,7 +175,7 @@ impl Server {
             endpoint,
             network,
             webhooks,
-            metrics,
+            metrics_reader,
             metrics,
             backups,
             encryption: Mutex::default(),
@@ -193,7 +193,7 @@ impl Server {
 
     /// Returns the autoscalers' access to aggregated metrics APIs.
     pub(crate) fn adapters(&self, runtime: &Handle) -> Adapters {
-        self.metrics.adapters(runtime)
+        self.metrics_reader.adapters(runtime)
     }
 
     /// Returns the membership records.

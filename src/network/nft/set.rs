@@ -242,14 +242,14 @@ pub(super) fn read_verdict(verdict: Attributes<'_>) -> Option<Verdict> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Data {
     Verdict(Verdict),
-    /// Encoded by [`bytes`].
+    /// Encoded by [`bytes()`].
     Values(Vec<u8>),
 }
 
 /// An element of a set or of a map.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Element {
-    /// Encoded by [`bytes`].
+    /// Encoded by [`bytes()`].
     pub key: Vec<u8>,
     /// In a set of ranges: the last value of each part; `key` has the first.
     pub last: Option<Vec<u8>>,

@@ -200,7 +200,7 @@ impl std::ops::AddAssign for DiskUse {
     }
 }
 
-/// The disk usage of a tree, counting each file once. A tree deeper than [`LEVELS_MAX`] counts as the maximum, so that
+/// The disk usage of a tree, counting each file once. A tree deeper than `LEVELS_MAX` counts as the maximum, so that
 /// data cannot be hidden there.
 ///
 /// Containers may change the tree meanwhile. Entries that have disappeared or are unreadable do not count.

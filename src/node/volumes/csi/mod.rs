@@ -359,7 +359,7 @@ impl Drivers {
     }
 
     /// Unmounts the volumes of all pods when the node stops, because another node may need them. Volumes that take
-    /// longer than [`RELEASE_TIMEOUT`] are left to the next agent.
+    /// longer than `RELEASE_TIMEOUT` are left to the next agent.
     pub async fn release_all(&self) {
         let pods: Vec<String> = self.kept.lock().keys().cloned().collect();
         let each = pods.iter().map(|uid| async move {
