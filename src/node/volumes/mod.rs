@@ -11,7 +11,7 @@
 //! and `remove` after it has stopped.
 //!
 //! This module mounts nothing. A memory-backed `emptyDir` or an NFS volume is an empty directory to this process: the
-//! mount exists only in the sandbox and ends with it. `subPath`s are resolved there too; see [`runtime::Mount`](Mount).
+//! mount exists only in the sandbox and ends with it. `subPath`s are resolved there too; see `phalanx_runtime::Mount`.
 //! CSI drivers mount their volumes on the host (the `csi` module).
 //!
 //! Must never follow a symlink that a container created, or keep a pod from running because the control plane is
