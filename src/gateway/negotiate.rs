@@ -1,7 +1,7 @@
 //! Content negotiation.
 //!
 //! Nearly all responses are JSON, which clients that prefer protobuf also accept. YAML, Tables and bare metadata are
-//! served on request. `protobuf` converts from the JSON.
+//! served on request. The `protobuf` module converts JSON responses for clients that accept only protobuf.
 
 use axum::http::{HeaderMap, header};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use phalanx_api::table::{ListMeta, scale_table};
 use phalanx_api::{IncludeObject, Kind, Object, Reason, Status, meta, table};
 use phalanx_objects::Registry;
 
-/// How objects are shown.
+/// The representation of the objects in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum View {
     Whole,
@@ -67,7 +67,7 @@ pub fn clauses(accept: &str) -> impl Iterator<Item = Clause<'_>> {
     })
 }
 
-/// The parameter for tables whose rows contain only the identity of each object.
+/// The query parameter that limits the metadata in each table row to the object's identity, owners and timestamps.
 const BRIEF: &str = "brief";
 
 /// The `Accept` header; empty when there is none.
@@ -85,7 +85,8 @@ pub fn form(headers: &HeaderMap, query: &Query) -> Result<Form, Status> {
     let mut form = Form {
         view: View::Whole,
         encoding: Encoding::Json,
-        // A separate parameter, so that servers that do not support it simply send more.
+        // `brief` is a separate parameter rather than a value of `includeObject`, so that servers that do not support
+        // it ignore it and send the full metadata.
         include: if include == IncludeObject::Metadata && query.flag(BRIEF) {
             IncludeObject::Identity
         } else {
@@ -183,7 +184,8 @@ impl Form {
             });
         }
         for object in &mut items {
-            // Go's typed lists state the type once. Lists of custom kinds repeat it in each object.
+            // As in Kubernetes, items of built-in kinds omit `kind` and `apiVersion`, because the list states the type.
+            // Items of custom kinds keep both fields.
             if let Some(object) = object.as_object_mut().filter(|_| kind.custom.is_none()) {
                 object.remove("kind");
                 object.remove("apiVersion");

@@ -7,18 +7,19 @@
 //! one small holder process ("pod-host") keeps both alive, and exits when no node and no pod needs them
 //!
 //! <dir>/start    locked (flock) by the process that is finding or starting the holder
-//!       users    share-locked by nodes and pods; the holder waits until it is free
+//!       users    share-locked by nodes and pods; the holder exits once they have all released it
 //!       holder   locked by the running holder, and contains its PID
 //!       refused  the reason why there is no holder
 //! ```
-//! Whichever node or pod dies first, the others keep the shared namespaces, and nothing is left once the last one is
-//! gone.
+//! The shared namespaces exist as long as any node or pod uses them, regardless of the order in which they exit. They
+//! are destroyed when the last one exits.
 //!
-//! The code for root's pods also serves rootless pods. It treats that network namespace as the host, and all nodes of
-//! one `phalanx up` share it. Sockets that belong there are opened by threads that enter it.
+//! Rootless pods use the same code as the pods of a root node. That code treats the holder's network namespace as the
+//! host network, and all nodes started by one `phalanx up` share it. To open a socket in that namespace, a thread
+//! enters it first.
 //!
-//! For real root, this crate changes nothing. The kernel requires that `enter` is called before the program starts any
-//! thread.
+//! This crate changes nothing for a process that runs as the machine's root user. Call `enter` before starting any
+//! thread, because the kernel allows only a single-threaded process to enter a user namespace.
 #![forbid(unsafe_code)]
 
 use std::ffi::{OsStr, OsString};
@@ -39,7 +40,7 @@ pub use phalanx_sys::{ids, is_rootless};
 
 /// The subcommand of the holder.
 const HOLDER_COMMAND: &str = "pod-host";
-/// The argument that marks the second, detached start of the holder.
+/// The argument that the holder passes when it starts a detached copy of itself.
 const DETACHED: &str = "detached";
 const EXECUTABLE: &str = "/proc/self/exe";
 const START_FILE: &str = "start";
@@ -85,7 +86,8 @@ impl PodHost {
     }
 }
 
-/// Returns the holder's PID if it is running. Only the holder keeps this lock for longer than a brief check.
+/// Returns the holder's PID if it is running. A lock on the holder file means that it is running, because other
+/// processes lock that file only briefly, to check it.
 fn running_holder(dir: &Path) -> Option<i32> {
     let file = File::open(dir.join(HOLDER_FILE)).ok()?;
     if file.try_lock_shared().is_ok() {
@@ -94,9 +96,9 @@ fn running_holder(dir: &Path) -> Option<i32> {
     io::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// Makes an unprivileged process root in the user namespace of the nodes of `dir`, for the rest of its life. With
-/// `make`, creates the namespace if it does not exist. If the process is already root, this only keeps existing
-/// namespaces alive.
+/// Moves an unprivileged process into the user namespace that the nodes of `dir` share, where it is root until it
+/// exits. If `make` is true, creates the namespace if it does not exist. If the process is already root, this only
+/// keeps existing namespaces alive.
 ///
 /// # Errors
 /// A one-line message that states what this machine does not allow. The process is unchanged.

@@ -1,7 +1,7 @@
 //! Signs the approved certificate signing requests of API clients.
 //!
-//! Must never sign a reserved name (`system:...`), which would identify a node or an administrator. Everything in a
-//! request other than its subject and key, such as alternative names, is ignored.
+//! This module must never issue a certificate for a reserved name (`system:...`), because such names identify nodes and
+//! administrators. Everything in a request other than its subject and key, such as alternative names, is ignored.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::renewal::now_s;
 
 /// The prefix of names that only the cluster itself assigns.
 const OWN: &str = "system:";
-/// Key usages, as Kubernetes names them. Every client certificate needs the first.
+/// The Kubernetes names of key usages. Every client certificate requires `client auth`.
 const CLIENT_AUTH: &str = "client auth";
 const DIGITAL_SIGNATURE: &str = "digital signature";
 const KEY_ENCIPHERMENT: &str = "key encipherment";
@@ -29,12 +29,12 @@ impl Authority {
         self.sign_client_for(&[CLIENT_AUTH, DIGITAL_SIGNATURE], csr_pem, life_s)
     }
 
-    /// Signs the request's public key for the user and group that it names, with the given Kubernetes key usages. The
-    /// certificate is valid for at most `life_s` seconds, and never longer than other client certificates.
+    /// Issues a client certificate with the request's public key, user and group, and the given Kubernetes key usages.
+    /// The certificate is valid for at most `life_s` seconds, and never longer than other client certificates.
     ///
     /// # Errors
-    /// The request is invalid, or names no user, several groups or a reserved name; or the usages are not valid for a
-    /// client.
+    /// The request is invalid, has no user, has more than one group, or uses a reserved name; or the usages are not
+    /// valid for a client certificate.
     pub fn sign_client_for(
         &self,
         usages: &[impl AsRef<str>],

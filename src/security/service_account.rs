@@ -32,7 +32,7 @@ const LEEWAY_S: i64 = 60;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenClaims {
     pub aud: Vec<String>,
-    /// Seconds since the epoch, as all times here.
+    /// The expiration time. All times in the claims are in seconds since the Unix epoch.
     pub exp: i64,
     pub iat: i64,
     pub iss: String,
@@ -126,7 +126,7 @@ struct Header {
 pub struct AccountKey {
     signing: EcdsaKeyPair,
     public: PublicKey,
-    /// The encoded header, with which each of its tokens starts.
+    /// The encoded JOSE header. Every token that this key signs starts with it.
     header: String,
 }
 
@@ -209,7 +209,8 @@ impl AccountKey {
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// Whether a token has exactly these claims but was not signed by this key. This does not authenticate the token.
+    /// Returns `true` if the token has exactly these claims but was not signed by this key. Does not authenticate the
+    /// token.
     pub fn has_not_signed(&self, token: &str, claims: &SecretClaims) -> bool {
         let said = token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
         let said = said.and_then(|json| serde_json::from_slice::<SecretClaims>(&json).ok());
@@ -235,7 +236,7 @@ impl AccountKey {
     /// Verifies a token that is stored in a Secret. The caller must compare it with the Secret.
     ///
     /// # Errors
-    /// The token is not a Secret token that this key signed.
+    /// The token was not signed by this key, or is not the kind of token that is stored in a Secret.
     pub fn read_for_secret(&self, token: &str) -> Result<SecretClaims, AccountTokenError> {
         self.public.read_for_secret(token)
     }
@@ -300,7 +301,8 @@ impl PublicKey {
     }
 }
 
-/// The unverified key ID of a token. Empty if there is none, as in tokens of the first versions.
+/// Returns a token's key ID without verifying the token. The result is empty if the token has no key ID, as in tokens
+/// issued by early versions of Phalanx.
 pub(super) fn named_key(token: &str) -> String {
     let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default()).ok();
     let header = header.and_then(|header| serde_json::from_slice::<Header>(&header).ok());

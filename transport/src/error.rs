@@ -108,7 +108,7 @@ pub enum AskError {
         /// The target path.
         path: String,
     },
-    /// There was no connection before the deadline, because one side refused it.
+    /// No connection was established before the deadline, because this node or the peer refused it.
     #[error("node {node} cannot be reached: {reason}")]
     Refused {
         /// The target node.
@@ -209,8 +209,8 @@ pub enum DistributeError {
     /// No actor system is [attached](crate::Transport::attach).
     #[error("no actor system is attached")]
     NoSystem,
-    /// A group with this name is already distributed for a different type with the same message name, so other nodes
-    /// could not tell them apart.
+    /// A group with this name is already distributed for a different message type. Both types have the same message
+    /// name, so other nodes could not tell them apart.
     #[error("group {group} is already distributed for another type named {message}")]
     OtherType {
         /// The group's name.

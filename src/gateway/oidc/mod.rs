@@ -7,7 +7,7 @@
 //! keys    caches an issuer's keys; refreshes them periodically, and when a token names an unknown key
 //! ```
 //! A rejected token gets 401, and the reason is logged at most once a second. An unreachable issuer delays only
-//! requests that need an unknown key, and only briefly. Must never contact anyone but the configured issuers. Called by
+//! requests that need an unknown key, and only briefly. This module must contact only the configured issuers. Called by
 //! `bearer`.
 
 mod claims;
@@ -58,7 +58,8 @@ impl Issuers {
     /// Loads the configuration file. Returns `None` if it does not exist or lists no issuer.
     ///
     /// # Errors
-    /// The file exists but is unreadable or invalid. The server must not run as if it applied.
+    /// The file exists but is unreadable or invalid. The server must not ignore this error and run without the
+    /// configuration.
     pub fn open(path: &Path) -> Result<Option<Issuers>, AuthenticationError> {
         let file = path.display().to_string();
         let text = match phalanx_yaml::file(path) {
@@ -80,7 +81,7 @@ impl Issuers {
 
     /// Refreshes the issuers' keys for as long as the gateway runs, so that requests seldom wait for them.
     pub async fn follow(&self, stopping: CancellationToken) {
-        // One loop per issuer, so that retries for an unreachable one do not hit the others.
+        // Each issuer has its own loop, so that retrying an unreachable issuer sends no extra requests to the others.
         let all = join_all(self.issuers.iter().map(|(_, keys)| keys.follow()));
         tokio::select! {
             () = stopping.cancelled() => {}
@@ -120,7 +121,7 @@ impl Issuers {
     pub fn log_unknown_issuer(&self, text: &str) {
         let Ok(token) = Token::read(text) else { return };
         let issuer = token.claims["iss"].as_str().unwrap_or_default();
-        // The registry reports why one of the cluster's own tokens is invalid.
+        // Skip the cluster's own tokens: the object registry reports why they are invalid.
         if issuer != ISSUER && issuer.starts_with("https://") {
             self.refuse(issuer, "its issuer is not in the authentication configuration");
         }

@@ -1,14 +1,14 @@
 //! Restarts all containers of a pod, beginning with the first init container.
 //!
 //! This happens when a container's exit matches a `RestartAllContainers` rule (KEP-5532); the sandbox, addresses and
-//! volumes are kept. It also happens when the sandbox was recreated, because what the init containers prepared in it is
-//! gone (the kubelet's `computePodActions`).
+//! volumes are kept. It also happens when the sandbox was recreated, because the setup that the init containers did in
+//! the old sandbox is lost. The kubelet does the same in `computePodActions`.
 //!
 //! ```text
 //! trigger ──▶ Ending: kill the others, no hooks or grace ──▶ Clearing: remove the actors, back off ──▶ No: start in order
 //! ```
-//! The `AllContainersRestarting` condition is set meanwhile, and an agent that finds it in the last status continues
-//! the restart. This module also restarts a single container whose image has changed.
+//! The `AllContainersRestarting` condition is set during the restart. If a restarted agent finds it in the pod's last
+//! status, the agent resumes the restart. This module also restarts a single container whose image has changed.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ use crate::disk::Assignment;
 use crate::status::{ALL_RESTARTING, Holding};
 use phalanx_runtime::signal::SIGTERM;
 
-/// The delay between an image change and the container's restart. Two quick changes cause one restart, and a client
-/// that reads the status right after its change sees a ready container, as it would with a kubelet. On a busy machine
-/// that read can be two seconds late.
+/// The delay between an image change and the container's restart. The delay merges two changes in quick succession into
+/// one restart. It also lets a client that reads the status right after changing the image see a ready container, as it
+/// would with a kubelet. On a busy machine, that read can come two seconds after the change.
 const IMAGE_SETTLES: Duration = Duration::from_secs(3);
 
 /// The stage of a restart of all containers.
@@ -83,7 +83,7 @@ impl PodActor {
         }
     }
 
-    /// Replaces the actor of a waiting container, which skips its back-off.
+    /// Replaces the actor of a waiting container, so that the container starts without waiting for its back-off.
     fn begin_at_once(&mut self, slot: Arc<Slot>, ctx: &mut Ctx<Self>) {
         let name = slot.name().to_owned();
         let Some(supervisor) = self.supervisor.clone().filter(|_| self.replaced.insert(name.clone())) else { return };
@@ -121,7 +121,7 @@ impl PodActor {
         if self.restart_stage == RestartStage::Clearing {
             return;
         }
-        // A new sandbox does not rerun containers that have completed.
+        // If the restart is caused only by a new sandbox, completed containers do not run again.
         for slot in self.slots().filter(|slot| caller.is_some() || !slot.run.lock().has_done_its_work()) {
             let was_held = {
                 let mut run = slot.run.lock();
@@ -166,12 +166,13 @@ impl PodActor {
         );
     }
 
-    /// Whether nothing may start until all containers have exited.
+    /// Whether a restart of all containers is in progress. If so, no container may start until all have exited.
     pub(super) fn is_held(&self) -> bool {
         self.restart_stage != RestartStage::No
     }
 
-    /// Resumes a restart that an earlier agent began. Exits since then do not count.
+    /// Resumes a restart that an earlier agent began. Containers that have exited since then start again, regardless of
+    /// their exit codes.
     pub(super) fn hold_all(&self) {
         self.slots().filter(|_| self.is_held()).for_each(|slot| slot.run.lock().hold());
     }

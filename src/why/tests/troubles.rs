@@ -46,7 +46,7 @@ fn serving() -> Value {
     object("Pod", "web-1", json!({"nodeName": "n1", "containers": containers}), status)
 }
 
-/// A pod whose container has terminated twice in this way.
+/// A pod whose container has restarted twice. `ended` sets the fields of its last terminated state.
 fn crashing(ended: Value) -> Value {
     let mut last = json!({"startedAt": "2026-01-01T11:55:00Z", "finishedAt": "2026-01-01T11:58:00Z"});
     last.as_object_mut().unwrap().extend(ended.as_object().unwrap().clone());
@@ -96,7 +96,7 @@ fn unbound() -> (Value, Value) {
     (claim, unmade)
 }
 
-/// A pod that waits for that claim.
+/// A pod that is waiting for the claim that `unbound` returns.
 fn unbound_pod() -> Facts {
     let message = "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims.";
     let status =
@@ -652,7 +652,7 @@ fn each_problem_has_its_message() {
     }
 }
 
-/// Fewer permissions make a finding less specific, but never wrong.
+/// A user with fewer permissions may get a less specific finding, but never a wrong one.
 #[test]
 fn unobserved_object_is_never_reported_missing() {
     type Hide = fn(&mut Facts);
