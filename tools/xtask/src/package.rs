@@ -51,7 +51,9 @@ pub fn check() -> Result {
 
 /// Packages the published crates and unpacks them in `dir`. Returns manifest lines that use them in place of a registry.
 fn unpack(dir: &Path) -> Result<String> {
-    run(&mut cargo("package --quiet --locked --no-verify --allow-dirty --workspace --exclude *-sim --exclude xtask"))?;
+    // A dependent crate ignores the lock files of packages, and resolving one for each takes minutes.
+    let mut package = cargo("package --quiet --locked --no-verify --allow-dirty --exclude-lockfile");
+    run(package.args(["--workspace", "--exclude", "*-sim", "--exclude", "xtask"]))?;
     let members = packages(&mut cargo("tree --locked --all-features --edges normal --prefix none --format {p}"))?;
     let mut patches = String::new();
     for (name, _) in members.iter().filter(|(name, _)| name.starts_with("phalanx")) {
