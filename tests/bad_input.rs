@@ -632,7 +632,7 @@ fn a_full_disk_makes_the_cluster_read_only_until_there_is_room() {
     assert!(shown.contains("simulated full disk; `phalanx chaos heal n1` removes it"), "{shown}");
 
     cluster.write("second.yaml", CONFIG_MAP.replace("first", "second"));
-    let words = ["is read-only: less than 32 MiB are free on the disk of ", "nodes/n1/store; make room there"];
+    let words = ["is read-only: less than 32 MiB are free on the disk of ", "nodes/n1/store; free space there"];
     cluster.refuses("apply -f second.yaml", &[&words[..], &["second.yaml: document 1", "ServiceUnavailable"]].concat());
     cluster.must(&["delete", "cm", "spare"]);
     cluster.must(&["backup", "kept"]);

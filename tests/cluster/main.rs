@@ -129,7 +129,7 @@ fn a_leader_cut_off_is_replaced_by_the_majority() {
 fn removed_members_are_rejected_when_they_return() {
     let cluster = &Cluster::up(4, 3);
     cluster.all_ready();
-    assert!(cluster.refused(&["node", "remove", "n4"]).contains("n4 lives"));
+    assert!(cluster.refused(&["node", "remove", "n4"]).contains("n4 is alive"));
     for (node, role) in [("n4", "agent"), ("n3", "server")] {
         cluster.must(&["chaos", "kill", node]);
         cluster.until("lost", |s| state(s, node) == "Lost");
@@ -146,7 +146,7 @@ fn removed_members_are_rejected_when_they_return() {
         assert_eq!((back.status.code(), told.count()), (Some(1), 1), "{said}");
     }
     // Two servers are left, and both are needed.
-    assert!(cluster.refused(&["node", "remove", "n2"]).contains("n2 lives"));
+    assert!(cluster.refused(&["node", "remove", "n2"]).contains("n2 is alive"));
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: after}}");
 }
 

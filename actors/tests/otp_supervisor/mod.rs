@@ -132,7 +132,7 @@ fn crashed() -> Exit {
 /// Readers find the tests through the table of rules, so it must be complete.
 #[test]
 fn the_table_of_rules_names_every_test() {
-    let table = include_str!("../../docs/supervision-rules.md");
+    let table = concat!(include_str!("../../docs/supervision-rules.md"), include_str!("../../docs/runtime-rules.md"));
     let files = [
         include_str!("backoff.rs"),
         include_str!("commands.rs"),

@@ -82,7 +82,7 @@ mod tests {
         let mib = |count: u64| count << 20;
         assert!(leave(Some(mib(132)), mib(100)).is_ok() && leave(None, mib(100)).is_ok());
         let why = leave(Some(mib(132) - 1), mib(100)).expect_err("refused").to_string();
-        assert!(why.starts_with("its disk has 131 MiB free, and needs 132 for "), "{why}");
+        assert!(why.starts_with("its disk has 131 MiB free, and needs 132 MiB for "), "{why}");
         // A store that is already low on space keeps its reserve for small updates, or at least for deletions.
         assert!(leave(Some(mib(31)), mib(15)).is_ok() && leave(Some(mib(31)), mib(16)).is_err());
         assert!(leave(Some(mib(15)), mib(7)).is_ok() && leave(Some(mib(15)), mib(8)).is_err());

@@ -249,7 +249,7 @@ mod tests {
         for (servers, lost, name, force, says) in [
             (3, vec![], "n9", true, "there is no member n9; the cluster has n1, n2, n3, n4"),
             (1, vec![], "n2", false, "n2 is alive, or still has time to come back"),
-            (3, vec![], "n3", false, "n3 lives"),
+            (3, vec![], "n3", false, "n3 is alive"),
             (1, vec![], "n1", true, "n1 is the only voting server"),
             (2, vec!["n2"], "n1", true, "without n1 too few servers are alive: 0 of 1"),
             (3, vec!["n3"], "n2", true, "start n3 again first"),

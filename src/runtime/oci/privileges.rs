@@ -120,7 +120,7 @@ mod tests {
         assert!(
             partly
                 .lack(Feature::Limits)
-                .is_some_and(|why| why.contains(", pids are not delegated") && why.ends_with(": cpu, memory"))
+                .is_some_and(|why| why.contains("controllers pids are not delegated") && why.ends_with(": cpu, memory"))
         );
         facts.ids = 1;
         assert!(Privileges::judge(&facts).lack(Feature::Users).is_some_and(|why| why.contains("/etc/subuid")));

@@ -44,7 +44,7 @@ async fn a_removed_machine_frees_its_name_and_cannot_rejoin() {
     let first = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
     let index = first.record().index;
     eventually("it is registered", || async { registered(&removal, "w1").await.is_some() }).await;
-    assert!(refused(&removal, "w1").await.starts_with("w1 lives"));
+    assert!(refused(&removal, "w1").await.starts_with("w1 is alive"));
     assert!(refused(&removal, "w9").await.contains("there is no member w9"));
     assert!(refused(&removal, "n1").await.starts_with("n1 is the only voting server"));
 
