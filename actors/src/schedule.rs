@@ -65,6 +65,7 @@ impl Schedule {
     }
 
     /// Returns a hash of all turns so far and their order.
+    #[cfg(feature = "testkit")]
     pub(crate) fn fingerprint(&self) -> u64 {
         self.trace.load(Relaxed)
     }
