@@ -163,7 +163,7 @@ mod tests {
             "{other}"
         );
         let none = said(&facts("", json!([]), &[]));
-        let expected = "No known controller serves it: it specifies no IngressClass. What would help: set ingressClassName: there is phalanx and other.";
+        let expected = "No known controller serves it: it specifies no IngressClass. What would help: set ingressClassName (available: phalanx and other).";
         assert_eq!(none, expected);
         assert_eq!(said(&facts("gone", json!([{"ip": "192.0.2.1"}]), &[])), "");
     }

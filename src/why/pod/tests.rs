@@ -116,7 +116,12 @@ fn each_problem_has_a_message_and_remedy() {
             "secret \"s\" not found.",
             "create the missing object",
         ),
-        (unready, vec![probe], "is not ready: Readiness probe failed: HTTP", "readinessProbe (httpGet /healthz)"),
+        (
+            unready,
+            vec![probe],
+            "is running but not ready: Readiness probe failed: HTTP",
+            "readinessProbe (httpGet /healthz)",
+        ),
         (creating.clone(), vec![disk], "v has volumeMode Block", "list it in volumeDevices"),
         (creating, vec![mount], "cannot start on n1: configmap \"conf\" not found.", "volumes reference"),
         (

@@ -157,7 +157,7 @@ async fn numbered_routes_deliver_correctly_and_are_limited() {
     }
     let told = evil.thrown_out().await;
     let per_route = 512 + <Echo as phalanx_transport::Remote>::NAME.len();
-    assert!(told.contains(&format!("route {} is not", (1 << 20) / per_route)), "{told}");
+    assert!(told.contains(&format!("route {} is unknown", (1 << 20) / per_route)), "{told}");
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
 }
