@@ -21,6 +21,7 @@ const TRIES_MAX: usize = 5;
   phalanx taint nodes -l gpu=yes gpu=yes:NoExecute --overwrite")]
 pub struct TaintArgs {
     /// `node NAME...`, then KEY[=VALUE]:EFFECT to add or KEY[:EFFECT]- to remove
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are usage syntax")]
     #[arg(required = true, num_args = 1.., value_name = "NODE|TAINT")]
     pub words: Vec<String>,
 

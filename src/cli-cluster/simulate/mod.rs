@@ -4,7 +4,7 @@
 //! ```text
 //!   Node objects ──▶ the cluster's scheduler gives them pods ──watch──▶ a status for each, as kubelets would write it
 //! ```
-//! The nodes and their pods are removed when the command ends, or by the next run if it is killed. [`core`] builds the
+//! The nodes and their pods are removed when the command ends, or by the next run if it is killed. `core` builds the
 //! objects.
 
 mod core;
