@@ -304,7 +304,7 @@ pub trait ControlPlane: Send + Sync + 'static {
     /// Opens the feed of objects that this node's networking needs. `known` is the revision that the node already has;
     /// a server that is behind it does not serve the feed.
     async fn feed(&self, _known: u64) -> Result<Feed, ControlPlaneError> {
-        Err(ControlPlaneError("this control plane has no feed".to_owned()))
+        Err(ControlPlaneError("this control plane does not support the Service feed".to_owned()))
     }
 
     /// Resolves when no node sends new connections to a pod that is about to be stopped, or when `within` has passed.

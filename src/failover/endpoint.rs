@@ -87,7 +87,7 @@ pub enum NodeEvent {
         /// How long it had been silent, in milliseconds.
         silent_ms: Millis,
     },
-    /// The node renews its lease: new, or back.
+    /// A new or returning node renews its lease.
     Back {
         /// The node's name.
         node: String,

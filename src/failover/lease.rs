@@ -216,7 +216,7 @@ pub enum LeaseAction {
     Inquire {
         /// The node's name.
         node: String,
-        /// To be repeated in the answers.
+        /// Echoed in the answers.
         round: Millis,
     },
 }

@@ -89,12 +89,12 @@ pub enum RenewalAction {
     Renew {
         /// The leader as this node knows it.
         to: String,
-        /// To be repeated in the grant.
+        /// Echoed in the grant.
         seq: u64,
     },
     /// The leader is unknown or silent: send a renewal to every server.
     RenewAll {
-        /// To be repeated in the grant.
+        /// Echoed in the grant.
         seq: u64,
     },
     /// The lease has lapsed: stop exclusive pods now.

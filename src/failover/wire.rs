@@ -13,14 +13,14 @@ pub const LEASE_PATH: &str = "lease";
 pub enum LeaseDatagram {
     /// A node renews its lease.
     Renew {
-        /// To be repeated in the grant.
+        /// Echoed in the grant.
         seq: u64,
     },
     /// The leader grants a renewal.
     Grant {
         /// The leader's Raft term.
         term: u64,
-        /// Of the renewal.
+        /// The renewal's sequence number.
         seq: u64,
     },
     /// The leader has declared this node lost. Precedes each grant, because a node whose clocks were stopped cannot
@@ -37,7 +37,7 @@ pub enum LeaseDatagram {
         node: String,
         /// The node's incarnation.
         incarnation: u64,
-        /// Of its renewal.
+        /// The sequence number of the node's renewal.
         seq: u64,
     },
     /// The leader's answer to [`LeaseDatagram::RenewFor`].
@@ -46,7 +46,7 @@ pub enum LeaseDatagram {
         node: String,
         /// The leader's Raft term.
         term: u64,
-        /// Of the renewal.
+        /// The renewal's sequence number.
         seq: u64,
     },
     /// A server relays [`LeaseDatagram::GrantFor`] to the node.
@@ -55,7 +55,7 @@ pub enum LeaseDatagram {
         leader: String,
         /// The leader's Raft term.
         term: u64,
-        /// Of the renewal.
+        /// The renewal's sequence number.
         seq: u64,
     },
     /// A server names the leader.
@@ -79,7 +79,7 @@ pub enum LeaseDatagram {
     },
     /// A liveness check.
     Ping {
-        /// To be repeated in the answer.
+        /// Echoed in the answer.
         id: u64,
     },
     /// The answer to a ping.
@@ -117,7 +117,7 @@ pub enum LeaseDatagram {
     Ask {
         /// The node's incarnation, to be repeated in the promise.
         boot: u64,
-        /// To be repeated in the promise.
+        /// Echoed in the promise.
         round: u64,
         /// The requested duration in milliseconds.
         for_ms: u64,
@@ -137,7 +137,7 @@ pub enum LeaseDatagram {
     Inquire {
         /// The node.
         node: String,
-        /// To be repeated in the answer.
+        /// Echoed in the answer.
         round: u64,
     },
     /// The sender's promises to the node have expired. A server does not answer while one holds.

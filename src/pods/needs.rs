@@ -45,9 +45,9 @@ impl Need {
     /// The reason in a FailedScheduling message. It follows the number of nodes.
     pub fn refusal(self) -> &'static str {
         match self {
-            Self::Users => "node(s) had no user but root for containers (condition PodsHaveUsers)",
+            Self::Users => "node(s) could run containers only as root (condition PodsHaveUsers)",
             Self::Machine => {
-                "node(s) could not give pods privileges, namespaces or low ports of the machine (condition PodsReachMachine)"
+                "node(s) could not provide host privileges, host namespaces or privileged ports (condition PodsReachMachine)"
             }
             Self::Landlock => "node(s) could not confine containers by Landlock (condition PodsHaveLandlock)",
         }

@@ -57,7 +57,7 @@ pub struct PodInfo {
 pub struct Requests {
     pub cpu_milli: i64,
     pub memory_bytes: i64,
-    /// As `cpu_milli` and `memory_bytes`, but never zero: what scoring counts.
+    /// Like `cpu_milli` and `memory_bytes`, but never zero. Used for scoring.
     pub scored_cpu_milli: i64,
     pub scored_memory_bytes: i64,
     /// All other resources by name, such as `ephemeral-storage` and `example.com/gpu`. Sorted.

@@ -171,7 +171,7 @@ fn give_ids(process: &str) -> Result<(), String> {
     let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
     let range = |file: &str| {
         let text = fs::read_to_string(file).unwrap_or_default();
-        range_of(&text, name.as_deref(), uid).ok_or_else(|| format!("{file} has no IDs for this user"))
+        range_of(&text, name.as_deref(), uid).ok_or_else(|| format!("{file} has no subordinate IDs for this user"))
     };
     let maps = [("newuidmap", uid.as_raw(), range("/etc/subuid")?), ("newgidmap", gid.as_raw(), range("/etc/subgid")?)];
     for (program, own, (first, count)) in maps {
@@ -220,10 +220,10 @@ pub fn run_if_invoked(role: &OsStr, mut args: impl Iterator<Item = OsString>) {
 /// Explains why a usable user namespace cannot be created, and which setting to change.
 fn explain_refusal(errno: Errno) -> String {
     let why = match errno {
-        Errno::ENOSPC => "the machine's limit is reached (sysctl user.max_user_namespaces)",
+        Errno::ENOSPC => "the system limit has been reached (see the sysctl user.max_user_namespaces)",
         Errno::EPERM | Errno::EACCES => {
-            "the machine forbids it (on Ubuntu and Debian the sysctls kernel.apparmor_restrict_unprivileged_userns and \
-             kernel.unprivileged_userns_clone)"
+            "the system forbids it (on Ubuntu and Debian, see the sysctls \
+             kernel.apparmor_restrict_unprivileged_userns and kernel.unprivileged_userns_clone)"
         }
         other => other.desc(),
     };
@@ -237,14 +237,16 @@ fn hold(dir: &Path) -> Result<(), String> {
     };
     let report = || {
         let mut out = io::stdout();
-        writeln!(out, "ok {}", std::process::id()).and_then(|()| out.flush()).map_err(to_error("answer"))
+        writeln!(out, "ok {}", std::process::id())
+            .and_then(|()| out.flush())
+            .map_err(to_error("write to the parent process"))
     };
     let _ = setsid(); // fails only for a session leader, which is what we want to be
     let (uid, gid) = (geteuid(), getegid());
     unshare(CloneFlags::CLONE_NEWUSER).map_err(explain_refusal)?;
     report()?;
-    if io::stdin().read_line(&mut String::new()).map_err(to_error("listen"))? == 0 {
-        return Err("the process that started the holder has exited".to_owned());
+    if io::stdin().read_line(&mut String::new()).map_err(to_error("read from the parent process"))? == 0 {
+        return Err("the process that started the user namespace helper has exited".to_owned());
     }
     for (map, own) in [("uid_map", uid.as_raw()), ("gid_map", gid.as_raw())] {
         let map = Path::new("/proc/self").join(map);

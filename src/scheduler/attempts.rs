@@ -47,9 +47,9 @@ impl Attempts {
             );
             metrics::describe_histogram!(
                 "scheduler_scheduling_attempt_duration_seconds",
-                "How long an attempt took, with the binding"
+                "Duration of a scheduling attempt, including the binding"
             );
-            metrics::describe_gauge!("scheduler_pending_pods", "Pods that wait for a node, by queue");
+            metrics::describe_gauge!("scheduler_pending_pods", "Pending pods, by queue");
             metrics::describe_counter!("scheduler_preemption_attempts_total", "Preemption attempts");
             metrics::describe_histogram!("scheduler_preemption_victims", "Pods that were evicted by a preemption");
             Attempts {

@@ -11,7 +11,7 @@ pub(super) fn only(of: &Value, known: &[&str]) -> Result<(), String> {
         Value::Null => Ok(()),
         Value::Object(fields) => match fields.keys().find(|name| !known.contains(&name.as_str())) {
             None => Ok(()),
-            Some(name) => Err(format!("there is no field {name:?}, only {}", known.join(", "))),
+            Some(name) => Err(format!("unknown field {name:?}; valid fields: {}", known.join(", "))),
         },
         _ => Err(format!("{of} must be a map with the fields {}", known.join(", "))),
     }

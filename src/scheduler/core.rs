@@ -82,7 +82,7 @@ impl Snapshot {
         let best = self.choose(pod, &mut buffers);
         self.buffers = buffers;
         if cfg!(test) {
-            assert!(first.is_none() || first == best, "the order of nodes is out of date for {}", pod.name);
+            assert!(first.is_none() || first == best, "the node ranking is out of date for {}", pod.name);
         }
         best.ok_or_else(|| self.explain(pod))
     }
@@ -169,7 +169,7 @@ impl Snapshot {
                 Verdict::Refused(place) => refuses(usize::from(place), node),
                 Verdict::Fits => filters.iter().any(|&place| refuses(place, node)),
             };
-            debug_assert!(explained, "a plugin refuses {} without a word", self.node_name(node));
+            debug_assert!(explained, "a plugin rejects {} without giving a reason", self.node_name(node));
         }
         count.of(self.present)
     }

@@ -61,7 +61,7 @@ pub(super) fn check(plugin: &str, given: Option<&Map<String, Value>>) -> Result<
     let own = given.into_iter().flatten().find(|(field, value)| is_own(field, value));
     match own {
         None if PLUGINS.contains(&plugin) => Ok(()),
-        None => Err(format!("there is no {plugin:?}")),
+        None => Err(format!("unknown plugin {plugin:?}")),
         Some((field, _)) => Err(format!("{field} of {plugin:?} cannot be set, only the {STRATEGY} of {FIT}")),
     }
 }

@@ -135,15 +135,15 @@ impl Snapshot {
         let all = self.node_count();
         let sizes = pods.iter().filter_map(|pod| pod.peer.labels.get(GANG_SIZE)?.parse::<usize>().ok());
         let Some(size) = sizes.max().filter(|size| *size > 0) else {
-            let why = format!("0/{all} nodes are available: its label {GANG_SIZE} is not a number above 0.");
+            let why = format!("0/{all} nodes are available: its label {GANG_SIZE} is not a positive integer.");
             let help =
-                format!(" What would help: give it the label {GANG_SIZE} with the number of pods that begin together.");
+                format!(" What would help: set its label {GANG_SIZE} to the number of pods that must start together.");
             return Err(waits(why, help));
         };
         let there = self.gangs.begun.get(&gang).copied().unwrap_or(0) + pods.len();
         if there < size {
             let why = format!(
-                "0/{all} nodes are available: its gang {name:?} begins with {size} pods at once, and {there} are there."
+                "0/{all} nodes are available: its gang {name:?} needs {size} pods to start, but has only {there}."
             );
             let missing = size - there;
             let more = if missing == 1 { "one more pod".to_owned() } else { format!("{missing} more pods") };
@@ -164,9 +164,8 @@ impl Snapshot {
                     // A single pod blocks no other, and is treated like any pod.
                     if without > spare && pods.len() > 1 {
                         let found = there - pods.len() + places.iter().filter(|place| place.is_ok()).count();
-                        let of_all = format!(
-                            "Its gang {name:?} begins with {size} pods at once, and there are places for {found}."
-                        );
+                        let of_all =
+                            format!("Its gang {name:?} needs {size} pods to start, but only {found} can be placed.");
                         let (reasons, advice) = (format!("{why} {of_all}"), why.advice());
                         let waits = GangWaits { reasons, advice, causes: why.causes, needs: pods.len() - spare };
                         for (pod, _) in pods.iter().zip(&places).filter(|(_, place)| place.is_ok()) {
@@ -209,13 +208,17 @@ mod tests {
     fn gang_waits_for_all_its_pods_and_reports_it() {
         let mut snapshot = cluster(&[node("a", "4", 9)]);
         let waits = snapshot.place_gang(&members("train", 4, 2)).unwrap_err();
-        let why = "0/1 nodes are available: its gang \"train\" begins with 4 pods at once, and 2 are there.";
+        let why = "0/1 nodes are available: its gang \"train\" needs 4 pods to start, but has only 2.";
         assert_eq!(waits.reasons, why);
         assert_eq!(waits.advice, " What would help: start 2 more pods with the label phalanx.dev/gang=train.");
         assert_eq!(snapshot.place_gang(&members("train", 4, 4)), Ok(vec![Ok(0); 4]));
         let unsized_one = with(asking("p", "1"), "/metadata/labels", json!({(GANG): "x"}));
         let waits = snapshot.place_gang(&[info(&unsized_one)]).unwrap_err();
-        assert!(waits.reasons.contains("its label phalanx.dev/gang-size is not a number above 0"), "{}", waits.reasons);
+        assert!(
+            waits.reasons.contains("its label phalanx.dev/gang-size is not a positive integer"),
+            "{}",
+            waits.reasons
+        );
     }
 
     #[test]
@@ -225,7 +228,7 @@ mod tests {
         assert!(snapshot.place_gang(&one).is_ok());
         let waits = snapshot.place_gang(&other).unwrap_err();
         let why = "0/2 nodes are available: 2 Insufficient cpu. \
-                   Its gang \"other\" begins with 3 pods at once, and there are places for 1.";
+                   Its gang \"other\" needs 3 pods to start, but only 1 can be placed.";
         assert_eq!(waits.reasons, why);
         assert_eq!(snapshot.pods_on("a") + snapshot.pods_on("b"), 3);
         let eased = one.iter().fold(Causes::NONE, |eased, pod| eased.with(snapshot.remove_pod(&pod.uid)));

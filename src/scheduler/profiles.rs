@@ -211,7 +211,10 @@ impl Profile {
                         continue;
                     }
                     let all: Vec<&str> = scoring().map(|plugin| plugin.name).collect();
-                    return Err(format!("plugins.{point}.enabled: there is no {name:?}, only {}", all.join(", ")));
+                    return Err(format!(
+                        "plugins.{point}.enabled: unknown plugin {name:?}; valid plugins: {}",
+                        all.join(", ")
+                    ));
                 };
                 self.set_weight(known, weight);
             }
@@ -257,7 +260,7 @@ pub fn read(config: &str) -> Result<Vec<Profile>, String> {
     for profile in list(&config, "profiles")? {
         let profile = Profile::read(profile)?;
         if profiles.iter().any(|known| known.name == profile.name) {
-            return Err(format!("there are two profiles {:?}", profile.name));
+            return Err(format!("two profiles have the name {:?}", profile.name));
         }
         profiles.push(profile);
     }
@@ -275,7 +278,7 @@ impl Default for Profiles {
 }
 
 impl Profiles {
-    /// Of two profiles with the same name, the later one wins.
+    /// If two profiles have the same name, the later one wins.
     pub fn of(profiles: impl IntoIterator<Item = Profile>) -> Profiles {
         let mut all = Profiles::default();
         for profile in profiles {
@@ -352,7 +355,8 @@ profiles:
         snapshot.set_profiles(Profiles::of([Profile::choosing("mine", choice)]));
         let places: Vec<_> = (0..4).map(|at| place(&mut snapshot, &format!("p{at}"), "mine").unwrap()).collect();
         assert_eq!(places, ["b", "c", "b", "c"]);
-        let why = "0/4 nodes are available: 2 Insufficient cpu, 2 node(s) didn't suit the scheduler's own function.";
+        let why =
+            "0/4 nodes are available: 2 Insufficient cpu, 2 node(s) were rejected by the profile's custom function.";
         assert_eq!(place(&mut snapshot, "more", "mine"), Err(why.to_owned()));
         assert_eq!(place(&mut snapshot, "other", SCHEDULER_NAME), Ok("a".to_owned()));
     }
@@ -415,11 +419,13 @@ profiles:
         let fault = |profile: &str| read(&format!("profiles: [{profile}]")).expect_err("refused");
         let says = "the profile \"x\": plugins.filter cannot be set: the filters are the same for every pod";
         assert_eq!(fault("{schedulerName: x, plugins: {filter: {disabled: [{name: NodePorts}]}}}"), says);
-        assert!(fault("{plugins: {score: {enabled: [{name: Nope}]}}}").contains("there is no \"Nope\", only"));
+        assert!(
+            fault("{plugins: {score: {enabled: [{name: Nope}]}}}").contains("unknown plugin \"Nope\"; valid plugins:")
+        );
         assert!(fault("{pluginConfig: [{name: NodeResourcesFit}]}").contains("LeastAllocated, MostAllocated or"));
         let hard = "{pluginConfig: [{name: InterPodAffinity, args: {hardPodAffinityWeight: 9}}]}";
         assert!(fault(hard).contains("hardPodAffinityWeight of \"InterPodAffinity\" cannot be set"));
-        assert!(fault("{pluginConfig: [{name: Nope}]}").contains("there is no \"Nope\""));
+        assert!(fault("{pluginConfig: [{name: Nope}]}").contains("unknown plugin \"Nope\""));
         assert!(read("profiles: [").is_err());
         for none in ["", "kind: KubeSchedulerConfiguration", "profiles:", "apiVersion: kubescheduler.config.k8s.io/v1"]
         {
@@ -431,16 +437,16 @@ profiles:
     fn meaningless_config_is_rejected_as_in_kubernetes() {
         for (config, says) in [
             ("profiles: {a: b}", "profiles must be a list"),
-            ("profile: []", "there is no field \"profile\", only apiVersion, kind, "),
+            ("profile: []", "unknown field \"profile\"; valid fields: apiVersion, kind, "),
             ("packing", "\"packing\" must be a map"),
             ("kind: ConfigMap", "it must be a KubeSchedulerConfiguration of kubescheduler.config.k8s.io/v1"),
             ("extenders: [{urlPrefix: 'http://localhost'}]", "extenders cannot be set"),
-            ("profiles: [{schedulerName: a}, {schedulerName: a}]", "there are two profiles \"a\""),
+            ("profiles: [{schedulerName: a}, {schedulerName: a}]", "two profiles have the name \"a\""),
             ("profiles: [{schedulerName: 5}]", "schedulerName must be a string"),
             ("profiles: [packing]", "\"packing\" must be a map"),
-            ("profiles: [{plugin: {}}]", "there is no field \"plugin\""),
+            ("profiles: [{plugin: {}}]", "unknown field \"plugin\""),
             ("profiles: [{plugins: [score]}]", "plugins must be a map"),
-            ("profiles: [{plugins: {score: {enable: []}}}]", "plugins.score: there is no field \"enable\""),
+            ("profiles: [{plugins: {score: {enable: []}}}]", "plugins.score: unknown field \"enable\""),
             ("profiles: [{plugins: {score: {enabled: {}}}}]", "plugins.score: enabled must be a list"),
             (
                 "profiles: [{plugins: {score: {disabled: [ImageLocality]}}}]",

@@ -53,7 +53,7 @@ pub struct Queue {
 
 #[derive(Debug)]
 struct Entry {
-    /// Boxed, because the table has spare capacity.
+    /// Boxed, so that the hash table's unused slots stay small.
     pod: Box<PodInfo>,
     attempts: u32,
     place: Place,

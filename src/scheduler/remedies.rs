@@ -24,7 +24,7 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// The obstacles that a new node would not have.
 const PASSING: Causes = Causes::UNSCHEDULABLE.with(Causes::TAINT).with(Causes::NOT_READY).with(Causes::PORTS);
-/// What a node lacks for the pod, and a new one could have.
+/// The obstacles that a suitably configured new node would remove.
 const LACKING: Causes = Causes::RESOURCES.with(Causes::LABELS).with(Causes::PEERS);
 
 /// A node, and all plugins that reject it.
@@ -85,7 +85,7 @@ impl Snapshot {
             let Some(filter) = plugin.filter else { continue };
             let mut left: Vec<NodeIndex> = refused.iter().map(|(node, _)| *node).collect();
             filter(self, pod, &mut left);
-            // They are in the same order.
+            // `left` and `refused` are in the same order.
             let mut left = left.into_iter().peekable();
             for (node, by) in &mut refused {
                 if left.next_if(|next| *next == *node).is_none() {
@@ -108,15 +108,15 @@ impl Snapshot {
             let lost = placed.filter(|(terms, _)| names_of(terms).is_some_and(|names| names == [name]));
             let claims: Vec<&str> = lost.map(|(_, claim)| claim.as_str()).collect();
             let (has, claims, begin) = match claims.as_slice() {
-                [] => return format!(" It is tied to {name}, which is not there."),
+                [] => return format!(" It is tied to {name}, which is not in the cluster."),
                 [claim] => ("its volume", format!("claim {claim}"), "an empty volume"),
                 [others @ .., last] => {
                     ("its volumes", format!("claims {} and {last}", others.join(", ")), "empty volumes")
                 }
             };
             return format!(
-                " It is tied to {name}, which has {has} and is not in the cluster. What would help: have a machine with that \
-                 disk join as {name}, or delete the {claims} and the pod to begin with {begin}."
+                " It is tied to {name}, which has {has} and is not in the cluster. What would help: join a machine with \
+                 that disk as {name}, or delete the {claims} and the pod to begin with {begin}."
             );
         };
         let mut reasons = Vec::new();
@@ -188,7 +188,7 @@ impl Snapshot {
             what.push_str(&format!(" with {}", asked.join(" and ")));
         }
         if is_crowded {
-            what.push_str(" away from the pods that it must not be near");
+            what.push_str(" that satisfies the pod anti-affinity rules");
         }
         Some(what)
     }

@@ -57,7 +57,7 @@ pub struct Snapshot {
     /// How many nodes have been ranked by name.
     numbered: usize,
     pub(super) zones: HashMap<String, u32>,
-    /// By UID. Boxed, because the table has spare capacity.
+    /// By UID. Boxed, so that the hash table's unused slots stay small.
     pub(super) pods: HashMap<Arc<str>, Box<Accounted>>,
     /// The pods of each node with their priorities, parallel to `nodes`.
     pub(super) residents: Vec<Vec<(i32, Arc<str>)>>,

@@ -66,7 +66,7 @@ pub struct MemberRecord {
     pub index: u32,
     /// Its Raft ID, if it is a server.
     pub server_id: Option<u64>,
-    /// Runs pods.
+    /// Whether the member runs pods.
     pub agent: bool,
     /// `host:port` of its transport; empty until the member first reports it.
     pub transport: String,
@@ -313,16 +313,18 @@ fn clock_fault(error: &CertificateError) -> Option<String> {
     };
     Some(match error {
         CertificateError::NotValidYetContext { time, not_before } => format!(
-            "it is {} here, {} s before the certificate becomes valid",
+            "the local time is {}, {} s before the certificate becomes valid",
             date(time),
             not_before.as_secs().saturating_sub(time.as_secs())
         ),
         CertificateError::ExpiredContext { time, not_after } => format!(
-            "it is {} here, {} s after the certificate expired",
+            "the local time is {}, {} s after the certificate expired",
             date(time),
             time.as_secs().saturating_sub(not_after.as_secs())
         ),
-        CertificateError::NotValidYet | CertificateError::Expired => format!("it is {} here", date(&UnixTime::now())),
+        CertificateError::NotValidYet | CertificateError::Expired => {
+            format!("the local time is {}", date(&UnixTime::now()))
+        }
         _ => return None,
     })
 }

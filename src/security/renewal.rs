@@ -49,9 +49,9 @@ const OVERLAP_DAYS: i64 = NODE_CERT_DAYS + 30;
 /// A certificate's validity period, inclusive, in seconds since the epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
-    /// Its first second.
+    /// The first second of the validity period.
     pub begins_s: i64,
-    /// Its last second.
+    /// The last second of the validity period.
     pub ends_s: i64,
 }
 

@@ -14,7 +14,7 @@ use super::authority::{Authority, AuthorityError, IssuedCertificate};
 use super::renewal::now_s;
 
 /// The prefix of names that only the cluster itself assigns.
-const OWN: &str = "system:";
+const RESERVED_PREFIX: &str = "system:";
 /// The Kubernetes names of key usages. Every client certificate requires `client auth`.
 const CLIENT_AUTH: &str = "client auth";
 const DIGITAL_SIGNATURE: &str = "digital signature";
@@ -48,9 +48,9 @@ impl Authority {
         if user.is_empty() {
             return Err(AuthorityError::Sign("the request has no common name".into()));
         }
-        let own = std::iter::once(&user).chain(&groups).find(|name| name.starts_with(OWN));
-        if let Some(own) = own {
-            return Err(AuthorityError::Sign(format!("the name {own:?} is reserved for the cluster").into()));
+        let reserved = std::iter::once(&user).chain(&groups).find(|name| name.starts_with(RESERVED_PREFIX));
+        if let Some(reserved) = reserved {
+            return Err(AuthorityError::Sign(format!("the name {reserved:?} is reserved for the cluster").into()));
         }
         let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_s(&self.clock).unsigned_abs());
         request.params = self.leaf(&user, &groups, &[], &[])?;
@@ -80,7 +80,7 @@ fn key_usages(usages: &[impl AsRef<str>]) -> Result<Vec<KeyUsagePurpose>, Author
     }
 }
 
-/// The subject of a signing request: its common name, which may be empty, and its organizations.
+/// Returns the subject of a signing request: its common name, which may be empty, and its organizations.
 ///
 /// # Errors
 /// The request cannot be parsed.
@@ -115,13 +115,13 @@ mod tests {
     fn client_gets_requested_identity_and_lifetime_but_no_system_identity() {
         let ca = Authority::create("t").expect("authority");
         let issued = ca.sign_client(&request("eve", "devs"), Some(3_600)).expect("signed");
-        let given = GivenCertificate::read(&issued.chain_pem, ca.cert_pem()).expect("ours");
+        let given = GivenCertificate::read(&issued.chain_pem, ca.cert_pem()).expect("issued by this CA");
         assert_eq!((given.user.as_str(), given.groups.as_slice()), ("eve", &["devs".to_owned()][..]));
         let leaf = &certificates(&issued.chain_pem).expect("a chain")[0];
-        let left_s = certificate_life(leaf).expect("a life").ends_s - jiff::Timestamp::now().as_second();
+        let left_s = certificate_life(leaf).expect("a validity period").ends_s - jiff::Timestamp::now().as_second();
         assert!((3_000..=3_600).contains(&left_s), "{left_s}");
         let (_, leaf) = x509_parser::parse_x509_certificate(leaf).expect("a certificate");
-        assert!(leaf.subject_alternative_name().expect("parsed").is_none(), "it is no server");
+        assert!(leaf.subject_alternative_name().expect("parsed").is_none(), "alternative names are ignored");
         for (user, group) in
             [("system:node:n1", "system:nodes"), ("eve", "system:masters"), ("system:admin", ""), ("", "")]
         {
@@ -142,17 +142,17 @@ mod tests {
             let chain = certificates(&issued.chain_pem).expect("a chain");
             let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0]).expect("a certificate");
             let key = leaf.key_usage().expect("parsed").map(|usage| usage.value);
-            let may = key.map(|key| (key.digital_signature(), key.key_encipherment()));
-            assert_eq!(may, (signs || enciphers).then_some((signs, enciphers)), "{usages:?}");
-            let of = leaf.extended_key_usage().expect("parsed").expect("present").value;
-            assert!(of.client_auth && !of.server_auth, "{usages:?}");
+            let actual = key.map(|key| (key.digital_signature(), key.key_encipherment()));
+            assert_eq!(actual, (signs || enciphers).then_some((signs, enciphers)), "{usages:?}");
+            let extended = leaf.extended_key_usage().expect("parsed").expect("present").value;
+            assert!(extended.client_auth && !extended.server_auth, "{usages:?}");
         }
         for (usages, why) in [
             (&["server auth"][..], "invalid usage for client certificate: server auth"),
             (&["client auth", "any"][..], "invalid usage for client certificate: any"),
             (&["digital signature"][..], "missing required usage for client certificate: client auth"),
         ] {
-            let refused = ca.sign_client_for(usages, &csr, None).expect_err("not a client's");
+            let refused = ca.sign_client_for(usages, &csr, None).expect_err("invalid usages for a client");
             assert_eq!(refused.to_string(), why);
         }
     }

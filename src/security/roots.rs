@@ -52,7 +52,7 @@ pub enum Haste {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roots(Vec<Root>);
 
-// Keys must not reach a log by `{:?}`.
+// Omits the keys, so that `{:?}` never logs them.
 impl std::fmt::Debug for Roots {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Roots").field("count", &self.0.len()).finish_non_exhaustive()

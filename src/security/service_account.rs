@@ -23,7 +23,7 @@ pub const ISSUER: &str = "https://kubernetes.default.svc";
 const SECRET_ISSUER: &str = "kubernetes/serviceaccount";
 /// The only supported algorithm (RFC 7518).
 const ALGORITHM: &str = "ES256";
-/// Length of a coordinate of P-256.
+/// The length of one coordinate of a P-256 point.
 const COORDINATE_BYTES: usize = 32;
 /// Tolerated clock skew between servers, in seconds. The same as in kube-apiserver.
 const LEEWAY_S: i64 = 60;
@@ -31,15 +31,19 @@ const LEEWAY_S: i64 = 60;
 /// The claims of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenClaims {
+    /// The audiences that the token is valid for.
     pub aud: Vec<String>,
     /// The expiration time. All times in the claims are in seconds since the Unix epoch.
     pub exp: i64,
+    /// The time at which the token was issued.
     pub iat: i64,
+    /// The issuer, which must be [`ISSUER`].
     pub iss: String,
-    /// Unique to the token.
+    /// The token's unique ID.
     pub jti: String,
     #[serde(rename = "kubernetes.io")]
     pub about: TokenSubject,
+    /// The time before which the token is not valid.
     pub nbf: i64,
     /// `system:serviceaccount:NAMESPACE:NAME`.
     pub sub: String,
@@ -138,7 +142,7 @@ pub(super) struct PublicKey {
 }
 
 impl AccountKey {
-    /// A new key (ECDSA P-256), as PEM.
+    /// Generates an ECDSA P-256 private key and returns it as PEM.
     ///
     /// # Errors
     /// The system's random number generator fails.
@@ -146,12 +150,14 @@ impl AccountKey {
         KeyPair::generate().map(|key| key.serialize_pem()).map_err(|e| AccountTokenError::Key(e.into()))
     }
 
+    /// Parses a private key.
+    ///
     /// # Errors
     /// The text is not an ECDSA P-256 private key.
     pub fn from_pem(pem: &str) -> Result<AccountKey, AccountTokenError> {
         let pair = KeyPair::from_pem(pem).map_err(|e| AccountTokenError::Key(e.into()))?;
-        let (rule, der) = (&ECDSA_P256_SHA256_FIXED_SIGNING, pair.serialize_der());
-        let signing = EcdsaKeyPair::from_pkcs8(rule, &der, &SystemRandom::new());
+        let (algorithm, der) = (&ECDSA_P256_SHA256_FIXED_SIGNING, pair.serialize_der());
+        let signing = EcdsaKeyPair::from_pkcs8(algorithm, &der, &SystemRandom::new());
         // ring's errors do not implement `std::error::Error`.
         let signing = signing.map_err(|e| AccountTokenError::Key(e.to_string().into()))?;
         // As in Kubernetes, the key ID is the digest of the SubjectPublicKeyInfo.
@@ -187,6 +193,8 @@ impl AccountKey {
         &self.header
     }
 
+    /// Signs a token with these claims.
+    ///
     /// # Errors
     /// When signing fails.
     pub fn sign(&self, claims: &TokenClaims) -> Result<String, AccountTokenError> {
@@ -225,7 +233,7 @@ impl AccountKey {
         self.read_at(token, audience, jiff::Timestamp::now().as_second())
     }
 
-    /// Like [`read`](Self::read), but the caller must check `aud`.
+    /// Like [`read`](Self::read), but accepts any audience. The caller must check `aud`.
     ///
     /// # Errors
     /// The token was not issued with this key, or is outside its validity period.
@@ -257,7 +265,7 @@ impl PublicKey {
     pub fn new(id: String, point: Vec<u8>) -> Result<PublicKey, AccountTokenError> {
         // The byte 4, followed by both coordinates.
         if point.len() != 1 + 2 * COORDINATE_BYTES || point[0] != 4 {
-            return Err(AccountTokenError::Key("it is not a P-256 point".into()));
+            return Err(AccountTokenError::Key("the public key is not an uncompressed P-256 point".into()));
         }
         Ok(PublicKey { id, reading: UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point) })
     }
@@ -266,7 +274,7 @@ impl PublicKey {
         self.reading.as_ref()
     }
 
-    /// As a JSON Web Key.
+    /// Returns the key as a JSON Web Key.
     pub fn published(&self) -> Value {
         let (x, y) = self.point()[1..].split_at(COORDINATE_BYTES);
         let [x, y] = [x, y].map(|coordinate| URL_SAFE_NO_PAD.encode(coordinate));
@@ -280,7 +288,7 @@ impl PublicKey {
         let account = NamedUid { name: claims.account.clone(), uid: claims.account_uid.clone() };
         match claims == SecretClaims::new(&claims.namespace, &claims.secret, &account) {
             true => Ok(claims),
-            false => Err(wrong("it has another issuer, or its subject does not match its service account")),
+            false => Err(wrong("it has the wrong issuer, or its subject does not match its service account")),
         }
     }
 
@@ -289,7 +297,7 @@ impl PublicKey {
         let claims: TokenClaims = serde_json::from_slice(&verified(&self.reading, token).map_err(wrong)?)
             .map_err(|e| AccountTokenError::Invalid(e.into()))?;
         if claims.iss != ISSUER {
-            return Err(wrong("it has another issuer"));
+            return Err(wrong("it has the wrong issuer"));
         }
         if claims.exp < now - LEEWAY_S {
             return Err(wrong("it has expired"));
@@ -316,14 +324,14 @@ pub fn mark_of(token: &[u8]) -> String {
 
 /// Verifies the signature and returns the payload. The algorithm is fixed, so a token cannot choose how it is verified.
 fn verified(key: &UnparsedPublicKey<Vec<u8>>, token: &str) -> Result<Vec<u8>, &'static str> {
-    let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "a part of it is not base64url");
+    let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "one of its parts is not valid base64url");
     let (signed, signature) = token.rsplit_once('.').ok_or("it has no signature")?;
     let (header, claims) = signed.split_once('.').ok_or("it does not have three parts")?;
-    let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| "its header cannot be read")?;
+    let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| "its header cannot be parsed")?;
     if header.alg != ALGORITHM {
-        return Err("it is signed with another algorithm");
+        return Err("it is signed with an unsupported algorithm");
     }
-    key.verify(signed.as_bytes(), &decode(signature)?).map_err(|_| "its signature is not this cluster's")?;
+    key.verify(signed.as_bytes(), &decode(signature)?).map_err(|_| "it was not signed by this cluster")?;
     decode(claims)
 }
 
@@ -359,13 +367,13 @@ mod tests {
         assert_eq!(key.read(&token, ISSUER).expect("valid"), claims(later));
         assert!(key.read(&token, "https://elsewhere").is_err(), "for another audience");
         let other = AccountKey::from_pem(&AccountKey::generate_pem().expect("a key")).expect("a key");
-        assert!(other.read(&token, ISSUER).is_err(), "of another cluster");
+        assert!(other.read(&token, ISSUER).is_err(), "signed by another cluster");
         assert!(key.read_at(&token, ISSUER, later + LEEWAY_S).is_ok(), "a server's clock may be a little ahead");
-        assert!(key.read_at(&token, ISSUER, later + LEEWAY_S + 1).is_err(), "over");
-        assert!(key.read_at(&token, ISSUER, -LEEWAY_S - 1).is_err(), "not yet");
+        assert!(key.read_at(&token, ISSUER, later + LEEWAY_S + 1).is_err(), "expired");
+        assert!(key.read_at(&token, ISSUER, -LEEWAY_S - 1).is_err(), "not valid yet");
         let (head, signature) = token.rsplit_once('.').expect("three parts");
         let forged = format!("{}x.{signature}", &head[..head.len() - 1]);
-        assert!(key.read(&forged, ISSUER).is_err(), "changed");
+        assert!(key.read(&forged, ISSUER).is_err(), "tampered with");
     }
 
     #[test]
@@ -375,9 +383,9 @@ mod tests {
         let given = SecretClaims::new("default", "robot-token", &account);
         let token = key.sign_for_secret(&given).expect("signed");
         assert_eq!(key.read_for_secret(&token).expect("valid"), given);
-        assert!(key.read(&token, ISSUER).is_err(), "it would never end");
+        assert!(key.read(&token, ISSUER).is_err(), "a Secret token has no expiry");
         let other = key.sign(&claims(i64::MAX)).expect("signed");
-        assert!(key.read_for_secret(&other).is_err(), "it would outlive its end");
+        assert!(key.read_for_secret(&other).is_err(), "as a Secret token, it would never expire");
 
         // Verify as a third party would, with only the published key.
         let keys = key.published();

@@ -15,7 +15,7 @@ const SECRET_BYTES: usize = 24;
 /// Longer input is rejected without parsing.
 const TOKEN_CHARS_MAX: usize = 2048;
 
-/// What a token lets its holder become.
+/// The role that a token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenRole {
@@ -82,7 +82,7 @@ pub struct TokenRecord {
     pub id: String,
     /// SHA-256 of the secret, hexadecimal.
     pub secret_sha256: String,
-    /// What it lets its holder become.
+    /// The role that the token grants.
     pub role: TokenRole,
     /// The expiry, in seconds since the epoch.
     pub expires_s: i64,
@@ -120,12 +120,12 @@ impl JoinToken {
             return Err(TokenError::Malformed("too long"));
         }
         let body = text.strip_prefix(PREFIX).ok_or(TokenError::Malformed("it must begin with phx1."))?;
-        let json = URL_SAFE_NO_PAD.decode(body).map_err(|_| TokenError::Malformed("cut off or mistyped"))?;
-        serde_json::from_slice(&json).map_err(|_| TokenError::Malformed("cut off or mistyped"))
+        let json = URL_SAFE_NO_PAD.decode(body).map_err(|_| TokenError::Malformed("truncated or mistyped"))?;
+        serde_json::from_slice(&json).map_err(|_| TokenError::Malformed("truncated or mistyped"))
     }
 }
 
-// The secret must not reach a log by `{:?}`.
+// Omits the secret, so that `{:?}` never logs it.
 impl std::fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("JoinToken").field("address", &self.address).field("id", &self.id).finish_non_exhaustive()
@@ -178,7 +178,7 @@ mod tests {
     fn truncated_or_foreign_token_is_reported_as_such() {
         let (token, _) = JoinToken::create("127.0.0.1:6443", "ab", TokenRole::Agent, 100);
         let text = token.render();
-        assert_eq!(JoinToken::parse(&text[..text.len() - 3]), Err(TokenError::Malformed("cut off or mistyped")));
+        assert_eq!(JoinToken::parse(&text[..text.len() - 3]), Err(TokenError::Malformed("truncated or mistyped")));
         assert!(matches!(JoinToken::parse("K10abc::server:x"), Err(TokenError::Malformed(_))));
         assert!(matches!(JoinToken::parse(&"x".repeat(1 << 20)), Err(TokenError::Malformed("too long"))));
     }

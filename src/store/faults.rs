@@ -1,5 +1,5 @@
 //! Faults that tests and chaos commands inject into a store's disk. A server without faults pays one atomic load per write.
-//! Network faults are the transport's business.
+//! Network faults are injected by the transport.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

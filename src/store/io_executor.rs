@@ -99,11 +99,11 @@ async fn copy(body: &mut SnapshotBody, mut file: tokio::fs::File) -> io::Result<
 /// Opens and locks a file for writing at the offset `from`.
 fn behind(path: &Path, from: u64) -> io::Result<File> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
-    file.try_lock().map_err(|_| io::Error::other("it is being received already"))?;
+    file.try_lock().map_err(|_| io::Error::other("this snapshot is already being received"))?;
     let found = file.metadata()?;
     // The previous holder of the lock may just have renamed the file.
     if !std::fs::metadata(path).is_ok_and(|named| (named.dev(), named.ino()) == (found.dev(), found.ino())) {
-        return Err(io::Error::other("it has just been received"));
+        return Err(io::Error::other("this snapshot has just been received"));
     }
     if found.len() < from {
         return Err(io::Error::other("the part that was received earlier is gone"));

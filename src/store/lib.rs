@@ -37,16 +37,16 @@ pub type ServerId = u64;
 /// are never reused, so a witness never becomes a full server.
 pub const WITNESS_IDS: ServerId = 1 << 32;
 
-/// Whether `id` is that of a witness.
+/// Whether `id` belongs to a witness.
 pub fn is_witness(id: ServerId) -> bool {
     id >= WITNESS_IDS
 }
 
-/// Most bytes (keys and values together) that one [`Txn`] may write; Kubernetes' own limit on a request body is 3 MiB.
+/// The maximum bytes of keys and values that one [`Txn`] may write. Kubernetes limits a request body to 3 MiB.
 pub const TXN_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Most compares and operations together in one [`Txn`].
 pub const TXN_OPS_MAX: usize = 4_096;
-/// Longest key in bytes.
+/// The maximum length of a key in bytes.
 pub const KEY_BYTES_MAX: usize = 1_024;
 
 /// A key with its value and revisions. Cheap to clone: key and value are shared, not copied.
@@ -76,7 +76,7 @@ pub enum Consistency {
 pub struct RangeRequest {
     pub start: String,
     pub end: String,
-    /// Most keys to return; 0 means all. The next page starts at [`RangeRequest::after`] the last key.
+    /// The maximum number of keys; 0 means all. For the next page, pass the last key to [`RangeRequest::after`].
     pub limit: usize,
     /// Read the store as of this revision; `None` means now. Use it for consistent pagination.
     pub revision: Option<Revision>,
@@ -175,12 +175,12 @@ impl Txn {
         }
     }
 
-    /// Write `key` whatever is there.
+    /// Writes `key`, replacing any existing value.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Txn {
         Txn { success: vec![Op::Put { key: key.into(), value: value.into() }], ..Txn::default() }
     }
 
-    /// Remove `key` if it is there.
+    /// Removes `key` if it exists.
     pub fn delete(key: impl Into<String>) -> Txn {
         Txn { success: vec![Op::Delete { key: key.into() }], ..Txn::default() }
     }
@@ -273,7 +273,7 @@ pub struct Member {
     pub voter: bool,
 }
 
-/// What `phalanx status` shows of the store.
+/// The store's status, as shown by `phalanx status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreStatus {
     pub server_id: ServerId,
@@ -322,7 +322,7 @@ pub struct WatchEvent {
     pub kind: WatchEventKind,
     /// The new state; for a deletion the key with an empty value and the revision of the deletion.
     pub kv: KeyValue,
-    /// What was there before.
+    /// The key's previous state.
     pub prev: Option<KeyValue>,
 }
 
@@ -354,8 +354,8 @@ pub enum WatchError {
 pub enum StoreError {
     /// No leader could be reached within the deadline. Nothing was written: retry.
     #[error(
-        "the store has no leader that can be reached (one needs more than half of the servers): {reason}; retry, and \
-         see `phalanx status` if it stays so"
+        "the store has no reachable leader (one needs more than half of the servers): {reason}; retry, and \
+         see `phalanx status` if this persists"
     )]
     Unavailable { reason: String },
     /// The outcome is not known: the transaction may have been applied, once, or not. Read before trying again.

@@ -48,7 +48,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
         let Some(copy) = self.copy.take() else {
-            return Err(io::Error::other("this snapshot was built already"));
+            return Err(io::Error::other("this snapshot was already built"));
         };
         let (snapshots, meta, is_witness) = (self.snapshots.clone(), self.meta.clone(), self.is_witness);
         let write = move || {
@@ -116,7 +116,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         let snapshots = self.snapshots.clone();
         if !force && !blocking(&self.snapshots, move || Ok(snapshots.has_room(bytes))).await.unwrap_or(true) {
-            tracing::warn!(bytes, "no disk space for a snapshot; the log grows until there is");
+            tracing::warn!(bytes, "no disk space for a snapshot; the log grows until space is freed");
             return None;
         }
         Some(self.get_snapshot_builder().await)

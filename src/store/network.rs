@@ -194,7 +194,7 @@ pub struct Proposed {
 /// Why the presumed leader did not carry out a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// Nothing happened.
+    /// The request had no effect.
     #[error("the contacted server is not the leader")]
     NotLeader { leader: Option<ServerId> },
     /// The leader lost leadership with the entry in its log. The next leader may or may not commit it.

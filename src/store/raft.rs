@@ -65,9 +65,9 @@ use super::{
     StoreStatus, Txn, TxnResult, is_witness,
 };
 
-/// Bytes that one log entry carries at most; [`Store::txn_many`] takes several entries for more.
+/// The maximum bytes in one log entry. [`Store::txn_many`] splits a larger batch into several entries.
 const ENTRY_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// Transactions that one log entry carries at most.
+/// The maximum number of transactions in one log entry.
 const ENTRY_TXNS_MAX: usize = 4_096;
 /// The retry delay when there is no leader or the leader rejected the request.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -304,7 +304,7 @@ impl ReplicatedStore {
         match tokio::time::timeout(deadline, leads).await {
             Ok(Ok(now)) => Ok(now.leader.unwrap_or(self.inner.me.id)),
             Ok(Err(_)) => Err(StoreError::Closed),
-            Err(_) => Err(StoreError::Unavailable { reason: format!("none within {} ms", deadline.as_millis()) }),
+            Err(_) => Err(StoreError::Unavailable { reason: format!("no leader within {} ms", deadline.as_millis()) }),
         }
     }
 

@@ -85,7 +85,7 @@ impl AsyncRuntime for RaftRuntime {
         SEED.set(seed.map(|seed| seed.wrapping_add(1)));
         let chance = async { <Seeded as AsyncRuntime>::thread_rng() };
         let chance = Seeded::scope(seed.unwrap_or_else(rand::random), chance).now_or_never();
-        chance.expect("invariant: it waits for nothing")
+        chance.expect("invariant: the future has no await point, so it is ready at once")
     }
 
     fn new(threads: usize) -> Self {

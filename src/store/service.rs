@@ -40,7 +40,9 @@ impl RaftService for Service {
             return None;
         }
         let is_for_servers = |request: &Bytes| decode::<Request>(request).is_ok_and(|asked| asked.refused().is_some());
-        request.is_none_or(is_for_servers).then(|| format!("{name} is a witness, and only servers may ask this"))
+        request
+            .is_none_or(is_for_servers)
+            .then(|| format!("{name} is a witness, and only servers may make this request"))
     }
 
     async fn call(&self, request: Bytes) -> Result<Bytes, String> {

@@ -41,7 +41,7 @@ const IDENTITY: &str = "identity.json";
 /// The length of redb's magic number, which is all zeros until the file is initialized.
 const REDB_MARK_BYTES: usize = 9;
 
-/// Entries between two snapshots.
+/// The number of log entries between two snapshots.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
 /// Timeout for a write or a linearizable read, including leader changes.
 const REQUEST_DEADLINE_MS: u64 = 5_000;
@@ -85,7 +85,7 @@ pub struct StoreConfig {
     pub leader_silence_ms: Option<u64>,
     pub transport: Arc<dyn RaftTransport>,
     pub history: HistoryLimits,
-    /// Entries of the log between two snapshots.
+    /// The number of log entries between two snapshots.
     pub snapshot_entries: u64,
     /// Timeout for a write or a linearizable read, including leader changes.
     pub request_deadline: Duration,
@@ -138,9 +138,9 @@ impl StoreConfig {
 /// Why a server's store did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("{dir} belongs to the cluster {found:?}, not to {wanted:?}; give another directory")]
+    #[error("{dir} belongs to the cluster {found:?}, not to {wanted:?}; choose another directory")]
     OtherCluster { dir: String, found: String, wanted: String },
-    #[error("{dir} belongs to the server {found}, not to {wanted}; give another directory")]
+    #[error("{dir} belongs to the server {found}, not to {wanted}; choose another directory")]
     OtherServer { dir: String, found: ServerId, wanted: ServerId },
     #[error("{dir} was written by a newer version (format {found}, this one reads {FORMAT}); use that version")]
     NewerFormat { dir: String, found: u32 },

@@ -144,7 +144,7 @@ impl From<&Event> for WatchEvent {
     }
 }
 
-/// All that one transaction changed.
+/// All changes of one transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Change {
     first: Event,

@@ -30,7 +30,7 @@ const COPY_KEYS: usize = 1_024;
 struct Cursor {
     start: String,
     end: String,
-    /// Events before it are not wanted.
+    /// Events before this revision are skipped.
     from: Revision,
     /// The first revision that may hold unread events for this watcher; 0 if it has read everything.
     pending: AtomicU64,

@@ -23,7 +23,7 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
     let found = match first {
         "foregroundDeletion" => held("its dependents must be deleted first.".to_owned()),
         "orphan" => held("its dependents must be orphaned first.".to_owned()),
-        "batch.kubernetes.io/job-tracking" => held("its Job has yet to count it.".to_owned()),
+        "batch.kubernetes.io/job-tracking" => held("its Job has not counted it yet.".to_owned()),
         PVC_PROTECTION => {
             let users = facts.pods.iter().filter(|pod| pod::uses(pod, text::name(object)));
             let users: Vec<String> = users.map(named).collect();

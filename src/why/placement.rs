@@ -280,8 +280,8 @@ mod tests {
                 "None of the 2 nodes can run it: 1 is lost, 1 rejects it (odd, very odd).",
             ),
             (
-                "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector. It is tied to n9, which is not there.",
-                "It is tied to n9, which is not there.",
+                "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector. It is tied to n9, which is not in the cluster.",
+                "It is tied to n9, which is not in the cluster.",
             ),
             (
                 "0/2 nodes are available: persistentvolumeclaim \"data\" not found.",

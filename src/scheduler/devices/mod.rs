@@ -405,7 +405,7 @@ impl DeviceView {
 
     fn way(&mut self, Wanted { name, request, exactly }: Wanted<'_>) -> Result<Way, String> {
         if exactly.admin_access == Some(true) {
-            return Err(format!("request {request:?} wants adminAccess, which is not supported"));
+            return Err(format!("request {request:?} requires adminAccess, which is not supported"));
         }
         let class = self.classes.get(&exactly.device_class_name).cloned();
         let class = class.ok_or_else(|| format!("deviceclass {:?} not found", exactly.device_class_name))?;

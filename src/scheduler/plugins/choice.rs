@@ -42,6 +42,6 @@ fn score(snapshot: &Snapshot, pod: &PodInfo, weight: i64, left: &[NodeIndex], sc
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
     if choose(snapshot, pod, node).is_none() {
-        say("node(s) didn't suit the scheduler's own function");
+        say("node(s) were rejected by the profile's custom function");
     }
 }

@@ -62,5 +62,5 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
         snapshot.crowd.refuses(node) == Some(Refusal::Near)
             && pod.peer.near.iter().all(|term| labels.contains_key(&term.topology_key))
     });
-    (!refused.is_empty()).then(|| "start a pod that it must be near".to_owned())
+    (!refused.is_empty()).then(|| "start a pod that matches its pod affinity".to_owned())
 }

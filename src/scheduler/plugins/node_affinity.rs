@@ -46,7 +46,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
     }
     let nodes = one_of(snapshot, refused);
     if constraints.required.is_some() {
-        return Some(format!("label {nodes} as its node affinity asks"));
+        return Some(format!("label {nodes} to match its node affinity"));
     }
     let others = constraints.node_selector.iter().filter(|(key, _)| !is_own(key));
     let labels: Vec<String> = others.map(|(key, value)| format!("{key}={value}")).collect();
@@ -59,7 +59,7 @@ pub fn asked(pod: &Constraints) -> Vec<String> {
         Some(runtime) => format!("the runtime {runtime}"),
         None => format!("{key}={value}"),
     });
-    selector.chain(pod.required.iter().map(|_| "the labels that its node affinity asks for".to_owned())).collect()
+    selector.chain(pod.required.iter().map(|_| "the labels that its node affinity requires".to_owned())).collect()
 }
 
 /// The sum of the weights of the preferences that the node meets.

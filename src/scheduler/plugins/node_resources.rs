@@ -110,7 +110,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
     refused.retain(|&node| node == nearest);
     let (cpu_milli, memory_bytes) = lacks(nearest);
     let what = amounts(cpu_milli, memory_bytes);
-    let what = if what.is_empty() { "the place of a pod".to_owned() } else { what.join(" and ") };
+    let what = if what.is_empty() { "a pod slot".to_owned() } else { what.join(" and ") };
     Some(format!("free {what} on {}", snapshot.node_name(nearest)))
 }
 

@@ -1,4 +1,4 @@
-//! Admits to a cordoned node only the pods that tolerate that.
+//! Rejects cordoned nodes, unless the pod tolerates the `unschedulable` taint.
 
 use super::{Constraints, Event, NodeFacts, Plugin, one_of};
 

@@ -1,4 +1,4 @@
-//! Admits to a tainted node only the pods that tolerate its taints. `PreferNoSchedule` only lowers the score.
+//! Rejects nodes with taints that the pod does not tolerate. `PreferNoSchedule` only lowers the score.
 
 use std::collections::BTreeMap;
 

@@ -42,7 +42,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
         return None;
     }
     let nodes = one_of(snapshot, refused);
-    Some(format!("make a PersistentVolume that suits the claim {claim} within reach of {nodes}"))
+    Some(format!("create a PersistentVolume that matches the claim {claim} and is accessible from {nodes}"))
 }
 
 #[cfg(test)]
@@ -82,6 +82,6 @@ mod tests {
         let why = snapshot.place(&PodInfo::of(&pod).with_volumes(view.needs(&pod))).unwrap_err();
         let reason = "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.";
         assert_eq!(why.to_string(), reason);
-        assert!(why.advice().contains("make a PersistentVolume that suits the claim data"), "{}", why.advice());
+        assert!(why.advice().contains("create a PersistentVolume that matches the claim data"), "{}", why.advice());
     }
 }

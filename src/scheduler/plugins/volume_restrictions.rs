@@ -70,7 +70,7 @@ fn explain(snapshot: &Snapshot, pod: &PodInfo, _: NodeIndex, say: Say<'_>) {
 fn remedy(snapshot: &Snapshot, pod: &PodInfo, _: &mut Vec<NodeIndex>) -> Option<String> {
     let (claim, user) = snapshot.users.beside(pod).next()?;
     let user = &snapshot.pods.get(user)?.name;
-    Some(format!("end the pod {user}, which has the claim {claim} for itself"))
+    Some(format!("delete the pod {user}, which has exclusive use of the claim {claim}"))
 }
 
 #[cfg(test)]
@@ -107,7 +107,7 @@ mod tests {
         let why = snapshot.place(&second).unwrap_err();
         let reason = "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode";
         assert_eq!(why.to_string(), format!("0/2 nodes are available: 2 {reason}."));
-        let help = " What would help: end the pod first, which has the claim default/data for itself.";
+        let help = " What would help: delete the pod first, which has exclusive use of the claim default/data.";
         assert_eq!(why.advice(), help);
         assert!(snapshot.preempt(&second).is_err(), "it is worth no more");
         assert!(snapshot.remove_pod("first").meets(why.causes));

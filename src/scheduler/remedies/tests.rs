@@ -73,13 +73,13 @@ fn pod_limited_to_one_node_names_it_and_its_blocker() {
         assert_eq!(advice(&mut snapshot, &pod), format!(" It is tied to n4: {taint}; Insufficient memory."));
     }
     assert_eq!(advice(&mut snapshot, &large_on("n1")), " It is tied to n1: Insufficient memory.");
-    assert_eq!(advice(&mut snapshot, &large_on("n9")), " It is tied to n9, which is not there.");
+    assert_eq!(advice(&mut snapshot, &large_on("n9")), " It is tied to n9, which is not in the cluster.");
     let on_n3 = VolumeNeeds { affinity: vec![vec![Term::of_node("n3")]], ..VolumeNeeds::default() };
     let why = snapshot.place(&info(&asking("p", "1")).with_volumes(on_n3)).unwrap_err();
     assert_eq!(why.advice(), " It is tied to n3: node(s) were unschedulable. What would help: uncordon n3.");
     let gone = |has: &str, delete: &str| {
         format!(
-            " It is tied to n9, which has {has} and is not in the cluster. What would help: have a machine with that disk join \
+            " It is tied to n9, which has {has} and is not in the cluster. What would help: join a machine with that disk \
              as n9, or delete {delete}."
         )
     };
@@ -125,7 +125,7 @@ fn remedy_never_suggests_an_unschedulable_affinity_peer() {
     let plain = node("n1", "2", 9);
     assert_eq!(advice(&mut cluster(slice::from_ref(&plain)), &web), "", "it is in no zone");
     let zoned = with(plain, "/metadata/labels", json!({(ZONE_LABEL): "a"}));
-    assert_eq!(advice(&mut cluster(&[zoned]), &web), " What would help: start a pod that it must be near.");
+    assert_eq!(advice(&mut cluster(&[zoned]), &web), " What would help: start a pod that matches its pod affinity.");
 }
 
 #[test]
@@ -151,6 +151,6 @@ fn suggested_new_node_matches_the_pods_requirements() {
     for name in ["a", "b"] {
         assert_eq!(place(&mut snapshot, &with(alone.clone(), "/metadata/uid", json!(name))), name);
     }
-    let help = " What would help: add a node away from the pods that it must not be near.";
+    let help = " What would help: add a node that satisfies the pod anti-affinity rules.";
     assert_eq!(advice(&mut snapshot, &alone), help);
 }

@@ -74,7 +74,7 @@ impl FeedClient {
     /// Asks the leader. See [`phalanx_agent_api::ControlPlane::withdrawn`].
     pub async fn withdrawn(&self, uid: &str, within: Duration) -> Result<(), ControlPlaneError> {
         let Some((leader, _)) = self.lease.borrow().leader.clone() else {
-            return Err(ControlPlaneError("no server leads".to_owned()));
+            return Err(ControlPlaneError("the cluster has no leader".to_owned()));
         };
         let question = Withdrawn { uid: uid.to_owned(), within_ms: within.as_millis() as u64 };
         let within = within + Duration::from_millis(LATENCY_MS);

@@ -110,7 +110,7 @@ impl RemoteControlPlane {
     /// a cached copy on failure. So once a call has timed out without a leader, later calls fail at once.
     async fn call_for_source<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlPlaneError> {
         if self.is_alone.load(Ordering::Relaxed) && self.is_leaderless() {
-            return Err(ControlPlaneError("no server leads".to_owned()));
+            return Err(ControlPlaneError("the cluster has no leader".to_owned()));
         }
         let deadline = Instant::now() + Duration::from_millis(CALL_TIMEOUT_MS);
         let turn = tokio::time::timeout_at(deadline, self.turns.acquire()).await;
@@ -122,7 +122,7 @@ impl RemoteControlPlane {
     async fn answer(&self, request: &Request, deadline: Instant) -> Result<ByteBuf, ControlPlaneError> {
         let body = typed_text(request).map_err(|e| ControlPlaneError(e.to_string()))?;
         let call = SessionCall { body: ByteBuf::from(body) };
-        let mut last = "no server leads".to_owned();
+        let mut last = "the cluster has no leader".to_owned();
         loop {
             let leader = self.leader();
             if let Some((name, _)) = &leader {
@@ -167,7 +167,7 @@ impl ControlPlane for RemoteControlPlane {
 
     async fn assignments(&self) -> Result<mpsc::Receiver<AssignmentEvent>, ControlPlaneError> {
         let leader = self.leader();
-        let Some((name, term)) = &leader else { return Err(ControlPlaneError("no server leads".into())) };
+        let Some((name, term)) = &leader else { return Err(ControlPlaneError("the cluster has no leader".into())) };
         // The sending half stays open for as long as the agent reads the stream.
         let opened = match self.relay(name) {
             None => self.transport.open_stream(name, ASSIGNMENTS_PATH, Bytes::new()),
@@ -219,7 +219,7 @@ impl ControlPlane for RemoteControlPlane {
                         AssignmentEvent::Removed { namespace, name, uid, grace_seconds }
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "the session with the control plane broke");
+                        tracing::debug!(%error, "the session with the control plane failed");
                         return;
                     }
                 };

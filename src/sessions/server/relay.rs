@@ -37,7 +37,7 @@ enum Route {
 
 fn route(peer: &str, speaks_for: Option<String>, servers: &[String], leader: Option<String>) -> Result<Route, String> {
     match speaks_for {
-        None => leader.map(Route::Forward).ok_or_else(|| "no server leads".to_owned()),
+        None => leader.map(Route::Forward).ok_or_else(|| "the cluster has no leader".to_owned()),
         Some(node) if servers.iter().any(|server| server == peer) => Ok(Route::Serve(node)),
         Some(node) => Err(format!("{peer} is not a server, and may not act for {node}")),
     }

@@ -259,8 +259,8 @@ fn not_attached(driver: &str, has_driver: bool, attachment: Option<&VolumeAttach
     match attachment {
         Some(_) if !error.is_empty() => error,
         _ if !has_driver => format!("the node has no CSI driver {driver}"),
-        Some(_) => format!("the external-attacher of the CSI driver {driver} has not done it"),
-        None => "another node may still have it".to_owned(),
+        Some(_) => format!("the external-attacher of the CSI driver {driver} has not attached it"),
+        None => "it may still be attached to another node".to_owned(),
     }
 }
 

@@ -21,7 +21,7 @@ use crate::network::{self, Request};
 const REMEMBERED: Duration = Duration::from_secs(300);
 /// This many changes in that time are normal.
 const USUAL: usize = 2;
-/// How often the timeout is doubled at most.
+/// The maximum number of times that the timeout is doubled.
 const DOUBLINGS_MAX: usize = 3;
 /// The cap for the timeout. An unacknowledged leader resends its entries after [`network::APPEND_TIMEOUT`], so a
 /// follower with a longer timeout would follow it forever.

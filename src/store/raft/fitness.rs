@@ -98,7 +98,7 @@ impl Inner {
             let may_lead = self.has_caught_up(id) && (is_short || self.has_more(id));
             let its = if may_lead { self.fitness_of(id, guesses).await } else { None };
             let Some(its) = its else { continue };
-            // Of two slow servers, the one with more of the log is probably faster.
+            // If both servers are slow, the one with the longer log is probably faster.
             let is_fitter = its.writes && (its > own || (its == own && guesses && !is_short));
             if is_fitter && best.is_none_or(|(fittest, _)| its > fittest) {
                 best = Some((its, id));

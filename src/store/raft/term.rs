@@ -34,7 +34,8 @@ impl Inner {
         command: Command,
         deadline: Instant,
     ) -> Result<Proposed, StoreError> {
-        let over = || StoreError::Unavailable { reason: format!("term {term}, in which this was decided, is over") };
+        let over =
+            || StoreError::Unavailable { reason: format!("this write is valid only in term {term}, which has ended") };
         match tokio::time::timeout_at(deadline, self.propose_here(command, Some(term))).await {
             Ok(Ok(proposed)) => Ok(proposed),
             Ok(Err(Refusal::NotLeader { .. })) => Err(self.refusal().unwrap_or_else(over)),
