@@ -140,9 +140,9 @@ struct Shared {
 
 /// The callback that publishes the lease's deadline to shims, which enforce it even if this process is frozen.
 struct Keeper {
-    tell: Box<dyn Fn(Millis, bool) + Send>,
+    on_deadline: Box<dyn Fn(Millis, bool) + Send>,
     /// The last deadline that was published, on the core's clock.
-    told: Option<(Millis, bool)>,
+    last_notified: Option<(Millis, bool)>,
 }
 
 struct State {
@@ -159,7 +159,7 @@ struct State {
     /// Followers keep this too, in case they become leader.
     leaving: HashMap<String, (u64, Millis)>,
     /// When this node last announced its graceful shutdown.
-    said_leaving: Option<Millis>,
+    leaving_announced_at: Option<Millis>,
     /// The newest term in which this server led.
     led: Option<u64>,
     /// What this server has promised.
@@ -227,7 +227,7 @@ impl LeaseEndpoint {
                 pings: HashMap::new(),
                 next_ping: 0,
                 leaving: HashMap::new(),
-                said_leaving: None,
+                leaving_announced_at: None,
                 led: None,
                 promises,
                 keep_promises: HashSet::new(),
@@ -274,17 +274,18 @@ impl LeaseEndpoint {
         self.0.status.subscribe()
     }
 
-    /// Resolves when the renewal task has ended, because it panicked or because the transport's thread has ended. The lease then expires.
+    /// Resolves when the renewal task has ended, because it panicked or because the transport's thread has ended. The
+    /// lease then expires.
     pub async fn ended(&self) {
         let _ = self.0.renewing.clone().changed().await;
     }
 
-    /// Registers `tell`, which receives every new deadline of this node's lease, always before the status shows the
-    /// lease as held again. The deadline is in milliseconds of `CLOCK_BOOTTIME`, or of `CLOCK_MONOTONIC` if the flag is
-    /// `true`. `tell` runs on the transport's thread and must not block.
-    pub fn keep(&self, tell: impl Fn(Millis, bool) + Send + 'static) {
-        *self.0.keeper.lock() = Some(Keeper { tell: Box::new(tell), told: None });
-        self.0.tell_keeper();
+    /// Registers `on_deadline`, which receives every new deadline of this node's lease, always before the status shows
+    /// the lease as held again. The deadline is in milliseconds of `CLOCK_BOOTTIME`, or of `CLOCK_MONOTONIC` if the
+    /// flag is `true`. `on_deadline` runs on the transport's thread and must not block.
+    pub fn keep(&self, on_deadline: impl Fn(Millis, bool) + Send + 'static) {
+        *self.0.keeper.lock() = Some(Keeper { on_deadline: Box::new(on_deadline), last_notified: None });
+        self.0.notify_keeper();
     }
 
     /// The remaining time of this node's lease in milliseconds; 0 after it has lapsed and before the first grant. Uses
@@ -692,9 +693,9 @@ impl Shared {
         self.tune();
         self.lease(LeaseEvent::Tick);
         let now = self.now();
-        let said_leaving = self.state.lock().said_leaving;
-        if said_leaving.is_some_and(|at| now.saturating_sub(at) >= self.times.renew_ms) {
-            self.tell_leaving();
+        let leaving_announced_at = self.state.lock().leaving_announced_at;
+        if leaving_announced_at.is_some_and(|at| now.saturating_sub(at) >= self.times.renew_ms) {
+            self.announce_leaving();
         }
         let late: Vec<Ping> = {
             let mut state = self.state.lock();
@@ -717,7 +718,7 @@ impl Shared {
         if let Some(leading) = &state.leading {
             rest_ms = rest_ms.min(leading.table.rest_ms(now));
         }
-        if !state.quorum || state.said_leaving.is_some() || !state.pings.is_empty() {
+        if !state.quorum || state.leaving_announced_at.is_some() || !state.pings.is_empty() {
             rest_ms = rest_ms.min(next_tick_ms(now));
         }
         // Computed from the epoch, so that the tick is not early by a fraction of a millisecond. Always later than now.
@@ -730,15 +731,15 @@ impl Shared {
         self.now().saturating_add(self.sleep.slept_ms())
     }
 
-    fn tell_keeper(&self) {
+    fn notify_keeper(&self) {
         let mut keeper = self.keeper.lock();
-        let Some(Keeper { tell, told }) = &mut *keeper else { return };
+        let Some(Keeper { on_deadline, last_notified }) = &mut *keeper else { return };
         // In this order, a suspend in between makes the deadline earlier, not later.
         let ((clock_ms, stands_still), now) = (self.sleep.clock(), self.lease_time());
         let Some(until) = self.state.lock().renewal.held_until() else { return };
-        if *told != Some((until, stands_still)) {
-            *told = Some((until, stands_still));
-            tell(clock_ms.saturating_add(until.saturating_sub(now)), stands_still);
+        if *last_notified != Some((until, stands_still)) {
+            *last_notified = Some((until, stands_still));
+            on_deadline(clock_ms.saturating_add(until.saturating_sub(now)), stands_still);
         }
     }
 
@@ -746,7 +747,7 @@ impl Shared {
     fn renewal(&self, event: RenewalEvent) {
         let now = self.lease_time();
         let actions = self.state.lock().renewal.on_event(event, now);
-        self.tell_keeper();
+        self.notify_keeper();
         for action in actions {
             match action {
                 RenewalAction::Renew { to, seq } => self.send(&to, &LeaseDatagram::Renew { seq }),

@@ -47,7 +47,8 @@ impl Need {
         match self {
             Self::Users => "node(s) could run containers only as root (condition PodsHaveUsers)",
             Self::Machine => {
-                "node(s) could not provide host privileges, host namespaces or privileged ports (condition PodsReachMachine)"
+                "node(s) could not provide host privileges, host namespaces or privileged ports \
+                 (condition PodsReachMachine)"
             }
             Self::Landlock => "node(s) could not confine containers by Landlock (condition PodsHaveLandlock)",
         }

@@ -17,8 +17,8 @@ fn is_huge_pages(resource: &str) -> bool {
 
 /// `spec.resources`, unless it is empty.
 pub fn resources(spec: &PodSpec) -> Option<&ResourceRequirements> {
-    let said = |of: &Option<BTreeMap<String, Quantity>>| of.as_ref().is_some_and(|amounts| !amounts.is_empty());
-    spec.resources.as_ref().filter(|of| said(&of.requests) || said(&of.limits))
+    let is_set = |of: &Option<BTreeMap<String, Quantity>>| of.as_ref().is_some_and(|amounts| !amounts.is_empty());
+    spec.resources.as_ref().filter(|of| is_set(&of.requests) || is_set(&of.limits))
 }
 
 /// The pod-level requests. They replace the sum of the containers' requests; for a resource that is not listed, that

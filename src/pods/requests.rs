@@ -216,8 +216,8 @@ impl PodInfo {
 /// is a hash; groups that collide are merely spread together. As in Kubernetes, a pod with its own spread constraints
 /// has no group.
 pub fn spread_group(pod: &Pod) -> Option<u64> {
-    let said = pod.spec.as_ref().and_then(|spec| spec.topology_spread_constraints.as_ref());
-    if said.is_some_and(|constraints| !constraints.is_empty()) {
+    let declared = pod.spec.as_ref().and_then(|spec| spec.topology_spread_constraints.as_ref());
+    if declared.is_some_and(|constraints| !constraints.is_empty()) {
         return None;
     }
     let mut hash = DefaultHasher::new();
@@ -345,8 +345,8 @@ fn host_ports(spec: &PodSpec) -> Box<[HostPort]> {
 fn has_requests_or_limits(spec: &PodSpec) -> bool {
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let resources = containers.filter_map(|container| container.resources.as_ref()).chain(&spec.resources);
-    let said = resources.flat_map(|of| of.requests.iter().chain(&of.limits).flatten());
-    said.into_iter().any(|(name, amount)| matches!(name.as_str(), "cpu" | "memory") && whole(amount) > 0)
+    let declared = resources.flat_map(|of| of.requests.iter().chain(&of.limits).flatten());
+    declared.into_iter().any(|(name, amount)| matches!(name.as_str(), "cpu" | "memory") && whole(amount) > 0)
 }
 
 #[derive(Clone, Debug, Default)]

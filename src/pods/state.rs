@@ -40,7 +40,7 @@ pub fn is_active(pod: &Pod) -> bool {
 /// Whether the pod's node is terminating it on its own initiative. Like a pod that is being deleted, it no longer
 /// counts for its workload.
 pub fn is_leaving(pod: &Pod) -> bool {
-    disruption(pod).is_some_and(|told| told.reason.as_deref() == Some("TerminationByKubelet"))
+    disruption(pod).is_some_and(|target| target.reason.as_deref() == Some("TerminationByKubelet"))
 }
 
 /// Whether a pod's containers failed, or never started, only because their node was stopped.
@@ -58,7 +58,7 @@ pub fn is_stopped(status: &PodStatus) -> bool {
 
 /// The pod's `DisruptionTarget` condition, if something other than its owner is terminating it.
 pub fn disruption(pod: &Pod) -> Option<&PodCondition> {
-    condition(pod, DISRUPTION_TARGET).filter(|told| told.status == "True")
+    condition(pod, DISRUPTION_TARGET).filter(|target| target.status == "True")
 }
 
 pub fn node_name(pod: &Pod) -> Option<&str> {

@@ -63,15 +63,15 @@ impl PodHost {
     /// # Errors
     /// A message for the user that explains why there are none.
     pub fn find(dir: &Path) -> Result<Self, String> {
-        let none = || {
+        let reason = || {
             let why = fs::read_to_string(dir.join(REFUSED_FILE)).unwrap_or_default();
             if why.is_empty() { "this process has no user namespace".to_owned() } else { why }
         };
-        let holder = running_holder(dir).ok_or_else(none)?;
-        let of = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
-        match (of("self"), of(&holder.to_string())) {
+        let holder = running_holder(dir).ok_or_else(reason)?;
+        let namespace_of = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
+        match (namespace_of("self"), namespace_of(&holder.to_string())) {
             (Some(own), Some(theirs)) if own == theirs => Ok(Self { holder, dir: dir.to_owned() }),
-            _ => Err(none()),
+            _ => Err(reason()),
         }
     }
 
@@ -147,9 +147,9 @@ fn start_holder(dir: &Path) -> Result<i32, String> {
     command.arg(HOLDER_COMMAND).arg(dir).env_clear().current_dir("/");
     let mut first =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().map_err(to_error)?;
-    let (ask, answers) = (first.stdin.take(), first.stdout.take());
+    let (to_helper, answers) = (first.stdin.take(), first.stdout.take());
     first.wait().map_err(to_error)?;
-    let (Some(mut ask), Some(answers)) = (ask, answers) else {
+    let (Some(mut to_helper), Some(answers)) = (to_helper, answers) else {
         return Err("the user namespace helper cannot be reached".to_owned());
     };
     let mut answers = BufReader::new(answers).lines();
@@ -158,15 +158,15 @@ fn start_holder(dir: &Path) -> Result<i32, String> {
         _ => Err("the user namespace helper exited".to_owned()),
     };
     let holder = answer()?;
-    if let Err(why) = give_ids(&holder) {
+    if let Err(why) = map_subordinate_ids(&holder) {
         tracing::info!(why, "containers can only run as user 0");
     }
-    ask.write_all(b"go on\n").map_err(to_error)?;
+    to_helper.write_all(b"go on\n").map_err(to_error)?;
     answer()?.parse().map_err(|_| "the user namespace helper sent an invalid answer".to_owned())
 }
 
 /// Maps this user's subordinate IDs (subuid(5)) into the new user namespace of `process`.
-fn give_ids(process: &str) -> Result<(), String> {
+fn map_subordinate_ids(process: &str) -> Result<(), String> {
     let (uid, gid) = (geteuid(), getegid());
     let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
     let range = |file: &str| {
@@ -204,7 +204,7 @@ pub fn run_if_invoked(role: &OsStr, mut args: impl Iterator<Item = OsString>) {
     }
     let dir = args.next().unwrap_or_default();
     let done = match args.next() {
-        Some(_) => hold(Path::new(&dir)),
+        Some(_) => run_holder(Path::new(&dir)),
         // Start a detached copy, so that killing a node's whole process tree does not kill the holder.
         None => {
             let again = Command::new(EXECUTABLE).arg(HOLDER_COMMAND).arg(&dir).arg(DETACHED).spawn();
@@ -230,7 +230,7 @@ fn explain_refusal(errno: Errno) -> String {
     format!("that user cannot create user namespaces: {why}")
 }
 
-fn hold(dir: &Path) -> Result<(), String> {
+fn run_holder(dir: &Path) -> Result<(), String> {
     let to_error = |what: &str| {
         let what = what.to_owned();
         move |error: io::Error| format!("cannot {what}: {error}")

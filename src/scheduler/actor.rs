@@ -340,7 +340,7 @@ impl Scheduler {
         }
         for pod in &pods {
             self.attempts.unschedulable.count(turn.began);
-            self.say(pod, waits.reasons.clone(), waits.advice.clone());
+            self.report_status(pod, waits.reasons.clone(), waits.advice.clone());
         }
         let causes = waits.causes.with(if waits.needs > 0 { Causes::BUDGETS } else { Causes::NONE });
         match plans {
@@ -378,7 +378,7 @@ impl Scheduler {
         self.queue.failed(&pod.uid, Causes::NONE, self.now_ms());
         let why = pod.volumes.waits.as_deref().unwrap_or_default();
         let reasons = format!("0/{} nodes are available: {why}.", self.snapshot.node_count());
-        self.say(pod, reasons, String::new());
+        self.report_status(pod, reasons, String::new());
     }
 
     /// Handles a pod that fits nowhere: tries preemption, or else waits for a change that may help.
@@ -389,10 +389,10 @@ impl Scheduler {
         let now_ms = self.now_ms();
         if self.evicting >= EVICTIONS_IN_FLIGHT && self.snapshot.may_preempt(&pod) {
             self.queue.refused(&pod.uid, now_ms);
-            return self.say_refused(&pod, why);
+            return self.report_unschedulable(&pod, why);
         }
         let plan = self.snapshot.preempt(&pod);
-        self.say_refused(&pod, why);
+        self.report_unschedulable(&pod, why);
         match plan {
             Ok(plan) if !plan.victims.is_empty() => self.make_room(vec![(pod, plan)], why.causes, ctx),
             Err(Fruitless::Unfinished) => self.queue.again(&pod.uid, now_ms),
@@ -415,7 +415,7 @@ impl Scheduler {
             scheduler.evicting -= 1;
             let now_ms = scheduler.now_ms();
             match &evicted {
-                Ok(()) => plans.iter().for_each(|(pod, plan)| scheduler.tell_victims(pod, plan)),
+                Ok(()) => plans.iter().for_each(|(pod, plan)| scheduler.record_victim_events(pod, plan)),
                 Err((victim, status)) => {
                     tracing::debug!(victim = &*victim.name, %status, "the eviction of a preemption victim was rejected");
                     if status.http_code() == 429 {
@@ -441,7 +441,7 @@ impl Scheduler {
         });
     }
 
-    fn tell_victims(&self, pod: &PodInfo, plan: &Preemption) {
+    fn record_victim_events(&self, pod: &PodInfo, plan: &Preemption) {
         let message = format!("Preempted by pod {} on node {}", pod.uid, self.snapshot.node_name(plan.node));
         for victim in &plan.victims {
             let about = refer(&victim.namespace, &victim.name, &victim.uid);
@@ -452,7 +452,7 @@ impl Scheduler {
     /// Writes the selected node on the pod's claims. The pod keeps its capacity there, and is placed again once they
     /// are bound. Its earlier failure reason, such as a missing claim, is cleared.
     fn select(&mut self, pod: PodInfo, node: String, ctx: &mut Ctx<Self>) {
-        self.say(&pod, String::new(), String::new());
+        self.report_status(&pod, String::new(), String::new());
         let claims: Vec<String> = pod
             .volumes
             .unbound
@@ -566,18 +566,18 @@ impl Scheduler {
 
     /// Records why a pod is pending; empty `reasons` mean that no node rejects it any more. Written only if it has
     /// changed.
-    fn say(&mut self, pod: &PodInfo, reasons: String, advice: String) {
+    fn report_status(&mut self, pod: &PodInfo, reasons: String, advice: String) {
         let nominated = self.snapshot.nominated(&pod.uid).cloned();
-        self.reports.say(&pod.uid, Report { reasons, advice, nominated });
+        self.reports.submit(&pod.uid, Report { reasons, advice, nominated });
     }
 
     /// Records why no node accepts a pod. The advice is computed only if the report will be written.
-    fn say_refused(&mut self, pod: &PodInfo, why: &Unschedulable) {
+    fn report_unschedulable(&mut self, pod: &PodInfo, why: &Unschedulable) {
         let nominated = self.snapshot.nominated(&pod.uid).cloned();
         let mut report = Report { reasons: why.to_string(), advice: String::new(), nominated };
         if self.reports.is_news(&pod.uid, &report) {
             report.advice = self.snapshot.advice(pod);
-            self.reports.say(&pod.uid, report);
+            self.reports.submit(&pod.uid, report);
         }
     }
 

@@ -37,7 +37,7 @@ pub struct Crowd {
     /// The free indexes of removed sorts.
     free: Vec<SortId>,
     /// The affinity terms of running pods, with the number of sorts that have each.
-    said: HashMap<Said, u32>,
+    term_counts: HashMap<WeightedTerm, u32>,
     questions: HashMap<Arc<Question>, usize>,
     tallies: Vec<Tally>,
     /// The pod that `view` was built for.
@@ -51,14 +51,14 @@ pub struct Crowd {
 #[derive(Debug, Default)]
 struct Sort {
     peer: Arc<Peer>,
-    says: Vec<Said>,
+    weighted_terms: Vec<WeightedTerm>,
     on_node: HashMap<NodeIndex, u32>,
     tallies: Vec<usize>,
 }
 
 /// A running pod's affinity term, which applies to incoming pods.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Said {
+struct WeightedTerm {
     /// 0 for required anti-affinity.
     weight: i32,
     term: PeerTerm,
@@ -79,7 +79,7 @@ enum Whom {
         by: Vec<Selection>,
         staying: bool,
     },
-    Saying(Said),
+    HavingTerm(WeightedTerm),
 }
 
 /// Which nodes count.
@@ -142,7 +142,7 @@ pub enum Refusal {
 impl Crowd {
     /// Whether no pod is counted.
     pub fn is_empty(&self) -> bool {
-        self.ids.is_empty() && self.said.is_empty()
+        self.ids.is_empty() && self.term_counts.is_empty()
     }
 
     /// Counts a pod on a node. Replaces `peer` with the copy that its sort shares.
@@ -223,12 +223,16 @@ impl Crowd {
 
     fn view_of(&mut self, peer: &Peer, constraints: &Arc<Constraints>, nodes: &[NodeFacts]) -> View {
         let mut view = View::default();
-        let heard: Vec<Said> =
-            self.said.keys().filter(|said| said.term.whom.selects(peer, &self.namespaces)).cloned().collect();
-        for said in heard {
-            let weight = said.weight;
-            let topology_key = said.term.topology_key.clone();
-            let tally = self.tally(Question { whom: Whom::Saying(said), topology_key, within: None }, nodes);
+        let applicable: Vec<WeightedTerm> = self
+            .term_counts
+            .keys()
+            .filter(|weighted| weighted.term.whom.selects(peer, &self.namespaces))
+            .cloned()
+            .collect();
+        for weighted in applicable {
+            let weight = weighted.weight;
+            let topology_key = weighted.term.topology_key.clone();
+            let tally = self.tally(Question { whom: Whom::HavingTerm(weighted), topology_key, within: None }, nodes);
             match weight {
                 0 => view.unwelcome.push(tally),
                 _ => view.liked.push((i64::from(weight), tally)),
@@ -280,7 +284,7 @@ impl Crowd {
         let (at, question) = (self.tallies.len(), Arc::new(question));
         let mut tally = Tally::new(Arc::clone(&question), nodes);
         for sort in self.sorts.iter_mut().filter(|sort| !sort.on_node.is_empty()) {
-            if question.is_about(&sort.peer, &sort.says, &self.namespaces) {
+            if question.is_about(&sort.peer, &sort.weighted_terms, &self.namespaces) {
                 sort.tallies.push(at);
                 for (&node, &pods) in &sort.on_node {
                     tally.add(node, pods);
@@ -294,17 +298,17 @@ impl Crowd {
 
     /// Adds a sort for its first pod.
     fn admit(&mut self, peer: Arc<Peer>) -> SortId {
-        let says = said_by(&peer);
-        let about = |tally: &Tally| tally.question.is_about(&peer, &says, &self.namespaces);
+        let weighted_terms = weighted_terms_of(&peer);
+        let about = |tally: &Tally| tally.question.is_about(&peer, &weighted_terms, &self.namespaces);
         let tallies = (0..).zip(&self.tallies).filter(|(_, tally)| about(tally)).map(|(at, _)| at).collect();
-        for said in &says {
-            let sorts = self.said.entry(said.clone()).or_default();
+        for weighted in &weighted_terms {
+            let sorts = self.term_counts.entry(weighted.clone()).or_default();
             *sorts += 1;
             if *sorts == 1 {
                 self.studied = None;
             }
         }
-        let sort = Sort { peer: Arc::clone(&peer), says, on_node: HashMap::new(), tallies };
+        let sort = Sort { peer: Arc::clone(&peer), weighted_terms, on_node: HashMap::new(), tallies };
         let id = match self.free.pop() {
             Some(id) => {
                 self.sorts[id as usize] = sort;
@@ -321,13 +325,13 @@ impl Crowd {
 
     /// Removes a sort after its last pod is gone.
     fn dismiss(&mut self, id: SortId) {
-        let Sort { peer, says, .. } = mem::take(&mut self.sorts[id as usize]);
-        for said in &says {
-            if let Some(sorts) = self.said.get_mut(said) {
+        let Sort { peer, weighted_terms, .. } = mem::take(&mut self.sorts[id as usize]);
+        for weighted in &weighted_terms {
+            if let Some(sorts) = self.term_counts.get_mut(weighted) {
                 *sorts -= 1;
                 if *sorts == 0 {
                     // A view that still refers to its tally finds it empty.
-                    self.said.remove(said);
+                    self.term_counts.remove(weighted);
                 }
             }
         }
@@ -421,27 +425,27 @@ impl View {
 
 /// The terms of a pod that apply to later pods. As in Kubernetes, all terms are symmetric, but required affinity then
 /// counts only as a preference.
-fn said_by(peer: &Peer) -> Vec<Said> {
+fn weighted_terms_of(peer: &Peer) -> Vec<WeightedTerm> {
     let apart = peer.apart.iter().map(|term| (0, term));
     let near = peer.near.iter().map(|term| (NEAR_WEIGHT, term));
     let preferred = peer.preferred.iter().filter(|(weight, _)| *weight != 0).map(|(weight, term)| (*weight, term));
-    let mut all: Vec<Said> = Vec::new();
+    let mut all: Vec<WeightedTerm> = Vec::new();
     for (weight, term) in apart.chain(near).chain(preferred) {
-        let said = Said { weight, term: term.clone() };
-        if !all.contains(&said) {
-            all.push(said);
+        let weighted = WeightedTerm { weight, term: term.clone() };
+        if !all.contains(&weighted) {
+            all.push(weighted);
         }
     }
     all
 }
 
 impl Question {
-    fn is_about(&self, peer: &Peer, says: &[Said], namespaces: &Namespaces) -> bool {
+    fn is_about(&self, peer: &Peer, weighted_terms: &[WeightedTerm], namespaces: &Namespaces) -> bool {
         match &self.whom {
             Whom::Selected { by, staying } => {
                 !(*staying && peer.leaving) && by.iter().all(|whom| whom.selects(peer, namespaces))
             }
-            Whom::Saying(said) => says.contains(said),
+            Whom::HavingTerm(weighted) => weighted_terms.contains(weighted),
         }
     }
 }

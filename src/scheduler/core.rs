@@ -202,7 +202,7 @@ impl Verdicts {
         let mut class =
             Class { verdicts: vec![Verdict::Absent; nodes.len()], leanings: vec![Vec::new(); rules.all().len()] };
         for (block, nodes) in nodes.chunks(BLOCK_NODES).enumerate() {
-            class.judge(rules, constraints, block * BLOCK_NODES, nodes);
+            class.evaluate(rules, constraints, block * BLOCK_NODES, nodes);
         }
         self.classes.insert(Arc::clone(constraints), class);
     }
@@ -210,7 +210,7 @@ impl Verdicts {
     /// Recomputes the verdicts on a node that has changed or was deleted.
     pub(super) fn rejudge(&mut self, rules: Rules, node: NodeIndex, facts: &NodeFacts) {
         for (constraints, class) in &mut self.classes {
-            class.judge(rules, constraints, node as usize, slice::from_ref(facts));
+            class.evaluate(rules, constraints, node as usize, slice::from_ref(facts));
         }
     }
 
@@ -232,7 +232,7 @@ impl Class {
     }
 
     /// Runs each plugin on a block of nodes that starts at index `first`.
-    fn judge(&mut self, rules: Rules, constraints: &Constraints, first: usize, nodes: &[NodeFacts]) {
+    fn evaluate(&mut self, rules: Rules, constraints: &Constraints, first: usize, nodes: &[NodeFacts]) {
         let count = self.verdicts.len();
         let verdicts = &mut self.verdicts[first..first + nodes.len()];
         for (verdict, facts) in verdicts.iter_mut().zip(nodes) {

@@ -38,10 +38,10 @@ pub struct GangId {
 impl GangId {
     /// The gang that a pod is in.
     pub fn of(pod: &Peer) -> Option<GangId> {
-        GangId::told_by(&pod.labels, &pod.namespace)
+        GangId::from_labels(&pod.labels, &pod.namespace)
     }
 
-    fn told_by(labels: &BTreeMap<String, String>, namespace: &str) -> Option<GangId> {
+    fn from_labels(labels: &BTreeMap<String, String>, namespace: &str) -> Option<GangId> {
         let name = labels.get(GANG).filter(|name| !name.is_empty())?.clone();
         Some(GangId { namespace: namespace.to_owned(), name, job: labels.get(JOB).cloned() })
     }
@@ -72,7 +72,8 @@ impl Gangs {
     /// Counts a pod that has succeeded.
     pub fn finish(&mut self, pod: &Pod) {
         let ObjectMeta { labels, namespace, uid, deletion_timestamp, .. } = &pod.metadata;
-        let gang = labels.as_ref().and_then(|labels| GangId::told_by(labels, namespace.as_deref().unwrap_or_default()));
+        let gang =
+            labels.as_ref().and_then(|labels| GangId::from_labels(labels, namespace.as_deref().unwrap_or_default()));
         if let (Some(gang), Some(uid), None) = (gang, uid, deletion_timestamp) {
             *self.begun.entry(gang.clone()).or_default() += 1;
             self.done.insert(Arc::from(uid.as_str()), gang);

@@ -430,18 +430,18 @@ impl Snapshot {
             sum: victims.iter().map(|(_, other)| i64::from(other.priority) - i64::from(i32::MIN) + 1).sum(),
             number: self.room[node as usize].number,
         };
-        let told = victims.iter().map(|(uid, other)| Victim {
+        let evicted = victims.iter().map(|(uid, other)| Victim {
             namespace: other.peer.namespace.clone(),
             name: Arc::clone(&other.name),
             uid: Arc::clone(uid),
         });
-        let told = told.collect();
+        let evicted = evicted.collect();
         for (uid, other) in victims.into_iter().chain(leaving) {
             self.account(uid, other);
         }
         // Restore the counts for the next node.
         self.prepare(pod);
-        fits.then_some((loss, told))
+        fits.then_some((loss, evicted))
     }
 }
 

@@ -23,7 +23,7 @@ const ADVISED_MAX: usize = 16;
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// The obstacles that a new node would not have.
-const PASSING: Causes = Causes::UNSCHEDULABLE.with(Causes::TAINT).with(Causes::NOT_READY).with(Causes::PORTS);
+const TRANSIENT: Causes = Causes::UNSCHEDULABLE.with(Causes::TAINT).with(Causes::NOT_READY).with(Causes::PORTS);
 /// The obstacles that a suitably configured new node would remove.
 const LACKING: Causes = Causes::RESOURCES.with(Causes::LABELS).with(Causes::PEERS);
 
@@ -66,13 +66,13 @@ impl Snapshot {
     /// All nodes, or those with these names, each with all its obstacles.
     fn refused(&self, pod: &PodInfo, names: Option<&[&str]>) -> Vec<Refused> {
         let (class, rules) = (self.verdicts.of(pod), self.rules.all());
-        let is_one = |facts: &NodeFacts, names: &[&str]| {
+        let is_named = |facts: &NodeFacts, names: &[&str]| {
             let host = facts.labels.get(HOSTNAME).map(String::as_str);
             names.iter().any(|name| **name == *facts.name || Some(*name) == host)
         };
-        let may = |facts: &NodeFacts| facts.present && names.is_none_or(|names| is_one(facts, names));
+        let is_candidate = |facts: &NodeFacts| facts.present && names.is_none_or(|names| is_named(facts, names));
         let mut refused: Vec<Refused> = Vec::new();
-        for (node, facts) in (0..).zip(&self.nodes).filter(|(_, facts)| may(facts)) {
+        for (node, facts) in (0..).zip(&self.nodes).filter(|(_, facts)| is_candidate(facts)) {
             let refuses = |plugin: &Plugin| plugin.admits.is_some_and(|admits| !admits(&pod.constraints, facts));
             let mut by = Causes::NONE;
             if !class.admits(node) {
@@ -96,7 +96,7 @@ impl Snapshot {
         refused
     }
 
-    fn ruling(&self, by: Causes) -> Vec<&'static Plugin> {
+    fn rejecting_plugins(&self, by: Causes) -> Vec<&'static Plugin> {
         let rules = self.rules.all().iter().enumerate();
         rules.filter(|(place, _)| by.meets(Causes::by(*place))).map(|(_, plugin)| plugin).collect()
     }
@@ -115,12 +115,12 @@ impl Snapshot {
                 }
             };
             return format!(
-                " It is tied to {name}, which has {has} and is not in the cluster. What would help: join a machine with \
-                 that disk as {name}, or delete the {claims} and the pod to begin with {begin}."
+                " It is tied to {name}, which has {has} and is not in the cluster. What would help: join a \
+                 machine with that disk as {name}, or delete the {claims} and the pod to begin with {begin}."
             );
         };
         let mut reasons = Vec::new();
-        for plugin in self.ruling(by) {
+        for plugin in self.rejecting_plugins(by) {
             (plugin.explain)(self, pod, node, &mut |reason| reasons.push(reason.to_owned()));
         }
         format!(" It is tied to {}: {}.", self.node_name(node), reasons.join("; "))
@@ -131,8 +131,8 @@ impl Snapshot {
         for &(node, by) in refused {
             alike.entry(by).or_default().push(node);
         }
-        let ways = alike.into_iter().filter_map(|(by, nodes)| self.way(pod, by, nodes));
-        let (short, long): (Vec<_>, Vec<_>) = ways.partition(|steps| steps.len() == 1);
+        let options = alike.into_iter().filter_map(|(by, nodes)| self.steps_for(pod, by, nodes));
+        let (short, long): (Vec<_>, Vec<_>) = options.partition(|steps| steps.len() == 1);
         let mut remedies = short.concat();
         if remedies.is_empty() {
             remedies.extend(self.new_node(pod, refused));
@@ -145,11 +145,11 @@ impl Snapshot {
     }
 
     /// The steps after which one of these nodes accepts the pod. The same plugins reject all of them.
-    fn way(&self, pod: &PodInfo, by: Causes, mut nodes: Vec<NodeIndex>) -> Option<Vec<String>> {
+    fn steps_for(&self, pod: &PodInfo, by: Causes, mut nodes: Vec<NodeIndex>) -> Option<Vec<String>> {
         if by.is_empty() || by.count() > STEPS_MAX {
             return None;
         }
-        let rules = self.ruling(by);
+        let rules = self.rejecting_plugins(by);
         let ask = |nodes: &mut Vec<NodeIndex>| -> Option<Vec<String>> {
             rules.iter().map(|plugin| (plugin.remedy)(self, pod, nodes)).collect()
         };
@@ -170,16 +170,16 @@ impl Snapshot {
         if named(pod).is_some() || !constraints.volumes.is_empty() || !pod.peer.near.is_empty() {
             return None;
         }
-        let could = |(_, by): &&Refused| by.meets(LACKING) && by.is_within(LACKING.with(PASSING));
-        let &(node, by) = refused.iter().find(could)?;
-        let is_crowded = by.meets(Causes::PEERS);
+        let is_template = |(_, by): &&Refused| by.meets(LACKING) && by.is_within(LACKING.with(TRANSIENT));
+        let &(node, by) = refused.iter().find(is_template)?;
+        let has_peer_conflict = by.meets(Causes::PEERS);
         // The existing node must satisfy the requirements that the advice cannot describe.
-        let is_choosy = !constraints.needs.is_empty()
+        let has_other_needs = !constraints.needs.is_empty()
             || !constraints.notes.is_empty()
             || view.is_bound()
             || view.even.iter().any(|even| even.required);
         let mut what = "add a node".to_owned();
-        if is_choosy && !is_crowded {
+        if has_other_needs && !has_peer_conflict {
             what.push_str(&format!(" like {}", self.node_name(node)));
         }
         let mut asked = node_affinity::asked(constraints);
@@ -187,7 +187,7 @@ impl Snapshot {
         if !asked.is_empty() {
             what.push_str(&format!(" with {}", asked.join(" and ")));
         }
-        if is_crowded {
+        if has_peer_conflict {
             what.push_str(" that satisfies the pod anti-affinity rules");
         }
         Some(what)

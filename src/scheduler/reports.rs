@@ -20,7 +20,7 @@ pub struct Reports {
     due: HashMap<Arc<str>, Report>,
     writing: HashSet<Arc<str>>,
     /// The last report of each pod that is still pending.
-    said: HashMap<Arc<str>, Report>,
+    latest: HashMap<Arc<str>, Report>,
 }
 
 /// Why a pod is pending, and its nominated node.
@@ -45,12 +45,12 @@ pub enum Outcome {
 impl Reports {
     /// Whether this report differs from the last one, ignoring the advice.
     pub fn is_news(&self, uid: &str, report: &Report) -> bool {
-        self.said.get(uid).is_none_or(|before| report.is_news_after(before))
+        self.latest.get(uid).is_none_or(|before| report.is_news_after(before))
     }
 
-    pub fn say(&mut self, uid: &Arc<str>, report: Report) {
+    pub fn submit(&mut self, uid: &Arc<str>, report: Report) {
         if self.is_news(uid, &report) {
-            self.said.insert(Arc::clone(uid), report.clone());
+            self.latest.insert(Arc::clone(uid), report.clone());
             self.due.insert(Arc::clone(uid), report);
         }
     }
@@ -58,7 +58,7 @@ impl Reports {
     /// Forgets a pod that is no longer pending.
     pub fn forget(&mut self, uid: &str) {
         self.due.remove(uid);
-        self.said.remove(uid);
+        self.latest.remove(uid);
     }
 
     /// The next report to write; `None` while too many writes are in flight.
@@ -80,14 +80,14 @@ impl Reports {
     pub fn end(&mut self, uid: &Arc<str>, report: Report, outcome: Outcome) {
         self.writing.remove(uid);
         match outcome {
-            Outcome::Outrun if self.said.contains_key(uid) => {
+            Outcome::Outrun if self.latest.contains_key(uid) => {
                 // A newer report takes precedence.
                 self.due.entry(Arc::clone(uid)).or_insert(report);
             }
             Outcome::Written | Outcome::Outrun => {}
             // It is reported again after the pod's next attempt.
             Outcome::Refused => {
-                self.said.remove(uid);
+                self.latest.remove(uid);
             }
         }
     }
@@ -160,16 +160,16 @@ mod tests {
     #[test]
     fn only_changes_are_reported() {
         let (mut reports, uid) = (Reports::default(), Arc::<str>::from("a"));
-        let mut told = |report: Report| {
+        let mut is_written = |report: Report| {
             let is_news = reports.is_news(&uid, &report);
-            reports.say(&uid, report);
+            reports.submit(&uid, report);
             assert_eq!(reports.take_next().is_some(), is_news);
             is_news
         };
-        assert!(told(report("full", " Free 1 of cpu.", None)));
-        assert!(!told(report("full", " Free 2 of cpu.", None)));
-        assert!(told(report("full", "", Some("n1"))));
-        assert!(told(report("tainted", "", Some("n1"))));
+        assert!(is_written(report("full", " Free 1 of cpu.", None)));
+        assert!(!is_written(report("full", " Free 2 of cpu.", None)));
+        assert!(is_written(report("full", "", Some("n1"))));
+        assert!(is_written(report("tainted", "", Some("n1"))));
     }
 
     #[test]
@@ -181,17 +181,17 @@ mod tests {
             Some(report)
         };
         let (old, new) = (report("claim not found", "", None), report("claim unbound", "", None));
-        reports.say(&uid, old.clone());
+        reports.submit(&uid, old.clone());
         assert_eq!(next(&mut reports), Some(old.clone()));
         reports.end(&uid, old.clone(), Outcome::Outrun);
         assert_eq!(next(&mut reports), Some(old.clone()));
-        reports.say(&uid, new.clone());
+        reports.submit(&uid, new.clone());
         assert_eq!(next(&mut reports), None, "one after the other");
         reports.end(&uid, old.clone(), Outcome::Outrun);
         assert_eq!(next(&mut reports), Some(new.clone()), "and the newest of them");
         reports.end(&uid, new.clone(), Outcome::Refused);
         assert_eq!(next(&mut reports), None, "who is refused does not ask at once again");
-        reports.say(&uid, new.clone());
+        reports.submit(&uid, new.clone());
         assert_eq!(next(&mut reports), Some(new.clone()));
         reports.forget(&uid);
         reports.end(&uid, new, Outcome::Outrun);
@@ -201,13 +201,13 @@ mod tests {
     #[test]
     fn scheduled_pod_is_no_longer_reported_unschedulable() {
         let (mut reports, uid) = (Reports::default(), Arc::from("a"));
-        reports.say(&uid, report("claim not found", "", Some("n1")));
+        reports.submit(&uid, report("claim not found", "", Some("n1")));
         let (_, refusal) = reports.take_next().unwrap();
         let mut refused = refusal.on(Pod::default(), Timestamp::UNIX_EPOCH).unwrap();
         let ready = PodCondition { type_: "Ready".to_owned(), ..PodCondition::default() };
         refused.status.as_mut().unwrap().conditions.as_mut().unwrap().push(ready.clone());
 
-        reports.say(&uid, Report::default());
+        reports.submit(&uid, Report::default());
         let (_, report) = reports.take_next().expect("news");
         let placed = report.on(refused, Timestamp::UNIX_EPOCH).expect("a change");
         let status = placed.status.clone().unwrap();

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::service_account::{AccountKey, AccountTokenError, PublicKey, SecretClaims, TokenClaims, named_key};
+use super::service_account::{AccountKey, AccountTokenError, PublicKey, SecretClaims, TokenClaims, key_id_of};
 
 /// Maximum number of earlier keys that are trusted at once. A further rotation must wait, or revoke all of them.
 pub const EARLIER_KEYS_MAX: usize = 16;
@@ -103,7 +103,7 @@ impl AccountKeys {
 
     /// Whether a token names a key that is not in this set.
     pub fn lacks_key_of(&self, token: &str) -> bool {
-        let named = named_key(token);
+        let named = key_id_of(token);
         let known = |key: &PublicKey| key.id == named;
         !named.is_empty() && !known(self.signing.public()) && !self.earlier.iter().any(|(key, _)| known(key))
     }
@@ -131,7 +131,7 @@ impl AccountKeys {
         now_s: i64,
         read: impl Fn(&PublicKey) -> Result<T, AccountTokenError>,
     ) -> Result<(T, &str), AccountTokenError> {
-        let named = named_key(token);
+        let named = key_id_of(token);
         let mut why = AccountTokenError::Invalid("it is not signed by a key that this cluster trusts".into());
         for key in self.believed(now_s).filter(|key| named.is_empty() || key.id == named) {
             match read(key) {

@@ -138,7 +138,7 @@ pub struct AccountKey {
 pub(super) struct PublicKey {
     /// The key ID (`kid`).
     pub id: String,
-    reading: UnparsedPublicKey<Vec<u8>>,
+    verifier: UnparsedPublicKey<Vec<u8>>,
 }
 
 impl AccountKey {
@@ -198,7 +198,7 @@ impl AccountKey {
     /// # Errors
     /// When signing fails.
     pub fn sign(&self, claims: &TokenClaims) -> Result<String, AccountTokenError> {
-        self.sign_any(claims)
+        self.sign_claims(claims)
     }
 
     /// Signs a token to be stored in a Secret.
@@ -206,10 +206,10 @@ impl AccountKey {
     /// # Errors
     /// When signing fails.
     pub fn sign_for_secret(&self, claims: &SecretClaims) -> Result<String, AccountTokenError> {
-        self.sign_any(claims)
+        self.sign_claims(claims)
     }
 
-    fn sign_any(&self, claims: &impl Serialize) -> Result<String, AccountTokenError> {
+    fn sign_claims(&self, claims: &impl Serialize) -> Result<String, AccountTokenError> {
         let claims = serde_json::to_vec(claims).map_err(|e| AccountTokenError::Sign(e.into()))?;
         let signed = format!("{}.{}", self.header, URL_SAFE_NO_PAD.encode(claims));
         let signature = self.signing.sign(&SystemRandom::new(), signed.as_bytes());
@@ -220,9 +220,9 @@ impl AccountKey {
     /// Returns `true` if the token has exactly these claims but was not signed by this key. Does not authenticate the
     /// token.
     pub fn has_not_signed(&self, token: &str, claims: &SecretClaims) -> bool {
-        let said = token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
-        let said = said.and_then(|json| serde_json::from_slice::<SecretClaims>(&json).ok());
-        said.as_ref() == Some(claims) && verified(&self.public.reading, token).is_err()
+        let claimed = token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
+        let claimed = claimed.and_then(|json| serde_json::from_slice::<SecretClaims>(&json).ok());
+        claimed.as_ref() == Some(claims) && verify_signature(&self.public.verifier, token).is_err()
     }
 
     /// Verifies a token and returns its claims.
@@ -267,11 +267,11 @@ impl PublicKey {
         if point.len() != 1 + 2 * COORDINATE_BYTES || point[0] != 4 {
             return Err(AccountTokenError::Key("the public key is not an uncompressed P-256 point".into()));
         }
-        Ok(PublicKey { id, reading: UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point) })
+        Ok(PublicKey { id, verifier: UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point) })
     }
 
     pub fn point(&self) -> &[u8] {
-        self.reading.as_ref()
+        self.verifier.as_ref()
     }
 
     /// Returns the key as a JSON Web Key.
@@ -282,28 +282,28 @@ impl PublicKey {
     }
 
     pub fn read_for_secret(&self, token: &str) -> Result<SecretClaims, AccountTokenError> {
-        let wrong = |why: &str| AccountTokenError::Invalid(why.into());
-        let claims: SecretClaims = serde_json::from_slice(&verified(&self.reading, token).map_err(wrong)?)
+        let invalid = |why: &str| AccountTokenError::Invalid(why.into());
+        let claims: SecretClaims = serde_json::from_slice(&verify_signature(&self.verifier, token).map_err(invalid)?)
             .map_err(|e| AccountTokenError::Invalid(e.into()))?;
         let account = NamedUid { name: claims.account.clone(), uid: claims.account_uid.clone() };
         match claims == SecretClaims::new(&claims.namespace, &claims.secret, &account) {
             true => Ok(claims),
-            false => Err(wrong("it has the wrong issuer, or its subject does not match its service account")),
+            false => Err(invalid("it has the wrong issuer, or its subject does not match its service account")),
         }
     }
 
     pub fn read_for_anybody(&self, token: &str, now: i64) -> Result<TokenClaims, AccountTokenError> {
-        let wrong = |why: &str| AccountTokenError::Invalid(why.into());
-        let claims: TokenClaims = serde_json::from_slice(&verified(&self.reading, token).map_err(wrong)?)
+        let invalid = |why: &str| AccountTokenError::Invalid(why.into());
+        let claims: TokenClaims = serde_json::from_slice(&verify_signature(&self.verifier, token).map_err(invalid)?)
             .map_err(|e| AccountTokenError::Invalid(e.into()))?;
         if claims.iss != ISSUER {
-            return Err(wrong("it has the wrong issuer"));
+            return Err(invalid("it has the wrong issuer"));
         }
         if claims.exp < now - LEEWAY_S {
-            return Err(wrong("it has expired"));
+            return Err(invalid("it has expired"));
         }
         if claims.nbf > now + LEEWAY_S {
-            return Err(wrong("it is not valid yet"));
+            return Err(invalid("it is not valid yet"));
         }
         Ok(claims)
     }
@@ -311,7 +311,7 @@ impl PublicKey {
 
 /// Returns a token's key ID without verifying the token. The result is empty if the token has no key ID, as in tokens
 /// issued by early versions of Phalanx.
-pub(super) fn named_key(token: &str) -> String {
+pub(super) fn key_id_of(token: &str) -> String {
     let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default()).ok();
     let header = header.and_then(|header| serde_json::from_slice::<Header>(&header).ok());
     header.map(|header| header.kid).unwrap_or_default()
@@ -323,7 +323,7 @@ pub fn mark_of(token: &[u8]) -> String {
 }
 
 /// Verifies the signature and returns the payload. The algorithm is fixed, so a token cannot choose how it is verified.
-fn verified(key: &UnparsedPublicKey<Vec<u8>>, token: &str) -> Result<Vec<u8>, &'static str> {
+fn verify_signature(key: &UnparsedPublicKey<Vec<u8>>, token: &str) -> Result<Vec<u8>, &'static str> {
     let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| "one of its parts is not valid base64url");
     let (signed, signature) = token.rsplit_once('.').ok_or("it has no signature")?;
     let (header, claims) = signed.split_once('.').ok_or("it does not have three parts")?;
@@ -398,7 +398,7 @@ mod tests {
             let header: Value =
                 serde_json::from_slice(&decode(token.split('.').next().expect("a part"))).expect("JSON");
             assert_eq!(header["kid"], published["kid"]);
-            assert!(verified(&public, token).is_ok());
+            assert!(verify_signature(&public, token).is_ok());
         }
     }
 
@@ -411,9 +411,12 @@ mod tests {
         let token = "eyJhbGciOiJFUzI1NiJ9.eyJpc3MiOiJqb2UiLA0KICJleHAiOjEzMDA4MTkzODAsDQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ\
                      .DtEhU3ljbEg8L38VWAfUAqOyKAM6-Xx-F4GawxaepmXFCgfTjDxw5djxLa8ISlSApmWQxfKTUJqPP3-Kg6NU1Q";
         let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, public);
-        let claims = verified(&key, token).expect("a good signature");
+        let claims = verify_signature(&key, token).expect("a good signature");
         assert!(claims.starts_with(b"{\"iss\":\"joe\""));
         let unsigned = format!("{}.", URL_SAFE_NO_PAD.encode(r#"{"typ":"JWT","alg":"none"}"#));
-        assert!(verified(&key, &format!("{unsigned}e30.")).is_err(), "a token does not choose how it is checked");
+        assert!(
+            verify_signature(&key, &format!("{unsigned}e30.")).is_err(),
+            "a token does not choose how it is checked"
+        );
     }
 }

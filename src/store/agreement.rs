@@ -56,7 +56,7 @@ pub struct Agreement {
     /// The follower has everything up to here.
     upto: Option<LogId>,
     /// How much of that was reported to openraft.
-    told: Option<LogId>,
+    reported: Option<LogId>,
 }
 
 impl Agreement {
@@ -77,9 +77,9 @@ impl Agreement {
             }
         }
         // Reporting an entry that openraft already knows about would make no progress.
-        match prev.filter(|prev| Some(*prev) <= self.upto && Some(*prev) > self.told) {
+        match prev.filter(|prev| Some(*prev) <= self.upto && Some(*prev) > self.reported) {
             Some(prev) => {
-                self.told = Some(prev);
+                self.reported = Some(prev);
                 Search::Known(prev)
             }
             None => Search::Send,
@@ -92,8 +92,8 @@ impl Agreement {
     }
 
     /// Records that a match up to `upto` was reported to openraft.
-    pub fn tell(&mut self, upto: LogId) {
-        self.told = self.told.max(Some(upto));
+    pub fn mark_reported(&mut self, upto: LogId) {
+        self.reported = self.reported.max(Some(upto));
     }
 
     /// Resets the state after a probe was lost.
@@ -133,7 +133,7 @@ mod tests {
                 Search::Send => {}
             }
             sent += 1;
-            agreement.tell(last);
+            agreement.mark_reported(last);
             matching = last.index + 1;
         }
         // The missing entries are then sent without a search.

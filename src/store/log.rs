@@ -259,18 +259,18 @@ impl LogStore {
         Some(id.index) <= tail.flushed && tail.has(id)
     }
 
-    /// The last entry before those of the new `leader`, or the follower's reported last entry `said`, if that is
+    /// The last entry before those of the new `leader`, or the last entry that the follower `reported`, if that is
     /// earlier and in this log.
-    pub fn before(&self, leader: CommittedLeaderId, said: Option<LogId>) -> Option<LogId> {
+    pub fn before(&self, leader: CommittedLeaderId, reported: Option<LogId>) -> Option<LogId> {
         let tail = self.shared.tail.lock();
         let before = tail.before(leader)?;
-        Some(said.filter(|said| *said < before && tail.has(*said)).unwrap_or(before))
+        Some(reported.filter(|reported| *reported < before && tail.has(*reported)).unwrap_or(before))
     }
 
-    /// Registers `tell` to be called when this vote is cast, before it reaches the disk. It must not block, and
+    /// Registers `on_vote` to be called when this vote is cast, before it reaches the disk. It must not block, and
     /// replaces any earlier callback.
-    pub fn before_vote(&self, vote: Vote, tell: impl FnOnce(Option<LogId>) + Send + 'static) {
-        *self.shared.expected.lock() = Some((vote, Box::new(tell)));
+    pub fn before_vote(&self, vote: Vote, on_vote: impl FnOnce(Option<LogId>) + Send + 'static) {
+        *self.shared.expected.lock() = Some((vote, Box::new(on_vote)));
     }
 
     /// Makes the log read-only, because another file of the store could not be written.
@@ -571,8 +571,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         *self.shared.elected.lock() = is_won.then(|| encoded.clone());
         if !is_won {
             let expected = self.shared.expected.lock().take_if(|(expected, _)| expected == vote);
-            if let Some((_, tell)) = expected {
-                tell(last);
+            if let Some((_, on_vote)) = expected {
+                on_vote(last);
             }
             self.write(|done| Job::Vote(encoded, done)).await?;
         }

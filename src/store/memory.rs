@@ -47,7 +47,7 @@ struct Links {
     /// Requests from the first server to the second are dropped silently.
     cut: HashSet<(ServerId, ServerId)>,
     /// The one-way latency.
-    way: Duration,
+    one_way: Duration,
 }
 
 impl MemoryNetwork {
@@ -78,8 +78,8 @@ impl MemoryNetwork {
     }
 
     /// Delays each request and each response by this much.
-    pub fn delay(&self, way: Duration) {
-        self.state.lock().way = way;
+    pub fn delay(&self, one_way: Duration) {
+        self.state.lock().one_way = one_way;
     }
 }
 
@@ -94,9 +94,9 @@ impl MemoryTransport {
     }
 
     async fn travel(&self) {
-        let way = self.network.upgrade().map_or(Duration::ZERO, |network| network.lock().way);
-        if !way.is_zero() {
-            tokio::time::sleep(way).await;
+        let one_way = self.network.upgrade().map_or(Duration::ZERO, |network| network.lock().one_way);
+        if !one_way.is_zero() {
+            tokio::time::sleep(one_way).await;
         }
     }
 

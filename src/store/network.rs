@@ -390,8 +390,8 @@ impl Connection {
         last: LogId,
         option: &RPCOption,
     ) -> Result<Option<AppendEntriesResponse<TypeConfig>>, RPCError<TypeConfig>> {
-        let (leader, said) = (rpc.vote.leader_id, self.ends.of(self.first.id));
-        let end = || self.log.before(leader, said);
+        let (leader, reported) = (rpc.vote.leader_id, self.ends.of(self.first.id));
+        let end = || self.log.before(leader, reported);
         let end = match self.agreement.search(rpc.vote, rpc.prev_log_id, last, end) {
             Search::Send => return Ok(None),
             Search::Known(prev) => return Ok(Some(AppendEntriesResponse::PartialSuccess(Some(prev)))),
@@ -556,7 +556,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             },
         };
         if answer.is_success() {
-            self.agreement.tell(last);
+            self.agreement.mark_reported(last);
         }
         Ok(answer)
     }

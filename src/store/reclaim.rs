@@ -21,7 +21,7 @@ const FREED_BYTES: u64 = 16 * 1024 * 1024;
 
 #[derive(Debug, Default)]
 pub struct Reclaimer {
-    looked: Option<Instant>,
+    last_check: Option<Instant>,
     /// The newest revision at each check within [`HISTORY_AGE`].
     reached: VecDeque<(Instant, Revision)>,
     /// The peak sizes of the state and of the history since memory was last released.
@@ -31,10 +31,10 @@ pub struct Reclaimer {
 impl Reclaimer {
     /// Drops old history. Returns true when it is time to release memory.
     pub fn check(&mut self, replica: &Replica, now: Instant) -> bool {
-        if self.looked.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
+        if self.last_check.is_some_and(|at| now.duration_since(at) < CHECK_INTERVAL) {
             return false;
         }
-        self.looked = Some(now);
+        self.last_check = Some(now);
         let (revision, stored, history) = {
             let state = replica.state();
             (state.revision(), state.bytes(), state.history_bytes())
@@ -88,9 +88,9 @@ mod tests {
         (0..40).for_each(|n| apply(Txn::delete(format!("k{n}"))));
         assert!(!reclaimer.check(&replica, begin + CHECK_INTERVAL / 2), "a moment after the last look");
         assert!(reclaimer.check(&replica, begin + CHECK_INTERVAL), "what was stored is gone");
-        let told = replica.state().oldest_revision();
+        let oldest_before = replica.state().oldest_revision();
         assert!(!reclaimer.check(&replica, begin + HISTORY_AGE / 2), "once is enough");
-        assert_eq!(replica.state().oldest_revision(), told, "watches may still come back");
+        assert_eq!(replica.state().oldest_revision(), oldest_before, "watches may still come back");
         assert!(reclaimer.check(&replica, begin + HISTORY_AGE + CHECK_INTERVAL), "so is its history");
         assert!(replica.state().history_bytes() <= HISTORY_BYTES_MIN);
         apply(Txn::put("small", "x"));

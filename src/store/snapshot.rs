@@ -232,7 +232,8 @@ impl SnapshotDir {
         let reason = || {
             let (mib, dir) = (bytes.div_ceil(1 << 20), self.dir.display());
             format!(
-                "{dir} has no space for the {mib} MiB that this server lacks; free space there so that the server can catch up"
+                "{dir} has no space for the {mib} MiB that this server lacks; free space there so that \
+                 the server can catch up"
             )
         };
         let mut lacking = self.lacking.lock();

@@ -144,7 +144,7 @@ impl Container<'_> {
             .map_or_else(String::new, |(how, what)| format!(" ({how} {})", text::scalar(&asks[*how][*what])));
         Finding::new(because(what, why))
             .helped_by(format!("make the container pass its {field}{asked}, or correct the probe"))
-            .by(self.told(failed))
+            .by(self.describe_event(failed))
     }
 
     fn waits(&self, reason: &str, message: &str) -> Option<Finding> {
@@ -156,7 +156,7 @@ impl Container<'_> {
         let why = if message.is_empty() { reason } else { message };
         let about_image = || {
             let what = format!("Container {name} cannot get its image {image}");
-            Finding::new(because(&what, said_of(image, why)))
+            Finding::new(because(&what, pull_error_cause(image, why)))
         };
         Some(match reason {
             // These states are explained at the pod level.
@@ -238,7 +238,8 @@ impl Container<'_> {
         let words = self.last_words().or_else(|| (!is_cut_off && !is_killed_with).then(|| message.to_owned()));
         let words = words.filter(|words| !words.trim().is_empty());
         let finding = Finding::new(format!("Container {name} {how}.")).saying(words);
-        let finding = finding.by([self.end(ended)]).by(self.told(failed)).by(self.told(probed.or(hooked)));
+        let finding =
+            finding.by([self.end(ended)]).by(self.describe_event(failed)).by(self.describe_event(probed.or(hooked)));
         if help.is_empty() { finding } else { finding.helped_by(help) }
     }
 
@@ -261,18 +262,18 @@ impl Container<'_> {
         words.filter(|words| !words.trim().is_empty())
     }
 
-    fn told(&self, event: Option<&Value>) -> Option<String> {
-        event.map(|event| events::told(event, self.facts.now))
+    fn describe_event(&self, event: Option<&Value>) -> Option<String> {
+        event.map(|event| events::describe(event, self.facts.now))
     }
 
     /// The container's newest event that has one of `reasons` and whose message satisfies the predicate.
-    fn event(&self, reasons: &[&str], says: impl Fn(&str) -> bool) -> Option<&Value> {
+    fn event(&self, reasons: &[&str], accepts: impl Fn(&str) -> bool) -> Option<&Value> {
         let own = format!("{{{}}}", self.name);
         let about = self.facts.events_of(self.pod).filter(|event| {
             let part = str_at(event, "/involvedObject/fieldPath");
             (part.is_empty() || part.ends_with(&own)) && reasons.contains(&str_at(event, "/reason"))
         });
-        about.filter(|event| says(str_at(event, "/message"))).last()
+        about.filter(|event| accepts(str_at(event, "/message"))).last()
     }
 }
 
@@ -282,9 +283,9 @@ fn is_about(killing: &Value, ended: &Value) -> bool {
     let is_usual = matches!(int_at(ended, "/exitCode"), 0 | KILLED | TERMINATED);
     let second = |time: &Value| parse_time(time).map(|time| time.as_second());
     let times = (second(&ended["startedAt"]), second(&events::last_seen(killing)), second(&ended["finishedAt"]));
-    let (Some(began), Some(told), Some(over)) = times else { return is_usual };
+    let (Some(began), Some(event_at), Some(over)) = times else { return is_usual };
     // If a container crashes soon after a restart, do not blame the event that stopped its previous run.
-    if is_usual { (began..=over + EVENT_LATE_S).contains(&told) } else { began < told && told <= over + 1 }
+    if is_usual { (began..=over + EVENT_LATE_S).contains(&event_at) } else { began < event_at && event_at <= over + 1 }
 }
 
 /// Advice for a `CreateContainerConfigError`, chosen by the node's message.
@@ -309,7 +310,7 @@ fn last_try(message: &str) -> Option<(&str, &str)> {
 
 /// Strips the image name from a pull error, because the finding already names it. Errors about another image (that of
 /// an image volume) are kept whole.
-fn said_of<'a>(image: &str, why: &'a str) -> &'a str {
+fn pull_error_cause<'a>(image: &str, why: &'a str) -> &'a str {
     let unsigned = format!("image pull failed for {image} because the signature validation failed: ");
     let why = why.strip_prefix(&unsigned).unwrap_or(why);
     let pulled = why.strip_prefix("cannot pull ").and_then(|rest| rest.split_once(": "));
@@ -326,14 +327,14 @@ fn usual(image: &str) -> &str {
 /// Advice for a failed pull, chosen by the registry's error.
 fn pull_help(message: &str) -> &'static str {
     let message = message.to_lowercase();
-    let says = |words: &[&str]| words.iter().any(|word| message.contains(word));
-    if says(&["refused", "timed out", "timeout", "unreachable", "dns", "resolve", "lookup address"]) {
+    let mentions = |words: &[&str]| words.iter().any(|word| message.contains(word));
+    if mentions(&["refused", "timed out", "timeout", "unreachable", "dns", "resolve", "lookup address"]) {
         return "check that the node can reach the registry, or load the image there (`phalanx image load`) and set \
                 imagePullPolicy: IfNotPresent";
     }
     // Some registries deny access to images that do not exist.
-    let is_denied = says(&["unauthorized", "denied", "forbidden", "401", "403"]);
-    match says(&["not found", "manifest unknown", "name unknown", "no such"]) && !is_denied {
+    let is_denied = mentions(&["unauthorized", "denied", "forbidden", "401", "403"]);
+    match mentions(&["not found", "manifest unknown", "name unknown", "no such"]) && !is_denied {
         true => "correct the image name or tag",
         false => "correct the image name or tag, or add the registry's credentials to imagePullSecrets",
     }

@@ -24,7 +24,7 @@ pub fn sort(events: &mut [Value]) {
 }
 
 /// Formats an event as evidence: `event Unhealthy, 3 times, 28s ago: Readiness probe failed`.
-pub fn told(event: &Value, now: Timestamp) -> String {
+pub fn describe(event: &Value, now: Timestamp) -> String {
     let count = int_at(event, "/series/count").max(int_at(event, "/count"));
     let times = if count > 1 { format!(", {count} times") } else { String::new() };
     let when = parse_time(&last_seen(event)).map(|at| format!(", {} ago", age(Some(at), now))).unwrap_or_default();
@@ -55,8 +55,8 @@ mod tests {
     fn event_is_formatted_on_one_line() {
         let now: Timestamp = "2026-11-23T02:49:20Z".parse().unwrap();
         let event = json!({"reason": "R", "message": "a\n b", "count": 3, "lastTimestamp": "2026-11-23T02:48:52Z"});
-        assert_eq!(told(&event, now), "event R, 3 times, 28s ago: a b");
-        assert_eq!(told(&json!({"reason": "R", "message": "a"}), now), "event R: a");
-        assert_eq!(told(&json!({"reason": "R", "message": ""}), now), "event R");
+        assert_eq!(describe(&event, now), "event R, 3 times, 28s ago: a b");
+        assert_eq!(describe(&json!({"reason": "R", "message": "a"}), now), "event R: a");
+        assert_eq!(describe(&json!({"reason": "R", "message": ""}), now), "event R");
     }
 }

@@ -16,7 +16,7 @@ use crate::{
 pub fn explain(facts: &Facts) -> Vec<Told> {
     let object = &facts.object;
     let mut all: Vec<Told> = Vec::new();
-    let mut tell = |of: &Value, finding: Finding| {
+    let mut add_finding = |of: &Value, finding: Finding| {
         // Pods of one template usually have the same problem, so equal findings are merged.
         let alike = |told: &&mut Told| told.finding.obstacle == finding.obstacle && told.finding.help == finding.help;
         match all.iter_mut().find(alike) {
@@ -25,7 +25,7 @@ pub fn explain(facts: &Facts) -> Vec<Told> {
         }
     };
     for finding in own(facts) {
-        tell(object, finding);
+        add_finding(object, finding);
     }
     for pod in counting(facts) {
         let found = match str_at(object, "/kind") {
@@ -35,7 +35,7 @@ pub fn explain(facts: &Facts) -> Vec<Told> {
             _ => pod::findings(pod, facts),
         };
         for finding in found {
-            tell(pod, finding);
+            add_finding(pod, finding);
         }
     }
     all

@@ -92,7 +92,7 @@ fn complained(object: &Value, facts: &Facts, complaint: &(&str, &str, &str, &str
     let is_about = |event: &&Value| [wrong, over].contains(&str_at(event, "/reason"));
     let last = facts.events_of(object).filter(is_about).last().filter(|last| last["reason"] == wrong)?;
     let finding = Finding::new(because(what, str_at(last, "/message"))).helped_by(help);
-    Some(finding.by([events::told(last, facts.now)]))
+    Some(finding.by([events::describe(last, facts.now)]))
 }
 
 fn finding(what: &str, backend: &Value, facts: &Facts) -> Option<Finding> {

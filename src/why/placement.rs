@@ -83,7 +83,7 @@ const REFUSALS: [(&str, &str, &str); 15] = [
 
 /// Whether the pod is unscheduled because nodes have no pod network.
 pub fn lacks_network(pod: &Value) -> bool {
-    stated(pod, "PodScheduled").is_some_and(|said| str_at(said, "/message").contains(NO_NETWORK))
+    stated(pod, "PodScheduled").is_some_and(|condition| str_at(condition, "/message").contains(NO_NETWORK))
 }
 
 /// The name of the only node that the pod can run on, if the scheduler could not place it there.
@@ -99,8 +99,8 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
         return Finding::new(format!("It cannot be scheduled yet: it is gated by {}.", gates.join(", ")))
             .helped_by("the controller that set these scheduling gates must remove them");
     }
-    let said = stated(pod, "PodScheduled").filter(|condition| condition["status"] == "False");
-    let message = said.map(|condition| str_at(condition, "/message")).unwrap_or_default();
+    let unscheduled = stated(pod, "PodScheduled").filter(|condition| condition["status"] == "False");
+    let message = unscheduled.map(|condition| str_at(condition, "/message")).unwrap_or_default();
     let unbound = unbound(pod, facts);
     // A message about a missing or terminating claim stays until the pod is scheduled, so it may be stale.
     let is_past = |claim: &&Value| {
@@ -128,18 +128,18 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     if reasons.contains(UNBOUND)
         && let Some(finding) = without_volume(pod, facts)
     {
-        return finding.by(said.map(written));
+        return finding.by(unscheduled.map(written));
     }
     let plain = plain(reasons).unwrap_or_else(|| because("It fits on no node", reasons));
-    let mut finding = Finding::new(plain).by(said.map(written));
+    let mut finding = Finding::new(plain).by(unscheduled.map(written));
     let nominated = str_at(pod, "/status/nominatedNodeName");
     if !nominated.is_empty() {
         finding.obstacle.push_str(&format!(" Pods are being preempted for it on {nominated}."));
     }
     let idle = facts.nodes.iter().find_map(|node| Some((node, condition(node, "NetworkUnavailable")?)));
     if let Some((node, why)) = idle.filter(|_| reasons.contains(NO_NETWORK)) {
-        let says = because(&format!(" {} reports", text::name(node)), str_at(why, "/message"));
-        finding.obstacle.push_str(&says);
+        let sentence = because(&format!(" {} reports", text::name(node)), str_at(why, "/message"));
+        finding.obstacle.push_str(&sentence);
         finding.evidence.push(written(why));
     }
     match advice.trim_end_matches('.') {
@@ -183,8 +183,8 @@ fn without_volume(pod: &Value, facts: &Facts) -> Option<Finding> {
         |claim: &Value| facts.events_of(claim).last().is_some_and(|last| last["reason"] == "WaitForFirstConsumer");
     let claim = unbound(pod, facts).into_iter().find(|claim| !is_late(claim))?;
     let mut finding = storage::claim(claim, facts)?;
-    let says = finding.obstacle.strip_prefix("It ")?;
-    finding.obstacle = format!("Its claim {} {says}", text::name(claim));
+    let sentence = finding.obstacle.strip_prefix("It ")?;
+    finding.obstacle = format!("Its claim {} {sentence}", text::name(claim));
     Some(finding)
 }
 
@@ -280,7 +280,8 @@ mod tests {
                 "None of the 2 nodes can run it: 1 is lost, 1 rejects it (odd, very odd).",
             ),
             (
-                "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector. It is tied to n9, which is not in the cluster.",
+                "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector. \
+                 It is tied to n9, which is not in the cluster.",
                 "It is tied to n9, which is not in the cluster.",
             ),
             (

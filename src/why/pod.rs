@@ -124,7 +124,7 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
     let kept = facts.events_of(pod).filter(|event| event["reason"] == "FailedUnMount").last();
     if is_over && let Some(event) = kept {
         let why = because("It has terminated and is waiting for volume drivers", str_at(event, "/message"));
-        return Finding::new(why).by([events::told(event, facts.now)]);
+        return Finding::new(why).by([events::describe(event, facts.now)]);
     }
     let node = str_at(pod, "/spec/nodeName");
     let late_s = text::parse_time(&pod["metadata"]["deletionTimestamp"])
@@ -267,7 +267,7 @@ fn begins(pod: &Value, facts: &Facts) -> Finding {
                 None => (message, ""),
             };
             let why = because(&format!("It cannot start on {node}"), reasons);
-            let finding = Finding::new(why).by([events::told(event, facts.now)]);
+            let finding = Finding::new(why).by([events::describe(event, facts.now)]);
             match str_at(event, "/reason") {
                 _ if !advice.is_empty() => finding.helped_by(advice),
                 "FailedMount" if message.ends_with("but is specified in volumeMounts") => {

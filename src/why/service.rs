@@ -231,8 +231,8 @@ fn outside(object: &Value, facts: &Facts) -> Option<Finding> {
     if object["spec"]["type"] != "LoadBalancer" || !list_at(object, "/status/loadBalancer/ingress").is_empty() {
         return None;
     }
-    let said = facts.events_of(object).filter(|event| event["type"] == "Warning").last();
-    let why = said.map_or("", |event| str_at(event, "/message"));
+    let warning = facts.events_of(object).filter(|event| event["type"] == "Warning").last();
+    let why = warning.map_or("", |event| str_at(event, "/message"));
     let finding = Finding::new(because("It has no external address yet", why));
-    Some(finding.by(said.map(|event| events::told(event, facts.now))))
+    Some(finding.by(warning.map(|event| events::describe(event, facts.now))))
 }

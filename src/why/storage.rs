@@ -49,17 +49,17 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
         }
         _ => Finding::new(because("It has no volume yet", message)),
     };
-    Some(finding.by([events::told(event, facts.now)]))
+    Some(finding.by([events::describe(event, facts.now)]))
 }
 
 /// Returns a finding, with the node's advice, if a pod's node does not have the claim's data.
 fn missing(object: &Value, facts: &Facts) -> Option<Finding> {
-    let says = format!("the data of the claim {} is not on this machine", text::name(object));
+    let needle = format!("the data of the claim {} is not on this machine", text::name(object));
     let (pod, message) = facts.pods.iter().find_map(|pod| {
         let first = list_at(pod, "/status/initContainerStatuses").iter();
         let states = first.chain(list_at(pod, "/status/containerStatuses"));
         let mut messages = states.map(|of| str_at(of, "/state/waiting/message"));
-        Some((pod, messages.find(|message| message.contains(&says))?))
+        Some((pod, messages.find(|message| message.contains(&needle))?))
     })?;
     let (_, advice) = message.split_once(ADVICE)?;
     let node = str_at(pod, "/spec/nodeName");

@@ -56,11 +56,11 @@ fn lacking(object: &Value) -> Vec<Finding> {
             && good.contains(&str_at(condition, "/type"))
             && !str_at(condition, "/message").is_empty()
     });
-    let told = missing.map(|c| {
+    let findings = missing.map(|c| {
         let why = sentence(str_at(c, "/message"));
         Finding::new(format!("It is not {}: {why}", str_at(c, "/type"))).by([written(c)])
     });
-    told.collect()
+    findings.collect()
 }
 
 /// The finding for a Job that has failed permanently.
@@ -156,7 +156,7 @@ pub fn refusal(object: &Value, facts: &Facts) -> Option<Finding> {
             if last["reason"] != "FailedCreate" {
                 return None;
             }
-            (str_at(last, "/message"), events::told(last, facts.now))
+            (str_at(last, "/message"), events::describe(last, facts.now))
         }
     };
     let why = message.trim_start_matches("Error creating: ");
@@ -173,8 +173,8 @@ pub fn refusal(object: &Value, facts: &Facts) -> Option<Finding> {
 
 /// Whether a quota rejected a request for this object. The quota may have capacity again by now.
 pub fn was_over_quota(object: &Value, events: &[Value]) -> bool {
-    let told = list_at(object, "/status/conditions").iter().chain(events);
-    told.map(|told| str_at(told, "/message")).any(|message| message.contains(OVER_QUOTA))
+    let sources = list_at(object, "/status/conditions").iter().chain(events);
+    sources.map(|source| str_at(source, "/message")).any(|message| message.contains(OVER_QUOTA))
 }
 
 /// Whether the named quota would now admit the request that it rejected. True if the quota was deleted.

@@ -47,11 +47,11 @@ impl Shared {
                     }
                     LeaseAction::Lost { node, incarnation, silent_ms } => {
                         tracing::warn!(node, incarnation, silent_ms, "node lost");
-                        leading.tell(NodeEvent::Lost { node, incarnation, silent_ms });
+                        leading.emit(NodeEvent::Lost { node, incarnation, silent_ms });
                     }
                     LeaseAction::Away { node } => {
                         tracing::warn!(node, "node suspect");
-                        leading.tell(NodeEvent::Away { node });
+                        leading.emit(NodeEvent::Away { node });
                     }
                     LeaseAction::Inquire { node, round } => {
                         let inquiry = LeaseDatagram::Inquire { node, round };
@@ -63,9 +63,9 @@ impl Shared {
                         leaving.retain(|name, (boot, _)| *boot > 0 || *name != node);
                         // A new leader sees every node as back, including one that is shutting down.
                         let ends = leaving.get(&node).is_some_and(|(boot, until)| *boot == incarnation && *until > now);
-                        leading.tell(NodeEvent::Back { node: node.clone(), incarnation });
+                        leading.emit(NodeEvent::Back { node: node.clone(), incarnation });
                         if ends {
-                            leading.tell(NodeEvent::Leaving { node });
+                            leading.emit(NodeEvent::Leaving { node });
                         }
                     }
                     LeaseAction::Confirm => {
@@ -132,7 +132,7 @@ impl Shared {
 }
 
 impl Leading {
-    pub(super) fn tell(&mut self, event: NodeEvent) {
+    pub(super) fn emit(&mut self, event: NodeEvent) {
         let is_loss = matches!(event, NodeEvent::Lost { .. });
         match self.events.try_send(event) {
             Ok(()) => self.losses += u64::from(is_loss),

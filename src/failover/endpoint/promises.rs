@@ -37,7 +37,7 @@ impl LeaseEndpoint {
     /// After [`LeaseEndpoint::leave`], waits briefly until the leases that depend on this process are extended over its
     /// restart.
     pub async fn secure_restart(&self) {
-        if self.0.state.lock().said_leaving.is_none() {
+        if self.0.state.lock().leaving_announced_at.is_none() {
             return;
         }
         if self.0.is_only_server() && !self.0.transport.peers().is_empty() {
@@ -67,7 +67,7 @@ impl Shared {
         let now = self.lease_time();
         let for_ms = {
             let mut state = self.state.lock();
-            let restarts = state.said_leaving.is_some() || now < state.server_restarts_until;
+            let restarts = state.leaving_announced_at.is_some() || now < state.server_restarts_until;
             let is_due = state.renewal.may_ask_servers(now) && (restarts || state.renewal.is_overdue(now));
             if !is_due || !state.requests.begin(now) {
                 return;

@@ -17,7 +17,7 @@ impl LeaseEndpoint {
     /// The announcement repeats until the transport stops: shutdown may be slow, a datagram may be lost, and a server
     /// may just be starting.
     pub fn leave(&self) {
-        self.0.tell_leaving();
+        self.0.announce_leaving();
     }
 
     /// How many more milliseconds machines may have to boot after a power failure. The first leader, which grants that
@@ -39,8 +39,8 @@ impl LeaseEndpoint {
 }
 
 impl Shared {
-    pub(super) fn tell_leaving(&self) {
-        self.state.lock().said_leaving = Some(self.now());
+    pub(super) fn announce_leaving(&self) {
+        self.state.lock().leaving_announced_at = Some(self.now());
         self.send_to_servers(&LeaseDatagram::Leaving { back_ms: RETURN_MS });
         if self.is_only_server() {
             self.transport.peers().iter().for_each(|peer| self.send(&peer.node, &LeaseDatagram::Restarting));
@@ -56,7 +56,7 @@ impl Shared {
         if let Some(leading) = &mut state.leading {
             leading.table.await_return(&peer.node, peer.incarnation, until);
             if known.is_none_or(|(incarnation, _)| incarnation != peer.incarnation) {
-                leading.tell(NodeEvent::Leaving { node: peer.node.to_string() });
+                leading.emit(NodeEvent::Leaving { node: peer.node.to_string() });
             }
         }
     }

@@ -415,7 +415,7 @@ fn a_loss_event_dropped_by_a_full_queue_is_not_counted_as_pending() {
     let table = LeaseTable::new("n1", LeaseTimes::default(), [], 0);
     let mut leading = Leading { term: 1, table, events, losses: 0, followers: Vec::new() };
     for node in ["n2", "n3"] {
-        leading.tell(NodeEvent::Lost { node: node.into(), incarnation: 1, silent_ms: 450 });
+        leading.emit(NodeEvent::Lost { node: node.into(), incarnation: 1, silent_ms: 450 });
     }
     assert_eq!(leading.losses, 1);
 }

@@ -192,9 +192,9 @@ impl<'a> Search<'a, '_> {
             ..DeviceRequestAllocationResult::default()
         });
         let mut config: Vec<DeviceAllocationConfiguration> = Vec::new();
-        for told in choices.iter().flat_map(|choice| &choice.way.config) {
-            if !config.contains(told) {
-                config.push(told.clone());
+        for setting in choices.iter().flat_map(|choice| &choice.way.config) {
+            if !config.contains(setting) {
+                config.push(setting.clone());
             }
         }
         // The claim's own configuration comes last, and takes precedence.

@@ -394,12 +394,12 @@ impl DeviceView {
             let wanted = exactly.chain(parts).map(|(name, exactly)| Wanted { name, request: &request.name, exactly });
             ask.requests.push(wanted.map(|wanted| self.way(wanted)).collect::<Result<_, _>>()?);
         }
-        let told = |config: &DeviceClaimConfiguration| DeviceAllocationConfiguration {
+        let to_allocation = |config: &DeviceClaimConfiguration| DeviceAllocationConfiguration {
             source: "FromClaim".to_owned(),
             requests: config.requests.clone(),
             opaque: config.opaque.clone(),
         };
-        ask.config = devices.config.iter().flatten().map(told).collect();
+        ask.config = devices.config.iter().flatten().map(to_allocation).collect();
         Ok(ask)
     }
 

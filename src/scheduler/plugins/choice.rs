@@ -40,8 +40,8 @@ fn score(snapshot: &Snapshot, pod: &PodInfo, weight: i64, left: &[NodeIndex], sc
     }
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if choose(snapshot, pod, node).is_none() {
-        say("node(s) were rejected by the profile's custom function");
+        add_reason("node(s) were rejected by the profile's custom function");
     }
 }

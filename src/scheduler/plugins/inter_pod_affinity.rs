@@ -46,11 +46,11 @@ fn score(snapshot: &Snapshot, _: &PodInfo, weight: i64, left: &[NodeIndex], scor
     }
 }
 
-fn explain(snapshot: &Snapshot, _: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, _: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     match snapshot.crowd.refuses(node) {
-        Some(Refusal::Near) => say("node(s) didn't match pod affinity rules"),
-        Some(Refusal::Apart) => say("node(s) didn't match pod anti-affinity rules"),
-        Some(Refusal::Unwelcome) => say("node(s) didn't satisfy existing pods anti-affinity rules"),
+        Some(Refusal::Near) => add_reason("node(s) didn't match pod affinity rules"),
+        Some(Refusal::Apart) => add_reason("node(s) didn't match pod anti-affinity rules"),
+        Some(Refusal::Unwelcome) => add_reason("node(s) didn't satisfy existing pods anti-affinity rules"),
         None => {}
     }
 }

@@ -17,8 +17,8 @@ fn lacking(pod: &Constraints, node: &NodeFacts) -> Option<Need> {
     pod.needs.iter().find(|need| node.lacks.contains(need)).copied()
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if let Some(need) = lacking(&pod.constraints, &snapshot.nodes[node as usize]) {
-        say(need.refusal());
+        add_reason(need.refusal());
     }
 }

@@ -14,7 +14,7 @@ pub const PLUGIN: Plugin = Plugin {
     admits: Some(|pod, node| pod.selects(&node.name, &node.labels)),
     leans: Some(leans),
     weight: 2,
-    explain: |_, _, _, say| say("node(s) didn't match Pod's node affinity/selector"),
+    explain: |_, _, _, add_reason| add_reason("node(s) didn't match Pod's node affinity/selector"),
     remedy,
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if before.labels != now.labels),
     ..Plugin::SILENT

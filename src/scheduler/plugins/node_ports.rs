@@ -24,8 +24,8 @@ fn are_free(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> bool {
     !taken.any(|used| pod.requests.host_ports.iter().any(|port| used.conflicts(port)))
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if !are_free(snapshot, pod, node) {
-        say("node(s) didn't have free ports for the requested pod ports");
+        add_reason("node(s) didn't have free ports for the requested pod ports");
     }
 }

@@ -70,20 +70,20 @@ fn least_allocated(room: &Room, asks: &Requests) -> i64 {
     i64::midpoint(cpu, memory)
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     let (room, asks) = (&snapshot.room_for(pod, node), &pod.requests);
     if room.pods >= room.pods_max {
-        say("Too many pods");
+        add_reason("Too many pods");
     }
     if !has_cpu(room, asks) {
-        say("Insufficient cpu");
+        add_reason("Insufficient cpu");
     }
     if !has_memory(room, asks) {
-        say("Insufficient memory");
+        add_reason("Insufficient memory");
     }
     for (resource, amount) in &asks.extended {
         if !has(snapshot, pod, node, resource, *amount) {
-            say(&format!("Insufficient {resource}"));
+            add_reason(&format!("Insufficient {resource}"));
         }
     }
 }

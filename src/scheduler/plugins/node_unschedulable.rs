@@ -8,7 +8,7 @@ const TAINT: &str = "node.kubernetes.io/unschedulable";
 pub const PLUGIN: Plugin = Plugin {
     name: "NodeUnschedulable",
     admits: Some(admits),
-    explain: |_, _, _, say| say("node(s) were unschedulable"),
+    explain: |_, _, _, add_reason| add_reason("node(s) were unschedulable"),
     remedy: |snapshot, _, refused| Some(format!("uncordon {}", one_of(snapshot, refused))),
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if before.unschedulable && !now.unschedulable),
     ..Plugin::SILENT

@@ -7,7 +7,7 @@ use super::{Event, Plugin};
 pub const PLUGIN: Plugin = Plugin {
     name: "NodeReady",
     admits: Some(|_, node| node.ready),
-    explain: |_, _, _, say| say("node(s) were not ready"),
+    explain: |_, _, _, add_reason| add_reason("node(s) were not ready"),
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if !before.ready && now.ready),
     ..Plugin::SILENT
 };

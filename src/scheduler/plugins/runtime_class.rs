@@ -79,9 +79,9 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
     }
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if wanted(snapshot, pod).is_some_and(|label| !has(&snapshot.nodes[node as usize], label)) {
-        say("node(s) didn't have the runtime of the pod's RuntimeClass");
+        add_reason("node(s) didn't have the runtime of the pod's RuntimeClass");
     }
 }
 

@@ -105,10 +105,12 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
     }
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     match refuses(snapshot, pod, node) {
-        Some(Uneven::Outside) => say("node(s) didn't match pod topology spread constraints (missing required label)"),
-        Some(Uneven::Skewed) => say("node(s) didn't match pod topology spread constraints"),
+        Some(Uneven::Outside) => {
+            add_reason("node(s) didn't match pod topology spread constraints (missing required label)")
+        }
+        Some(Uneven::Skewed) => add_reason("node(s) didn't match pod topology spread constraints"),
         None => {}
     }
 }

@@ -31,9 +31,9 @@ fn leans(pod: &Constraints, node: &NodeFacts) -> i64 {
     -(asking.filter(|(key, value, effect)| !pod.tolerates(key, value, effect)).count() as i64)
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if let Some((key, value, _)) = refusing(&pod.constraints, &snapshot.nodes[node as usize]).next() {
-        say(&format!("node(s) had untolerated taint {{{key}: {value}}}"));
+        add_reason(&format!("node(s) had untolerated taint {{{key}: {value}}}"));
     }
 }
 

@@ -28,8 +28,8 @@ fn reaches_known(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> bool {
     all_reachable(&volumes[..known], &snapshot.nodes[node as usize])
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
-    say(match reaches_known(snapshot, pod, node) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
+    add_reason(match reaches_known(snapshot, pod, node) {
         true => "node(s) didn't find available persistent volumes to bind",
         false => "node(s) didn't match PersistentVolume's node affinity",
     });

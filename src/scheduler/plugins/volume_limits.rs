@@ -106,9 +106,9 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
     }
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if !has_room(snapshot, &snapshot.limits.wanted(pod), node) {
-        say("node(s) exceed max volume count");
+        add_reason("node(s) exceed max volume count");
     }
 }
 

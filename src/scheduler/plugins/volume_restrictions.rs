@@ -61,9 +61,9 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
     }
 }
 
-fn explain(snapshot: &Snapshot, pod: &PodInfo, _: NodeIndex, say: Say<'_>) {
+fn explain(snapshot: &Snapshot, pod: &PodInfo, _: NodeIndex, add_reason: Say<'_>) {
     if !is_free(snapshot, pod) {
-        say("node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode");
+        add_reason("node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode");
     }
 }
 

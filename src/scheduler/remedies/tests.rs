@@ -79,8 +79,8 @@ fn pod_limited_to_one_node_names_it_and_its_blocker() {
     assert_eq!(why.advice(), " It is tied to n3: node(s) were unschedulable. What would help: uncordon n3.");
     let gone = |has: &str, delete: &str| {
         format!(
-            " It is tied to n9, which has {has} and is not in the cluster. What would help: join a machine with that disk \
-             as n9, or delete {delete}."
+            " It is tied to n9, which has {has} and is not in the cluster. What would help: join a machine with \
+             that disk as n9, or delete {delete}."
         )
     };
     for (claims, expected) in [

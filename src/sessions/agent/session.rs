@@ -310,8 +310,8 @@ impl ControlPlane for RemoteControlPlane {
     }
 
     async fn volume_made(&self, namespace: &str, claim: &str) -> Result<(), ControlPlaneError> {
-        let told = Request::ClaimedVolume { namespace: namespace.to_owned(), claim: claim.to_owned(), made: true };
-        self.call::<Option<PersistentVolume>>(&told).await.map(drop)
+        let request = Request::ClaimedVolume { namespace: namespace.to_owned(), claim: claim.to_owned(), made: true };
+        self.call::<Option<PersistentVolume>>(&request).await.map(drop)
     }
 
     async fn doomed_volumes(&self) -> Result<Vec<PersistentVolume>, ControlPlaneError> {

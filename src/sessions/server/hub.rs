@@ -316,9 +316,9 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
         {
             let mut state = shared.state.lock();
             // The revision that every watch has delivered; later events count for none.
-            let told = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
+            let progressed = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
             let (first, changed) = (state.revision == 0, !batch.is_empty() || state.led != led);
-            (state.revision, state.led) = (told.unwrap_or_default().max(state.revision), led);
+            (state.revision, state.led) = (progressed.unwrap_or_default().max(state.revision), led);
             if first || changed {
                 state.publish(std::mem::take(&mut batch));
             }

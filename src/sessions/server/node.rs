@@ -183,7 +183,7 @@ impl NodeDeps {
     }
 
     /// Records an event on the node, with the message that the kubelet and the node controller use.
-    fn tell(&self, node: &str, reason: &str) {
+    fn record_event(&self, node: &str, reason: &str) {
         let about = ObjectRef {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
@@ -221,7 +221,7 @@ impl Message for Look {
 }
 
 impl NodeActor {
-    fn look(&mut self, ctx: &mut Ctx<Self>) {
+    fn reconcile(&mut self, ctx: &mut Ctx<Self>) {
         let wanted = self.deps.standings.is(&self.name);
         if self.writing {
             return;
@@ -250,7 +250,7 @@ impl NodeActor {
                             metrics::counter!(description: "Pods that were on lost nodes", "phalanx_failover_pods_total")
                                 .increment(active as u64);
                         });
-                        deps.tell(&node, "NodeNotReady");
+                        deps.record_event(&node, "NodeNotReady");
                         for pod in &pods {
                             let about = ObjectRef::of_typed(&**pod);
                             let text = format!("Node {node} is lost");
@@ -261,7 +261,7 @@ impl NodeActor {
                 Standing::Away => {
                     if node_away(&deps.registry, &node).await? {
                         tracing::info!(node, "a node is suspect: it gets no new pods");
-                        deps.tell(&node, "NodeNotReady");
+                        deps.record_event(&node, "NodeNotReady");
                     }
                 }
                 Standing::Held => {
@@ -272,7 +272,7 @@ impl NodeActor {
                         return Ok(Standing::Away);
                     }
                     if node_back(&deps.registry, &node).await? {
-                        deps.tell(&node, "NodeReady");
+                        deps.record_event(&node, "NodeReady");
                     }
                 }
             }
@@ -284,7 +284,7 @@ impl NodeActor {
             match result {
                 Ok(written) => {
                     this.wrote(written);
-                    this.look(ctx);
+                    this.reconcile(ctx);
                 }
                 // The node has not registered yet, so there is no object to update.
                 Err(status) if status.http_code() == 404 => this.wrote(wanted),
@@ -316,13 +316,13 @@ impl NodeActor {
 
 impl Actor for NodeActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        self.look(ctx);
+        self.reconcile(ctx);
         self.renew(ctx);
         ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
             this.renew(ctx);
             // Correct whatever another writer, such as an earlier leader, has overwritten.
             this.written = None;
-            this.look(ctx);
+            this.reconcile(ctx);
         });
         Ok(())
     }
@@ -330,7 +330,7 @@ impl Actor for NodeActor {
 
 impl Handler<Look> for NodeActor {
     fn handle(&mut self, _: Look, ctx: &mut Ctx<Self>) -> Reply<()> {
-        self.look(ctx);
+        self.reconcile(ctx);
         ().into()
     }
 }

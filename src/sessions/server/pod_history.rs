@@ -75,9 +75,9 @@ pub fn of_end(pod: &Pod, is_cordoned: bool) -> Option<String> {
     }
 }
 
-/// The entry for a container that was killed after a failed probe. `said` is the node's message.
-pub fn of_probe(pod: &Pod, said: &str) -> String {
-    format!("{}: {said}", of(pod))
+/// The entry for a container that was killed after a failed probe. `message` comes from the node.
+pub fn of_probe(pod: &Pod, message: &str) -> String {
+    format!("{}: {message}", of(pod))
 }
 
 /// The entry for a lost node with this many pods. The console (`past.js`) and `phalanx watch` parse it.

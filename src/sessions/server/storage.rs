@@ -266,9 +266,9 @@ fn not_attached(driver: &str, has_driver: bool, attachment: Option<&VolumeAttach
 
 /// The volume's size in bytes, if the claim's status does not show it yet.
 fn grown(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<u64> {
-    let told = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"))?;
+    let reported = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"))?;
     let bytes = capacity(volume);
-    (phalanx_pods::requests::whole(told) < bytes).then_some(bytes).and_then(|bytes| u64::try_from(bytes).ok())
+    (phalanx_pods::requests::whole(reported) < bytes).then_some(bytes).and_then(|bytes| u64::try_from(bytes).ok())
 }
 
 fn described(driver: &StorageDriver) -> CSINodeDriver {

@@ -46,7 +46,7 @@ const TURNS: u64 = 4;
 /// Elections are slow on a busy machine.
 const HANDOVER_TIMES: u32 = 4;
 /// No server has this ID.
-const NOBODY: ServerId = 0;
+const NO_SERVER: ServerId = 0;
 
 /// What a server knows about its leader.
 #[derive(Debug, Default)]
@@ -101,7 +101,7 @@ impl Inner {
     fn resign(&self, term: u64) {
         let [_, last] = self.log.ends();
         // The outcome appears in Raft's metrics.
-        let _ = self.raft.vote(VoteRequest::new(Vote::new(term + 1, NOBODY), last)).now_or_never();
+        let _ = self.raft.vote(VoteRequest::new(Vote::new(term + 1, NO_SERVER), last)).now_or_never();
     }
 
     /// Starts the timer if the silent leader's machine reports within `time_limit` that its process has exited.
@@ -218,8 +218,8 @@ pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
             // Only a live leader gets an extended timeout.
             asked = Some(tokio::spawn(inner.clone().forget_if_gone(leader, max)));
         }
-        if let Some(told) = listening.take_if(|listening| listening.is_finished())
-            && told.await.unwrap_or(false)
+        if let Some(finished) = listening.take_if(|listening| listening.is_finished())
+            && finished.await.unwrap_or(false)
         {
             heard = Some(now);
         }

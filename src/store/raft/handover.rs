@@ -22,10 +22,10 @@ use crate::{ServerId, Store, StoreError, is_witness};
 const TRANSFER_LAG_MAX: u64 = 1_000;
 
 impl ReplicatedStore {
-    /// Registers `tell` to be called before each leadership transfer, before another server can take over. It must not
-    /// block. Only the first registration takes effect.
-    pub fn before_handover(&self, tell: impl Fn() + Send + Sync + 'static) {
-        let _ = self.inner.before_handover.set(Box::new(tell));
+    /// Registers `callback` to be called before each leadership transfer, before another server can take over. It must
+    /// not block. Only the first registration takes effect.
+    pub fn before_handover(&self, callback: impl Fn() + Send + Sync + 'static) {
+        let _ = self.inner.before_handover.set(Box::new(callback));
     }
 
     /// Transfers leadership, if this server is the leader and there is another server. A server that is about to stop
@@ -80,8 +80,8 @@ impl Inner {
         };
         let _handing_over = HandingOver::begin(&self.handing_over);
         self.given_away_in.store(term, Ordering::SeqCst);
-        if let Some(tell) = self.before_handover.get() {
-            tell();
+        if let Some(callback) = self.before_handover.get() {
+            callback();
         }
         // If Raft has stopped, the request can be retried on the next leader.
         self.raft.trigger().transfer_leader(to).await.map_err(|_| Refusal::Undecided)?;

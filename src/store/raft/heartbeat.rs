@@ -24,13 +24,13 @@ impl Inner {
         let answer = self.raft.append_entries(request);
         // Raft processes messages in order, so this runs after the append.
         let follows = async {
-            let (tell, told) = oneshot::channel();
+            let (result_tx, result_rx) = oneshot::channel();
             let ask = self.raft.external_request(move |state| {
                 // The receiver is gone if Raft responded first, as it usually does.
-                let _ = tell.send(*state.vote_ref() == vote);
+                let _ = result_tx.send(*state.vote_ref() == vote);
             });
             ask.await.ok()?;
-            told.await.ok()
+            result_rx.await.ok()
         };
         tokio::pin!(answer);
         tokio::select! {

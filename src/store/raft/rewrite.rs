@@ -347,7 +347,8 @@ impl ReplicatedStore {
                     format!("{name} had the key {id} and may get it back: run `phalanx encryption` there for details")
                 } else if let Some(id) = id.strip_prefix(REMEMBERED) {
                     format!(
-                        "{name} can decrypt the values of the key {id} until it stops: to avoid data loss, put another key first on all servers"
+                        "{name} can decrypt the values of the key {id} until it stops: to avoid data loss, \
+                         put another key first on all servers"
                     )
                 } else {
                     format!("{name} has the key {id}: to avoid data loss, add it to this server too")

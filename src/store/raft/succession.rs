@@ -163,13 +163,13 @@ async fn is_gone(inner: Arc<Inner>, leader: ServerId, time_limit: Duration) -> b
 /// Starts an election unless this server has already voted. Raft may still be persisting that vote, and its metrics
 /// show it only afterward.
 async fn stand(inner: Arc<Inner>, leader: ServerId) {
-    let (tell, told) = oneshot::channel();
+    let (result_tx, result_rx) = oneshot::channel();
     let ask = inner.raft.external_request(move |state| {
         let vote = state.vote_ref();
         // The receiver is gone if the server is stopping.
-        let _ = tell.send(vote.committed && vote.leader_id.node_id == leader);
+        let _ = result_tx.send(vote.committed && vote.leader_id.node_id == leader);
     });
-    if ask.await.is_ok() && matches!(told.await, Ok(true)) {
+    if ask.await.is_ok() && matches!(result_rx.await, Ok(true)) {
         tracing::info!(leader, "the leader is silent; starting an election");
         // This fails only if Raft has stopped, which `upkeep` detects.
         let _ = inner.raft.trigger().elect(true).await;
