@@ -155,11 +155,11 @@ async fn spawn(program: &Path, what: &[OsString]) -> Result<Child, RuntimeError>
     command.arg(COMMAND).args(what).env_clear();
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut guard = command.spawn().map_err(RuntimeError::io("cannot start the guard", program))?;
-    let mut said = String::new();
+    let mut first_line = String::new();
     if let Some(stdout) = guard.stdout.take() {
-        let _ = tokio::time::timeout(START_TIMEOUT, BufReader::new(stdout).read_line(&mut said)).await;
+        let _ = tokio::time::timeout(START_TIMEOUT, BufReader::new(stdout).read_line(&mut first_line)).await;
     }
-    match said.trim_end() {
+    match first_line.trim_end() {
         READY => Ok(guard),
         _ => {
             let _ = guard.start_kill();

@@ -144,8 +144,8 @@ async fn relay(
 }
 
 /// Parses the exit status from the `error` stream. Returns `None` while it is incomplete.
-fn exit(said: &[u8]) -> Option<ExitStatus> {
-    let status: Value = serde_json::from_slice(said).ok()?;
+fn exit(error_stream: &[u8]) -> Option<ExitStatus> {
+    let status: Value = serde_json::from_slice(error_stream).ok()?;
     if status["status"] == "Success" {
         return Some(ExitStatus::exited(0));
     }
@@ -166,9 +166,10 @@ mod tests {
 
     #[test]
     fn an_exit_status_is_parsed_only_once_complete() {
-        let said = br#"{"status":"Failure","message":"m","details":{"causes":[{"reason":"ExitCode","message":"7"}]}}"#;
-        assert_eq!(exit(said).map(|exit| exit.code), Some(7));
-        assert_eq!(exit(&said[..20]), None);
+        let error_stream =
+            br#"{"status":"Failure","message":"m","details":{"causes":[{"reason":"ExitCode","message":"7"}]}}"#;
+        assert_eq!(exit(error_stream).map(|exit| exit.code), Some(7));
+        assert_eq!(exit(&error_stream[..20]), None);
         assert_eq!(exit(br#"{"metadata":{},"status":"Success"}"#).map(|exit| exit.code), Some(0));
         let failed = exit(br#"{"status":"Failure","message":"no such program"}"#).unwrap();
         assert_eq!((failed.code, failed.message.as_deref()), (128, Some("no such program")));

@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use super::DOCUMENT_BYTES_MAX;
 use super::credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN};
-use super::failure::{Failure, body, first_line, judge, root_cause};
+use super::failure::{Failure, body, classify, first_line, root_cause};
 use super::redirects::{self, SendError, anywhere};
 
 /// A client for one repository of a registry, with one set of credentials.
@@ -209,7 +209,7 @@ impl Access {
         let (status, headers) = (answer.status(), answer.headers().clone());
         // The status matters more than the body, so ignore errors in reading the body.
         let text = body(answer, DOCUMENT_BYTES_MAX).await.unwrap_or_default();
-        let detail = match judge(status, &headers, &text) {
+        let detail = match classify(status, &headers, &text) {
             Ok(failure) => return failure,
             Err(detail) => detail,
         };

@@ -46,7 +46,7 @@ struct Record {
 
 impl Record {
     /// Evaluates the policy. Returns `None` if a required signature is missing.
-    fn judge(&self, store: &ImageStore, needs: &Needs) -> Result<Option<Vetted>, ImageError> {
+    fn evaluate(&self, store: &ImageStore, needs: &Needs) -> Result<Option<Vetted>, ImageError> {
         let digests: Vec<&Digest> = self.indexes.iter().chain([&self.digest]).collect();
         if !needs.signers.is_empty() && !needs.signers.have_signed(&self.attached.signatures, &digests) {
             return Ok(None);
@@ -102,7 +102,7 @@ impl ImageService {
     pub async fn vet(&self, request: &PullRequest, kept: Option<Digest>) -> Result<Vetted, ImageError> {
         let (name, store) = (full_name(&request.image)?, self.store().clone());
         let (root, named) = (store.root().to_owned(), reference(&name)?);
-        let needs = blocking(move || Policy::read(&root)?.judge(&named)).await?;
+        let needs = blocking(move || Policy::read(&root)?.evaluate(&named)).await?;
         if needs.signers.is_empty() && needs.gate.is_none() {
             return Ok(Vetted::default());
         }
@@ -112,7 +112,7 @@ impl ImageService {
                 let unknown =
                     |digest| Record { name: name.clone(), digest, indexes: vec![], attached: Attached::default() };
                 let record = Record::read(&store, &name)?.or_else(|| kept.map(unknown));
-                record.map_or(Ok(None), |record| record.judge(&store, &needs))
+                record.map_or(Ok(None), |record| record.evaluate(&store, &needs))
             });
             if let Some(vetted) = known.await? {
                 return Ok(vetted);
@@ -133,7 +133,7 @@ impl ImageService {
                 Ok(Record { name: name.clone(), digest: image.digest, indexes: image.indexes, attached })
             }))?;
             record.keep(&store)?;
-            record.judge(&store, &needs)?.ok_or_else(|| unsigned(&name, "it has no signature by a trusted key"))
+            record.evaluate(&store, &needs)?.ok_or_else(|| unsigned(&name, "it has no signature by a trusted key"))
         });
         vetted.await
     }
@@ -173,7 +173,7 @@ mod tests {
                     let vetted = Vetted { digest: Some(kept.clone()), warning: Some(warning.to_owned()) };
                     assert_eq!(vet(Some(&kept)).await, Ok(vetted));
                 }
-                Err(why) => assert!(vet(Some(&kept)).await.is_err_and(|said| said.contains(why))),
+                Err(why) => assert!(vet(Some(&kept)).await.is_err_and(|error_text| error_text.contains(why))),
             }
         }
     }

@@ -89,7 +89,7 @@ struct ErrorEntry {
 
 /// Classifies an unsuccessful response. Returns `Err` with the registry's message, which may be empty, if access was
 /// denied.
-pub(super) fn judge(status: StatusCode, headers: &HeaderMap, text: &[u8]) -> Result<Failure, String> {
+pub(super) fn classify(status: StatusCode, headers: &HeaderMap, text: &[u8]) -> Result<Failure, String> {
     const NO_SUCH_IMAGE: &str = "no such image";
     const RATE_LIMITED: &str = "the pull rate limit is exceeded";
     let error = serde_json::from_slice::<ErrorResponse>(text).ok().and_then(|all| all.errors.into_iter().next());
@@ -226,7 +226,7 @@ mod tests {
         ] {
             let status = StatusCode::from_u16(status).expect("a status");
             let Ok(Failure::Registry { why: detail, again: wait }) =
-                judge(status, &headers(&[(RETRY_AFTER, after)]), text.as_bytes())
+                classify(status, &headers(&[(RETRY_AFTER, after)]), text.as_bytes())
             else {
                 panic!("{status}: {text}")
             };
@@ -239,7 +239,7 @@ mod tests {
             (403, "<html>".into(), ""),
         ] {
             let status = StatusCode::from_u16(status).expect("a status");
-            assert!(judge(status, &HeaderMap::new(), text.as_bytes()).is_err_and(|why| why == detail), "{text}");
+            assert!(classify(status, &HeaderMap::new(), text.as_bytes()).is_err_and(|why| why == detail), "{text}");
         }
     }
 }

@@ -112,14 +112,15 @@ fn status(code: StatusCode, error: &str) -> Response<Body> {
     Response::builder().status(code).body(body.into()).expect("whole")
 }
 
-fn said(request: &Request, name: header::HeaderName) -> Option<String> {
+fn header_text(request: &Request, name: header::HeaderName) -> Option<String> {
     Some(request.headers().get(name)?.to_str().ok()?.to_owned())
 }
 
 /// Handles authentication. Returns a challenge, a rejection or a token, or `None` if the request may proceed.
 async fn authenticate(behavior: &Behavior, request: &mut Request) -> Option<Response<Body>> {
     let (login, by_token) = behavior.login.lock().clone()?;
-    let (shown, host) = (said(request, header::AUTHORIZATION), said(request, header::HOST).expect("a host"));
+    let (shown, host) =
+        (header_text(request, header::AUTHORIZATION), header_text(request, header::HOST).expect("a host"));
     let basic = format!("Basic {}", BASE64_STANDARD.encode(&login));
     if request.uri().path() == "/token" {
         let code = behavior.tokens_answer.load(Ordering::Relaxed);
@@ -179,7 +180,7 @@ async fn authenticate(behavior: &Behavior, request: &mut Request) -> Option<Resp
 }
 
 async fn answer(State(behavior): State<Arc<Behavior>>, mut request: Request) -> Response<Body> {
-    behavior.shown.lock().extend(said(&request, header::AUTHORIZATION));
+    behavior.shown.lock().extend(header_text(&request, header::AUTHORIZATION));
     let redirect = behavior.redirects.lock().pop_if(|(part, _)| request.uri().path().contains(*part));
     if let Some((_, to)) = redirect {
         let answer = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
@@ -271,8 +272,8 @@ pub(super) async fn pull(fixture: &Fixture, image: &str, policy: PullPolicy) -> 
 /// Asserts that the pull fails with a one-line message that contains `why`.
 pub(super) async fn refused(fixture: &Fixture, image: &str, why: &str) -> ImageError {
     let error = pull(fixture, image, PullPolicy::Always).await.expect_err("refused");
-    let said = error.to_string();
-    assert!(said.contains(why) && !said.contains('\n'), "{said}");
+    let error_text = error.to_string();
+    assert!(error_text.contains(why) && !error_text.contains('\n'), "{error_text}");
     error
 }
 

@@ -25,11 +25,11 @@ pub(super) fn after_v6(name: &str) -> Option<(&str, &str)> {
 
 /// Parses a name, or returns what is wrong with it. A tag is dropped if the name has a digest.
 pub(super) fn read(name: &str) -> Result<Reference, String> {
-    if let Some(fault) = of_text(name) {
+    if let Some(fault) = text_error(name) {
         return Err(fault);
     }
     let (name, digest) = name.split_once('@').map_or((name, None), |(name, digest)| (name, Some(digest)));
-    if let Some(fault) = digest.and_then(of_digest) {
+    if let Some(fault) = digest.and_then(digest_error) {
         return Err(fault);
     }
     // The first component is a host if it has a dot or a port.
@@ -37,14 +37,14 @@ pub(super) fn read(name: &str) -> Result<Reference, String> {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
         _ => (HUB[0], name),
     };
-    if let Some(fault) = of_host(host) {
+    if let Some(fault) = host_error(host) {
         return Err(fault);
     }
     let host = if HUB.contains(&host) { HUB[0] } else { host };
     let (repository, tag) = path.split_once(':').map_or((path, None), |(path, tag)| (path, Some(tag)));
     let is_official = host == HUB[0] && !repository.contains('/');
     let repository = if is_official { format!("library/{repository}") } else { repository.to_owned() };
-    if let Some(fault) = of_repository(&repository).or_else(|| tag.and_then(of_tag)) {
+    if let Some(fault) = repository_error(&repository).or_else(|| tag.and_then(tag_error)) {
         return Err(fault);
     }
     Ok(match digest {
@@ -53,7 +53,7 @@ pub(super) fn read(name: &str) -> Result<Reference, String> {
     })
 }
 
-fn of_text(name: &str) -> Option<String> {
+fn text_error(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("it is empty".into());
     }
@@ -71,7 +71,7 @@ fn of_text(name: &str) -> Option<String> {
     is_digest.then(|| format!("it is only a digest: put the repository before it, as in `busybox@sha256:{name}`"))
 }
 
-fn of_host(host: &str) -> Option<String> {
+fn host_error(host: &str) -> Option<String> {
     let (machine, port) = host.split_once(':').map_or((host, None), |(machine, port)| (machine, Some(port)));
     if let Some(port) = port.filter(|port| port.is_empty() || !port.chars().all(|c| c.is_ascii_digit())) {
         return Some(format!("`{port}` is not a valid port for {machine}"));
@@ -85,7 +85,7 @@ fn of_host(host: &str) -> Option<String> {
     (!is_host).then(|| format!("`{machine}` is not a valid registry name"))
 }
 
-fn of_repository(repository: &str) -> Option<String> {
+fn repository_error(repository: &str) -> Option<String> {
     if repository.contains(|c: char| c.is_ascii_uppercase()) {
         return Some(format!("repository name ({repository}) must be lowercase"));
     }
@@ -115,7 +115,7 @@ fn is_plain(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit()
 }
 
-fn of_tag(tag: &str) -> Option<String> {
+fn tag_error(tag: &str) -> Option<String> {
     let length = tag.len();
     match tag.chars().next() {
         None => Some("its tag is empty: leave the colon out, or write a tag after it".into()),
@@ -128,7 +128,7 @@ fn of_tag(tag: &str) -> Option<String> {
     }
 }
 
-fn of_digest(digest: &str) -> Option<String> {
+fn digest_error(digest: &str) -> Option<String> {
     let Some((kind, digits)) = digest.split_once(':') else {
         return Some("its digest must be `sha256:` and 64 digits".into());
     };
@@ -196,8 +196,8 @@ mod tests {
             ("::1/web", ""),
         ] {
             let error = full_name(name).expect_err(name);
-            let said = error.to_string();
-            assert!(matches!(error, ImageError::Name { .. }) && said.contains(why), "{name}: {said}");
+            let error_text = error.to_string();
+            assert!(matches!(error, ImageError::Name { .. }) && error_text.contains(why), "{name}: {error_text}");
         }
     }
 

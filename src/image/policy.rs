@@ -113,7 +113,7 @@ impl Policy {
     ///
     /// # Errors
     /// [`ImageError::Refused`] if the image may not run.
-    pub(super) fn judge(&self, image: &Reference) -> Result<Needs, ImageError> {
+    pub(super) fn evaluate(&self, image: &Reference) -> Result<Needs, ImageError> {
         let Some(rules) = &self.0 else { return Ok(Needs::default()) };
         let name = format!("{}/{}", image.registry(), image.repository());
         let refused = |why: &str| Err(ImageError::Refused { image: image.whole(), why: why.into() });
@@ -205,19 +205,19 @@ rules:
 "
         );
         let policy = Policy::parse("policy.yaml", &text).expect("whole");
-        let judge = |name: &str| policy.judge(&reference(name).expect("a name"));
-        assert!(judge("web").expect("allowed").signers.is_empty());
+        let evaluate = |name: &str| policy.evaluate(&reference(name).expect("a name"));
+        assert!(evaluate("web").expect("allowed").signers.is_empty());
         let digest = format!("sha256:{}", "0".repeat(64));
-        assert_eq!(judge(&format!("r.example/team/web@{digest}")).expect("allowed").signers.0.len(), 1);
+        assert_eq!(evaluate(&format!("r.example/team/web@{digest}")).expect("allowed").signers.0.len(), 1);
         for (name, why) in [
             ("r.example/team/web:1", "r.example/team/web:1: it must be named by its digest"),
             ("r.example/web", "ask the platform team"),
             ("other.example/web", "no rule of policy.yaml allows other.example/web"),
         ] {
-            let error = judge(name).expect_err("refused").to_string();
+            let error = evaluate(name).expect_err("refused").to_string();
             assert!(error.contains(why) && !error.contains('\n'), "{error}");
         }
-        assert!(Policy::default().judge(&reference("any.example/x").expect("a name")).is_ok());
+        assert!(Policy::default().evaluate(&reference("any.example/x").expect("a name")).is_ok());
     }
 
     #[test]
@@ -238,6 +238,6 @@ rules:
         assert!(error.starts_with("policy.yaml: rules[1].signedBy[0]: a key must be"), "{error}");
         let left_out = "rules: [{images: ['*'], vulnerabilities: {refuse: ~, warn: ~}, refuse: ~}]";
         let policy = Policy::parse("policy.yaml", left_out).expect("as without these names");
-        assert!(policy.judge(&reference("web").expect("a name")).is_ok());
+        assert!(policy.evaluate(&reference("web").expect("a name")).is_ok());
     }
 }

@@ -18,7 +18,7 @@ use super::service::blocking;
 use super::{Credentials, Image, ImageError, ImageStore, Use, reference};
 
 /// The maximum number of an image's layers that are downloaded concurrently.
-const LAYERS_AT_ONCE: usize = 3;
+const CONCURRENT_LAYERS: usize = 3;
 
 /// The progress of a pull.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,13 +37,13 @@ pub struct Progress {
 #[derive(Clone, Default)]
 pub struct Meter {
     now: Arc<Mutex<Progress>>,
-    tell: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
+    on_progress: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
 }
 
 impl Meter {
     /// Creates a meter that calls the given function.
-    pub fn new(tell: impl Fn(Progress) + Send + Sync + 'static) -> Self {
-        Self { tell: Some(Arc::new(tell)), ..Self::default() }
+    pub fn new(on_progress: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+        Self { on_progress: Some(Arc::new(on_progress)), ..Self::default() }
     }
 
     pub fn change(&self, change: impl FnOnce(&mut Progress)) {
@@ -52,8 +52,8 @@ impl Meter {
             change(&mut now);
             *now
         };
-        if let Some(tell) = &self.tell {
-            tell(now);
+        if let Some(on_progress) = &self.on_progress {
+            on_progress(now);
         }
     }
 }
@@ -109,7 +109,7 @@ impl Pull<'_> {
         let shared = Arc::new(image);
         let layers = shared.manifest.layers().iter().zip(shared.config.rootfs().diff_ids());
         stream::iter(layers.map(Ok::<_, Failure>))
-            .try_for_each_concurrent(LAYERS_AT_ONCE, |(layer, diff_id)| {
+            .try_for_each_concurrent(CONCURRENT_LAYERS, |(layer, diff_id)| {
                 let shared = shared.clone();
                 async move {
                     remote.layer(self.store, layer, self.meter).await?;

@@ -258,11 +258,11 @@ mod tests {
 
     fn hosts(registries: &Registries, registry: &str) -> Vec<String> {
         let found = registries.endpoints(registry, "library/web").expect("no files");
-        let say = |e: &Endpoint| {
+        let describe = |e: &Endpoint| {
             let of = e.repository.iter().map(|there| format!("/{there}")).collect::<String>();
             format!("{}{}{}{of}", if e.plain { "http " } else { "" }, if e.mirror { "for " } else { "" }, e.host)
         };
-        found.iter().map(say).collect()
+        found.iter().map(describe).collect()
     }
 
     #[test]

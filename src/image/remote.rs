@@ -142,15 +142,15 @@ impl Remote {
         let index = serde_json::from_slice::<ImageIndex>(&bytes).map_err(|e| ImageError::damaged(&digest, e))?;
         for candidate in platform::candidates(&index) {
             let (bytes, found) = self.manifest(&self.image.clone_with_digest(candidate.digest().to_string())).await?;
-            let says_so = candidate.platform().is_some();
+            let has_platform = candidate.platform().is_some();
             let described = match is_index(&bytes, &found)? {
                 true => Err(Failure::permanent(format!("{found} is an index within an index"))),
                 false => self.whole(name, bytes, found, vec![digest.clone()]).await,
             };
             match described {
-                Ok(described) if says_so || platform::is_ours(&described.0.config) => return Ok(described),
+                Ok(described) if has_platform || platform::is_ours(&described.0.config) => return Ok(described),
                 // Skip entries without a platform that are not images, such as signatures.
-                Ok(_) | Err(Failure::Registry { again: None, .. }) if !says_so => {}
+                Ok(_) | Err(Failure::Registry { again: None, .. }) if !has_platform => {}
                 described => return described,
             }
         }
@@ -188,16 +188,17 @@ impl Remote {
         let question = RegistryRequest { method: Method::GET, path: &path, accept: &MANIFESTS.join(", "), from: None };
         let ask = async || {
             let answer = self.access.given(&question).await?;
-            let said = answer.headers().get(DIGEST).and_then(|digest| digest.to_str().ok()?.trim().parse().ok());
-            Ok((body(answer, DOCUMENT_BYTES_MAX).await?, said))
+            let header_digest =
+                answer.headers().get(DIGEST).and_then(|digest| digest.to_str().ok()?.trim().parse().ok());
+            Ok((body(answer, DOCUMENT_BYTES_MAX).await?, header_digest))
         };
-        let (bytes, said): (Vec<u8>, Option<Digest>) = self.with_retries(DOCUMENT_TRIES_MAX, ask).await?;
+        let (bytes, header_digest): (Vec<u8>, Option<Digest>) = self.with_retries(DOCUMENT_TRIES_MAX, ask).await?;
         let digest = digest_of(&bytes)?;
         let asked = image.digest().and_then(|asked| asked.parse().ok());
         if let Some(other) = asked.as_ref().filter(|asked| !is_ours(asked)) {
             return Err(ImageError::Unsupported(format!("{} digests cannot be verified", other.algorithm())).into());
         }
-        match asked.or(said.filter(is_ours)) {
+        match asked.or(header_digest.filter(is_ours)) {
             Some(asked) if asked != digest => {
                 Err(ImageError::damaged(asked, format!("its content has the digest {digest}")).into())
             }

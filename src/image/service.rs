@@ -21,7 +21,7 @@ use super::scan::gate::Verdict;
 use super::{Credentials, Image, ImageError, ImageStore, Meter, Use, full_name, reference};
 
 /// The maximum number of concurrent pulls. It is high enough that one slow registry does not block all of them.
-const PULLS_AT_ONCE: usize = 4;
+const CONCURRENT_PULLS: usize = 4;
 
 /// When to pull an image (Kubernetes' `imagePullPolicy`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,7 +132,7 @@ struct Inner {
     settings: Settings,
     /// A lock per full image name, so that concurrent requests share one pull.
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Limits concurrent pulls to [`PULLS_AT_ONCE`].
+    /// Limits concurrent pulls to [`CONCURRENT_PULLS`].
     pulls: Semaphore,
 }
 
@@ -157,7 +157,7 @@ impl ImageService {
     /// [`ImageError::Io`].
     pub fn open(dir: &Path, settings: Settings) -> Result<Self, ImageError> {
         let store = ImageStore::open(dir)?;
-        let pulls = Semaphore::new(PULLS_AT_ONCE);
+        let pulls = Semaphore::new(CONCURRENT_PULLS);
         Ok(Self(Arc::new(Inner { store, settings, turns: Mutex::default(), pulls })))
     }
 
@@ -173,7 +173,7 @@ impl ImageService {
     pub async fn ensure(&self, request: PullRequest) -> Result<ReadyImage, ImageError> {
         let name = full_name(&request.image)?;
         let (root, named) = (self.0.store.root().to_owned(), reference(&name)?);
-        let needs = blocking(move || Policy::read(&root)?.judge(&named)).await?;
+        let needs = blocking(move || Policy::read(&root)?.evaluate(&named)).await?;
         let signers = &needs.signers;
         if request.policy != PullPolicy::Always
             && let Some(ready) = self.present(&name, &needs).await?

@@ -145,7 +145,7 @@ mod tests {
         pod(json!({"containers": [{"name": "c", "resources": {"requests": requests}}]}))
     }
 
-    fn judge(asks: &Pod, others: &[&Pod], pressures: &[Pressure]) -> Result<(), (String, String)> {
+    fn try_admit(asks: &Pod, others: &[&Pod], pressures: &[Pressure]) -> Result<(), (String, String)> {
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
         let amounts =
             [("cpu", "2"), ("memory", "1Gi"), ("pods", "3"), ("ephemeral-storage", "10Gi"), ("example.com/gpu", "2")];
@@ -163,13 +163,13 @@ mod tests {
     }
 
     fn reason(asks: &Pod, others: &[&Pod], pressures: &[Pressure]) -> String {
-        judge(asks, others, pressures).map_or_else(|(reason, _)| reason, |()| "admitted".to_owned())
+        try_admit(asks, others, pressures).map_or_else(|(reason, _)| reason, |()| "admitted".to_owned())
     }
 
     #[test]
     fn capacity_check_and_messages_match_kubelet() {
         let other = asking(json!({"cpu": "1500m", "memory": "512Mi"}));
-        let (reason_, message) = judge(&asking(json!({"cpu": "501m"})), &[&other], &[]).unwrap_err();
+        let (reason_, message) = try_admit(&asking(json!({"cpu": "501m"})), &[&other], &[]).unwrap_err();
         assert_eq!(reason_, "OutOfcpu");
         assert_eq!(message, "Node didn't have enough resource: cpu, requested: 501, used: 1500, capacity: 2000");
         for (asks, expected) in [
@@ -190,8 +190,8 @@ mod tests {
     #[test]
     fn pod_without_its_devices_fails_with_kubelet_message() {
         let gpus = |count: &str| asking(json!({"example.com/gpu": count}));
-        assert_eq!(judge(&gpus("1"), &[&gpus("1")], &[]), Ok(()));
-        let (reason, message) = judge(&gpus("2"), &[&gpus("1")], &[]).unwrap_err();
+        assert_eq!(try_admit(&gpus("1"), &[&gpus("1")], &[]), Ok(()));
+        let (reason, message) = try_admit(&gpus("2"), &[&gpus("1")], &[]).unwrap_err();
         assert_eq!(reason, "UnexpectedAdmissionError");
         let why = "requested number of devices unavailable for example.com/gpu. Requested: 2, Available: 1";
         assert_eq!(message, format!("Allocate failed due to {why}, which is unexpected"));
@@ -205,7 +205,7 @@ mod tests {
         let port =
             |port: u16| pod(json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": port}]}]}));
         assert_eq!(reason(&port(80), &[&port(81)], &[]), "admitted");
-        let (reason, message) = judge(&port(80), &[&port(80)], &[]).unwrap_err();
+        let (reason, message) = try_admit(&port(80), &[&port(80)], &[]).unwrap_err();
         assert_eq!(reason, "NodePorts");
         assert_eq!(message, "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports");
     }
@@ -216,7 +216,7 @@ mod tests {
         let with = |fields: Value| {
             let mut spec = json!({"containers": [{"name": "c"}]});
             spec.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
-            judge(&pod(spec), &[], &[])
+            try_admit(&pod(spec), &[], &[])
         };
         let refused = |reason: &str, message: &str| Err((reason.to_owned(), message.to_owned()));
         let profile = |kind: &str| json!({"appArmorProfile": {"type": kind}});
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(reason(&modest, &[], &[Pressure::Memory]), "admitted");
         assert_eq!(reason(&critical, &[], &[Pressure::Memory, Pressure::Disk]), "admitted");
         assert_eq!(reason(&careless, &[], &[Pressure::Memory]), "Evicted");
-        let (_, message) = judge(&modest, &[], &[Pressure::Memory, Pressure::Disk]).unwrap_err();
+        let (_, message) = try_admit(&modest, &[], &[Pressure::Memory, Pressure::Disk]).unwrap_err();
         assert_eq!(message, "The node had condition: [MemoryPressure DiskPressure]. ");
     }
 }

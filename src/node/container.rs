@@ -307,19 +307,19 @@ impl ContainerActor {
         }
         let slot = &self.slot;
         let exit = slot.explain(exit);
-        let (attempt, told, exit) = {
+        let (attempt, reported, exit) = {
             let mut run = slot.run.lock();
             if exit.reason.as_deref() == Some(START_ERROR) {
                 run.fails_to_start("RunContainerError", exit.message.clone().unwrap_or_default());
             }
-            let told = run.reported_end();
-            let exit = match &told {
+            let reported = run.reported_end();
+            let exit = match &reported {
                 Some(how) => ExitStatus { code: how.exit_code, signal: how.signal, ..exit },
                 None => run.counted(exit),
             };
-            (run.attempt(), told, exit)
+            (run.attempt(), reported, exit)
         };
-        let how = match told {
+        let how = match reported {
             Some(how) => Termination { memory_peak_bytes: exit.memory_peak_bytes, ..how },
             None => slot.termination(attempt, started_at, &exit),
         };
@@ -341,13 +341,13 @@ impl ContainerActor {
 }
 
 /// Kills the container without its hook or grace period, because all containers of the pod are restarting.
-pub(crate) struct GiveWay;
-impl Message for GiveWay {
+pub(crate) struct KillForRestart;
+impl Message for KillForRestart {
     type Reply = ();
 }
 
-impl Handler<GiveWay> for ContainerActor {
-    fn handle(&mut self, _: GiveWay, ctx: &mut Ctx<Self>) -> Reply<()> {
+impl Handler<KillForRestart> for ContainerActor {
+    fn handle(&mut self, _: KillForRestart, ctx: &mut Ctx<Self>) -> Reply<()> {
         self.end_within(Duration::ZERO, Ending::Stopped, ctx);
         ().into()
     }

@@ -171,7 +171,7 @@ impl Layout {
     pub fn write_status(&self, uid: &str, status: &PodStatus) {
         let path = self.status(uid);
         let bytes = typed_text(status).map_err(io::Error::from);
-        let written = bytes.and_then(|bytes| replace(&path, &bytes, outlives_power(status)));
+        let written = bytes.and_then(|bytes| replace(&path, &bytes, must_survive_power_loss(status)));
         let mut unwritten = self.unwritten.lock();
         match written {
             Ok(()) => drop(unwritten.remove(uid)),
@@ -272,7 +272,7 @@ impl Assignment {
 
 /// Whether a status must survive a power failure. That of an ended pod must, or the pod would run a second time. Other
 /// statuses change often, and describe containers that a power failure ends anyway.
-fn outlives_power(status: &PodStatus) -> bool {
+fn must_survive_power_loss(status: &PodStatus) -> bool {
     status.phase.as_deref().is_some_and(phalanx_pods::has_ended)
 }
 
@@ -530,9 +530,10 @@ mod tests {
 
     #[test]
     fn completed_pod_status_survives_power_loss() {
-        let synced = |phase: &str| outlives_power(&PodStatus { phase: Some(phase.to_owned()), ..PodStatus::default() });
+        let synced =
+            |phase: &str| must_survive_power_loss(&PodStatus { phase: Some(phase.to_owned()), ..PodStatus::default() });
         assert!(synced("Succeeded") && synced("Failed"));
-        assert!(!synced("Pending") && !synced("Running") && !outlives_power(&PodStatus::default()));
+        assert!(!synced("Pending") && !synced("Running") && !must_survive_power_loss(&PodStatus::default()));
     }
 
     #[test]

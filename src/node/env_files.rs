@@ -122,14 +122,14 @@ fn read(volume: &Path, path: PathBuf) -> Result<Option<String>, String> {
         Ok(None) => return Ok(None),
         Err(error) => return Err(error.to_string()),
     };
-    let told = |error: std::io::Error| error.to_string();
-    let about = found.metadata().map_err(told)?;
+    let error_text = |error: std::io::Error| error.to_string();
+    let about = found.metadata().map_err(error_text)?;
     if !about.is_file() || about.len() > BYTES_MAX {
         return Err(format!("it is not a regular file of at most {BYTES_MAX} bytes"));
     }
     let mut text = String::new();
-    let file = std::fs::File::open(format!("/proc/self/fd/{}", found.as_raw_fd())).map_err(told)?;
-    file.take(BYTES_MAX).read_to_string(&mut text).map_err(told)?;
+    let file = std::fs::File::open(format!("/proc/self/fd/{}", found.as_raw_fd())).map_err(error_text)?;
+    file.take(BYTES_MAX).read_to_string(&mut text).map_err(error_text)?;
     Ok(Some(text))
 }
 

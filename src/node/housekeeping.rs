@@ -63,7 +63,7 @@ pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runti
         if assignments.find(&uid).is_some() || layout.assignment(&uid).exists() {
             continue;
         }
-        if is_inhabited(&uid, layout, runtimes).await {
+        if has_running_processes(&uid, layout, runtimes).await {
             tracing::warn!(uid, "found running containers of an unknown pod; leaving them alone");
             continue;
         }
@@ -72,7 +72,7 @@ pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runti
 }
 
 /// Whether an earlier agent left a pod's sandbox or one of its containers running.
-pub(crate) async fn is_inhabited(uid: &str, layout: &Layout, runtimes: &Runtimes) -> bool {
+pub(crate) async fn has_running_processes(uid: &str, layout: &Layout, runtimes: &Runtimes) -> bool {
     let containers = std::fs::read_dir(layout.pod_containers(uid)).into_iter().flatten().flatten();
     let names: Vec<String> = containers.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     let dirs = names

@@ -69,7 +69,7 @@ impl Images {
     /// Removes unused images, including those in the stores of runtimes: all of them with `all`, otherwise only while
     /// the disk is too full.
     pub(crate) async fn collect(&self, all: bool) {
-        let told = |collected: Result<Collected, ImageError>| match collected {
+        let log_result = |collected: Result<Collected, ImageError>| match collected {
             Ok(collected) if !all && collected.missing_bytes > 0 => {
                 tracing::warn!(bytes = collected.missing_bytes, "the disk is too full, and every image is in use");
             }
@@ -80,11 +80,11 @@ impl Images {
             Err(error) => tracing::warn!(error = %in_one_line(&error), "cannot remove unused images"),
         };
         if let Some(own) = &self.own {
-            told(if all { own.collect_unused().await } else { own.collect().await });
+            log_result(if all { own.collect_unused().await } else { own.collect().await });
         }
         for runtime in self.runtimes.all() {
             if let Some(images) = runtime.images() {
-                told(images.collect(all).await);
+                log_result(images.collect(all).await);
             }
         }
     }

@@ -80,11 +80,11 @@ fn enforces(file: &Path) -> bool {
 
 impl Machine {
     pub(crate) fn detect() -> Self {
-        let says_yes = |file: &str| std::fs::read(file).is_ok_and(|text| text.starts_with(b"Y"));
+        let is_enabled = |file: &str| std::fs::read(file).is_ok_and(|text| text.starts_with(b"Y"));
         Self {
             selinux: enforces(Path::new("/sys/fs/selinux/enforce")),
             apparmor: Path::new("/sys/kernel/security/apparmor").exists()
-                && says_yes("/sys/module/apparmor/parameters/enabled"),
+                && is_enabled("/sys/module/apparmor/parameters/enabled"),
             root: nix::unistd::geteuid().is_root() && !phalanx_rootless::is_rootless(),
         }
     }

@@ -386,7 +386,7 @@ impl Actor for NodeActor {
                     None => true,
                     Some((at, before)) => {
                         keep_transitions(&mut status, before);
-                        at.elapsed() >= Duration::from_millis(HEARTBEAT_MS) || says_more(&status, before)
+                        at.elapsed() >= Duration::from_millis(HEARTBEAT_MS) || has_significant_change(&status, before)
                     }
                 };
                 if due {
@@ -420,7 +420,7 @@ async fn report_runtime_state(
     }
 }
 
-fn says_more(status: &NodeStatus, before: &NodeStatus) -> bool {
+fn has_significant_change(status: &NodeStatus, before: &NodeStatus) -> bool {
     let states = |of: &NodeStatus| -> Vec<(String, String, Option<String>)> {
         of.conditions.iter().flatten().map(|of| (of.type_.clone(), of.status.clone(), of.message.clone())).collect()
     };

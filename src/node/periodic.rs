@@ -40,9 +40,9 @@ pub(crate) struct Rounds {
 
 /// The OOM kill count of each container run at the last check.
 #[derive(Default)]
-struct Losses(Option<HashMap<String, u64>>);
+struct OomKillCounts(Option<HashMap<String, u64>>);
 
-impl Losses {
+impl OomKillCounts {
     /// Returns the new OOM kills per container. The first call returns none, because an earlier agent has reported
     /// those.
     fn since(&mut self, now: Vec<(ContainerOf, String, u64)>) -> Vec<(ContainerOf, u64)> {
@@ -77,7 +77,7 @@ impl Rounds {
     }
 
     async fn maintain(&self) {
-        let mut losses = Losses::default();
+        let mut losses = OomKillCounts::default();
         loop {
             self.past.keep();
             let (assignments, images) = (self.assignments.clone(), self.images.clone());
@@ -134,14 +134,14 @@ mod tests {
 
     #[test]
     fn loss_is_reported_once_per_run() {
-        let mut losses = Losses::default();
-        let mut look = |run: &str, kills| {
+        let mut losses = OomKillCounts::default();
+        let mut new_kills = |run: &str, kills| {
             let found = losses.since(vec![(("u".to_owned(), "c".to_owned()), run.to_owned(), kills)]);
             found.into_iter().map(|(_, lost)| lost).collect::<Vec<_>>()
         };
-        assert!(look("u_c_0", 3).is_empty(), "before this agent began");
-        assert_eq!(look("u_c_0", 5), [2]);
-        assert!(look("u_c_0", 5).is_empty());
-        assert_eq!(look("u_c_1", 1), [1], "it restarted since");
+        assert!(new_kills("u_c_0", 3).is_empty(), "before this agent began");
+        assert_eq!(new_kills("u_c_0", 5), [2]);
+        assert!(new_kills("u_c_0", 5).is_empty());
+        assert_eq!(new_kills("u_c_1", 1), [1], "it restarted since");
     }
 }

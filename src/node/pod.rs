@@ -119,7 +119,7 @@ pub struct PodActor {
     /// Set if the pod was failed from outside, regardless of its containers.
     failed: Option<Failure>,
     /// Whether the pod's termination is being reported to the control plane.
-    told: bool,
+    reporting_termination: bool,
     finishing: bool,
     resizing: Resizing,
     restart_stage: RestartStage,
@@ -152,7 +152,7 @@ impl PodActor {
             writes_again: None,
             blocked: None,
             failed: None,
-            told: false,
+            reporting_termination: false,
             finishing: false,
             resizing: Resizing::default(),
             restart_stage: RestartStage::No,

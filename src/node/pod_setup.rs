@@ -97,18 +97,18 @@ fn is_latest(name: &str) -> bool {
 }
 
 /// The event and status for a missing image, in the words of the kubelet's `images` package.
-struct Trouble {
-    /// The event's reason. `told` is its message.
+struct ImageFailure {
+    /// The event's reason. `event_message` is its message.
     event: &'static str,
-    told: String,
+    event_message: String,
     /// The message in the container's status.
     message: String,
 }
 
-impl Trouble {
+impl ImageFailure {
     fn of(image: &str, error: &ImageError) -> Self {
         let why = in_one_line(error);
-        let alike = |event, message: String| Self { event, told: message.clone(), message };
+        let alike = |event, message: String| Self { event, event_message: message.clone(), message };
         match error {
             ImageError::Name { why, .. } => {
                 let why = in_one_line(&**why);
@@ -121,16 +121,18 @@ impl Trouble {
             ),
             ImageError::Unsigned { .. } => Self {
                 event: "Failed",
-                told: format!("Failed to pull image {image:?}: {why}"),
+                event_message: format!("Failed to pull image {image:?}: {why}"),
                 message: format!("image pull failed for {image} because the signature validation failed: {why}"),
             },
-            _ => Self { event: "Failed", told: format!("Failed to pull image {image:?}: {why}"), message: why },
+            _ => {
+                Self { event: "Failed", event_message: format!("Failed to pull image {image:?}: {why}"), message: why }
+            }
         }
     }
 }
 
 /// Fails for a runtime with its own image store: it builds containers itself, so devices cannot be added.
-fn gives_devices(runtime: &dyn Runtime) -> Result<(), RuntimeError> {
+fn check_device_support(runtime: &dyn Runtime) -> Result<(), RuntimeError> {
     match runtime.images() {
         Some(_) => Err(RuntimeError::Config(format!("the runtime {} does not support devices", runtime.name()))),
         None => Ok(()),
@@ -295,7 +297,7 @@ impl Base {
         if count == 0 {
             return Ok(None);
         }
-        gives_devices(runtime)?;
+        check_device_support(runtime)?;
         let failed = |why: String| self.not_yet("FailedPrepareDynamicResources", why);
         let mut known = self.devices.lock().await;
         if known.is_none() {
@@ -316,7 +318,7 @@ impl Base {
         if plugins.asked(container).is_empty() {
             return Ok(Plugged::default());
         }
-        gives_devices(runtime)?;
+        check_device_support(runtime)?;
         let plugged = plugins.prepare(&self.pod, container, &self.agent.assignments).await;
         plugged.map_err(|why| self.not_yet("FailedAllocateDevices", why))
     }
@@ -391,16 +393,16 @@ impl Base {
             agent.recorder.pod(&pod, Some(field.clone()), kind, reason, message)
         };
         let failed = |error: ImageError| {
-            let Trouble { event: reason, told, message } = Trouble::of(&name, &error);
-            event(EventType::Warning, reason, told);
+            let ImageFailure { event: reason, event_message, message } = ImageFailure::of(&name, &error);
+            event(EventType::Warning, reason, event_message);
             RuntimeError::Waiting { reason: error.reason(), message }
         };
         let credentials = self.credentials().await.map_err(failed)?;
-        let (began, tell, image) = (pulling.clone(), event.clone(), name.clone());
+        let (began, record_event, image) = (pulling.clone(), event.clone(), name.clone());
         let meter = Meter::new(move |now| {
             // Empty progress is reported twice: when the pull is queued, and when it starts.
             if now == Progress::default() && began.lock().replace(Instant::now()).is_none() {
-                tell(EventType::Normal, "Pulling", format!("Pulling image {image:?}"));
+                record_event(EventType::Normal, "Pulling", format!("Pulling image {image:?}"));
             }
         });
         let request = PullRequest { image: name.clone(), policy, credentials, meter };
@@ -505,14 +507,14 @@ impl Base {
         if let Some(namespace) = sandbox.network_namespace
             && (sandbox.created || known.is_none())
         {
-            let told = self.addresses();
+            let old_addresses = self.addresses();
             match &self.isolated()?.plugins {
                 Some(plugins) => self.attach_by(plugins, &namespace, sandbox.created).await?,
                 None => self.attach(namespace).await?,
             }
-            self.obey_policies().await?;
+            self.apply_policies().await?;
             // The pod's generated files contain its addresses.
-            if self.addresses() != told {
+            if self.addresses() != old_addresses {
                 volumes = self.prepare_volumes().await?;
             }
         }
@@ -577,7 +579,7 @@ impl Base {
     }
 
     /// Applies NetworkPolicies before any container starts, because established connections are not cut later.
-    async fn obey_policies(&self) -> Result<(), RuntimeError> {
+    async fn apply_policies(&self) -> Result<(), RuntimeError> {
         let (services, own) = (&self.agent.services, self.pod.metadata.namespace.as_deref().unwrap_or_default());
         if !services.look(|of| of.policies.keys().any(|(namespace, _)| namespace == own)) {
             return Ok(());
@@ -652,7 +654,7 @@ impl Base {
         if let Some(interfaces) = self.agent.config.isolated.as_ref().and_then(|isolated| isolated.opened()) {
             interfaces.detach(self.uid()).await?;
         }
-        if let Err(why) = self.ask_drivers().await {
+        if let Err(why) = self.request_release().await {
             // The periodic tasks retry. The node still reports the volumes as in use, so they are not detached.
             tracing::warn!(pod = self.uid(), %why, "cannot release the volumes or devices of a pod; retrying");
         }
@@ -665,29 +667,29 @@ impl Base {
 
     /// Waits until drivers have released the devices and volumes of a stopped pod. Events name the driver, so that a
     /// user can force-delete the pod if that driver is gone permanently.
-    pub(crate) async fn taken_back(&self) {
+    pub(crate) async fn wait_for_release(&self) {
         let mut volumes = self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let is_driven = volumes.any(|volume| volume.csi.is_some() || claim_of(&self.pod, volume).is_some());
         if !is_driven && device_claims(&self.pod).next().is_none() {
             return;
         }
-        let (mut retry, mut told) = (Retry::default(), String::new());
+        let (mut retry, mut last_reported) = (Retry::default(), String::new());
         loop {
             // Wait for a mount that is in progress.
             let made = self.volumes.lock().await;
-            let Err(why) = self.ask_drivers().await else { return };
+            let Err(why) = self.request_release().await else { return };
             drop(made);
-            if why != told {
+            if why != last_reported {
                 let message = format!("{why}; if that driver is gone permanently, delete the pod with --force");
                 self.agent.recorder.pod(&self.pod, None, EventType::Warning, "FailedUnMount", message);
-                told = why;
+                last_reported = why;
             }
             tokio::time::sleep(retry.next()).await;
         }
     }
 
     /// Asks the drivers to release the pod's devices and volumes. Idempotent.
-    async fn ask_drivers(&self) -> Result<(), String> {
+    async fn request_release(&self) -> Result<(), String> {
         let devices = self.agent.device_claims.release(self.uid()).await;
         let volumes = self.agent.volumes.drivers.release(self.uid()).await;
         let failed: Vec<String> = [devices, volumes].into_iter().filter_map(Result::err).collect();
@@ -730,20 +732,21 @@ mod tests {
 
     #[test]
     fn image_events_match_kubelet() {
-        let told = |image: &str, error: ImageError| {
-            let Trouble { event, told, message } = Trouble::of(image, &error);
-            (error.reason(), event, told, message)
+        let describe = |image: &str, error: ImageError| {
+            let ImageFailure { event, event_message, message } = ImageFailure::of(image, &error);
+            (error.reason(), event, event_message, message)
         };
-        let (reason, event, text, message) = told("BusyBox", phalanx_image::full_name("BusyBox").unwrap_err());
+        let (reason, event, text, message) = describe("BusyBox", phalanx_image::full_name("BusyBox").unwrap_err());
         assert_eq!((reason, event, &text), ("InvalidImageName", "InspectFailed", &message));
         assert!(
             text.starts_with("Failed to apply default image tag \"BusyBox\": couldn't parse image name \"BusyBox\": ")
         );
-        let (reason, event, text, message) = told("web:1", ImageError::NeverPulled("docker.io/library/web:1".into()));
+        let (reason, event, text, message) =
+            describe("web:1", ImageError::NeverPulled("docker.io/library/web:1".into()));
         assert_eq!((reason, event, &text), ("ErrImageNeverPull", "ErrImageNeverPull", &message));
         assert_eq!(text, "Container image \"web:1\" is not present with pull policy of Never");
         let pull = ImageError::Pull { image: "docker.io/library/web:1".into(), why: "not found".into() };
-        let (reason, event, text, message) = told("web:1", pull);
+        let (reason, event, text, message) = describe("web:1", pull);
         assert_eq!((reason, event), ("ErrImagePull", "Failed"));
         assert_eq!(text, format!("Failed to pull image \"web:1\": {message}"));
     }

@@ -153,7 +153,7 @@ impl ProbeAction {
     async fn attempt(&self, container: &Arc<dyn Container>, timeout: Duration, dialer: &Dialer<'_>) -> Found {
         match self {
             Self::Exec { command } => match exec(container, command, timeout).await {
-                Ok(result) => judge(&result),
+                Ok(result) => classify_exit(&result),
                 Err(found) => found,
             },
             Self::Http { .. } => {
@@ -162,7 +162,7 @@ impl ProbeAction {
                     Ok(answer) => match answer.status {
                         200..300 => Found::Success,
                         300..400 => {
-                            let body = told(answer.body.as_bytes());
+                            let body = truncated_text(answer.body.as_bytes());
                             Found::Warning(format!("Probe terminated redirects, Response body: {body}"))
                         }
                         status => Found::Failure(format!("HTTP probe failed with statuscode: {status}")),
@@ -206,9 +206,11 @@ impl ProbeAction {
         let found = match self {
             Self::Exec { command } => match exec(container, command, longest).await {
                 Ok(result) if result.code == 0 => Found::Success,
-                Ok(ExecResult { code, output }) => {
-                    Found::Failure(format!("command '{}' exited with {code}: {}", command.join(" "), told(&output)))
-                }
+                Ok(ExecResult { code, output }) => Found::Failure(format!(
+                    "command '{}' exited with {code}: {}",
+                    command.join(" "),
+                    truncated_text(&output)
+                )),
                 Err(found) => found,
             },
             _ => self.probe_once(container, longest, pods).await,
@@ -289,18 +291,18 @@ async fn exec(container: &Arc<dyn Container>, command: &[String], timeout: Durat
                 let what = format!("command timed out: {:?} timed out after {timeout:?}", command.join(" "));
                 Err(Found::Failure(what))
             }
-            Err(error) => Err(Found::Unknown(said(error))),
+            Err(error) => Err(Found::Unknown(error_text(error))),
         };
     }
 }
 
 /// Classifies the exit of a probe command. If it printed nothing, the exit code is reported; the kubelet would give no
 /// reason.
-fn judge(result: &ExecResult) -> Found {
+fn classify_exit(result: &ExecResult) -> Found {
     match result.code {
         0 => Found::Success,
         code if result.output.trim_ascii().is_empty() => Found::Failure(format!("command exited with code {code}")),
-        _ => Found::Failure(told(&result.output)),
+        _ => Found::Failure(truncated_text(&result.output)),
     }
 }
 
@@ -328,7 +330,7 @@ fn host(asked: Option<&String>, pod_ip: Option<IpAddr>) -> String {
     }
 }
 
-fn said(error: impl Error + 'static) -> String {
+fn error_text(error: impl Error + 'static) -> String {
     in_one_line(&error)
 }
 
@@ -353,7 +355,7 @@ fn in_url(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
-fn told(output: &[u8]) -> String {
+fn truncated_text(output: &[u8]) -> String {
     String::from_utf8_lossy(&output[..output.len().min(ANSWER_BYTES_MAX)]).into_owned()
 }
 

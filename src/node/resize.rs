@@ -128,7 +128,7 @@ pub fn settle(running: &[Assignment], allocatable: &BTreeMap<String, Quantity>, 
         let wanted = asked(&known.pod);
         let used =
             |of: usize| held.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, held)| held[of]).sum();
-        let verdict = judge(wanted, held[at], [used(0), used(1)], capacity);
+        let verdict = check_fit(wanted, held[at], [used(0), used(1)], capacity);
         let mut next = known.clone();
         let resize = next.resize.get_or_insert_default();
         match verdict {
@@ -148,7 +148,12 @@ pub fn settle(running: &[Assignment], allocatable: &BTreeMap<String, Quantity>, 
     changed
 }
 
-fn judge(wanted: [i64; 2], held: [i64; 2], used: [i64; 2], capacity: [i64; 2]) -> Result<(), (&'static str, String)> {
+fn check_fit(
+    wanted: [i64; 2],
+    held: [i64; 2],
+    used: [i64; 2],
+    capacity: [i64; 2],
+) -> Result<(), (&'static str, String)> {
     let names = ["cpu", "memory"];
     for of in [1, 0] {
         if wanted[of] > capacity[of] {

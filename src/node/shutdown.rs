@@ -83,8 +83,8 @@ pub(crate) async fn shut_down(
     if system.named::<SyncActor>("agent/sync").ask(Close).await.is_err() {
         node.begin_shutdown();
     }
-    let told = timeout(REPORT_TIMEOUT, control.node_status(node.name(), node.status())).await;
-    if !matches!(told, Ok(Ok(()))) {
+    let reported = timeout(REPORT_TIMEOUT, control.node_status(node.name(), node.status())).await;
+    if !matches!(reported, Ok(Ok(()))) {
         tracing::warn!("the control plane does not know yet that this node is shutting down");
     }
     let (mut ended, mut late) = (0, 0);

@@ -383,8 +383,8 @@ fn status_in(phase: fn(&PodSpec, &Facts<'_>) -> &'static str, facts: &Facts<'_>)
     let Some(spec) = &facts.pod.spec else { return PodStatus::default() };
     // A terminal phase never changes, even if the node can no longer run the pod (the kubelet's
     // `generateAPIPodStatus`).
-    let told = facts.previous.and_then(|status| status.phase.as_deref());
-    let over = ["Succeeded", "Failed"].into_iter().find(|end| told == Some(*end));
+    let previous_phase = facts.previous.and_then(|status| status.phase.as_deref());
+    let over = ["Succeeded", "Failed"].into_iter().find(|end| previous_phase == Some(*end));
     let phase = over.unwrap_or_else(|| phase(spec, facts));
     let init_specs = spec.init_containers.as_deref().unwrap_or_default();
     let mut conditions = Conditions { facts, list: Vec::new() };
@@ -509,8 +509,9 @@ impl Conditions<'_> {
         self.push("ContainersReady", why.is_none(), why);
         self.push("PodScheduled", true, None);
         // This condition gets the pod replaced while it is still stopping, which must not happen to an exclusive pod.
-        let told = |of: &&Failure| of.disruption && (phase == "Failed" || !phalanx_pods::must_run_once(facts.pod));
-        if let Some(failure) = facts.failed.filter(told) {
+        let is_reported =
+            |of: &&Failure| of.disruption && (phase == "Failed" || !phalanx_pods::must_run_once(facts.pod));
+        if let Some(failure) = facts.failed.filter(is_reported) {
             let why = ("TerminationByKubelet".to_owned(), Some(failure.message.clone()));
             self.push(DISRUPTION_TARGET, true, Some(why));
         }

@@ -60,7 +60,7 @@ struct Measured {
 impl Summaries {
     /// Returns the kubelet's `Summary`. Takes at most about two seconds.
     pub async fn summary(self: &Arc<Self>) -> Value {
-        let (look, usage) = self.meter.seen().await;
+        let (sample, usage) = self.meter.seen().await;
         let walker = self.clone();
         let walk = tokio::task::spawn_blocking(move || walker.measure_disks());
         let (_, claimed) = tokio::join!(tokio::time::timeout(DISK_TIMEOUT, walk), self.claimed());
@@ -68,10 +68,10 @@ impl Summaries {
         let summary = tokio::task::spawn_blocking(move || {
             let pods = of.assignments.all();
             let mut summary = json!({
-                "node": of.node_summary(&look, &usage),
+                "node": of.node_summary(&sample, &usage),
                 "pods": pods
                     .iter()
-                    .map(|known| of.pod_summary(known, &look, &usage, claimed.get(known.uid())))
+                    .map(|known| of.pod_summary(known, &sample, &usage, claimed.get(known.uid())))
                     .collect::<Vec<_>>(),
             });
             remove_nulls(&mut summary);
@@ -105,18 +105,18 @@ impl Summaries {
         }
     }
 
-    fn node_summary(&self, look: &Sample, usage: &NodeUsage) -> Value {
-        let (at, total) = (time(look.at), meminfo_bytes("MemTotal"));
+    fn node_summary(&self, sample: &Sample, usage: &NodeUsage) -> Value {
+        let (at, total) = (time(sample.at), meminfo_bytes("MemTotal"));
         let pressures = ["cpu", "memory", "io"].map(|of| std::fs::read_to_string(format!("/proc/pressure/{of}")).ok());
         json!({
             "nodeName": self.node,
             "startTime": booted_at().map(time),
-            "cpu": cpu(&at, Some(usage.machine.cpu_nanocores), Some(look.machine.cpu_ns), &pressures[0]),
+            "cpu": cpu(&at, Some(usage.machine.cpu_nanocores), Some(sample.machine.cpu_ns), &pressures[0]),
             "memory": {
                 "time": at,
                 "availableBytes": meminfo_bytes("MemAvailable"),
                 "usageBytes": total.zip(meminfo_bytes("MemFree")).map(|(total, free)| total.saturating_sub(free)),
-                "workingSetBytes": look.machine.memory_bytes,
+                "workingSetBytes": sample.machine.memory_bytes,
                 "rssBytes": meminfo_bytes("AnonPages"),
                 "psi": psi(&pressures[1]),
             },
@@ -128,11 +128,11 @@ impl Summaries {
         })
     }
 
-    fn pod_summary(&self, known: &Assignment, look: &Sample, usage: &NodeUsage, claimed: Option<&Claimed>) -> Value {
+    fn pod_summary(&self, known: &Assignment, sample: &Sample, usage: &NodeUsage, claimed: Option<&Claimed>) -> Value {
         let uid = self.mirrors.api_uid(known.uid()).unwrap_or_else(|| known.uid().to_owned());
-        let at = time(look.at);
+        let at = time(sample.at);
         let runs: Vec<(&str, &Run)> =
-            look.containers.iter().filter(|((of, _), _)| *of == uid).map(|((_, name), run)| (&**name, run)).collect();
+            sample.containers.iter().filter(|((of, _), _)| *of == uid).map(|((_, name), run)| (&**name, run)).collect();
         let rate = |name: &str| -> Option<Usage> {
             usage.containers.iter().find(|of| of.pod_uid == uid && of.container == name).map(|of| of.usage)
         };
@@ -314,14 +314,14 @@ mod tests {
     #[test]
     fn process_container_reports_its_pid() {
         let mut run = Run::default();
-        let told = |run: &Run| {
+        let reported_pid = |run: &Run| {
             let mut summary = container_summary("c", run, None);
             remove_nulls(&mut summary);
             summary.get("pid").cloned()
         };
-        assert_eq!(told(&run), None);
+        assert_eq!(reported_pid(&run), None);
         run.pid = Some(4711);
-        assert_eq!(told(&run), Some(json!(4711)));
+        assert_eq!(reported_pid(&run), Some(json!(4711)));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use self::fencing::Renewals;
 use super::admission::{Place, Refusal, admit};
 use super::control_plane::{AssignmentEvent, EventType, PodReport};
 use super::disk::{Assignment, StopOrder, UNWRITTEN_RETRY, is_path_safe};
-use super::housekeeping::is_inhabited;
+use super::housekeeping::has_running_processes;
 use super::isolation::Machine;
 use super::manifests::Manifests;
 use super::manifests::core::MIRROR;
@@ -178,7 +178,7 @@ impl SyncActor {
                 for pod in pods {
                     self.accept(pod, ctx);
                 }
-                self.agent.mirrors.look();
+                self.agent.mirrors.request_update();
             }
             AssignmentEvent::Applied(pod) => self.accept(pod, ctx),
             AssignmentEvent::Removed { uid, grace_seconds, .. } => {
@@ -256,9 +256,9 @@ impl SyncActor {
             self.held_back.insert(key, (pod, None));
             return;
         }
-        match self.judge(&pod) {
+        match self.check_admission(&pod) {
             Ok(()) => self.begin(pod, None, ctx),
-            Err(refusal) if refusal.by_labels => self.judge_by_labels(uid, pod, ctx),
+            Err(refusal) if refusal.by_labels => self.recheck_with_labels(uid, pod, ctx),
             Err(refusal) => self.refuse(&pod, &refusal),
         }
     }
@@ -286,7 +286,7 @@ impl SyncActor {
     }
 
     /// Runs the admission checks for a new pod.
-    fn judge(&self, pod: &Pod) -> Result<(), Refusal> {
+    fn check_admission(&self, pod: &Pod) -> Result<(), Refusal> {
         if self.agent.node.is_shutting_down() {
             return Err(Refusal::shutting_down());
         }
@@ -311,35 +311,35 @@ impl SyncActor {
         let mut others = self.agent.assignments.all();
         // The capacity of removed pods was released with their objects.
         others.retain(|other| other.stop.is_none_or(|stop| !stop.removed || stop.fenced));
-        let judge = |others: &[Assignment]| {
+        let check_admission = |others: &[Assignment]| {
             let others: Vec<Arc<Pod>> = others.iter().map(Assignment::allocated_pod).collect();
             admit(pod, &others.iter().map(|other| &**other).collect::<Vec<_>>(), &here)
         };
-        judge(&others).or_else(|_| {
+        check_admission(&others).or_else(|_| {
             // Finished pods use no capacity. Their status files are read only if that can change the result.
             others.retain(|other| !self.agent.layout.is_over(other.uid()));
-            judge(&others)
+            check_admission(&others)
         })
     }
 
     /// Repeats admission with the node's current labels, which may have changed. If the control plane is unreachable
     /// the pod is admitted, because the scheduler knew the labels.
-    fn judge_by_labels(&mut self, uid: String, pod: Arc<Pod>, ctx: &mut Ctx<Self>) {
+    fn recheck_with_labels(&mut self, uid: String, pod: Arc<Pod>, ctx: &mut Ctx<Self>) {
         self.unjudged.insert(uid.clone(), pod);
         let agent = self.agent.clone();
         ctx.pipe(async move { agent.control.node_labels().await }, move |actor, labels, ctx| {
             let Some(pod) = actor.unjudged.remove(&uid) else { return };
-            let judged = match labels {
+            let admitted = match labels {
                 Ok(labels) => {
                     actor.labels = labels;
-                    actor.judge(&pod)
+                    actor.check_admission(&pod)
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot fetch the node's labels");
                     Ok(())
                 }
             };
-            match judged {
+            match admitted {
                 Ok(()) => actor.begin(pod, None, ctx),
                 Err(refusal) => actor.refuse(&pod, &refusal),
             }
@@ -380,12 +380,12 @@ impl SyncActor {
             Some(_) => self.agent.assignments.stage(known.clone()),
             None => self.agent.assignments.put(known.clone()),
         }
-        self.see_off(&known, ctx);
+        self.ensure_cleanup(&known, ctx);
     }
 
     /// Ensures that a pod with a stop order gets cleaned up. A pod that waits for the lease has no actor, so nothing
     /// else would stop its leftover containers or free its name.
-    fn see_off(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
+    fn ensure_cleanup(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         self.wake(assignment, ctx);
         if must_run_once(&assignment.pod) {
             self.launch(assignment, ctx);
@@ -404,14 +404,14 @@ impl SyncActor {
             // Finalizers may keep the object, and controllers rely on its phase.
             let last =
                 (!phase.is_some_and(has_ended)).then(|| report_of(&pod, lost_pod_status(&pod, Timestamp::now())));
-            let tell = async || {
+            let send_report = async || {
                 if let Some(last) = &last {
                     agent.control.report(vec![last.clone()]).await?;
                 }
                 agent.control.pod_terminated(&namespace, &name, &uid).await
             };
             let mut retry = Retry::default();
-            while let Err(error) = tell().await {
+            while let Err(error) = send_report().await {
                 tracing::debug!(%error, %namespace, %name, "cannot report the termination of a pod");
                 tokio::time::sleep(retry.next()).await;
             }
@@ -462,7 +462,7 @@ impl SyncActor {
         let (agent, system, path) = (self.agent.clone(), ctx.system(), Self::pods_path(ctx));
         let assignment = assignment.clone();
         ctx.spawn(async move {
-            if !may_be_replaced || is_inhabited(assignment.uid(), &agent.layout, &agent.runtimes).await {
+            if !may_be_replaced || has_running_processes(assignment.uid(), &agent.layout, &agent.runtimes).await {
                 launch(agent, system, path, assignment).await;
             }
         });
@@ -642,7 +642,7 @@ impl Handler<Manifests> for SyncActor {
         for (file, pod) in plan.start.into_iter().filter(|_| !self.agent.node.is_shutting_down()).collect::<Vec<_>>() {
             self.begin(pod, Some(file), ctx);
         }
-        self.agent.mirrors.look();
+        self.agent.mirrors.request_update();
         ().into()
     }
 }
@@ -669,7 +669,7 @@ impl Handler<Finished> for SyncActor {
                 Some((next, manifest)) => self.begin(next, manifest, ctx),
                 None => {}
             }
-            self.agent.mirrors.look();
+            self.agent.mirrors.request_update();
             self.settle_resizes(ctx);
         }
         ().into()

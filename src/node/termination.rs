@@ -22,8 +22,8 @@ const LOG_WINDOW_BYTES: u64 = LINE_BYTES_MAX as u64 + 16 * 1024;
 /// Reads the termination message of a container whose pod has `containers` containers. `None` if it is empty.
 pub fn message(path: &Path, containers: usize) -> Option<String> {
     let share = POD_MESSAGES_BYTES_MAX / u64::try_from(containers.max(1)).unwrap_or(u64::MAX);
-    let said = file_end(path, MESSAGE_BYTES_MAX.min(share)).ok()?;
-    (!said.is_empty()).then(|| String::from_utf8_lossy(&said).into_owned())
+    let content = file_end(path, MESSAGE_BYTES_MAX.min(share)).ok()?;
+    (!content.is_empty()).then(|| String::from_utf8_lossy(&content).into_owned())
 }
 
 /// Returns the end of a CRI-format log as `kubectl logs` shows it. `None` if it is empty.
@@ -81,8 +81,8 @@ mod tests {
         assert_eq!(message(&path, 1), None);
         std::fs::write(&path, format!("{}the end", "x".repeat(100_000))).unwrap();
         for (containers, length) in [(0, 4096), (1, 4096), (3, 4096), (6, 2048)] {
-            let said = message(&path, containers).unwrap();
-            assert!(said.len() == length && said.ends_with("xthe end"));
+            let content = message(&path, containers).unwrap();
+            assert!(content.len() == length && content.ends_with("xthe end"));
         }
         // A huge sparse file is cheap to read.
         std::fs::File::create(&path).unwrap().set_len(1 << 40).unwrap();
@@ -102,8 +102,8 @@ mod tests {
         assert_eq!(log_end(&path), None);
         let line = |number: u32| format!("2026-12-17T16:00:00.000000000Z stdout F {number}\n");
         std::fs::write(&path, (0..1000).map(line).collect::<String>()).unwrap();
-        let said = log_end(&path).unwrap();
-        assert!(said.starts_with("920\n921\n") && said.ends_with("998\n999\n"), "{said}");
+        let content = log_end(&path).unwrap();
+        assert!(content.starts_with("920\n921\n") && content.ends_with("998\n999\n"), "{content}");
     }
 
     #[test]
@@ -111,18 +111,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let record = |tag: &str, text: &str| format!("2026-12-17T16:00:00.000000000Z stderr {tag} {text}\n");
-        let said = |records: &[String]| {
+        let content = |records: &[String]| {
             std::fs::write(&path, records.concat()).unwrap();
             log_end(&path).unwrap()
         };
         let long = "some words of a line ".repeat(LINE_BYTES_MAX / 21);
         assert_eq!(
-            said(&[record("F", &long), record("F", &long)]),
+            content(&[record("F", &long), record("F", &long)]),
             format!("{long}\n")[long.len() + 1 - LOG_BYTES_MAX..]
         );
-        assert_eq!(said(&[record("P", "it goes "), record("P", "on"), record("F", "")]), "it goes on\n");
-        assert_eq!(said(&[record("F", "DO"), record("P", "NE")]), "DO\nNE", "without a newline at its end");
-        let letters = said(&[record("P", &"\u{20ac}".repeat(2000))]);
+        assert_eq!(content(&[record("P", "it goes "), record("P", "on"), record("F", "")]), "it goes on\n");
+        assert_eq!(content(&[record("F", "DO"), record("P", "NE")]), "DO\nNE", "without a newline at its end");
+        let letters = content(&[record("P", &"\u{20ac}".repeat(2000))]);
         assert_eq!(letters, "\u{20ac}".repeat(LOG_BYTES_MAX / 3));
         std::fs::write(&path, b"2026-12-17T16:00:00.000000000Z stderr F \xff\x00\x7fELF\n").unwrap();
         assert_eq!(log_end(&path).unwrap(), "\u{fffd}\0\u{7f}ELF\n");

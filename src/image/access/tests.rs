@@ -51,8 +51,11 @@ async fn auth_failure_names_the_registry_and_likely_cause() {
             credentials: vec![login],
             ..PullRequest::default()
         };
-        let said = service(&fixture).ensure(request).await.expect_err("refused").to_string();
-        assert!(said.contains(why) && !said.contains(password) && !said.contains('\n'), "{said}");
+        let error_text = service(&fixture).ensure(request).await.expect_err("refused").to_string();
+        assert!(
+            error_text.contains(why) && !error_text.contains(password) && !error_text.contains('\n'),
+            "{error_text}"
+        );
     };
     for by_token in [false, true] {
         *registry.behavior.login.lock() = Some(("me:right".into(), by_token));

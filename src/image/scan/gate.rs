@@ -59,7 +59,7 @@ pub(crate) enum Verdict {
 
 impl Gate {
     /// Evaluates the findings. `None` means that the image has not been scanned.
-    fn judge(&self, findings: Option<&[Finding]>, now: Timestamp) -> Verdict {
+    fn evaluate(&self, findings: Option<&[Finding]>, now: Timestamp) -> Verdict {
         let Some(findings) = findings else {
             return match self.unscanned {
                 Unscanned::Allow => Verdict::Open,
@@ -73,7 +73,7 @@ impl Gate {
         let worse = |limit: Option<Severity>| -> Vec<&Finding> {
             findings.iter().filter(|finding| limit.is_some_and(|limit| finding.severity >= limit)).collect()
         };
-        let say = |all: &[&Finding]| {
+        let summarize = |all: &[&Finding]| {
             let worst = all.iter().max_by_key(|finding| finding.severity)?;
             let package = if worst.package.is_empty() { String::new() } else { format!(" in {}", worst.package) };
             let fixed = worst.fixed.as_ref().map_or(String::new(), |fixed| format!(", fixed in {fixed}"));
@@ -83,7 +83,7 @@ impl Gate {
         };
         let mut refused = worse(self.refuse);
         refused.retain(|finding| is_old(finding));
-        match (say(&refused), say(&worse(self.warn))) {
+        match (summarize(&refused), summarize(&worse(self.warn))) {
             (Some(why), _) => Verdict::Closed(why),
             (None, Some(why)) => Verdict::Warned(why),
             (None, None) => Verdict::Open,
@@ -105,7 +105,7 @@ impl Gate {
                 Report::Packages(_) => {}
             }
         }
-        Ok(self.judge(findings.as_deref(), now))
+        Ok(self.evaluate(findings.as_deref(), now))
     }
 }
 
@@ -152,28 +152,28 @@ mod tests {
     fn old_severe_vulnerability_blocks_the_image_with_a_reason() {
         let now = Timestamp::from_second(100 * 86_400).expect("a time");
         let gate = gate("{refuse: high, afterDays: 30, warn: medium}");
-        let judge = |findings: &[Finding]| gate.judge(Some(findings), now);
-        assert_eq!(judge(&[]), Verdict::Open);
-        assert_eq!(judge(&[finding("a", Severity::Low, Some(0))]), Verdict::Open);
+        let evaluate = |findings: &[Finding]| gate.evaluate(Some(findings), now);
+        assert_eq!(evaluate(&[]), Verdict::Open);
+        assert_eq!(evaluate(&[finding("a", Severity::Low, Some(0))]), Verdict::Open);
         let fresh = finding("b", Severity::Critical, Some(71));
-        assert_eq!(judge(std::slice::from_ref(&fresh)), Verdict::Warned("it has b (critical) in ssl 1".into()));
+        assert_eq!(evaluate(std::slice::from_ref(&fresh)), Verdict::Warned("it has b (critical) in ssl 1".into()));
         let old = [fresh, finding("c", Severity::High, Some(70)), finding("d", Severity::High, None)];
-        let Verdict::Closed(why) = judge(&old) else { panic!("open") };
+        let Verdict::Closed(why) = evaluate(&old) else { panic!("open") };
         assert!(why.contains("(high) in ssl 1, and 1 more"), "{why}");
-        assert_eq!(gate.judge(None, now), Verdict::Open);
+        assert_eq!(gate.evaluate(None, now), Verdict::Open);
     }
 
     #[test]
     fn unrated_vulnerability_blocks_only_at_threshold_unknown() {
-        let judge = |text: &str, severity: Severity| {
-            gate(text).judge(Some(&[finding("a", severity, None)]), Timestamp::UNIX_EPOCH)
+        let evaluate = |text: &str, severity: Severity| {
+            gate(text).evaluate(Some(&[finding("a", severity, None)]), Timestamp::UNIX_EPOCH)
         };
         let closed = |severity: &str| Verdict::Closed(format!("it has a ({severity}) in ssl 1"));
-        assert_eq!(judge("{refuse: unknown}", Severity::Unknown), closed("unknown"));
-        assert_eq!(judge("{refuse: unknown}", Severity::Low), closed("low"));
-        assert_eq!(judge("{refuse: low}", Severity::Unknown), Verdict::Open);
+        assert_eq!(evaluate("{refuse: unknown}", Severity::Unknown), closed("unknown"));
+        assert_eq!(evaluate("{refuse: unknown}", Severity::Low), closed("low"));
+        assert_eq!(evaluate("{refuse: low}", Severity::Unknown), Verdict::Open);
         let warned = Verdict::Warned("it has a (unknown) in ssl 1".into());
-        assert_eq!(judge("{refuse: low, warn: unknown}", Severity::Unknown), warned);
+        assert_eq!(evaluate("{refuse: low, warn: unknown}", Severity::Unknown), warned);
     }
 
     #[test]

@@ -221,11 +221,11 @@ impl Record {
     /// entry records that the public package is affected too.
     fn is_for(&self, package: &Package, named: &Named) -> bool {
         let is_own = |theirs: &str| same_ecosystem(&package.ecosystem, theirs);
-        let says_so = |one: &Named| one.name == named.name && is_own(&one.ecosystem);
+        let is_same_package = |one: &Named| one.name == named.name && is_own(&one.ecosystem);
         let subscribed = named.ecosystem.strip_prefix("Ubuntu:Pro:").map(|release| format!("Ubuntu:{release}"));
         is_own(&named.ecosystem)
             || (subscribed.is_some_and(|release| is_own(&release))
-                && !self.affected.iter().filter_map(|affected| affected.package.as_ref()).any(says_so))
+                && !self.affected.iter().filter_map(|affected| affected.package.as_ref()).any(is_same_package))
     }
 
     /// Returns the highest severity that any field gives.

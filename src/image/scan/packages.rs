@@ -285,9 +285,10 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
         fs::write(path, text).expect("writable");
     }
 
-    fn said(contents: &Contents) -> Vec<String> {
-        let say = |p: &Package| format!("{} {} {} of {} {}", p.ecosystem, p.name, p.version, p.source.0, p.source.1);
-        contents.packages.iter().map(say).collect()
+    fn listing(contents: &Contents) -> Vec<String> {
+        let describe =
+            |p: &Package| format!("{} {} {} of {} {}", p.ecosystem, p.name, p.version, p.source.0, p.source.1);
+        contents.packages.iter().map(describe).collect()
     }
 
     #[test]
@@ -309,7 +310,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
         std::os::unix::fs::symlink("/", layers[1].join("all")).expect("writable");
         let contents = read(&layers).expect("readable");
         assert_eq!(
-            said(&contents),
+            listing(&contents),
             [
                 "Debian:12 bash 5.2 of bash 5.2",
                 "Debian:12 dash 0.5 of dash 0.5",
@@ -341,7 +342,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
         write(&layer, "old/package-lock.json", one);
         let contents = read(std::slice::from_ref(&layer)).expect("readable");
         assert_eq!(
-            said(&contents),
+            listing(&contents),
             [
                 "Alpine:v3.19 libcrypto3 3.1.4-r2 of openssl 3.1.4-r2",
                 "Alpine:v3.19 musl 1.2.4-r2 of musl 1.2.4-r2",
@@ -365,8 +366,8 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
         let database = File::create(layer.join("usr/lib/sysimage/rpm/rpmdb.sqlite")).expect("writable");
         let zipped = &include_bytes!("rpm/testdata/rpmdb.sqlite.gz")[..];
         std::io::copy(&mut flate2::read::GzDecoder::new(zipped), &mut &database).expect("writable");
-        let said = said(&read(&[layer]).expect("readable"));
-        assert_eq!((said.len(), &*said[0]), (6, "Rocky Linux:9 bash 5.1.8-9.el9 of bash 5.1.8-9.el9"));
+        let listing = listing(&read(&[layer]).expect("readable"));
+        assert_eq!((listing.len(), &*listing[0]), (6, "Rocky Linux:9 bash 5.1.8-9.el9 of bash 5.1.8-9.el9"));
     }
 
     #[test]

@@ -123,7 +123,7 @@ impl ContainerActor {
             Found::Failure(_) => state.result(false, since),
             Found::Unknown(_) => state.unknown(since),
         };
-        let told = match found {
+        let warning = match found {
             Found::Warning(why) => Some(("ProbeWarning", format!("{} probe warning: {why}", kind.title()))),
             Found::Failure(why) if outcome.report => {
                 Some(("Unhealthy", format!("{} probe failed: {why}", kind.title())))
@@ -134,7 +134,7 @@ impl ContainerActor {
             }
             _ => None,
         };
-        if let Some((reason, message)) = told {
+        if let Some((reason, message)) = warning {
             self.slot.event(EventType::Warning, reason, message);
         }
         match (kind, outcome.changed) {

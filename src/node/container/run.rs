@@ -61,7 +61,7 @@ pub(crate) struct Run<C> {
     /// The back-off state to report once the start failure has been shown for long enough.
     back_off: Option<RunState>,
     /// Set if the exit requires all containers of the pod to restart, after this delay.
-    calls_all: Option<Duration>,
+    restart_all_delay: Option<Duration>,
     /// Whether the container is held until all containers of the pod restart.
     held: bool,
 }
@@ -148,7 +148,7 @@ impl<C: Clone> Run<C> {
             crash: CrashLoop::default(),
             unstarted: None,
             back_off: None,
-            calls_all: None,
+            restart_all_delay: None,
             held: false,
         };
         if run.view.is_restarting() && on_disk.is_none_or(|last| last == run.view.restart_count) {
@@ -286,7 +286,7 @@ impl<C: Clone> Run<C> {
     }
 
     /// Clears the back-off, because the container now has another image.
-    pub(crate) fn forgives(&mut self) {
+    pub(crate) fn clear_back_off(&mut self) {
         self.crash = CrashLoop::default();
     }
 
@@ -394,7 +394,7 @@ impl<C: Clone> Run<C> {
                 after.shown_for = pause.map(shown_for);
             }
             (Follows::Restart, None, Some(back_off)) => self.view.enter(back_off),
-            (Follows::RestartAll, ..) => self.calls_all = again,
+            (Follows::RestartAll, ..) => self.restart_all_delay = again,
             _ => {}
         }
         after
@@ -410,12 +410,12 @@ impl<C: Clone> Run<C> {
     }
 
     /// The delay after which all containers of the pod restart, if this container's exit requires that.
-    pub(crate) fn calls_all(&self) -> Option<Duration> {
-        self.calls_all
+    pub(crate) fn restart_all_delay(&self) -> Option<Duration> {
+        self.restart_all_delay
     }
 
     /// Whether the container has ended permanently, without taking along anything that other containers need.
-    pub(crate) fn has_done_its_work(&self) -> bool {
+    pub(crate) fn has_ended_permanently(&self) -> bool {
         self.part == Part::Main && self.view.terminated().is_some() && !self.view.again
     }
 
@@ -435,7 +435,7 @@ impl<C: Clone> Run<C> {
     /// Returns the container to its initial waiting state. An ephemeral container does not run again.
     pub(crate) fn reset(&mut self, first_reason: &str) {
         self.held = false;
-        self.calls_all = None;
+        self.restart_all_delay = None;
         if self.part != Part::Ephemeral {
             (self.view.started, self.view.ready) = (false, false);
             self.view.enter(RunState::waiting(first_reason));

@@ -117,14 +117,14 @@ impl Slot {
             .spec
             .as_ref()
             .map_or(1, |spec| spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len));
-        let said = termination::message(&self.dir(attempt).join("termination-log"), containers);
+        let from_file = termination::message(&self.dir(attempt).join("termination-log"), containers);
         let fallback = self.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
         let from_log = || (fallback && exit.code != 0).then(|| termination::log_end(&self.log_path(attempt))).flatten();
         Termination {
             exit_code: exit.code,
             signal: exit.signal,
             reason: exit.reason.clone().unwrap_or_else(|| by_code.to_owned()),
-            message: said.or_else(|| exit.message.clone()).or_else(from_log),
+            message: from_file.or_else(|| exit.message.clone()).or_else(from_log),
             started_at,
             finished_at: exit.finished_at,
             container_id: Some(self.container_id(attempt)),

@@ -17,7 +17,7 @@ use super::plugin::{Given, Options};
 
 /// How long a plugin may be disconnected before its devices leave the capacity (the kubelet's
 /// `endpointStopGracePeriod`).
-const AWAY_MAX: Duration = Duration::from_secs(300);
+const DISCONNECTED_MAX: Duration = Duration::from_secs(300);
 
 /// A connected plugin.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -144,7 +144,7 @@ impl Pool {
     pub fn amounts(&self, now: Instant) -> BTreeMap<String, (usize, usize)> {
         let amount = |of: &Resource| match &of.plugin {
             Some(_) => (of.devices.len(), of.devices.values().filter(|is_healthy| **is_healthy).count()),
-            None if now.saturating_duration_since(of.away_since) < AWAY_MAX => (of.devices.len(), 0),
+            None if now.saturating_duration_since(of.away_since) < DISCONNECTED_MAX => (of.devices.len(), 0),
             None => (0, 0),
         };
         self.resources.iter().map(|(name, of)| (name.clone(), amount(of))).collect()
@@ -152,7 +152,8 @@ impl Pool {
 
     /// The resources whose counts are unknown because their plugins have not registered with this agent yet.
     pub fn awaited(&self, now: Instant) -> BTreeSet<String> {
-        let is_awaited = |of: &Resource| !of.is_known && now.saturating_duration_since(of.away_since) < AWAY_MAX;
+        let is_awaited =
+            |of: &Resource| !of.is_known && now.saturating_duration_since(of.away_since) < DISCONNECTED_MAX;
         self.resources.iter().filter(|(_, of)| is_awaited(of)).map(|(name, _)| name.clone()).collect()
     }
 
@@ -282,7 +283,7 @@ mod tests {
         assert_eq!(amount(&pool, now), (3, 2), "the next one is there already");
         pool.gone(GPU, second, now);
         assert_eq!(amount(&pool, now), (3, 0));
-        assert_eq!(amount(&pool, now + AWAY_MAX), (0, 0));
+        assert_eq!(amount(&pool, now + DISCONNECTED_MAX), (0, 0));
         assert!(pool.offer(asks("p", "c", 1, &[])).unwrap_err().contains("no device plugin"));
     }
 
@@ -320,7 +321,7 @@ mod tests {
 
         let mut next = Pool::new(kept.clone(), "boot".to_owned(), now);
         assert_eq!((amount(&next, now), next.awaited(now)), ((0, 0), BTreeSet::from([GPU.to_owned()])));
-        assert!(next.awaited(now + AWAY_MAX).is_empty(), "it does not come back");
+        assert!(next.awaited(now + DISCONNECTED_MAX).is_empty(), "it does not come back");
         let turn = next.registered(GPU, now);
         next.listed(GPU, turn, &Plugin::default(), devices());
         assert!(next.awaited(now).is_empty());

@@ -35,12 +35,12 @@ use phalanx_runtime::{Runtimes, Stats};
 /// an observation is cheap.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before images and pods are examined again, if nothing could be freed on a full disk.
-const FRUITLESS: Duration = Duration::from_secs(10);
+const NOTHING_FREED_DELAY: Duration = Duration::from_secs(10);
 /// How long to wait for an evicted pod to go before evicting another (the kubelet's `podCleanupTimeout`).
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_POLL: Duration = Duration::from_millis(100);
 /// The minimum interval between measurements of a pod with limits.
-const MEASURE: Duration = Duration::from_secs(1);
+const MEASURE_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Measuring a pod uses at most this fraction (1/n) of a CPU. A pod with many files is measured less often, without
 /// affecting other pods.
 const MEASURE_SHARE: u32 = 20;
@@ -65,8 +65,8 @@ impl Actor for EvictionActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let parent = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
         let evictor = Evictor { here: self.clone(), system: ctx.system(), pods: format!("{parent}/pods") };
-        ctx.spawn(keep_limits(evictor.clone()));
-        ctx.spawn(keep_watch(evictor));
+        ctx.spawn(enforce_limits(evictor.clone()));
+        ctx.spawn(handle_shortages(evictor));
         Ok(())
     }
 }
@@ -80,13 +80,13 @@ struct Evictor {
 }
 
 /// Handles the machine's shortages one at a time.
-async fn keep_watch(evictor: Evictor) {
+async fn handle_shortages(evictor: Evictor) {
     let (here, started) = (&evictor.here, Instant::now());
     remove_forgotten(&here.assignments, &here.runtimes).await;
     let mut watch = Watch::new(here.settings.clone());
     loop {
         let now = started.elapsed();
-        let shortage = watch.look(&here.observe(), now);
+        let shortage = watch.update(&here.observe(), now);
         here.report_pressures(watch.pressures(now));
         let pause = match shortage {
             Some(shortage) => evictor.relieve(&watch, &shortage).await,
@@ -97,7 +97,7 @@ async fn keep_watch(evictor: Evictor) {
 }
 
 /// Evicts pods that exceed their own disk limits.
-async fn keep_limits(evictor: Evictor) {
+async fn enforce_limits(evictor: Evictor) {
     // The time of each pod's next measurement, by UID.
     let mut due: HashMap<String, Instant> = HashMap::new();
     loop {
@@ -110,14 +110,14 @@ async fn keep_limits(evictor: Evictor) {
                 continue;
             }
             let Some(used) = evictor.here.measured(&known).await else { continue };
-            let pause = (began.elapsed() * MEASURE_SHARE).clamp(MEASURE, MEASURE_PAUSE_MAX);
+            let pause = (began.elapsed() * MEASURE_SHARE).clamp(MEASURE_PAUSE_MIN, MEASURE_PAUSE_MAX);
             // Slightly early, so that the pod does not miss the next tick.
-            due.insert(known.uid().to_owned(), began + pause - MEASURE / 10);
+            due.insert(known.uid().to_owned(), began + pause - MEASURE_PAUSE_MIN / 10);
             if let Some(message) = exceeded(&known.pod, &used) {
                 evictor.evict(&known, message, false, GRACE_SECONDS);
             }
         }
-        tokio::time::sleep(MEASURE).await;
+        tokio::time::sleep(MEASURE_PAUSE_MIN).await;
     }
 }
 
@@ -137,7 +137,7 @@ impl Evictor {
         let candidates = here.candidates(signal, &pods).await;
         let Some(chosen) = victim(signal, &candidates) else {
             tracing::debug!(signal = signal.name(), "the node is under pressure, but no pod can be evicted");
-            return if is_disk { FRUITLESS } else { POLL_INTERVAL };
+            return if is_disk { NOTHING_FREED_DELAY } else { POLL_INTERVAL };
         };
         let message = format!("Attempting to reclaim {}", signal.resource());
         here.recorder.node(EventType::Warning, "EvictionThresholdMet", message);

@@ -1,7 +1,7 @@
 //! Eviction decisions: which pressures to report, when to reclaim, and which pod to evict.
 //!
 //! ```text
-//! observations ─▶ Watch::look ─▶ pressures of the Node
+//! observations ─▶ Watch::update ─▶ pressures of the Node
 //!                     └────────▶ a shortage ─▶ reclaim ─▶ Watch::is_over? ─▶ victim ─▶ message
 //! ```
 //! Pure: it takes observations and a time, and returns decisions. The rules are the kubelet's (`eviction_manager`).
@@ -54,7 +54,7 @@ impl Watch {
     }
 
     /// Processes an observation and returns the most urgent shortage, if any. `now` is measured from any fixed point.
-    pub fn look(&mut self, observed: &Observations, now: Duration) -> Option<Shortage> {
+    pub fn update(&mut self, observed: &Observations, now: Duration) -> Option<Shortage> {
         let thresholds = &self.settings.thresholds;
         let passed = |(at, of): &(usize, &Threshold)| is_short(of, observed, self.driving.contains(at));
         let passed: BTreeSet<usize> = thresholds.iter().enumerate().filter(passed).map(|(at, _)| at).collect();
@@ -171,26 +171,26 @@ mod tests {
     #[test]
     fn a_hard_threshold_acts_at_once_and_memory_comes_first() {
         let mut watch = watch("nodefs.available<10%,memory.available<100Mi", "", "");
-        assert_eq!(watch.look(&seen(&[(MemoryAvailable, 100), (NodefsAvailable, 100)]), at(0)), None);
+        assert_eq!(watch.update(&seen(&[(MemoryAvailable, 100), (NodefsAvailable, 100)]), at(0)), None);
         assert!(watch.pressures(at(0)).is_empty());
-        let short = watch.look(&seen(&[(MemoryAvailable, 99), (NodefsAvailable, 99)]), at(1)).unwrap();
+        let short = watch.update(&seen(&[(MemoryAvailable, 99), (NodefsAvailable, 99)]), at(1)).unwrap();
         assert_eq!(short.threshold.signal, MemoryAvailable);
         assert_eq!(watch.pressures(at(1)), [Pressure::Memory, Pressure::Disk].into());
-        let short = watch.look(&seen(&[(MemoryAvailable, 500), (NodefsAvailable, 99)]), at(2)).unwrap();
+        let short = watch.update(&seen(&[(MemoryAvailable, 500), (NodefsAvailable, 99)]), at(2)).unwrap();
         assert_eq!(short.threshold.signal, NodefsAvailable);
-        assert_eq!(watch.look(&Observations::new(), at(3)), None, "what cannot be read is not short");
+        assert_eq!(watch.update(&Observations::new(), at(3)), None, "what cannot be read is not short");
     }
 
     #[test]
     fn a_soft_threshold_waits_for_its_period_and_a_moment_of_relief_restarts_it() {
         let mut watch = watch("", "memory.available<200Mi", "");
         let (short, enough) = (seen(&[(MemoryAvailable, 150)]), seen(&[(MemoryAvailable, 250)]));
-        assert_eq!(watch.look(&short, at(0)), None);
+        assert_eq!(watch.update(&short, at(0)), None);
         assert_eq!(watch.pressures(at(0)), [Pressure::Memory].into(), "told before anybody has to go");
-        assert_eq!(watch.look(&short, at(29)), None);
-        assert_eq!(watch.look(&enough, at(30)), None);
-        assert_eq!(watch.look(&short, at(31)), None);
-        let threshold = watch.look(&short, at(61)).unwrap().threshold;
+        assert_eq!(watch.update(&short, at(29)), None);
+        assert_eq!(watch.update(&enough, at(30)), None);
+        assert_eq!(watch.update(&short, at(31)), None);
+        let threshold = watch.update(&short, at(61)).unwrap().threshold;
         assert_eq!([3, 60].map(|own| watch.grace_seconds(&threshold, own)), [3, 5]);
         let hard = Threshold { grace: Duration::ZERO, ..threshold };
         assert_eq!(watch.grace_seconds(&hard, 60), 1);
@@ -199,20 +199,21 @@ mod tests {
     #[test]
     fn pressure_ends_when_minimum_reclaim_is_reached() {
         let mut watch = watch("memory.available<100Mi", "", "memory.available=50Mi");
-        let look = |watch: &mut Watch, mib, second| watch.look(&seen(&[(MemoryAvailable, mib)]), at(second)).is_some();
-        assert!(!look(&mut watch, 120, 0), "nothing was short before");
-        assert!(look(&mut watch, 90, 1));
-        assert!(look(&mut watch, 149, 2));
+        let update =
+            |watch: &mut Watch, mib, second| watch.update(&seen(&[(MemoryAvailable, mib)]), at(second)).is_some();
+        assert!(!update(&mut watch, 120, 0), "nothing was short before");
+        assert!(update(&mut watch, 90, 1));
+        assert!(update(&mut watch, 149, 2));
         assert!(!watch.is_over(&seen(&[(MemoryAvailable, 149)])) && watch.is_over(&seen(&[(MemoryAvailable, 150)])));
-        assert!(!look(&mut watch, 150, 3));
-        assert!(!look(&mut watch, 120, 4));
+        assert!(!update(&mut watch, 150, 3));
+        assert!(!update(&mut watch, 120, 4));
     }
 
     #[test]
     fn pressure_condition_persists_for_the_transition_period() {
         let mut watch = watch("imagefs.available<15%", "", "");
-        watch.look(&seen(&[(ImagefsAvailable, 100)]), at(10));
-        watch.look(&seen(&[(ImagefsAvailable, 900)]), at(11));
+        watch.update(&seen(&[(ImagefsAvailable, 100)]), at(10));
+        watch.update(&seen(&[(ImagefsAvailable, 900)]), at(11));
         assert_eq!(watch.pressures(at(69)), [Pressure::Disk].into());
         assert!(watch.pressures(at(70)).is_empty());
     }

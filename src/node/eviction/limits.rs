@@ -100,17 +100,17 @@ mod tests {
 
     #[test]
     fn each_limit_has_its_own_message() {
-        let said =
+        let violation =
             |volumes: &[(&str, u64)], containers: &[(&str, u64, u64)]| exceeded(&pod(), &used(volumes, containers));
-        assert_eq!(said(&[("small", 1), ("free", 5), ("memory", 5)], &[("a", 5, 5), ("c", 9, 0)]), None);
+        assert_eq!(violation(&[("small", 1), ("free", 5), ("memory", 5)], &[("a", 5, 5), ("c", 9, 0)]), None);
         let volume = "Usage of EmptyDir volume \"small\" exceeds the limit \"1Mi\". ";
-        assert_eq!(said(&[("small", 2)], &[]).as_deref(), Some(volume));
+        assert_eq!(violation(&[("small", 2)], &[]).as_deref(), Some(volume));
         let container = "Container a exceeded its local ephemeral storage limit \"10Mi\". ";
-        assert_eq!(said(&[], &[("a", 5, 6)]).as_deref(), Some(container));
+        assert_eq!(violation(&[], &[("a", 5, 6)]).as_deref(), Some(container));
         let all = "Pod ephemeral local storage usage exceeds the total limit of containers 30Mi. ";
         // Usage without a limit of its own also counts.
-        assert_eq!(said(&[("free", 15)], &[("a", 5, 1), ("c", 10, 0)]).as_deref(), Some(all));
-        assert_eq!(said(&[("small", u64::MAX / MIB)], &[]).as_deref(), Some(volume), "too deep to be measured");
+        assert_eq!(violation(&[("free", 15)], &[("a", 5, 1), ("c", 10, 0)]).as_deref(), Some(all));
+        assert_eq!(violation(&[("small", u64::MAX / MIB)], &[]).as_deref(), Some(volume), "too deep to be measured");
     }
 
     #[test]

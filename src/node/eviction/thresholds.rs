@@ -284,7 +284,7 @@ mod tests {
         assert_eq!((memory.value, memory.grace), (Amount::Units(1536 * MIB), Duration::from_secs(90)));
         assert_eq!((memory.reclaim, pids.reclaim), (Some(Amount::Units(500 * MIB)), None));
         assert_eq!(pids.value.of(1000), 200);
-        for (hard, soft, said) in [
+        for (hard, soft, fragment) in [
             ("memory<1Gi", "", "\"memory\" is not an eviction signal"),
             ("memory.available>1Gi", "", "is not a threshold"),
             ("memory.available<lots", "", "neither an amount"),
@@ -293,7 +293,7 @@ mod tests {
             ("", "memory.available<1Gi", "needs a grace period"),
         ] {
             let refused = Settings::parse(hard, soft, "", "", "5m", 0).unwrap_err().to_string();
-            assert!(refused.contains(said), "{refused}");
+            assert!(refused.contains(fragment), "{refused}");
         }
     }
 }

@@ -45,15 +45,15 @@ pub(super) fn read(
         return Err("the file is empty".to_owned());
     }
     let each = documents.into_iter().map(|(object, line)| {
-        let mut said = Vec::new();
-        let pod = pod(file, object, node, now, &mut said).map(Arc::new);
+        let mut problems = Vec::new();
+        let pod = pod(file, object, node, now, &mut problems).map(Arc::new);
         // A misspelled field is both unknown and missing, so report both.
-        said.extend(pod.as_ref().err().cloned());
-        let told = format!("the document at line {line}: {}", said.join(", "));
+        problems.extend(pod.as_ref().err().cloned());
+        let message = format!("the document at line {line}: {}", problems.join(", "));
         match pod {
-            Err(_) => return Err(told),
-            Ok(_) if said.is_empty() => {}
-            Ok(_) => warnings.push(told),
+            Err(_) => return Err(message),
+            Ok(_) if problems.is_empty() => {}
+            Ok(_) => warnings.push(message),
         }
         pod
     });
@@ -74,8 +74,8 @@ fn pod(file: &str, object: Object, node: &str, now: Timestamp, warnings: &mut Ve
         return Err(format!("it uses {what}, which static pods cannot use"));
     }
     // A different file or different content makes a different pod.
-    let said = format!("{node}\n{file}\n{pod}");
-    let digest = ring::digest::digest(&ring::digest::SHA256, said.as_bytes());
+    let identity = format!("{node}\n{file}\n{pod}");
+    let digest = ring::digest::digest(&ring::digest::SHA256, identity.as_bytes());
     let hash: String = digest.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect();
     if meta::name(&pod).is_empty() {
         return Err("it has no name".to_owned());
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn unrunnable_manifest_is_reported_in_one_line() {
         let secret = WEB.replace("image: i", "image: i, envFrom: [{secretRef: {name: s}}]");
-        for (text, says) in [
+        for (text, expected) in [
             ("", "the file is empty"),
             ("a: [", "line 1"),
             ("a: b", "it is not declared as a Pod"),
@@ -251,7 +251,7 @@ mod tests {
             (&WEB.replace("name: web", "name: web, annotations: {phalanx.dev/exclusive: 'true'}"), "exclusive"),
         ] {
             let why = read(text).unwrap_err();
-            assert!(why.contains(says) && !why.contains('\n'), "{why:?} for {text}");
+            assert!(why.contains(expected) && !why.contains('\n'), "{why:?} for {text}");
         }
     }
 

@@ -52,7 +52,7 @@ impl Mirrors {
     }
 
     /// Signals that a static pod or a mirror pod was added or removed.
-    pub(crate) fn look(&self) {
+    pub(crate) fn request_update(&self) {
         self.changes.send_modify(|count| *count = count.wrapping_add(1));
     }
 
@@ -63,7 +63,7 @@ impl Mirrors {
 
     pub(crate) fn gone(&self, uid: &str) {
         self.seen.lock().retain(|_, seen| seen.uid != uid);
-        self.look();
+        self.request_update();
     }
 
     /// Records a pod from the API if it is a mirror pod, and returns whether it is.
@@ -74,7 +74,7 @@ impl Mirrors {
         let deleted = meta.deletion_timestamp.is_some();
         let seen = Seen { uid: text(&meta.uid), hash: hash.clone(), deleted };
         self.seen.lock().insert((text(&meta.namespace), text(&meta.name)), seen);
-        self.look();
+        self.request_update();
         true
     }
 
@@ -126,13 +126,13 @@ impl Actor for ManifestsActor {
         if let Some(dir) = self.dir.clone() {
             let (node, recorder) = (self.node.clone(), self.recorder.clone());
             ctx.spawn(async move {
-                let mut told = BTreeMap::new();
+                let mut reported = BTreeMap::new();
                 loop {
                     let follow = async {
                         let mut directory = Directory::open(&dir)?;
                         loop {
                             let (files, faults) = directory.read(&node).await?;
-                            complain(faults, &mut told, &recorder);
+                            report_problems(faults, &mut reported, &recorder);
                             // If `sync` is restarting, this actor restarts with it.
                             let _ = sync.ask(Manifests(files)).await;
                             directory.changed().await?;
@@ -168,13 +168,13 @@ impl Actor for ManifestsActor {
 }
 
 /// Reports each manifest problem once.
-fn complain(faults: BTreeMap<PathBuf, String>, told: &mut BTreeMap<PathBuf, String>, recorder: &Recorder) {
-    for (file, why) in faults.iter().filter(|(file, why)| told.get(*file) != Some(*why)) {
+fn report_problems(faults: BTreeMap<PathBuf, String>, reported: &mut BTreeMap<PathBuf, String>, recorder: &Recorder) {
+    for (file, why) in faults.iter().filter(|(file, why)| reported.get(*file) != Some(*why)) {
         let message = format!("{}: {why}", file.display());
         tracing::warn!("{message}");
         recorder.node(EventType::Warning, "InvalidManifest", message);
     }
-    *told = faults;
+    *reported = faults;
 }
 
 /// Creates and deletes mirror pods. Sends no request twice, because the results come back with the next assignments. A

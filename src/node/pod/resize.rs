@@ -78,8 +78,8 @@ impl PodActor {
     /// The actual pod-level resources, if the pod has any. `spec` has the allocated ones.
     fn shared(&self, spec: &PodSpec) -> Option<ResourceRequirements> {
         let granted = pod_level::resources(spec)?;
-        let told = || self.status.as_ref().and_then(|status| status.resources.clone());
-        Some(self.resizing.shared.clone().or_else(told).unwrap_or_else(|| granted.clone()))
+        let reported = || self.status.as_ref().and_then(|status| status.resources.clone());
+        Some(self.resizing.shared.clone().or_else(reported).unwrap_or_else(|| granted.clone()))
     }
 
     /// Adds the pod-level resources to the status.
@@ -111,13 +111,13 @@ impl PodActor {
         let due: Vec<Due> = slots.filter_map(|slot| due(slot, assignment, shared.is_some())).collect();
         let wanted = pod_resources(spec);
         if !due.is_empty() && !self.resizing.under_way {
-            self.tell(assignment, EventType::Normal, "ResizeStarted", "Pod resize started", None);
+            self.record_event(assignment, EventType::Normal, "ResizeStarted", "Pod resize started", None);
         }
         let finished = due.is_empty() && std::mem::take(&mut self.resizing.under_way);
         self.resizing.under_way = !due.is_empty();
         if finished {
             (self.resizing.error, self.resizing.failures) = (None, 0);
-            self.tell(assignment, EventType::Normal, "ResizeCompleted", "Pod resize completed", None);
+            self.record_event(assignment, EventType::Normal, "ResizeCompleted", "Pod resize completed", None);
         }
         if let Some(shared) = shared.clone().filter(|_| !runtime.isolates()) {
             self.resizing.shared = Some(shared);
@@ -198,7 +198,7 @@ impl PodActor {
                 if self.resizing.error.as_ref() != Some(&error)
                     && let Some(assignment) = self.assignment.clone()
                 {
-                    self.tell(&assignment, EventType::Warning, "ResizeError", "Pod resize error", Some(&error));
+                    self.record_event(&assignment, EventType::Warning, "ResizeError", "Pod resize error", Some(&error));
                 }
                 self.resizing.error = Some(error);
                 let again = ctx.send_after(REFUSED_RETRY.delay(self.resizing.failures, 0.0), Wake);
@@ -227,7 +227,7 @@ impl PodActor {
         spec
     }
 
-    fn tell(&self, of: &Assignment, kind: EventType, reason: &'static str, text: &str, error: Option<&str>) {
+    fn record_event(&self, of: &Assignment, kind: EventType, reason: &'static str, text: &str, error: Option<&str>) {
         let containers: Vec<_> = self
             .slots()
             .filter(|slot| slot.part != Part::Ephemeral)

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use phalanx_actors::Ctx;
 
 use super::{PodActor, first_reason};
-use crate::container::{ContainerActor, Follows, GiveWay, Part, Replace, Slot, image_of};
+use crate::container::{ContainerActor, Follows, KillForRestart, Part, Replace, Slot, image_of};
 use crate::control_plane::EventType;
 use crate::disk::Assignment;
 use crate::status::{ALL_RESTARTING, Holding};
@@ -94,7 +94,7 @@ impl PodActor {
             name
         };
         ctx.pipe(gone, move |actor, name, ctx| {
-            slot.run.lock().forgives();
+            slot.run.lock().clear_back_off();
             actor.replaced.remove(&name);
             actor.supervised.remove(&name);
             actor.evaluate(ctx);
@@ -103,7 +103,7 @@ impl PodActor {
 
     /// Takes the next step of a restart of all containers, if there is one.
     pub(super) fn restart_all(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
-        let caller = self.slots().find_map(|slot| Some((slot.name().to_owned(), slot.run.lock().calls_all()?)));
+        let caller = self.slots().find_map(|slot| Some((slot.name().to_owned(), slot.run.lock().restart_all_delay()?)));
         if self.restart_stage == RestartStage::No {
             let (reason, message) = match &caller {
                 Some((name, _)) => (
@@ -122,7 +122,7 @@ impl PodActor {
             return;
         }
         // If the restart is caused only by a new sandbox, completed containers do not run again.
-        for slot in self.slots().filter(|slot| caller.is_some() || !slot.run.lock().has_done_its_work()) {
+        for slot in self.slots().filter(|slot| caller.is_some() || !slot.run.lock().has_ended_permanently()) {
             let was_held = {
                 let mut run = slot.run.lock();
                 let was_held = run.is_held();
@@ -131,7 +131,7 @@ impl PodActor {
             };
             if !was_held && !slot.is_idle() {
                 // A container that is starting is killed once it has started.
-                let _ = ctx.system().named::<ContainerActor>(&actor_of(slot, ctx)).tell(GiveWay);
+                let _ = ctx.system().named::<ContainerActor>(&actor_of(slot, ctx)).tell(KillForRestart);
             }
         }
         let Some(supervisor) = self.supervisor.clone().filter(|_| self.slots().all(|slot| slot.is_idle())) else {

@@ -151,7 +151,7 @@ impl PodActor {
     /// Reports to the control plane that a deleted pod has terminated, and retries until that succeeds. The logs stay
     /// readable while finalizers keep the object.
     pub(super) fn report_termination(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
-        if std::mem::replace(&mut self.told, true) {
+        if std::mem::replace(&mut self.reporting_termination, true) {
             return;
         }
         self.agent.board.forget(&self.uid);
@@ -162,19 +162,19 @@ impl PodActor {
             let (mut retry, mut stays) = (Retry::default(), stays_for(&assignment.pod));
             while !was_removed(&agent, uid) {
                 // Report the status first, so that watchers see the exit codes.
-                let told = match agent.control.report(vec![last.clone()]).await {
+                let reported = match agent.control.report(vec![last.clone()]).await {
                     Ok(_) => {
                         tokio::time::sleep(std::mem::take(&mut stays)).await;
                         if let Some(base) = &base {
                             // As with a kubelet, wait for the drivers: once the object is gone, its volumes may be used
                             // on another node.
-                            base.taken_back().await;
+                            base.wait_for_release().await;
                         }
                         agent.control.pod_terminated(namespace, name, uid).await
                     }
                     Err(error) => Err(error),
                 };
-                let Err(error) = told else { break };
+                let Err(error) = reported else { break };
                 tracing::debug!(error = %in_one_line(&error), %namespace, %name, "cannot report the termination of a pod");
                 tokio::time::sleep(retry.next()).await;
             }
@@ -190,9 +190,9 @@ impl PodActor {
     /// The status from which a fenced pod's next launch continues: all containers restart, keeping their restart counts
     /// and last exits. A pod that had finished stays finished, because that may already have been reported and the pod
     /// replaced.
-    fn status_to_go_on_from(&self, assignment: &Assignment) -> PodStatus {
-        let told = self.status.as_ref().and_then(|status| status.phase.as_deref());
-        if !self.done && !told.is_some_and(has_ended) {
+    fn status_for_relaunch(&self, assignment: &Assignment) -> PodStatus {
+        let last_phase = self.status.as_ref().and_then(|status| status.phase.as_deref());
+        if !self.done && !last_phase.is_some_and(has_ended) {
             let first = first_reason(&assignment.pod);
             self.slots().for_each(|slot| slot.run.lock().reset(first));
         }
@@ -209,7 +209,7 @@ impl PodActor {
         let parent = pods.rsplit_once('/').map_or("", |(parent, _)| parent);
         let sync = ctx.system().named::<SyncActor>(&format!("{parent}/sync"));
         let (uid, base, runtime) = (self.uid.clone(), self.base.clone(), self.runtime.clone());
-        let kept = assignment.is_fenced().then(|| self.status_to_go_on_from(&assignment));
+        let kept = assignment.is_fenced().then(|| self.status_for_relaunch(&assignment));
         if let Some(status) = &kept {
             // The pod must be out of all Services as soon as the control plane hears from this node again.
             self.agent.board.put(self.report_of(&assignment, status.clone()));

@@ -13,7 +13,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use url::{Position, Url};
 
-use super::{Dialer, in_url, said};
+use super::{Dialer, error_text, in_url};
 use phalanx_network::any_certificate;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -86,14 +86,14 @@ impl Target {
         if !self.tls {
             return self.exchange(stream, false, answered).await;
         }
-        let connector = any_certificate::connector().map_err(said)?;
+        let connector = any_certificate::connector().map_err(error_text)?;
         let stream = match connector.connect(any_certificate::name(&self.host), stream).await {
             Err(error) if self.is_hook && speaks_no_tls(&error) => {
                 let mut plain = Self { tls: false, ..self.clone() };
                 plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
                 return Ok(Asked::Redirect(Box::new(plain)));
             }
-            connected => connected.map_err(said)?,
+            connected => connected.map_err(error_text)?,
         };
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(any_certificate::HTTP2);
         self.exchange(stream, is_http2, answered).await
@@ -107,12 +107,12 @@ impl Target {
     ) -> Result<Asked, String> {
         let (stream, request) = (TokioIo::new(stream), self.request(is_http2)?);
         if is_http2 {
-            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(said)?;
-            let exchange = async { self.read(sender.send_request(request).await.map_err(said)?, answered).await };
+            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(error_text)?;
+            let exchange = async { self.read(sender.send_request(request).await.map_err(error_text)?, answered).await };
             return driven(connection, exchange).await;
         }
-        let (mut sender, connection) = http1::handshake(stream).await.map_err(said)?;
-        let exchange = async { self.read(sender.send_request(request).await.map_err(said)?, answered).await };
+        let (mut sender, connection) = http1::handshake(stream).await.map_err(error_text)?;
+        let exchange = async { self.read(sender.send_request(request).await.map_err(error_text)?, answered).await };
         driven(connection, exchange).await
     }
 
@@ -128,7 +128,7 @@ impl Target {
         while read.len() < BODY_BYTES_MAX
             && let Some(frame) = body.frame().await
         {
-            if let Ok(data) = frame.map_err(said)?.into_data() {
+            if let Ok(data) = frame.map_err(error_text)?.into_data() {
                 read.extend_from_slice(&data);
             }
         }
@@ -158,11 +158,11 @@ impl Target {
             let unwanted =
                 value.is_empty() && ["accept", "user-agent"].iter().any(|own| name.eq_ignore_ascii_case(own));
             if !unwanted && !OWN_HEADERS.iter().any(|own| name.eq_ignore_ascii_case(own)) {
-                let name = HeaderName::from_bytes(name.as_bytes()).map_err(said)?;
+                let name = HeaderName::from_bytes(name.as_bytes()).map_err(error_text)?;
                 request = request.header(name, text(value)?);
             }
         }
-        request.body(Empty::new()).map_err(said)
+        request.body(Empty::new()).map_err(error_text)
     }
 }
 
@@ -178,7 +178,7 @@ fn speaks_no_tls(error: &io::Error) -> bool {
 
 /// A header value that may contain non-ASCII characters.
 fn text(value: &str) -> Result<HeaderValue, String> {
-    HeaderValue::from_bytes(value.as_bytes()).map_err(said)
+    HeaderValue::from_bytes(value.as_bytes()).map_err(error_text)
 }
 
 /// Awaits an exchange while driving its connection. The connection finishes first only if it fails.
@@ -188,7 +188,7 @@ async fn driven<T>(
 ) -> Result<T, String> {
     tokio::select! {
         result = exchange => result,
-        Err(error) = connection => Err(said(error)),
+        Err(error) = connection => Err(error_text(error)),
     }
 }
 

@@ -61,10 +61,10 @@ fn exec_probe_expands_container_env_variables() {
 
 #[test]
 fn silent_command_is_reported_by_exit_code() {
-    let judged = |code: i32, output: &str| judge(&ExecResult { code, output: output.into() });
-    assert_eq!(judged(0, "fine"), Found::Success);
-    assert_eq!(judged(1, "\n"), Found::Failure("command exited with code 1".into()));
-    assert_eq!(judged(1, "sick\n"), Found::Failure("sick\n".into()));
+    let classified = |code: i32, output: &str| classify_exit(&ExecResult { code, output: output.into() });
+    assert_eq!(classified(0, "fine"), Found::Success);
+    assert_eq!(classified(1, "\n"), Found::Failure("command exited with code 1".into()));
+    assert_eq!(classified(1, "sick\n"), Found::Failure("sick\n".into()));
 }
 
 #[tokio::test]

@@ -191,8 +191,8 @@ fn pod_stopped_by_node_shutdown_reports_it_unless_restarted() {
     };
     let stopped = status("Never", NODE_STOPPED);
     assert_eq!((stopped.phase.as_deref(), stopped.reason.as_deref()), (Some("Failed"), Some(NODE_STOPPED)));
-    let told = condition(&stopped, DISRUPTION_TARGET);
-    assert_eq!((&*told.status, told.reason.as_deref()), ("True", Some("TerminationByKubelet")));
+    let disruption = condition(&stopped, DISRUPTION_TARGET);
+    assert_eq!((&*disruption.status, disruption.reason.as_deref()), ("True", Some("TerminationByKubelet")));
     for (policy, reason, phase) in [("Never", "Error", "Failed"), ("OnFailure", NODE_STOPPED, "Running")] {
         let other = status(policy, reason);
         assert_eq!((other.phase.as_deref(), other.reason.as_deref()), (Some(phase), None), "{policy} {reason}");

@@ -93,7 +93,7 @@ impl SyncActor {
             let known = stopped(known, grace_seconds, true);
             self.agent.assignments.stage(known.clone());
             if !self.parked.contains(known.uid()) {
-                self.see_off(&known, ctx);
+                self.ensure_cleanup(&known, ctx);
             }
             staged.push(known);
         }

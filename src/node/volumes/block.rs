@@ -65,10 +65,10 @@ mod tests {
         .unwrap();
         let why = |volume: &str, is_block| misused(std::iter::once(&container), volume, is_block);
         assert_eq!((why("files", false), why("disk", true), why("other", true)), (None, None, None));
-        let said = "volume files has volumeMode Block, but is specified in volumeMounts";
-        assert_eq!(why("files", true).as_deref(), Some(said));
-        let said = "volume disk has volumeMode Filesystem, but is specified in volumeDevices";
-        assert_eq!(why("disk", false).as_deref(), Some(said));
+        let expected = "volume files has volumeMode Block, but is specified in volumeMounts";
+        assert_eq!(why("files", true).as_deref(), Some(expected));
+        let expected = "volume disk has volumeMode Filesystem, but is specified in volumeDevices";
+        assert_eq!(why("disk", false).as_deref(), Some(expected));
     }
 
     #[test]

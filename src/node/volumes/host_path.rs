@@ -18,12 +18,12 @@ const FILE_MODE: u32 = 0o644;
 
 /// Directories that a kubelet creates on every machine, so that plugin manifests assume they exist. Here they are
 /// created when a pod first mounts them.
-const KUBELETS: [&str; 5] =
+const KUBELET_DIRS: [&str; 5] =
     [csi::KUBELET, "/var/lib/kubelet/plugins", "/var/lib/kubelet/pods", DEVICE_PLUGINS, PLUGINS];
 
 /// The type by which a path is checked.
 fn type_of<'a>(path: &Path, type_: &'a str) -> &'a str {
-    match type_ == "Directory" && KUBELETS.iter().any(|own| path == Path::new(own)) {
+    match type_ == "Directory" && KUBELET_DIRS.iter().any(|own| path == Path::new(own)) {
         true => "DirectoryOrCreate",
         false => type_,
     }
@@ -125,11 +125,11 @@ mod tests {
         ];
         for (type_, own, name) in of_each {
             for (_, path, _) in of_each.into_iter().chain([("", &*missing, "")]) {
-                let said = check(path, type_).map_err(|error| error.to_string());
+                let outcome = check(path, type_).map_err(|error| error.to_string());
                 match path == own {
-                    true => assert_eq!(said, Ok(()), "{type_}"),
+                    true => assert_eq!(outcome, Ok(()), "{type_}"),
                     false => assert_eq!(
-                        said,
+                        outcome,
                         Err(format!("hostPath type check failed: {} is not {name}", path.display())),
                         "{type_}"
                     ),

@@ -20,11 +20,11 @@ use phalanx_runtime::proc;
 /// The first unmount that failed. The others are still attempted.
 pub fn unmount(agent: &Path) -> Result<(), String> {
     let mounted: Vec<PathBuf> = proc::mounts().map(|mount| mount.mount_point).collect();
-    take_off(agent, Path::new(csi::KUBELET), &mounted)
+    detach_mounts(agent, Path::new(csi::KUBELET), &mounted)
 }
 
 /// `mounted` lists all mount points, each after those that it is stacked on.
-fn take_off(agent: &Path, kubelet: &Path, mounted: &[PathBuf]) -> Result<(), String> {
+fn detach_mounts(agent: &Path, kubelet: &Path, mounted: &[PathBuf]) -> Result<(), String> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let volumes = real(&Layout::new(agent.to_owned()).volumes());
     let driven = csi::places(agent, &real(kubelet));
@@ -95,7 +95,7 @@ mod tests {
             let driven = csi::places(&agent, &kubelet);
             driven.iter().for_each(|place| put(place));
             assert_eq!((driven.len(), mounted(&root).len()), (2, 6));
-            take_off(&agent, &kubelet, &mounted(&root)).unwrap();
+            detach_mounts(&agent, &kubelet, &mounted(&root)).unwrap();
             mounted(&root)
         };
         let left = std::thread::scope(|scope| scope.spawn(work).join());

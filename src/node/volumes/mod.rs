@@ -77,7 +77,7 @@ const LOCKS: usize = 16;
 const AUTOMATIC: &str = "kube-api-access-";
 /// After a reboot, a pod starts without that token once the control plane has been unreachable for this long. There is
 /// no API server to present it to anyway.
-const SILENCE: Duration = Duration::from_secs(10);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a volume or a volume mount cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -168,7 +168,7 @@ type Inputs = (Sources, BTreeMap<TokenKey, String>);
 enum Asked {
     Nothing,
     Projection(Projection, Result<Inputs, Cause>),
-    /// The files are written once the control plane is back. See [`SILENCE`].
+    /// The files are written once the control plane is back. See [`UNREACHABLE_TIMEOUT`].
     Later(ControlPlaneError),
     Claim(Result<Box<PersistentVolume>, Cause>),
     /// The result of a CSI mount.
@@ -202,8 +202,8 @@ impl Volumes {
         let made = blocking(move || places.make(&own, &facts, asked, &files)).await?;
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         for (volume, claim) in unmarked {
-            let told = self.control.volume_made(namespace, &claim).await;
-            told.map_err(|error| VolumeError::SetUp { volume, cause: error.into() })?;
+            let marked = self.control.volume_made(namespace, &claim).await;
+            marked.map_err(|error| VolumeError::SetUp { volume, cause: error.into() })?;
         }
         Ok(made)
     }
@@ -321,7 +321,7 @@ impl Volumes {
     async fn ask(&self, pod: &Arc<Pod>, volume: &Volume) -> Asked {
         if let Some(projection) = Projection::of(volume) {
             return match self.inputs(pod, &projection).await {
-                Err(Cause::ControlPlane(error)) if self.is_silent() && volume.name.starts_with(AUTOMATIC) => {
+                Err(Cause::ControlPlane(error)) if self.record_failed_call() && volume.name.starts_with(AUTOMATIC) => {
                     Asked::Later(error)
                 }
                 inputs => Asked::Projection(projection, inputs),
@@ -359,13 +359,13 @@ impl Volumes {
         self.drivers.mount(pod, volume).await
     }
 
-    /// Records a failed call to the control plane, and returns whether it has been unreachable for [`SILENCE`].
-    fn is_silent(&self) -> bool {
-        self.silent_since.lock().get_or_insert_with(Instant::now).elapsed() >= SILENCE
+    /// Records a failed call to the control plane, and returns whether it has been unreachable for [`UNREACHABLE_TIMEOUT`].
+    fn record_failed_call(&self) -> bool {
+        self.silent_since.lock().get_or_insert_with(Instant::now).elapsed() >= UNREACHABLE_TIMEOUT
     }
 
     /// Records a successful call. Volumes that need no call record nothing.
-    fn has_answered(&self) {
+    fn record_successful_call(&self) {
         *self.silent_since.lock() = None;
     }
 
@@ -373,7 +373,7 @@ impl Volumes {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let sources = try_join_all(projection.references().into_iter().map(|(kind, name)| async move {
             let source = self.control.source(kind, namespace, &name).await?;
-            self.has_answered();
+            self.record_successful_call();
             Ok::<_, ControlPlaneError>(((kind, name), source))
         }));
         Ok((sources.await?.into_iter().collect(), self.tokens(pod, projection.tokens()).await?))
@@ -397,7 +397,7 @@ impl Volumes {
             };
             match self.control.service_account_token(request).await {
                 Ok(token) => {
-                    self.has_answered();
+                    self.record_successful_call();
                     issued.push((key.clone(), token));
                 }
                 Err(error) => refused = Some(error),
@@ -577,7 +577,8 @@ impl Places {
                     (Some(local), _) => {
                         let made = host(&local.path, "Directory", read_only)?;
                         if let Some(group) = fs_group(pod).filter(|_| !read_only) {
-                            tree::give(&made.path, group, gives_always(pod)).map_err(Cause::io(&made.path))?;
+                            tree::give(&made.path, group, always_applies_fs_group(pod))
+                                .map_err(Cause::io(&made.path))?;
                         }
                         Ok(made)
                     }
@@ -591,7 +592,7 @@ impl Places {
             Asked::Driver(mounted) => {
                 let csi::Mounted { path, read_only, is_block, group } = mounted?;
                 if let Some(group) = group {
-                    tree::give(&path, group, gives_always(pod)).map_err(Cause::io(&path))?;
+                    tree::give(&path, group, always_applies_fs_group(pod)).map_err(Cause::io(&path))?;
                 }
                 return Ok(Made { is_block, ..Made::at(path, read_only) });
             }
@@ -782,7 +783,7 @@ fn memory_limit(pod: &Pod, facts: &NodeFacts, of: &EmptyDirVolumeSource) -> Opti
 }
 
 /// Whether `fsGroupChangePolicy` requires changing ownership even if the volume's root already matches.
-fn gives_always(pod: &Pod) -> bool {
+fn always_applies_fs_group(pod: &Pod) -> bool {
     let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     context.and_then(|context| context.fs_group_change_policy.as_deref()) != Some("OnRootMismatch")
 }

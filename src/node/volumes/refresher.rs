@@ -57,18 +57,18 @@ impl Actor for Refresher {
             let (volumes, assignments) = (this.volumes.clone(), this.assignments.clone());
             super::blocking(move || volumes.collect(|uid| assignments.find(uid).is_some())).await;
             let (mut stamps, mut sizes) = (Stamps::new(), provisioned::Sizes::new());
-            for look in 1_u64.. {
+            for round_number in 1_u64.. {
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(POLL_MS)) => {}
                     () = this.volumes.wanted.notified() => {}
                 }
-                if let Err(error) = this.look(&mut stamps).await {
+                if let Err(error) = this.refresh_changed(&mut stamps).await {
                     tracing::debug!(%error, "cannot fetch the versions of mounted objects");
                 }
                 if let Err(error) = provisioned::clear(this.assignments.layout().root(), &*this.control).await {
                     tracing::debug!(%error, "cannot fetch the volumes to remove");
                 }
-                if look.is_multiple_of(ROUNDS_PER_RESIZE) {
+                if round_number.is_multiple_of(ROUNDS_PER_RESIZE) {
                     let root = this.assignments.layout().root();
                     if let Err(error) = provisioned::resize(root, &*this.control, &mut sizes).await {
                         tracing::debug!(%error, "cannot fetch the sizes of volumes");
@@ -82,7 +82,7 @@ impl Actor for Refresher {
 
 impl Refresher {
     /// Rewrites the volumes whose inputs have changed since the last round.
-    pub(super) async fn look(&self, stamps: &mut Stamps) -> Result<(), ControlPlaneError> {
+    pub(super) async fn refresh_changed(&self, stamps: &mut Stamps) -> Result<(), ControlPlaneError> {
         let running = self.assignments.all().into_iter().filter(|known| known.stop.is_none());
         let pods: Vec<_> = running
             .filter_map(|known| Some((references(&known.pod)?, known)))

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
 use super::refresher::Stamps;
-use super::{PodFiles, PodVolumes, SILENCE, VolumeError, Volumes, are_there, memory, provisioned};
+use super::{PodFiles, PodVolumes, UNREACHABLE_TIMEOUT, VolumeError, Volumes, are_there, memory, provisioned};
 use crate::env::{NodeFacts, SourceKind};
 use crate::eviction::limits;
 use crate::eviction::measure::PodDisk;
@@ -282,12 +282,12 @@ async fn setup_errors_match_kubelet_messages() {
             "volume v has volumeMode Block, but is specified in volumeMounts".to_owned(),
         ),
     ] {
-        let said = node.refused(&pod("u1", json!([volume]))).await;
-        assert_eq!(said, format!("MountVolume.SetUp failed for volume \"v\" : {why}"));
+        let error_text = node.refused(&pod("u1", json!([volume]))).await;
+        assert_eq!(error_text, format!("MountVolume.SetUp failed for volume \"v\" : {why}"));
     }
     *node.control.silent.lock() = true;
-    let said = node.refused(&pod("u1", json!([{"name": "v", "configMap": {"name": "cm"}}]))).await;
-    assert!(said.ends_with("the control plane does not answer: no server answers"), "{said}");
+    let error_text = node.refused(&pod("u1", json!([{"name": "v", "configMap": {"name": "cm"}}]))).await;
+    assert!(error_text.ends_with("the control plane does not answer: no server answers"), "{error_text}");
     assert!(node.refused(&pod("../u1", json!([]))).await.contains("not a valid pod UID"));
     assert!(node.refused(&pod("u1", json!([{"name": "../v", "emptyDir": {}}]))).await.contains("invalid volume name"));
 }
@@ -387,37 +387,37 @@ async fn a_running_pod_is_rewritten_when_something_of_it_changed_and_only_then()
     };
     agent.assignments.put(assigned(&pod));
     let (refresher, mut stamps) = (agent.refresher(), Stamps::new());
-    refresher.look(&mut stamps).await.unwrap();
+    refresher.refresh_changed(&mut stamps).await.unwrap();
     assert_eq!(*node.control.fetched.lock(), (0, 0), "nothing of it was made yet");
     let made = agent.volumes.prepare(&pod, &facts(), PodFiles::default()).await.unwrap();
     let at = |path: &str| read(source(&made, &pod, path));
     for _ in 0..3 {
-        refresher.look(&mut stamps).await.unwrap();
+        refresher.refresh_changed(&mut stamps).await.unwrap();
     }
     assert_eq!(*node.control.fetched.lock(), (2, 3), "once to make it, once because an agent begins without knowledge");
     node.control.put("cm", map("2", "changed"));
-    refresher.look(&mut stamps).await.unwrap();
+    refresher.refresh_changed(&mut stamps).await.unwrap();
     assert_eq!((at("conf/greeting"), at("info/app")), ("changed".to_owned(), "web".to_owned()));
     let mut labelled = Pod::clone(&pod);
     labelled.metadata.labels = Some(BTreeMap::from([("app".to_owned(), "shop".to_owned())]));
     agent.assignments.put(assigned(&Arc::new(labelled)));
-    refresher.look(&mut stamps).await.unwrap();
+    refresher.refresh_changed(&mut stamps).await.unwrap();
     assert_eq!(at("info/app"), "shop");
     // Another key signs tokens.
     for (beginning, token) in [("token 1", "token 1"), ("token 2", "token 2"), ("token 2", "token 2")] {
         *node.control.beginning.lock() = Some(beginning.to_owned());
-        refresher.look(&mut stamps).await.unwrap();
+        refresher.refresh_changed(&mut stamps).await.unwrap();
         assert_eq!(at("access/token"), token);
     }
     assert_eq!(node.control.tokens.lock().len(), 2);
     // The next token comes from an older leader, which reports no prefix.
     for beginning in [Some("of a later version".to_owned()), None, None] {
         *node.control.beginning.lock() = beginning;
-        refresher.look(&mut stamps).await.unwrap();
+        refresher.refresh_changed(&mut stamps).await.unwrap();
         assert_eq!(at("access/token"), "token 3", "it is not replaced again and again");
     }
     *node.control.silent.lock() = true;
-    assert!(refresher.look(&mut stamps).await.is_err());
+    assert!(refresher.refresh_changed(&mut stamps).await.is_err());
     assert_eq!(at("conf/greeting"), "changed");
 }
 
@@ -563,7 +563,7 @@ async fn pod_restarts_without_token_if_none_is_issued_and_gets_it_later() {
     );
     *node.control.silent.lock() = true;
     assert!(node.refused(&pod).await.contains("the control plane does not answer"), "it may be back in a moment");
-    *node.volumes.silent_since.lock() = Some(Instant::now() - SILENCE);
+    *node.volumes.silent_since.lock() = Some(Instant::now() - UNREACHABLE_TIMEOUT);
     let volumes = node.prepare(&pod).await.unwrap();
     let at = |file: &str| source(&volumes, &pod, &format!("kube-api-access-x/{file}"));
     assert!(!at("token").exists());

@@ -16,7 +16,7 @@ use nix::sys::stat::{FchmodatFlags, FileStat, Mode, SFlag, fchmod, fchmodat, fst
 use nix::unistd::{Gid, UnlinkatFlags, fchown, fchownat, unlinkat};
 
 /// The number of directory entries that are held in memory at a time.
-const NAMES_AT_ONCE: usize = 4096;
+const NAMES_PER_BATCH: usize = 4096;
 /// The maximum depth. No legitimate tree is deeper.
 const LEVELS_MAX: usize = 512;
 /// The kubelet's group permissions for files and directories.
@@ -42,7 +42,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
     }
     let top = enter(&parent, &name)?;
     loop {
-        let names = names(&top, NAMES_AT_ONCE)?;
+        let names = names(&top, NAMES_PER_BATCH)?;
         if names.is_empty() {
             break;
         }
@@ -60,7 +60,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
 fn raise(top: &OwnedFd, name: &CString) -> io::Result<()> {
     let directory = enter(top, name)?;
     loop {
-        let names = names(&directory, NAMES_AT_ONCE)?;
+        let names = names(&directory, NAMES_PER_BATCH)?;
         if names.is_empty() {
             break;
         }
@@ -278,7 +278,7 @@ mod tests {
         symlink("nowhere", tree.join("dangling")).unwrap();
         fs::hard_link(outside.join("kept"), tree.join("hard")).unwrap();
         nix::unistd::mkfifo(&tree.join("fifo"), Mode::S_IRUSR).unwrap();
-        for number in 0..NAMES_AT_ONCE + 10 {
+        for number in 0..NAMES_PER_BATCH + 10 {
             fs::write(tree.join(number.to_string()), "").unwrap();
         }
         for shut in ["locked/inner/most", "locked/inner", "locked", ""] {

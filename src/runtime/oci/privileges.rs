@@ -48,10 +48,10 @@ impl Privileges {
         let (controllers, landlock) = (group.controllers(), landlock::probe().err().map(|error| in_one_line(&error)));
         let facts = Facts { rootless, ids: rootless::ids(), refused, controllers, landlock };
         let _ = group.remove();
-        (Self::judge(&facts), base)
+        (Self::from_facts(&facts), base)
     }
 
-    fn judge(facts: &Facts) -> Self {
+    fn from_facts(facts: &Facts) -> Self {
         let mut missing = BTreeMap::new();
         let (has, lacks): (Vec<&str>, Vec<&str>) =
             ["cpu", "memory", "pids"].into_iter().partition(|name| facts.controllers.contains(*name));
@@ -102,27 +102,29 @@ mod tests {
         let controllers = ["cpu", "memory", "pids"].map(str::to_owned);
         let controllers = controllers.into();
         let mut facts = Facts { rootless: false, ids: u64::MAX, refused: None, controllers, landlock: None };
-        assert_eq!(Privileges::judge(&facts), Privileges::default());
+        assert_eq!(Privileges::from_facts(&facts), Privileges::default());
         facts.controllers.remove("pids");
-        assert!(Privileges::judge(&facts).lack(Feature::Limits).is_some_and(|why| why.ends_with("controllers pids")));
+        assert!(
+            Privileges::from_facts(&facts).lack(Feature::Limits).is_some_and(|why| why.ends_with("controllers pids"))
+        );
         facts.refused = Some("Read-only file system".into());
-        assert!(Privileges::judge(&facts).lack(Feature::Limits).is_some_and(|why| why.contains("system; mount")));
+        assert!(Privileges::from_facts(&facts).lack(Feature::Limits).is_some_and(|why| why.contains("system; mount")));
         facts.landlock = Some("too old".into());
-        assert_eq!(Privileges::judge(&facts).lack(Feature::Landlock), Some("too old"));
+        assert_eq!(Privileges::from_facts(&facts).lack(Feature::Landlock), Some("too old"));
         (facts.rootless, facts.ids) = (true, 65_537);
-        let user = Privileges::judge(&facts);
+        let user = Privileges::from_facts(&facts);
         assert!(
             user.lack(Feature::Limits).is_some_and(|why| why.ends_with("Read-only file system. Limits are ignored"))
         );
         assert!(user.lack(Feature::Machine).is_some() && user.lack(Feature::Users).is_none());
         facts.refused = None;
-        let partly = Privileges::judge(&facts);
+        let partly = Privileges::from_facts(&facts);
         assert!(
             partly
                 .lack(Feature::Limits)
                 .is_some_and(|why| why.contains("controllers pids are not delegated") && why.ends_with(": cpu, memory"))
         );
         facts.ids = 1;
-        assert!(Privileges::judge(&facts).lack(Feature::Users).is_some_and(|why| why.contains("/etc/subuid")));
+        assert!(Privileges::from_facts(&facts).lack(Feature::Users).is_some_and(|why| why.contains("/etc/subuid")));
     }
 }

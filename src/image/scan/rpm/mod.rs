@@ -233,14 +233,14 @@ mod tests {
     #[test]
     fn each_format_holds_the_same_packages() {
         for database in [unzipped(SQLITE), unzipped(BDB), ndb()] {
-            let mut said: Vec<String> = installed(&database)
+            let mut listing: Vec<String> = installed(&database)
                 .expect("a database")
                 .into_iter()
                 .map(|one| format!("{} {} of {} {}", one.name, one.version, one.source.0, one.source.1))
                 .collect();
-            said.sort();
+            listing.sort();
             assert_eq!(
-                said,
+                listing,
                 [
                     "bash 5.1.8-9.el9 of bash 5.1.8-9.el9",
                     "bash-libs 5.1.8-9.el9 of bash 5.1.8-9.el9",

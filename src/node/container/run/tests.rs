@@ -145,7 +145,7 @@ fn waiting_container_starts_immediately_when_its_image_changes() {
         ends(&mut run, 1);
     }
     assert!(run.waits_for_other_image(other.as_ref()), "it is in a crash loop");
-    run.forgives();
+    run.clear_back_off();
     run.begin(ResourceRequirements::default(), other);
     run.started(0, id(0), None);
     assert_eq!(ends(&mut run, 1), None);
@@ -307,7 +307,7 @@ fn all_containers_restart_when_an_exit_requires_it() {
     let restarts = Restarts::of(Part::Main, &own, RestartPolicy::Never);
     let mut caller = Run::<u32>::found(Part::Main, restarts, view, None, at(0));
     runs(&mut caller);
-    assert_eq!((ends(&mut caller, 88), caller.calls_all()), (None, Some(Duration::ZERO)));
+    assert_eq!((ends(&mut caller, 88), caller.restart_all_delay()), (None, Some(Duration::ZERO)));
     assert!(!caller.wants_actor() && caller.view().again, "its pod has not failed");
     // Another container is stopped for the restart, although its own policy is Never.
     let mut other = new(Part::Main, RestartPolicy::Never);
@@ -318,7 +318,7 @@ fn all_containers_restart_when_an_exit_requires_it() {
     for run in [&mut caller, &mut other] {
         run.reset("ContainerCreating");
         assert_eq!((reason(run), run.attempt(), run.wants_actor()), ("ContainerCreating", 1, true));
-        assert_eq!((run.calls_all(), run.is_held()), (None, false));
+        assert_eq!((run.restart_all_delay(), run.is_held()), (None, false));
         assert_eq!(run.view().last.as_ref().unwrap().container_id, Some(id(0)));
     }
     // An agent that starts just then finds what ran before, and begins with the next run.

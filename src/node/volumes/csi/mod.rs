@@ -49,10 +49,10 @@ const STORAGE: &str = "storage";
 /// The plugin type of CSI drivers.
 const KIND: &str = "CSIPlugin";
 /// The file next to each mount that describes it, for drivers and administrators.
-const ABOUT: &str = "vol_data.json";
+const VOLUME_DATA_FILE: &str = "vol_data.json";
 const DIRECTORY_MODE: u32 = 0o750;
 /// The number of locks. Calls for volumes that share a lock are serialized.
-const TURNS: usize = 16;
+const LOCK_COUNT: usize = 16;
 /// How long to wait for a volume to be attached before reporting an error, and the polling interval.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(20);
 const ATTACH_POLL: Duration = Duration::from_millis(500);
@@ -127,7 +127,7 @@ pub struct Drivers {
     kept: parking_lot::Mutex<AllKept>,
     released: Notify,
     /// Locks, indexed by a hash of the volume handle.
-    turns: [Mutex<()>; TURNS],
+    turns: [Mutex<()>; LOCK_COUNT],
 }
 
 /// For each registration socket: its modification time, and its driver if it is a CSI driver.
@@ -143,7 +143,7 @@ impl Drivers {
 
     async fn turn(&self, handle: &str) -> MutexGuard<'_, ()> {
         let number = handle.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
-        self.turns[number % TURNS].lock().await
+        self.turns[number % LOCK_COUNT].lock().await
     }
 
     fn sockets(&self) -> Vec<PathBuf> {
@@ -277,12 +277,12 @@ impl Drivers {
     ) -> Result<PathBuf, String> {
         let (target, staging) = (kept.target(&self.kubelet), kept.staging(&self.kubelet));
         if kept.is_staged {
-            make(&staging).and_then(|()| tell(&staging, kept)).map_err(|error| error.to_string())?;
+            make(&staging).and_then(|()| write_volume_data(&staging, kept)).map_err(|error| error.to_string())?;
             calls::stage(socket, &order.for_node, &staging, &found.stage_secrets).await?;
         }
         // The driver creates the last path component.
         let parent = target.parent().unwrap_or(&target);
-        make(parent).and_then(|()| tell(&target, kept)).map_err(|error| error.to_string())?;
+        make(parent).and_then(|()| write_volume_data(&target, kept)).map_err(|error| error.to_string())?;
         let staging = kept.is_staged.then_some(&*staging);
         calls::publish(socket, &order.for_pod, staging, &target, order.read_only, &order.secrets).await?;
         Ok(target)
@@ -311,11 +311,11 @@ impl Drivers {
             true => calls::expand(socket, &order.for_node, staging, &target, bytes, &found.expand_secrets).await,
             false => Ok(()),
         };
-        let told = match expanded {
+        let recorded = match expanded {
             Ok(()) => self.control.volume_expanded(&kept.of).await.map_err(|error| error.to_string()),
             Err(why) => Err(why),
         };
-        match told {
+        match recorded {
             Ok(()) => kept.bytes = held,
             Err(why) => {
                 tracing::warn!(volume = kept.name, driver = kept.driver, %why, "cannot expand a volume; retrying")
@@ -387,7 +387,7 @@ impl Drivers {
     }
 
     /// Reports the drivers to the control plane, and then notifies new drivers that they are registered.
-    async fn register_drivers(&self, known: &mut Registered, told: &mut Option<BTreeSet<StorageDriver>>) {
+    async fn register_drivers(&self, known: &mut Registered, reported: &mut Option<BTreeSet<StorageDriver>>) {
         let there = self.sockets();
         known.retain(|socket, _| there.contains(socket));
         let mut new = Vec::new();
@@ -413,14 +413,14 @@ impl Drivers {
             }
         }
         let drivers: BTreeSet<StorageDriver> = known.values().filter_map(|(_, driver)| driver.clone()).collect();
-        if told.as_ref() != Some(&drivers) {
+        if reported.as_ref() != Some(&drivers) {
             if let Err(error) = self.control.storage_drivers(drivers.iter().cloned().collect()).await {
                 // This is expected until the node has registered.
                 tracing::debug!(%error, "cannot report the CSI drivers of this node; retrying");
                 new.iter().for_each(|socket| drop(known.remove(socket)));
                 return;
             }
-            *told = Some(drivers);
+            *reported = Some(drivers);
         }
         for socket in new {
             if driver::accept(&socket).await.is_err() {
@@ -475,8 +475,8 @@ impl Drivers {
     }
 
     /// Whether there are no plugins and no mounts.
-    fn is_idle(&self, told: Option<&BTreeSet<StorageDriver>>) -> bool {
-        told.is_some_and(BTreeSet::is_empty) && self.kept.lock().is_empty() && self.sockets().is_empty()
+    fn is_idle(&self, reported: Option<&BTreeSet<StorageDriver>>) -> bool {
+        reported.is_some_and(BTreeSet::is_empty) && self.kept.lock().is_empty() && self.sockets().is_empty()
     }
 }
 
@@ -488,22 +488,22 @@ pub async fn follow(
     mut some_plugin: watch::Receiver<bool>,
     round: Duration,
 ) {
-    let (mut known, mut told) = (Registered::new(), None);
-    for look in 1_u64.. {
-        drivers.register_drivers(&mut known, &mut told).await;
+    let (mut known, mut reported) = (Registered::new(), None);
+    for round_number in 1_u64.. {
+        drivers.register_drivers(&mut known, &mut reported).await;
         let pods: Vec<String> = drivers.kept.lock().keys().cloned().collect();
         for uid in pods.into_iter().filter(|uid| assignments.is_over(uid)) {
             if let Err(why) = drivers.release(&uid).await {
                 tracing::debug!(pod = &*uid, %why, "cannot unmount the volumes of a pod that has ended; retrying");
             }
         }
-        if look.is_multiple_of(ROUNDS_PER_REFRESH) {
+        if round_number.is_multiple_of(ROUNDS_PER_REFRESH) {
             drivers.maintain(assignments).await;
             // Report the drivers again, in case the Node was deleted and recreated without them.
-            told = told.filter(BTreeSet::is_empty);
+            reported = reported.filter(BTreeSet::is_empty);
         }
         tokio::time::sleep(round).await;
-        if drivers.is_idle(told.as_ref()) {
+        if drivers.is_idle(reported.as_ref()) {
             drop(some_plugin.wait_for(|some| *some).await);
         }
     }
@@ -547,7 +547,7 @@ fn make(dir: &Path) -> io::Result<()> {
 
 /// Writes `vol_data.json` next to a mount. Block volumes have none: their directory is shared with other pods, and
 /// nothing reads it there.
-fn tell(mount: &Path, kept: &Kept) -> io::Result<()> {
+fn write_volume_data(mount: &Path, kept: &Kept) -> io::Result<()> {
     if kept.is_block {
         return Ok(());
     }
@@ -555,7 +555,7 @@ fn tell(mount: &Path, kept: &Kept) -> io::Result<()> {
     let about = serde_json::json!({
         "driverName": kept.driver, "volumeHandle": kept.handle, "specVolID": kept.name, "volumeLifecycleMode": lives,
     });
-    replace(&mount.with_file_name(ABOUT), about.to_string().as_bytes(), false)
+    replace(&mount.with_file_name(VOLUME_DATA_FILE), about.to_string().as_bytes(), false)
 }
 
 /// Cleans up after an unmount. Removes only empty directories, and the empty file that a driver leaves in place of a
@@ -568,7 +568,7 @@ fn clear(mount: &Path) {
         Ok(found) if !found.is_dir() && found.len() == 0 => std::fs::remove_file(mount),
         _ => std::fs::remove_dir(mount),
     };
-    let _ = std::fs::remove_file(mount.with_file_name(ABOUT));
+    let _ = std::fs::remove_file(mount.with_file_name(VOLUME_DATA_FILE));
     // Remove the volume's and the pod's directories as far as they are empty.
     for dir in mount.ancestors().skip(1).take(4) {
         if std::fs::remove_dir(dir).is_err() {

@@ -193,9 +193,9 @@ async fn pod_termination_waits_for_volume_unpublish() {
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
     let pod = json!({"metadata": {"name": "a", "namespace": "n", "uid": "a"}, "spec": {"containers": [], "volumes": volumes}});
     let base = Base::new(agent, Arc::new(serde_json::from_value(pod).unwrap()));
-    assert!(base.taken_back().now_or_never().is_none());
+    assert!(base.wait_for_release().now_or_never().is_none());
     std::fs::remove_dir(&volume).unwrap();
-    base.taken_back().await;
+    base.wait_for_release().await;
     assert!(!dir.path().join("storage/a").exists());
 }
 
@@ -234,9 +234,9 @@ async fn driver_is_registered_and_notified() {
     let control = Arc::new(Objects::default());
     let (kubelet, asked) = install(dir.path());
     let drivers = Drivers::new(dir.path(), kubelet, control.clone());
-    let (mut known, mut told) = (Registered::new(), None);
-    drivers.register_drivers(&mut known, &mut told).await;
-    drivers.register_drivers(&mut known, &mut told).await;
+    let (mut known, mut reported) = (Registered::new(), None);
+    drivers.register_drivers(&mut known, &mut reported).await;
+    drivers.register_drivers(&mut known, &mut reported).await;
     let node = control.config_map("", "driver d").await.unwrap().unwrap();
     assert_eq!(node.metadata.name.as_deref(), Some("i-1"));
     assert_eq!(*asked.lock(), ["GetInfo", "NodeGetInfo", "NotifyRegistrationStatus"]);

@@ -17,7 +17,7 @@ use std::path::Path;
 use super::tree;
 
 /// The first project ID that Phalanx uses. Administrators and other programs count up from zero.
-const OURS: u32 = 1 << 31;
+const FIRST_PROJECT_ID: u32 = 1 << 31;
 /// The number of IDs to try. More than one is needed only if inode numbers exceed 31 bits.
 const TRIES: u32 = 64;
 
@@ -65,14 +65,17 @@ fn own_project(directory: &File, path: &Path) -> io::Result<Option<u32>> {
     let Ok(project) = kernel::project(directory) else { return Ok(None) };
     let above = path.parent().map(File::open).transpose()?;
     let inherited = above.is_some_and(|above| kernel::project(&above).is_ok_and(|above| above == project));
-    Ok((project & OURS != 0 && !inherited).then_some(project))
+    Ok((project & FIRST_PROJECT_ID != 0 && !inherited).then_some(project))
 }
 
 /// The candidate project IDs for a directory's inode number.
 fn projects(inode: u64) -> impl Iterator<Item = u32> {
     let folded = inode ^ (inode >> 31) ^ (inode >> 62);
     // `u32::MAX` is not a valid project ID.
-    (0..u64::from(TRIES)).map(move |more| OURS | (((folded & u64::from(OURS - 1)) + more) % u64::from(OURS - 1)) as u32)
+    (0..u64::from(TRIES)).map(move |more| {
+        FIRST_PROJECT_ID
+            | (((folded & u64::from(FIRST_PROJECT_ID - 1)) + more) % u64::from(FIRST_PROJECT_ID - 1)) as u32
+    })
 }
 
 #[cfg(test)]
@@ -84,12 +87,12 @@ mod tests {
         let first = |inode| projects(inode).next().unwrap();
         let all: std::collections::HashSet<u32> = (2..100_000).map(first).collect();
         assert_eq!(all.len(), 99_998);
-        assert!(all.iter().all(|project| project & OURS != 0 && *project != u32::MAX));
+        assert!(all.iter().all(|project| project & FIRST_PROJECT_ID != 0 && *project != u32::MAX));
         // On a large xfs.
-        for inode in [u64::from(OURS) - 1, u64::from(OURS), 1 << 40, u64::MAX] {
+        for inode in [u64::from(FIRST_PROJECT_ID) - 1, u64::from(FIRST_PROJECT_ID), 1 << 40, u64::MAX] {
             let tried: std::collections::HashSet<u32> = projects(inode).collect();
             assert_eq!(tried.len(), TRIES as usize);
-            assert!(tried.iter().all(|project| project & OURS != 0 && *project != u32::MAX));
+            assert!(tried.iter().all(|project| project & FIRST_PROJECT_ID != 0 && *project != u32::MAX));
         }
     }
 

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use crate::oci::seccomp::{Filter, compile, names};
 
-    fn says(filter: &Filter, name: &str, first: u64) -> u32 {
+    fn action_for(filter: &Filter, name: &str, first: u64) -> u32 {
         answer(filter, names::number(name).unwrap(), [first, 0, 0, 0, 0, 0])
     }
 
@@ -151,47 +151,48 @@ mod tests {
     fn default_profile_allows_ordinary_programs_and_protects_the_host() {
         let filter = compile(&profile(&Capabilities::from(["SYS_CHROOT", "KILL"]))).unwrap();
         for name in ["read", "execve", "openat", "futex", "chroot", "ptrace", "io_pgetevents", "seccomp", "mseal"] {
-            assert_eq!(says(&filter, name, 0), ALLOW, "{name}");
+            assert_eq!(action_for(&filter, name, 0), ALLOW, "{name}");
         }
         for name in
             ["mount", "unshare", "bpf", "reboot", "keyctl", "userfaultfd", "io_uring_setup", "init_module", "setns"]
         {
-            assert_eq!(says(&filter, name, 0), errno(EPERM), "{name}");
+            assert_eq!(action_for(&filter, name, 0), errno(EPERM), "{name}");
         }
-        assert_eq!(says(&filter, "clone", 0x0120_0011), ALLOW);
-        assert_eq!(says(&filter, "clone", 0x1000_0000), errno(EPERM), "a user namespace");
-        assert_eq!(says(&filter, "clone3", 0), errno(ENOSYS));
-        assert_eq!(says(&filter, "socket", 2), ALLOW);
-        assert_eq!([AF_ALG, AF_VSOCK].map(|family| says(&filter, "socket", family)), [errno(EPERM); 2]);
-        assert_eq!(says(&filter, "personality", 0xffff_ffff), ALLOW);
-        assert_eq!(says(&filter, "personality", 0x0004_0000), errno(EPERM));
+        assert_eq!(action_for(&filter, "clone", 0x0120_0011), ALLOW);
+        assert_eq!(action_for(&filter, "clone", 0x1000_0000), errno(EPERM), "a user namespace");
+        assert_eq!(action_for(&filter, "clone3", 0), errno(ENOSYS));
+        assert_eq!(action_for(&filter, "socket", 2), ALLOW);
+        assert_eq!([AF_ALG, AF_VSOCK].map(|family| action_for(&filter, "socket", family)), [errno(EPERM); 2]);
+        assert_eq!(action_for(&filter, "personality", 0xffff_ffff), ALLOW);
+        assert_eq!(action_for(&filter, "personality", 0x0004_0000), errno(EPERM));
     }
 
     #[test]
     fn capability_unlocks_its_syscalls() {
         let filter = compile(&profile(&Capabilities::from(["SYS_ADMIN"]))).unwrap();
         for name in ["mount", "unshare", "clone3", "bpf", "setns"] {
-            assert_eq!(says(&filter, name, 0x1000_0000), ALLOW, "{name}");
+            assert_eq!(action_for(&filter, name, 0x1000_0000), ALLOW, "{name}");
         }
-        assert_eq!(says(&filter, "reboot", 0), errno(EPERM));
+        assert_eq!(action_for(&filter, "reboot", 0), errno(EPERM));
     }
 
     #[test]
     fn default_profile_also_confines_32_bit_programs() {
         let Some(arch) = Arch::COMPAT else { return };
         let filter = compile(&profile(&Capabilities::from(["KILL"]))).unwrap();
-        let says = |name: &str, first| answer_to(arch, &filter, arch.number(name).unwrap(), [first, 0, 0, 0, 0, 0]);
+        let action_for =
+            |name: &str, first| answer_to(arch, &filter, arch.number(name).unwrap(), [first, 0, 0, 0, 0, 0]);
         // The calls that a 32-bit C library makes before `main`, and for sockets and waiting.
         for name in
             ["execve", "brk", "mmap2", "fstat64", "fcntl64", "ugetrlimit", "setuid32", "futex_time64", "sigreturn"]
         {
-            assert_eq!(says(name, 0), ALLOW, "{name}");
+            assert_eq!(action_for(name, 0), ALLOW, "{name}");
         }
         for name in ["mount", "umount2", "bpf", "reboot", "keyctl", "clock_settime64", "setns", "init_module"] {
-            assert_eq!(says(name, 0), errno(EPERM), "{name}");
+            assert_eq!(action_for(name, 0), errno(EPERM), "{name}");
         }
-        assert_eq!((says("clone", 0x0120_0011), says("clone", 0x1000_0000)), (ALLOW, errno(EPERM)));
-        assert_eq!((says("clone3", 0), says("socket", AF_VSOCK)), (errno(ENOSYS), errno(EPERM)));
+        assert_eq!((action_for("clone", 0x0120_0011), action_for("clone", 0x1000_0000)), (ALLOW, errno(EPERM)));
+        assert_eq!((action_for("clone3", 0), action_for("socket", AF_VSOCK)), (errno(ENOSYS), errno(EPERM)));
     }
 
     #[test]

@@ -220,11 +220,11 @@ pub(super) mod tests {
             beside: None,
         };
         let filter = compile(&profile).unwrap();
-        let says = |call| answer(&filter, call, [0; 6]);
-        let named = ["write", "openat", "close", "read"].map(|name| says(names::number(name).unwrap()));
+        let action_for = |call| answer(&filter, call, [0; 6]);
+        let named = ["write", "openat", "close", "read"].map(|name| action_for(names::number(name).unwrap()));
         assert_eq!(named, [ALLOW, errno(38), KILL, errno(1)]);
-        assert_eq!(says(names::NEWEST), errno(1));
-        assert_eq!(says(names::NEWEST + 1), errno(nix::libc::ENOSYS));
+        assert_eq!(action_for(names::NEWEST), errno(1));
+        assert_eq!(action_for(names::NEWEST + 1), errno(nix::libc::ENOSYS));
     }
 
     /// 32-bit programs use their own numbers: 4 is `write` for them but a different call natively.
@@ -239,9 +239,12 @@ pub(super) mod tests {
                 beside: Some(arch),
             };
             let filter = compile(&profile).unwrap();
-            let says = |call| answer_to(arch, &filter, call, [0; 6]);
-            assert_eq!([says(4), says(39), says(1)], [ALLOW, KILL, errno(1)], "{arch:?}");
-            assert_eq!([says(names::NEWEST), says(names::NEWEST + 1)], [errno(1), errno(nix::libc::ENOSYS)]);
+            let action_for = |call| answer_to(arch, &filter, call, [0; 6]);
+            assert_eq!([action_for(4), action_for(39), action_for(1)], [ALLOW, KILL, errno(1)], "{arch:?}");
+            assert_eq!(
+                [action_for(names::NEWEST), action_for(names::NEWEST + 1)],
+                [errno(1), errno(nix::libc::ENOSYS)]
+            );
             assert_eq!(answer(&filter, names::number("write").unwrap(), [0; 6]), ALLOW);
             assert_eq!(answer(&filter, names::number("read").unwrap(), [0; 6]), errno(1));
             profile.beside = None;

@@ -218,15 +218,24 @@ mod tests {
     #[test]
     fn docker_profile_is_applied_as_written() {
         let filter = compile(&parse(PROFILE, &Capabilities::from(["SYS_BOOT"])).unwrap()).unwrap();
-        let says = |name: &str, first| answer(&filter, names::number(name).unwrap(), [first, 0, 0, 0, 0, 0]);
+        let action_for = |name: &str, first| answer(&filter, names::number(name).unwrap(), [first, 0, 0, 0, 0, 0]);
         assert_eq!(filter.flags, FLAG_LOG);
-        assert_eq!((says("read", 0), says("openat", 0), says("mkdirat", 0)), (ALLOW, errno(13), errno(28)));
-        assert_eq!((says("personality", 0), says("personality", 8), says("personality", 1)), (ALLOW, ALLOW, errno(13)));
-        assert_eq!((says("clone", 17), says("clone", 0x1000_0000)), (ALLOW, errno(13)));
-        assert_eq!((says("reboot", 0), says("ptrace", 0), says("mount", 0)), (ALLOW, ALLOW, errno(13)));
+        assert_eq!(
+            (action_for("read", 0), action_for("openat", 0), action_for("mkdirat", 0)),
+            (ALLOW, errno(13), errno(28))
+        );
+        assert_eq!(
+            (action_for("personality", 0), action_for("personality", 8), action_for("personality", 1)),
+            (ALLOW, ALLOW, errno(13))
+        );
+        assert_eq!((action_for("clone", 17), action_for("clone", 0x1000_0000)), (ALLOW, errno(13)));
+        assert_eq!(
+            (action_for("reboot", 0), action_for("ptrace", 0), action_for("mount", 0)),
+            (ALLOW, ALLOW, errno(13))
+        );
         if let Some(arch) = Arch::COMPAT.filter(|arch| *arch == Arch::X86) {
-            let says = |name: &str| answer_to(arch, &filter, arch.number(name).unwrap(), [0; 6]);
-            assert_eq!((says("read"), says("socketcall"), says("openat")), (ALLOW, ALLOW, errno(13)));
+            let action_for = |name: &str| answer_to(arch, &filter, arch.number(name).unwrap(), [0; 6]);
+            assert_eq!((action_for("read"), action_for("socketcall"), action_for("openat")), (ALLOW, ALLOW, errno(13)));
         }
     }
 
