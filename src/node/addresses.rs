@@ -308,7 +308,7 @@ mod tests {
         all.release("d");
         let replaced = all.replace("g");
         assert!(replaced.is_some() && replaced != taken && all.assign("g") == replaced);
-        assert_eq!((all.assign("h"), all.replace("g")), (None, None), "nobody gets what somebody else has");
+        assert_eq!((all.assign("h"), all.replace("g")), (None, None), "an address in use is never assigned again");
         assert_eq!(all.assign("g"), replaced);
     }
 }

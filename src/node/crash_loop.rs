@@ -10,7 +10,7 @@ use phalanx_actors::Backoff;
 /// The restart delays. The defaults are those of Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashLoopTimes {
-    /// Delay of the second restart; the first comes at once.
+    /// The delay of the second restart. The first restart is immediate.
     pub step: Duration,
     pub max: Duration,
     /// Running for this long resets the delay.
@@ -42,7 +42,7 @@ pub struct CrashLoop {
 }
 
 impl CrashLoop {
-    /// Records an exit after `ran` of running, and returns the restart delay.
+    /// Records an exit of a container that ran for `ran`, and returns the restart delay.
     pub fn ended(&mut self, times: CrashLoopTimes, ran: Duration) -> Duration {
         if ran >= times.reset_after {
             self.restarts = 0;

@@ -100,7 +100,7 @@ async fn value(
     runtime: &dyn Runtime,
 ) -> Result<Result<Option<String>, String>, RuntimeError> {
     let Some(volume) = base.directory(&file.volume_name, runtime).await? else {
-        return Ok(Err("the pod has no such emptyDir".to_owned()));
+        return Ok(Err("the pod has no emptyDir volume with that name".to_owned()));
     };
     let (path, key, optional) = (PathBuf::from(&file.path), file.key.clone(), file.optional == Some(true));
     let read = tokio::task::spawn_blocking(move || match read(&volume, path)? {

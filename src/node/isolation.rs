@@ -404,7 +404,7 @@ pub(crate) fn sandbox(pod: &Pod, place: &Place<'_>) -> Result<SandboxSpec, Runti
         (Some(false), Some(first)) => Some(IdRange { first, count: USER_IDS }),
         (Some(false), None) => {
             return Err(RuntimeError::Config(
-                "no user ids are left on this node for a pod with hostUsers: false".into(),
+                "no user IDs are left on this node for a pod with hostUsers: false".into(),
             ));
         }
         _ => None,

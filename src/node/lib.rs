@@ -19,7 +19,7 @@
 //! statuses and events. The agent must never stop a container because the control plane is unreachable, because one of
 //! its actors failed, or because it exits: containers outlive it, and the next agent adopts them. Called by `cluster`,
 //! which implements [`ControlPlane`].
-// Allowed in one module, whose header says why: `volumes::quota::kernel`.
+// Unsafe code is allowed in one module, whose header gives the reason: `volumes::quota::kernel`.
 #![deny(unsafe_code)]
 
 mod addresses;
@@ -454,7 +454,7 @@ impl Agent {
         let running = self.running_containers.running().into_iter().filter(|(_, container)| runs(container));
         let running: BTreeSet<String> = running.map(|((uid, _), _)| uid).collect();
         for known in self.assignments.all() {
-            // A full mailbox already holds a `Wake`, and an actor that is starting checks by itself.
+            // A full mailbox already holds a `Wake`, and a starting actor checks for a halt anyway.
             let _ = system.named::<PodActor>(&format!("agent/pods/{}", known.key())).tell(Wake);
             if running.contains(known.uid()) {
                 let grace_seconds = if at_once { 0 } else { own_grace(&known.pod) };

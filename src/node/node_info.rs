@@ -309,7 +309,7 @@ impl NodeInfo {
                     let reason = if self.config.pod_reach.is_apart() { "Rootless" } else { "Isolated" };
                     let limits = self.config.privileges.lack(Feature::Limits).is_none();
                     let own = if limits { "networks, files and limits" } else { "networks and files" };
-                    condition("PodsIsolated", true, reason, &format!("pods have {own} of their own"))
+                    condition("PodsIsolated", true, reason, &format!("pods have their own {own}"))
                 }
                 (None, None) => condition("PodsIsolated", false, "OtherRuntimes", "an embedding program runs the pods"),
             },

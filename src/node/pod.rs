@@ -46,7 +46,7 @@ const ADDRESS_RETRY_MS: u64 = 1_000;
 /// The grace period of a pod that had failed before the agent started.
 const FAILED_GRACE_SECONDS: u64 = 1;
 
-/// Something changed: the assignment or a container.
+/// Notifies the actor that its assignment or one of its containers has changed.
 pub struct Wake;
 impl Message for Wake {
     type Reply = ();

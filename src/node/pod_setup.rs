@@ -630,7 +630,7 @@ impl Base {
         }
     }
 
-    /// In bits per second.
+    /// Reads a bandwidth annotation of the pod, in bits per second.
     fn bandwidth(&self, annotation: &str) -> Result<Option<u64>, RuntimeError> {
         let Some(text) = self.pod.metadata.annotations.as_ref().and_then(|all| all.get(annotation)) else {
             return Ok(None);

@@ -85,7 +85,7 @@ pub(crate) async fn shut_down(
     }
     let reported = timeout(REPORT_TIMEOUT, control.node_status(node.name(), node.status())).await;
     if !matches!(reported, Ok(Ok(()))) {
-        tracing::warn!("the control plane does not know yet that this node is shutting down");
+        tracing::warn!("cannot report this node's shutdown to the control plane");
     }
     let (mut ended, mut late) = (0, 0);
     for group in groups(&assignments.all(), grace) {

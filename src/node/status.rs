@@ -324,8 +324,8 @@ pub fn pod_status(facts: &Facts<'_>) -> PodStatus {
     if facts.failed.is_some() || status.phase.as_deref() != Some("Failed") || !is_stopped(&status) {
         return status;
     }
-    // The pod does not restart with its node. Its controller should know that it did not fail by itself.
-    let message = "The node was stopped with all that it ran.".to_owned();
+    // The pod does not restart with its node. Its controller should know that it failed because of the node.
+    let message = "The node was stopped together with all of its pods.".to_owned();
     let failure = Failure { reason: NODE_STOPPED.to_owned(), message, disruption: true };
     status_in(phase, &Facts { failed: Some(&failure), ..*facts })
 }

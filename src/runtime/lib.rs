@@ -11,7 +11,7 @@
 //! session, attach, spdy, terminal  streams for exec and attach
 //! proc, signal, reap               reading, signaling and reaping host processes
 //! ```
-// Allowed in three modules, whose headers give the reason: `signal`, `reap` and `oci::seccomp::install`.
+// Unsafe code is allowed in three modules, whose headers explain why: `signal`, `reap` and `oci::seccomp::install`.
 #![deny(unsafe_code)]
 
 #[doc(hidden)]

@@ -117,7 +117,7 @@ async fn abandoned_pull_is_resumed_by_the_next_even_elsewhere() {
     let service = service(&fixture);
     tokio::select! {
         ended = service.ensure(request) => panic!("{ended:?}"),
-        most = when_most => most.expect("told"),
+        most = when_most => most.expect("progress is reported"),
     }
     // Garbage collection keeps the partial download.
     service.collect().await.expect("readable");

@@ -176,7 +176,7 @@ fn unpacked_files_match_the_layer() {
     if fs::setxattr(at(&dir, "twice"), "user.any", b"", XattrFlags::empty()).is_ok() {
         assert_eq!(xattr(&at(&dir, "bin/su"), "user.colour").as_deref(), Some(&b"green"[..]));
     }
-    remove_tree(&at(&dir, "")).expect("removable, whatever the modes say");
+    remove_tree(&at(&dir, "")).expect("removable regardless of its modes");
     assert!(!at(&dir, "").exists());
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Restarts {
 }
 
 impl Restarts {
-    /// `pod`: the policy of the whole pod.
+    /// Determines a container's restart policy. `pod` is the policy of the whole pod.
     pub(crate) fn of(part: Part, container: &Container, pod: RestartPolicy) -> Self {
         let own = RestartPolicy::named(container.restart_policy.as_deref());
         let policy = match (part, own.unwrap_or(pod)) {

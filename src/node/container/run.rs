@@ -93,7 +93,7 @@ pub(crate) fn shown_for(pause: Duration) -> Duration {
 enum Stage<C> {
     /// Nothing runs.
     Idle,
-    /// Nothing runs, and an actor is about to begin.
+    /// Nothing runs, and an actor is about to start a run.
     Due,
     /// The run has begun: it is starting, or its state is not known yet.
     Begun,
@@ -170,7 +170,7 @@ impl<C: Clone> Run<C> {
                     exit_code: SIGKILL_EXIT_CODE,
                     signal: None,
                     reason: "ContainerStatusUnknown".to_owned(),
-                    message: Some("The container ended with the agent that ran it".to_owned()),
+                    message: Some("The container was terminated when its node agent exited".to_owned()),
                     started_at: None,
                     finished_at: now,
                     container_id: run.view.container_id.clone(),

@@ -163,7 +163,7 @@ mod tests {
         let mut given = given(AllocateResponse::decode(&*answer).unwrap()).unwrap();
         assert_eq!(given.env, BTreeMap::from([("GPU".to_owned(), "a".to_owned())]));
         assert_eq!(given.cdi_ids, ["v/c=0", "v/c=1"]);
-        assert!(given.edits(&[]).unwrap_err().contains("v/c=0"), "nobody describes it");
+        assert!(given.edits(&[]).unwrap_err().contains("v/c=0"), "no CDI file describes it");
         given.cdi_ids.clear();
         // The value survives a round trip through its stored form.
         let given: Given = serde_json::from_value(serde_json::to_value(&given).unwrap()).unwrap();

@@ -257,7 +257,7 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (socket, user) = (dir.path().join(SOCKET), nix::unistd::geteuid().as_raw());
         drop(std::os::unix::net::UnixListener::bind(dir.path().join("old.sock")).unwrap());
-        assert!(open(dir.path(), user + 1).await.unwrap().is_none(), "somebody else's directory");
+        assert!(open(dir.path(), user + 1).await.unwrap().is_none(), "another user's directory");
         let (listener, lock) = open(dir.path(), user).await.unwrap().unwrap();
         assert!(!dir.path().join("old.sock").exists());
         assert!(open(dir.path(), user).await.unwrap().is_none(), "another node of this machine has it");

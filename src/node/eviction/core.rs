@@ -186,7 +186,7 @@ mod tests {
         let mut watch = watch("", "memory.available<200Mi", "");
         let (short, enough) = (seen(&[(MemoryAvailable, 150)]), seen(&[(MemoryAvailable, 250)]));
         assert_eq!(watch.update(&short, at(0)), None);
-        assert_eq!(watch.pressures(at(0)), [Pressure::Memory].into(), "told before anybody has to go");
+        assert_eq!(watch.pressures(at(0)), [Pressure::Memory].into(), "reported before any pod is evicted");
         assert_eq!(watch.update(&short, at(29)), None);
         assert_eq!(watch.update(&enough, at(30)), None);
         assert_eq!(watch.update(&short, at(31)), None);

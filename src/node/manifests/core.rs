@@ -171,7 +171,7 @@ pub enum MirrorStep {
     Delete(String, String, String),
 }
 
-/// `seen`: by namespace and name.
+/// Plans the requests that update the mirror pods. `seen` has the existing ones, by namespace and name.
 pub fn mirror_steps(known: &[Assignment], seen: &BTreeMap<(String, String), Seen>) -> Vec<MirrorStep> {
     let running = known.iter().filter(|known| known.manifest.is_some() && known.stop.is_none());
     let running: BTreeMap<(String, String), &Assignment> =
@@ -295,12 +295,12 @@ mod tests {
         assert_eq!(mirror_steps(&known, &seen(&hash, false)), []);
         let shown = seen(&hash, false).remove(&key).unwrap();
         assert!(shows(&key, &shown, &known[0]));
-        assert!(!shows(&("other".to_owned(), key.1.clone()), &shown, &known[0]), "somebody else's");
+        assert!(!shows(&("other".to_owned(), key.1.clone()), &shown, &known[0]), "a pod in another namespace");
         let ordinary = Assignment { manifest: None, ..assigned("a", &web) };
         assert!(!shows(&key, &shown, &ordinary), "the API has that one itself");
         let delete = [MirrorStep::Delete(key.0.clone(), key.1.clone(), "u".into())];
         assert_eq!(mirror_steps(&known, &seen("old", false)), delete);
-        assert_eq!(mirror_steps(&known, &seen(&hash, true)), delete, "the next look makes a new one");
+        assert_eq!(mirror_steps(&known, &seen(&hash, true)), delete, "the next round creates a new one");
         known[0].stop = Some(StopOrder { grace_seconds: 0, removed: true, fenced: false });
         assert_eq!(mirror_steps(&known, &seen(&hash, false)), delete);
     }

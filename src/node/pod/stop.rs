@@ -259,7 +259,7 @@ fn bring_forward(stop: &watch::Sender<Option<Instant>>, deadline: Instant, alway
     });
 }
 
-/// Waits for a deadline, also when it is moved.
+/// Waits until a deadline has passed, following any changes to it.
 async fn passed(mut stop: watch::Receiver<Option<Instant>>) {
     loop {
         let deadline = *stop.borrow_and_update();

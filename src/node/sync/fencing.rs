@@ -100,7 +100,7 @@ impl SyncActor {
         let agent = self.agent.clone();
         ctx.spawn(async move {
             for known in staged {
-                // Unless the assignment was removed or changed meanwhile.
+                // Skip an assignment that was removed or changed meanwhile.
                 if agent.assignments.find(known.uid()).as_ref() == Some(&known) {
                     agent.assignments.put(known);
                 }

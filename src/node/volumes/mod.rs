@@ -104,7 +104,7 @@ pub enum Cause {
     HostPath(String),
     #[error("hostPath type check failed: {}: {source}", .path.display())]
     HostPathIo { path: PathBuf, source: io::Error },
-    #[error("persistentvolumeclaim {0:?} is not there or not bound")]
+    #[error("persistentvolumeclaim {0:?} does not exist or is not bound")]
     Claim(String),
     /// `phalanx why` matches this message.
     #[error(
@@ -120,7 +120,7 @@ pub enum Cause {
     Driver { driver: String, why: String },
     #[error("mount failed: {0}")]
     Mount(String),
-    #[error("the control plane does not answer: {0}")]
+    #[error("the control plane is unreachable: {0}")]
     ControlPlane(#[from] ControlPlaneError),
     #[error("{}: {source}", .path.display())]
     Io { path: PathBuf, source: io::Error },
@@ -359,7 +359,7 @@ impl Volumes {
         self.drivers.mount(pod, volume).await
     }
 
-    /// Records a failed call to the control plane, and returns whether it has been unreachable for [`UNREACHABLE_TIMEOUT`].
+    /// Records a failed call. Returns whether the control plane has been unreachable for [`UNREACHABLE_TIMEOUT`].
     fn record_failed_call(&self) -> bool {
         self.silent_since.lock().get_or_insert_with(Instant::now).elapsed() >= UNREACHABLE_TIMEOUT
     }
@@ -792,5 +792,5 @@ fn always_applies_fs_group(pod: &Pod) -> bool {
 fn kind(volume: &Volume) -> &'static str {
     let known =
         [(volume.ephemeral.is_some(), "ephemeral"), (volume.iscsi.is_some(), "iscsi"), (volume.fc.is_some(), "fc")];
-    known.into_iter().find_map(|(is, name)| is.then_some(name)).unwrap_or("that it names")
+    known.into_iter().find_map(|(is, name)| is.then_some(name)).unwrap_or("that the pod specifies")
 }

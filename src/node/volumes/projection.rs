@@ -175,7 +175,7 @@ fn local(path: &str) -> Result<String, Cause> {
     }
 }
 
-/// `fsGroup`.
+/// The pod's `fsGroup`.
 pub fn fs_group(pod: &Pod) -> Option<u32> {
     let context = pod.spec.as_ref()?.security_context.as_ref()?;
     u32::try_from(context.fs_group?).ok()

@@ -275,7 +275,7 @@ async fn setup_errors_match_kubelet_messages() {
         ),
         (
             json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}}),
-            "persistentvolumeclaim \"data\" is not there or not bound".to_owned(),
+            "persistentvolumeclaim \"data\" does not exist or is not bound".to_owned(),
         ),
         (
             json!({"name": "v", "persistentVolumeClaim": {"claimName": "disk"}}),
@@ -287,7 +287,7 @@ async fn setup_errors_match_kubelet_messages() {
     }
     *node.control.silent.lock() = true;
     let error_text = node.refused(&pod("u1", json!([{"name": "v", "configMap": {"name": "cm"}}]))).await;
-    assert!(error_text.ends_with("the control plane does not answer: no server answers"), "{error_text}");
+    assert!(error_text.ends_with("the control plane is unreachable: no server answers"), "{error_text}");
     assert!(node.refused(&pod("../u1", json!([]))).await.contains("not a valid pod UID"));
     assert!(node.refused(&pod("u1", json!([{"name": "../v", "emptyDir": {}}]))).await.contains("invalid volume name"));
 }
@@ -517,7 +517,7 @@ async fn claim_directory_is_world_writable_and_deleted_with_its_volume() {
     }
     node.volumes.remove("u1");
     provisioned::clear(node.dir.path(), &*node.control).await.unwrap();
-    assert_eq!(read(path.join("row")), "1", "nobody said that it goes");
+    assert_eq!(read(path.join("row")), "1", "its deletion was not reported");
     // A directory that is not named after the volume is never removed.
     node.control.put("doomed", volume("pvc-2", &path));
     provisioned::clear(node.dir.path(), &*node.control).await.unwrap();
@@ -562,7 +562,7 @@ async fn pod_restarts_without_token_if_none_is_issued_and_gets_it_later() {
                {"name": "kube-api-access-x", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}]),
     );
     *node.control.silent.lock() = true;
-    assert!(node.refused(&pod).await.contains("the control plane does not answer"), "it may be back in a moment");
+    assert!(node.refused(&pod).await.contains("the control plane is unreachable"), "it may be back in a moment");
     *node.volumes.silent_since.lock() = Some(Instant::now() - UNREACHABLE_TIMEOUT);
     let volumes = node.prepare(&pod).await.unwrap();
     let at = |file: &str| source(&volumes, &pod, &format!("kube-api-access-x/{file}"));

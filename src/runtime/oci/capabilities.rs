@@ -105,7 +105,7 @@ pub fn choose(privileges: &Privileges, available: &Capabilities) -> Result<Capab
         }
         let name = known(name).ok_or_else(|| format!("unknown capability {name:?}"))?;
         if !available.contains(name) {
-            return Err(format!("the capability {name} cannot be granted: this node does not have it itself"));
+            return Err(format!("the capability {name} cannot be granted: the node's agent lacks it"));
         }
         set.insert(name);
     }

@@ -85,7 +85,7 @@ fn files(rules: &Landlock) -> BitFlags<AccessFs> {
 fn ruleset(rules: &Landlock) -> Result<RulesetCreated, OciError> {
     let lacks = |what: &str, since: &str| {
         format!(
-            "this machine's kernel cannot restrict {what} by Landlock; Linux {since} and newer can, where it is enabled"
+            "this machine's kernel cannot restrict {what} by Landlock; it needs Linux {since}+ with Landlock enabled"
         )
     };
     let mut set = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);

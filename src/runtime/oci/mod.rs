@@ -317,7 +317,7 @@ impl Runtime for OciRuntime {
             }
             Answer::Failed(why) => Err(RuntimeError::Start(why)),
             Answer::Done | Answer::Unknown => {
-                Err(RuntimeError::Start("the pod's shim does not know the container".to_owned()))
+                Err(RuntimeError::Start("the pod's shim has no record of the container".to_owned()))
             }
         }
     }

@@ -258,7 +258,7 @@ fn hold(dir: &Path, spec: &SandboxSpec, cgroup: &Cgroup, own: CloneFlags) -> Res
 /// The helper process of [`hold`]. Creates the namespaces, reports that, and exits once the shim holds them.
 pub fn helper(args: &[String]) -> io::Result<()> {
     let [flags, users, processes, empty] = args else {
-        return Err(io::Error::other("four arguments are expected"));
+        return Err(io::Error::other("expected four arguments"));
     };
     // Change directory now, because the user of the pod's init process may not be able to traverse this path.
     chdir(Path::new(empty))?;

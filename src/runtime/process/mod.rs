@@ -454,7 +454,7 @@ impl Container for ProcessContainer {
         match tokio::time::timeout(Duration::from_millis(SHIM_ANSWER_MS_MAX), asked).await {
             Ok(Ok((Answer::Attached { stdin, tty }, stream))) => Ok(attach::session(stream, stdin, tty)),
             Ok(Ok((Answer::Error(error), _))) => Err(RuntimeError::Start(error)),
-            Ok(Ok(_)) => Err(RuntimeError::Start("the shim gave an unknown answer".to_owned())),
+            Ok(Ok(_)) => Err(RuntimeError::Start("the shim sent an unexpected response".to_owned())),
             Ok(Err(_)) if dir.join(EXIT_FILE).exists() => Err(RuntimeError::NotRunning),
             Ok(Err(source)) => Err(RuntimeError::io("cannot reach the shim in", dir)(source)),
             Err(_) => Err(RuntimeError::io("no answer from the shim in", dir)(io::ErrorKind::TimedOut.into())),
@@ -659,7 +659,7 @@ mod tests {
         };
         let spec = ContainerSpec { dir: dir.to_owned(), ..spec(&["serve"], &[]) };
         let container = ProcessContainer::watch(spec, state, None);
-        assert!(tokio::time::timeout(KILL_TIMEOUT * 2, container.kill()).await.is_err(), "its shim says nothing");
+        assert!(tokio::time::timeout(KILL_TIMEOUT * 2, container.kill()).await.is_err(), "its shim does not respond");
         assert!(!main.wait().unwrap().success(), "it slept to its end");
         container.kill().await.unwrap();
         assert!(!shim.wait().unwrap().success(), "it holds nothing any more");

@@ -74,7 +74,7 @@ fn run(dir: &Path) -> io::Result<()> {
         return Err(io::Error::other("the container was removed before it started"));
     };
     if Path::new(EXIT_FILE).exists() {
-        return Err(io::Error::other("the container has ended already"));
+        return Err(io::Error::other("the container has already exited"));
     }
     nix::sys::prctl::set_child_subreaper(true)?;
     let (watched, signals) = signals()?;

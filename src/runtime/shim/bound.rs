@@ -274,7 +274,7 @@ mod tests {
         let (lock, path) = (dir.path().join("lock"), dir.path().join("lease"));
         let bound = Bound { lock: Some(&lock), lease: Some(&path) };
         Deadline::now().after(Duration::from_secs(60)).write(&path).unwrap();
-        assert!(!bound.is_over(), "nobody holds the lock");
+        assert!(!bound.is_over(), "the lock is not held");
         let next = LeaseFile::inherited(path.clone());
         assert!(next.left_ms() > 0);
         next.hold_until(1);
@@ -292,8 +292,8 @@ mod tests {
         held.lock_shared().unwrap();
         let now_ms = || now_ms(ClockId::CLOCK_BOOTTIME);
         let lease = LeaseFile::default();
-        assert_eq!(lease.open(|| panic!("nobody renews")).unwrap(), None);
-        assert!(!lease.is_over(), "nobody has said that it ever was held");
+        assert_eq!(lease.open(|| panic!("the lease is not renewed")).unwrap(), None);
+        assert!(!lease.is_over(), "the lease was never held");
         lease.hold_until(now_ms() + 60_000);
         assert_eq!(lease.open(|| Ok(Some(path.clone()))).unwrap(), Some(&*path));
         assert_eq!(lease.open(|| panic!("there is one")).unwrap(), Some(&*path));
@@ -303,7 +303,7 @@ mod tests {
         assert_eq!(bound.next_look_ms(), Some(POLL_MS));
         // Renew once and then stop renewing. The agent's lock stays held.
         lease.hold_until(now_ms() + 20);
-        assert!(bound.next_look_ms().is_some_and(|ms| ms <= 21), "on time, and not with the next look");
+        assert!(bound.next_look_ms().is_some_and(|ms| ms <= 21), "at the deadline, not at the next poll");
         while !bound.is_over() {
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -175,7 +175,7 @@ fn container_is_stopped_once_and_becomes_unready() {
     run.started(0, id(0), None);
     assert_eq!(run.end(Ending::Stopped), Some(0));
     assert_eq!(run.end(Ending::Replaced), None);
-    assert!(!run.up(at(0), false, false), "nobody probes it");
+    assert!(!run.up(at(0), false, false), "it is not probed");
     run.set_ready(true);
     assert_eq!((reason(&run), run.view().started, run.view().ready), ("runs", true, false));
 }
@@ -187,7 +187,7 @@ fn exited_container_stays_exited_when_post_start_hook_finishes() {
     run.started(0, id(0), None);
     // The pod must stop, so the actor stays alive.
     run.ended(how(&run, 137), true, SHORT, TIMES, "c");
-    assert!(!run.up(at(0), false, false), "nobody probes it");
+    assert!(!run.up(at(0), false, false), "it is not probed");
     assert_eq!((reason(&run), run.view().started, run.view().ready), ("ended", false, false));
 }
 
@@ -195,7 +195,7 @@ fn exited_container_stays_exited_when_post_start_hook_finishes() {
 fn container_of_deleted_pod_stays_ready_while_probes_pass() {
     let mut run = new(Part::Main, RestartPolicy::Always);
     runs(&mut run);
-    assert_eq!((run.end(Ending::Deleted), run.end(Ending::Deleted)), (Some(0), None), "it is told once");
+    assert_eq!((run.end(Ending::Deleted), run.end(Ending::Deleted)), (Some(0), None), "it is asked to stop only once");
     assert!(run.view().ready);
     run.set_ready(false);
     assert!(!run.view().ready);
@@ -269,7 +269,7 @@ fn reported_termination_applies_only_to_that_run() {
         "state": {"terminated": {"exitCode": 0, "containerID": id(2)}}});
     let told = |on_disk| again(Part::Main, RestartPolicy::OnFailure, status.clone(), Some(on_disk)).reported_end();
     assert_eq!(told(2).map(|how| how.exit_code), Some(0));
-    assert_eq!(told(3), None, "nobody has told of the run after it");
+    assert_eq!(told(3), None, "no end was reported for the following run");
     let mut run = new(Part::Main, RestartPolicy::Always);
     runs(&mut run);
     assert_eq!(run.reported_end(), None);

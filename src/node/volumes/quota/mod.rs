@@ -35,7 +35,7 @@ pub fn hold(path: &Path, bytes: u64) -> io::Result<bool> {
             let number = directory.metadata()?.ino();
             let mut free =
                 projects(number).filter(|project| kernel::used(&directory, *project).is_ok_and(|used| used.files == 0));
-            let project = free.next().ok_or_else(|| io::Error::other("no project is free for a quota"))?;
+            let project = free.next().ok_or_else(|| io::Error::other("no free project ID is left for the quota"))?;
             // Assign the directory itself last, so that it marks the work as complete.
             tree::each_file(path, |file| kernel::give(file, project))?;
             kernel::give(&directory, project)?;
