@@ -159,7 +159,7 @@ fn answer_deadline(transport: &Transport, node: &str) -> Duration {
 
 /// Runs a long request to another node, and fails if that node does not answer a status probe within
 /// [`ANSWER_DEADLINE`].
-pub(super) async fn while_it_answers<T>(
+pub(super) async fn with_liveness_check<T>(
     transport: &Transport,
     node: &str,
     work: impl Future<Output = Result<T, Status>>,
@@ -196,7 +196,7 @@ pub(super) fn open(
             essential.push(task(
                 "shared-address",
                 (member.leases.status(), serving, sockets),
-                |(lease, serving, sockets)| fencing::keep_in_touch(lease, serving, sockets),
+                |(lease, serving, sockets)| fencing::withdraw_while_isolated(lease, serving, sockets),
             ));
             shared
         }),
@@ -361,8 +361,8 @@ impl View {
         request: &impl Remote<Reply = String>,
     ) -> Result<T, Status> {
         let asked = self.transport.ask(node, MEMBERSHIP_PATH, request, USAGE_TIMEOUT);
-        let text =
-            while_it_answers(&self.transport, node, async { asked.await.map_err(|e| unreachable(node, &e)) }).await?;
+        let text = with_liveness_check(&self.transport, node, async { asked.await.map_err(|e| unreachable(node, &e)) })
+            .await?;
         serde_json::from_str(&text).map_err(Status::internal)
     }
 

@@ -67,7 +67,7 @@ async fn read(path: &Path) -> Result<Loaded, String> {
 }
 
 /// Fails the first start of a server whose file is invalid or has an unavailable key.
-pub(super) async fn refuse_fault(dir: &NodeDir) -> Result<(), MemberError> {
+pub(super) async fn check_at_first_start(dir: &NodeDir) -> Result<(), MemberError> {
     match read(&dir.encryption()).await {
         Err(why) | Ok(Loaded { missing: Some(why), .. } | Loaded { covered: Err(why), .. }) => {
             Err(MemberError::Encryption(why))
@@ -118,7 +118,7 @@ async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
     let taken = load_keys(&member.me.dir, store).await;
     *server.encryption.lock() = fault(&taken).cloned();
     // Announce first, so that this server is not made leader for a key that it had before a restart.
-    let told = match taken {
+    let announcement = match taken {
         Ok(_) => store.tell_keys().await,
         Err(_) => store.tell_some_keys().await,
     };
@@ -127,7 +127,7 @@ async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
         store.give_lead_to_key().await.map_err(|error| error.to_string())?;
     }
     let covered = taken?;
-    told.map_err(|error| error.to_string())?;
+    announcement.map_err(|error| error.to_string())?;
     let covered = covered?;
     if !store.is_heard() {
         return Ok(());
@@ -170,7 +170,7 @@ pub(super) fn lacks_key(store: &ReplicatedStore) -> Value {
 
 /// Returns the report for `phalanx encryption`. With `forget`, first deletes the objects that can no longer be
 /// decrypted.
-pub(super) async fn tell(member: &Shared, forget: bool) -> Result<Value, String> {
+pub(super) async fn encryption_report(member: &Shared, forget: bool) -> Result<Value, String> {
     let store = &member.as_server()?.store;
     let taken = load_keys(&member.me.dir, store).await;
     let removed = match (forget, &taken) {
@@ -289,22 +289,22 @@ mod tests {
         assert_eq!(mode & 0o777, 0o600, "a command in it may have secrets among its arguments");
 
         std::fs::write(dir.encryption(), "keys: [{command: [\"false\"]}]\n").expect("written");
-        let told = tell(n1.shared(), false).await.expect("told");
+        let told = encryption_report(n1.shared(), false).await.expect("told");
         assert!(told["trouble"].as_str().expect("why").contains("encryption.yaml: false: it failed"), "{told}");
         assert_eq!(told["closed"], json!({}), "it has its key still");
-        assert!(tell(n1.shared(), true).await.expect_err("not now").starts_with("nothing was removed"));
+        assert!(encryption_report(n1.shared(), true).await.expect_err("not now").starts_with("nothing was removed"));
         std::fs::remove_file(dir.encryption()).expect("removed");
-        let told = tell(n1.shared(), false).await.expect("told");
+        let told = encryption_report(n1.shared(), false).await.expect("told");
         assert!(told["leaves"] == told["key"] && told["closed"] == json!({}), "in memory alone: {told}");
         n1.stop(true).await;
         let n1 = world.start("n1", TokenRole::Server, None).await.expect("runs without");
         let store = n1.shared().as_server().expect("a server").store.clone();
-        let told = tell(n1.shared(), false).await.expect("told");
+        let told = encryption_report(n1.shared(), false).await.expect("told");
         let lost = told["closed"][told["key"].as_str().expect("a key")].as_array().expect("a list");
         assert!(lost.contains(&json!("secrets/default/one")), "{told}");
         assert_eq!(n1.shared().status()["lacksKey"], json!({"id": told["key"], "with": []}));
         assert_eq!(told["holders"][told["key"].as_str().expect("a key")], json!([]), "it may be lost");
-        let told = tell(n1.shared(), true).await.expect("told");
+        let told = encryption_report(n1.shared(), true).await.expect("told");
         assert!(told["encrypted"] == 0 && told["removed"].as_array().expect("a list").len() == lost.len(), "{told}");
         eventually("others can be written again", || async {
             std::fs::write(dir.encryption(), "resources: []\n").expect("written");
@@ -337,12 +337,12 @@ mod tests {
         let store = &n1.shared().as_server().expect("a server").store;
         let (found, _) = store.get(secret, Consistency::Linearizable).await.expect("it has the key");
         assert_eq!(found.expect("there").value, ONE);
-        let told = tell(n1.shared(), false).await.expect("told");
+        let told = encryption_report(n1.shared(), false).await.expect("told");
         assert!(told["trouble"].as_str().expect("why").contains("/does/not/exist: "), "{told}");
 
         let next = "- command: [echo, AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=]";
         std::fs::write(dir.encryption(), format!("keys:\n{next}\n{gone}\n")).expect("written");
-        let told = tell(n1.shared(), false).await.expect("told");
+        let told = encryption_report(n1.shared(), false).await.expect("told");
         let held = store.encryption().await.expect("told").held;
         assert_eq!((held.len(), held.first().map(String::as_str)), (2, told["key"].as_str()), "no other comes first");
         n1.stop(true).await;
@@ -351,7 +351,7 @@ mod tests {
         let n1 = world.start("n1", TokenRole::Server, None).await.expect("no slip ends a cluster");
         eventually("others hear that it has lost its key", || async {
             poll(n1.shared(), false).await.expect_err("it lacks one");
-            tell(n1.shared(), false).await.is_ok_and(|told| told["without"] == json!(["n1"]))
+            encryption_report(n1.shared(), false).await.is_ok_and(|told| told["without"] == json!(["n1"]))
         })
         .await;
         n1.stop(true).await;
@@ -403,7 +403,7 @@ mod tests {
             .await;
         }
         write(slips[1].0);
-        tell(n1.shared(), true).await.expect("who has lost all keys names none");
+        encryption_report(n1.shared(), true).await.expect("who has lost all keys names none");
 
         let (join, n2) = (token(&n1, TokenRole::Server, 1).await, world.config("n2", TokenRole::Server, None).dir);
         std::fs::create_dir(&n2.0).expect("made");
@@ -422,7 +422,7 @@ mod tests {
 
         write(&misnamed);
         let n1 = start().await.expect("it has its key");
-        let told = tell(n1.shared(), false).await.expect("told");
+        let told = encryption_report(n1.shared(), false).await.expect("told");
         assert!(told["trouble"].as_str().is_some_and(|why| why.contains("\"secrts\"")), "{told}");
         assert!(told["encrypted"] != 0 && told["closed"] == json!({}), "{told}");
         n1.stop(true).await;

@@ -231,7 +231,7 @@ impl Member {
             let reachability = Reachability::new(&shared.me, &shared.roster, &shared.transport);
             rejoins = tokio::select! {
                 never = reachability.watch() => match never {},
-                takes_part = server.take_part(&shared.me, entry, &shared.roster, &shared.transport) => !takes_part?,
+                takes_part = server.found_or_join(&shared.me, entry, &shared.roster, &shared.transport) => !takes_part?,
                 // A removed node still starts its agent, in order to stop its containers below.
                 () = removal_watcher.removed() => false,
             };

@@ -43,7 +43,7 @@ use tokio_rustls::TlsConnector;
 
 pub use self::front_proxy::KEY as FRONT_PROXY_KEY;
 
-use self::core::{Remote, Unavailable, cause, judged};
+use self::core::{Remote, Unavailable, cause, with_availability};
 use super::certificates::Client;
 use super::long_running::Shown;
 use super::proxy::exchange::{exchange, switched};
@@ -57,8 +57,8 @@ use phalanx_objects::{Informer, InformerOptions, Registry, WriteOptions};
 use phalanx_security::ClientIdentity;
 
 /// Probe intervals for an available and for an unavailable server.
-const GOOD_PAUSE: Duration = Duration::from_secs(30);
-const BAD_PAUSE: Duration = Duration::from_secs(5);
+const AVAILABLE_INTERVAL: Duration = Duration::from_secs(30);
+const UNAVAILABLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for discovery. The same as in Kubernetes.
 const DISCOVERY_DEADLINE: Duration = Duration::from_secs(5);
 /// Size limit for a discovery or OpenAPI document.
@@ -233,7 +233,7 @@ async fn refresh(gate: &Gate, remotes: Vec<(Object, Remote)>) -> Option<Duration
             *gate.aggregation.0.lock() = Arc::default();
         }
         let is_announced = front_proxy::announce(&gate.registry.unasked()).await.unwrap_or(false);
-        return (!is_announced).then_some(BAD_PAUSE);
+        return (!is_announced).then_some(UNAVAILABLE_INTERVAL);
     }
     // Probes may be slow, and requests must not get 404 in the meantime. If only the APIService changed, for example
     // its certificate, the previous backend serves them until then.
@@ -250,7 +250,7 @@ async fn refresh(gate: &Gate, remotes: Vec<(Object, Remote)>) -> Option<Duration
                 error = status.message,
                 "this server has no front proxy certificate for aggregated APIs yet"
             );
-            return Some(BAD_PAUSE);
+            return Some(UNAVAILABLE_INTERVAL);
         }
     };
     let asked = remotes.iter().map(|(_, remote)| ask(gate, &identity, remote, before.discovered_at(remote)));
@@ -264,7 +264,7 @@ async fn refresh(gate: &Gate, remotes: Vec<(Object, Remote)>) -> Option<Duration
         apis.push(Arc::new(Api { remote, discovered }));
     }
     *gate.aggregation.0.lock() = Arc::new(Others(apis));
-    Some(if all_good { GOOD_PAUSE } else { BAD_PAUSE })
+    Some(if all_good { AVAILABLE_INTERVAL } else { UNAVAILABLE_INTERVAL })
 }
 
 /// Writes the `Available` condition. Only one server does this, because their probes may disagree.
@@ -272,12 +272,12 @@ async fn write_availability(gate: &Gate, service: &Object, found: Result<(), &Un
     if !gate.registry.store().leadership().borrow().is_self {
         return;
     }
-    let Some(judged) = judged(service, found, jiff::Timestamp::now()) else { return };
+    let Some(updated) = with_availability(service, found, jiff::Timestamp::now()) else { return };
     let Some(kind) = gate.registry.kind_of(service) else { return };
     let name = meta::name(service).to_owned();
     let options = WriteOptions::default();
     // After a conflict, the next round tries again.
-    if let Err(status) = gate.registry.update(&kind, None, &name, Some("status"), judged, &options).await {
+    if let Err(status) = gate.registry.update(&kind, None, &name, Some("status"), updated, &options).await {
         tracing::debug!(name, error = status.message, "cannot update the availability of an APIService");
     }
 }

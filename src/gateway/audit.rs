@@ -116,7 +116,7 @@ pub struct Record {
 impl Record {
     /// Returns `None` if the policy excludes the request.
     pub fn begin(audit: &Arc<Audit>, came: &Came<'_>) -> Option<Record> {
-        let verdict = audit.policy.judge(came.by, &came.ask);
+        let verdict = audit.policy.evaluate(came.by, &came.ask);
         if verdict.level == Level::None {
             return None;
         }
@@ -268,8 +268,9 @@ fn event(came: &Came<'_>, level: Level, now: jiff::Timestamp) -> Value {
                 ("apiVersion", came.version),
                 ("subresource", subresource),
             ];
-            let said = parts.into_iter().filter(|(_, value)| !value.is_empty());
-            event["objectRef"] = Value::Object(said.map(|(part, value)| (part.to_owned(), value.into())).collect());
+            let non_empty = parts.into_iter().filter(|(_, value)| !value.is_empty());
+            event["objectRef"] =
+                Value::Object(non_empty.map(|(part, value)| (part.to_owned(), value.into())).collect());
         }
     }
     event

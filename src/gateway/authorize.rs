@@ -108,7 +108,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// 403 if impersonation is not allowed, 400 if its headers are incomplete.
-    pub async fn judged(&self, asker: User, headers: &HeaderMap) -> Result<User, Status> {
+    pub async fn effective_user(&self, asker: User, headers: &HeaderMap) -> Result<User, Status> {
         let Some(wanted) = Impersonation::of(headers)? else { return Ok(asker) };
         if !asker.is_trusted() {
             for ask in wanted.asks() {
@@ -143,7 +143,7 @@ impl Authorizer {
     /// 403 with the message of Kubernetes.
     pub async fn resource(&self, user: &User, request: &ResourceRequest, query: &Query) -> Result<Registry, Status> {
         if user.is_trusted() {
-            let registry = self.lent(user, request);
+            let registry = self.registry_with_user(user, request);
             let reads = matches!(request.verb, Verb::Get | Verb::List | Verb::Watch);
             // An administrator may do everything, even while the roles cannot be read.
             let roles = if reads { None } else { self.roles.now() };
@@ -158,8 +158,8 @@ impl Authorizer {
         let (mut restriction, mut why) = (None, String::new());
         if let Some(node) = user.node() {
             let restricted = Box::pin(self.restriction(node, request.verb)).await?;
-            match Box::pin(self.node_refuses(node, request, &field)).await? {
-                None => return Ok(self.lent(user, request).guarded_by(Arc::new(restricted))),
+            match Box::pin(self.node_denial(node, request, &field)).await? {
+                None => return Ok(self.registry_with_user(user, request).guarded_by(Arc::new(restricted))),
                 Some(refusal) => (restriction, why) = (Some(restricted), refusal),
             }
         }
@@ -172,7 +172,7 @@ impl Authorizer {
         let roles = self.roles.known().await?;
         let may_create = request.verb != Verb::Patch || roles.read().allows(user, &instead(ask, "create")).is_some();
         let namespace = request.namespace.clone().unwrap_or_default();
-        let registry = self.lent(user, request);
+        let registry = self.registry_with_user(user, request);
         let user = user.clone();
         let guard = RoleGuard { user, roles, namespace, may_create, node: restriction };
         let writes = matches!(request.verb, Verb::Create | Verb::Update | Verb::Patch);
@@ -186,7 +186,7 @@ impl Authorizer {
 
     /// A registry that passes the user to admission and records it in objects that name their creator. Connections
     /// count as writes, although they start with a GET.
-    fn lent(&self, user: &User, request: &ResourceRequest) -> Registry {
+    fn registry_with_user(&self, user: &User, request: &ResourceRequest) -> Registry {
         match request.verb {
             Verb::List | Verb::Watch => self.registry.clone(),
             Verb::Get if request.subresource.is_empty() => self.registry.clone(),
@@ -205,7 +205,7 @@ impl Authorizer {
         }
         let mut why = String::new();
         if let (Some(node), Some(request)) = (user.node(), self.request(ask)) {
-            match self.node_refuses(node, &request, &FieldSelector::default()).await? {
+            match self.node_denial(node, &request, &FieldSelector::default()).await? {
                 None => return Ok(allowed(String::new())),
                 Some(refusal) => why = refusal,
             }
@@ -249,7 +249,7 @@ impl Authorizer {
     }
 
     /// Why the node authorizer denies this; `None` if it allows it.
-    async fn node_refuses(
+    async fn node_denial(
         &self,
         node: &str,
         request: &ResourceRequest,

@@ -22,7 +22,7 @@ pub struct Bearer {
     pub audiences: Vec<String>,
 }
 
-/// What can revoke a token before it expires. Empty for an OIDC token.
+/// The dependencies that can revoke a token before it expires. Empty for an OIDC token.
 #[derive(Default)]
 pub struct Bonds {
     pub objects: Vec<Tie>,

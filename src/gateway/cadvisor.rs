@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::kubelet::{number, second};
 
 /// Name, help text, type, and the JSON pointer into a container's summary.
-const OF_CONTAINERS: [(&str, &str, &str, &str); 5] = [
+const CONTAINER_METRICS: [(&str, &str, &str, &str); 5] = [
     ("container_cpu_usage_seconds_total", "CPU time used, in seconds", "counter", "/cpu/usageCoreNanoSeconds"),
     ("container_memory_rss", "Anonymous memory, in bytes", "gauge", "/memory/rssBytes"),
     ("container_memory_usage_bytes", "Memory including caches, in bytes", "gauge", "/memory/usageBytes"),
@@ -24,7 +24,7 @@ const OF_CONTAINERS: [(&str, &str, &str, &str); 5] = [
     ("container_start_time_seconds", "Start time, in seconds since the epoch", "gauge", "/startTime"),
 ];
 /// Name, help text and JSON pointer for a pod's network interface.
-const OF_INTERFACES: [(&str, &str, &str); 4] = [
+const INTERFACE_METRICS: [(&str, &str, &str); 4] = [
     ("container_network_receive_bytes_total", "Bytes received", "/rxBytes"),
     ("container_network_receive_errors_total", "Errors while receiving", "/rxErrors"),
     ("container_network_transmit_bytes_total", "Bytes transmitted", "/txBytes"),
@@ -50,7 +50,7 @@ pub fn metrics(summary: &Value, pods: &[Object]) -> String {
         }
     }
     let mut text = String::new();
-    for (name, help, kind, place) in OF_CONTAINERS {
+    for (name, help, kind, place) in CONTAINER_METRICS {
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         // cAdvisor's label for the sum over all CPUs.
         let more = if name.starts_with("container_cpu") { ",cpu=\"total\"" } else { "" };
@@ -61,7 +61,7 @@ pub fn metrics(summary: &Value, pods: &[Object]) -> String {
             }
         }
     }
-    for (name, help, place) in OF_INTERFACES {
+    for (name, help, place) in INTERFACE_METRICS {
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
         for (labels, of, at) in &interfaces {
             if let Some(value) = number(of, place) {

@@ -61,7 +61,7 @@ impl Client {
 
     /// Whether [`Certificates::count_after`] revoked its certificate.
     pub(super) fn is_removed(&self, after: &BTreeMap<String, i64>) -> bool {
-        counts_no_more(after, &self.user.name, self.life.begins_s)
+        is_revoked(after, &self.user.name, self.life.begins_s)
     }
 
     /// The error for a client whose certificate has expired since it connected.
@@ -173,7 +173,7 @@ impl Certificates {
             return Some(unknown(ended_advice(life)));
         }
         let user = Identity::of_certificate(leaf)?.user;
-        let is_removed = counts_no_more(&self.after.borrow(), &user, life.begins_s);
+        let is_removed = is_revoked(&self.after.borrow(), &user, life.begins_s);
         is_removed.then(|| {
             unknown(format!(
                 "{user} was removed from this cluster, and its certificate is no longer valid; join again with a new token"
@@ -190,7 +190,7 @@ fn unknown(why: String) -> Status {
 }
 
 /// Whether [`Certificates::count_after`] revoked a user's certificate.
-fn counts_no_more(after: &BTreeMap<String, i64>, user: &str, begins_s: i64) -> bool {
+fn is_revoked(after: &BTreeMap<String, i64>, user: &str, begins_s: i64) -> bool {
     after.get(user).is_some_and(|after| begins_s <= *after)
 }
 

@@ -57,7 +57,7 @@ const FIRST_SIZE: Duration = Duration::from_millis(250);
 /// Ping interval. Without pings, unread input on our side would hide that the client has disconnected.
 const PING: Duration = Duration::from_secs(2);
 /// How long a client gets to close the connection. Closing it from our side may lose the last output.
-const GOOD_BYE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The container streams that a client requests.
 #[derive(Clone, Copy)]

@@ -12,13 +12,13 @@ pub async fn page(uri: Uri, headers: HeaderMap) -> Response {
     let is_packed = compress::is_read(&headers);
     let body = if is_packed { Body::from(page.packed) } else { Body::from(page.text()) };
     let mut response = respond::of(200, page.media_type(), body);
-    let said = response.headers_mut();
+    let response_headers = response.headers_mut();
     if is_packed {
-        said.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        response_headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
-    said.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    response_headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
     for (name, value) in phalanx_console::HEADERS {
-        said.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        response_headers.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
     }
     response
 }

@@ -238,10 +238,10 @@ const OPENAPI_V2_PROTOBUF: [&str; 2] = [
 
 /// Serves OpenAPI v2 as JSON or as protobuf.
 fn openapi_v2(gate: &Gate, headers: &HeaderMap) -> Response {
-    let [_, told] = OPENAPI_V2_PROTOBUF;
+    let [_, protobuf_type] = OPENAPI_V2_PROTOBUF;
     let as_protobuf = clauses(accept(headers)).any(|clause| OPENAPI_V2_PROTOBUF.contains(&clause.media_type));
     match gate.documents.old(&gate.registry.served(), as_protobuf) {
-        Some(text) => with_etag(text, if as_protobuf { told } else { respond::JSON }, headers),
+        Some(text) => with_etag(text, if as_protobuf { protobuf_type } else { respond::JSON }, headers),
         None => respond::status(&Status::internal("the OpenAPI document cannot be rendered")),
     }
 }

@@ -67,7 +67,7 @@ pub fn ports(pod: &Object) -> impl Iterator<Item = &Value> {
 }
 
 /// The 503 for a Service without endpoints.
-pub fn nobody(service: &str) -> Status {
+pub fn no_endpoints(service: &str) -> Status {
     Status::service_unavailable(format!("no endpoints available for service {service:?}"), 0)
 }
 
@@ -115,7 +115,7 @@ fn port_name<'a>(service: &'a Object, port: &str) -> Result<&'a str, Status> {
         Err(_) if port.is_empty() && ports.len() == 1 => ports.first(),
         Err(_) => ports.iter().find(|of| text(of, "name") == port),
     };
-    found.map(|of| text(of, "name")).ok_or_else(|| nobody(meta::name(service)))
+    found.map(|of| text(of, "name")).ok_or_else(|| no_endpoints(meta::name(service)))
 }
 
 /// The current endpoints of a Service port, pods first. `slices` are the Service's EndpointSlices.
@@ -143,7 +143,7 @@ fn endpoints(service: &Object, slices: &[Object], port: &str) -> Result<Vec<Endp
             }
         }
     }
-    if found.is_empty() { Err(nobody(meta::name(service))) } else { Ok(found) }
+    if found.is_empty() { Err(no_endpoints(meta::name(service))) } else { Ok(found) }
 }
 
 /// Parses one endpoint of a slice. As in Kubernetes, pods in other namespaces are ignored, because permission to write
@@ -217,7 +217,7 @@ async fn known(
             break;
         }
     }
-    if places.is_empty() { Err(nobody(name)) } else { Ok(places) }
+    if places.is_empty() { Err(no_endpoints(name)) } else { Ok(places) }
 }
 
 /// One object of the core group.
@@ -340,10 +340,10 @@ mod tests {
         };
         assert_eq!(endpoints(&two_ports(), &slices, "http"), of(8080));
         assert_eq!(endpoints(&two_ports(), &slices, "443"), of(8443));
-        assert_eq!(endpoints(&two_ports(), &[], "443"), Err(nobody("web")));
+        assert_eq!(endpoints(&two_ports(), &[], "443"), Err(no_endpoints("web")));
         let named = service(json!({"type": "ExternalName", "externalName": "guard.example"}));
         assert_eq!(endpoints(&named, &[], "8443"), Ok(vec![Endpoint::Name("guard.example".to_owned(), 8443)]));
-        assert_eq!(endpoints(&named, &[], ""), Err(nobody("web")));
+        assert_eq!(endpoints(&named, &[], ""), Err(no_endpoints("web")));
     }
 
     #[test]

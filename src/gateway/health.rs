@@ -73,8 +73,8 @@ fn report(path: &str, query: &Query, lacks: Option<&str>) -> Option<(u16, String
     }
     if let Some(one) = one {
         let (name, failed) = checks.into_iter().find(|(name, _)| *name == one)?;
-        let told = failed.map(|why| (503, format!("{name} failed: {why}\n")));
-        return Some(told.unwrap_or_else(|| (200, "ok".to_owned())));
+        let failure = failed.map(|why| (503, format!("{name} failed: {why}\n")));
+        return Some(failure.unwrap_or_else(|| (200, "ok".to_owned())));
     }
     let (mut text, mut is_well) = (String::new(), true);
     for (name, failed) in checks {

@@ -147,7 +147,7 @@ fn metrics(summary: &Value) -> String {
 }
 
 /// Name, help text and summary field of each metric of a claimed volume.
-const OF_VOLUMES: [(&str, &str, &str); 6] = [
+const VOLUME_METRICS: [(&str, &str, &str); 6] = [
     ("kubelet_volume_stats_available_bytes", "Available bytes in the volume", "availableBytes"),
     ("kubelet_volume_stats_capacity_bytes", "Capacity of the volume in bytes", "capacityBytes"),
     ("kubelet_volume_stats_inodes", "Total inodes in the volume", "inodes"),
@@ -167,7 +167,7 @@ fn volumes(summary: &Value) -> String {
         }
     }
     let mut text = String::new();
-    for (name, help, field) in OF_VOLUMES.iter().filter(|_| !claims.is_empty()) {
+    for (name, help, field) in VOLUME_METRICS.iter().filter(|_| !claims.is_empty()) {
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
         for (labels, volume) in &claims {
             if let Some(value) = volume[field].as_f64() {

@@ -149,7 +149,7 @@ pub struct Way {
     pub to: Destination,
 }
 
-/// What a connection into a pod leads to.
+/// The target of a connection into a pod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Destination {
     /// A new command in a container.

@@ -174,7 +174,7 @@ impl LongRunning {
         self.0.entries.lock().open.values().cloned().collect()
     }
 
-    async fn heed(&self, news: News<'_>) {
+    async fn end_affected(&self, news: News<'_>) {
         for entry in self.open() {
             if ends(&entry.proof, &news) {
                 entry.end.cancel();
@@ -228,7 +228,7 @@ impl LongRunning {
             tokio::task::yield_now().await;
         }
         if !gone.is_empty() {
-            self.heed(News::Gone(&gone)).await;
+            self.end_affected(News::Gone(&gone)).await;
         }
     }
 }
@@ -248,13 +248,13 @@ pub fn follow(
         let by_roots = async {
             while roots.changed().await.is_ok() {
                 let known = roots.borrow_and_update().clone();
-                long_running.heed(News::Roots(&known)).await;
+                long_running.end_affected(News::Roots(&known)).await;
             }
         };
         let by_removals = async {
             while removed.changed().await.is_ok() {
                 let after = removed.borrow_and_update().clone();
-                long_running.heed(News::Removed(&after)).await;
+                long_running.end_affected(News::Removed(&after)).await;
             }
         };
         tokio::select! {
@@ -335,7 +335,7 @@ mod tests {
         registry.replace_token_key(3_600).await.unwrap();
         long_running.check(&registry).await;
         assert_eq!(ended(), [false; 4], "tokens of the earlier key count for an hour more");
-        long_running.heed(News::Removed(&[("system:node:n1".to_owned(), i64::MAX)].into())).await;
+        long_running.end_affected(News::Removed(&[("system:node:n1".to_owned(), i64::MAX)].into())).await;
         assert_eq!(ended(), [true, false, false, false]);
         registry.delete(&accounts, Some("default"), "robot", &DeleteOptions::default()).await.unwrap();
         long_running.check(&registry).await;
@@ -351,7 +351,7 @@ mod tests {
         let (chain, key, roots) = certificates(&Authority::create("next").unwrap());
         face.set(chain, key, &roots).unwrap();
         let known = face.news().0.borrow().clone();
-        long_running.heed(News::Roots(&known)).await;
+        long_running.end_affected(News::Roots(&known)).await;
         assert_eq!(ended(), [true; 4]);
 
         // A request that arrives at the same moment is rejected, and no entry remains.

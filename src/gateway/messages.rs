@@ -87,7 +87,7 @@ impl Messages {
                         }
                         None => break true,
                     },
-                    said = from.next() => match said {
+                    received = from.next() => match received {
                         Some(Ok(Message::Close(_)) | Err(_)) | None => break false,
                         Some(Ok(_)) => {}
                     },

@@ -11,7 +11,7 @@ const LEASES: &str = "kube-node-lease";
 
 /// What every node may do: group, resource and verbs. These are the rules of `system:node`, plus the endpoint rules of
 /// `system:node-proxier`, because a node is also its own service proxy.
-const EVERYBODY: [(&str, &str, &[Verb]); 5] = [
+const COMMON_RULES: [(&str, &str, &[Verb]); 5] = [
     ("", "endpoints", &[Verb::Get, Verb::List, Verb::Watch]),
     ("", "events", &[Verb::Create, Verb::Update, Verb::Patch]),
     ("", "services", &[Verb::Get, Verb::List, Verb::Watch]),
@@ -100,7 +100,7 @@ pub fn rule(node: &str, request: &ResourceRequest, field: &FieldSelector) -> Rul
         },
         ("", "pods", "status") if matches!(verb, Verb::Update | Verb::Patch) => Rule::Allowed,
         ("", "pods", "eviction") => Rule::Allowed,
-        (_, _, "") if EVERYBODY.iter().any(|row| row.0 == group && row.1 == resource && row.2.contains(&verb)) => {
+        (_, _, "") if COMMON_RULES.iter().any(|row| row.0 == group && row.1 == resource && row.2.contains(&verb)) => {
             Rule::Allowed
         }
         _ => refused(""),

@@ -22,13 +22,13 @@ pub fn check(head: &Parts) -> Result<(), Status> {
     if head.method.is_safe() && !head.headers.contains_key(header::UPGRADE) {
         return Ok(());
     }
-    let said = |name: HeaderName| head.headers.get(name).map(|value| value.to_str().unwrap_or(HIDDEN));
-    let origin = said(header::ORIGIN);
-    let is_own = match (said(SITE), origin) {
+    let header_text = |name: HeaderName| head.headers.get(name).map(|value| value.to_str().unwrap_or(HIDDEN));
+    let origin = header_text(header::ORIGIN);
+    let is_own = match (header_text(SITE), origin) {
         // This also works behind a proxy, where the origin is the proxy's host.
         (Some(site), _) => site == "same-origin" || site == "none",
         (None, Some(origin)) => {
-            let host = head.uri.authority().map(Authority::as_str).or(said(header::HOST));
+            let host = head.uri.authority().map(Authority::as_str).or(header_text(header::HOST));
             is_trusted(origin, host.unwrap_or_default())
         }
         // Not a browser.

@@ -19,7 +19,7 @@ pub const EVENTS: &str = "application/vnd.kubernetes.protobuf;stream=watch";
 
 /// Marks a proxied response, which must not be converted.
 #[derive(Clone)]
-struct OfOthers;
+struct Proxied;
 
 /// Whether the client accepts no other served media type.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
@@ -36,13 +36,13 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
 
 /// Marks a response as proxied.
 pub fn keep(mut response: Response) -> Response {
-    response.extensions_mut().insert(OfOthers);
+    response.extensions_mut().insert(Proxied);
     response
 }
 
 /// Whether a response is marked as proxied.
 pub fn is_of_others(response: &Response) -> bool {
-    response.extensions().get::<OfOthers>().is_some()
+    response.extensions().get::<Proxied>().is_some()
 }
 
 /// Converts a response to protobuf. One without a protobuf form stays JSON, with that content type.

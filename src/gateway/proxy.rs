@@ -50,7 +50,7 @@ pub const REMOTE: &str = "x-remote-";
 /// The subprotocol prefix in which browsers send a token, because they cannot set `Authorization` for a WebSocket.
 pub const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// CORS headers, which a backend must not control, because they would apply to this server's origin.
-const ABOUT_OTHER_PAGES: [HeaderName; 4] = [
+const CORS_HEADERS: [HeaderName; 4] = [
     header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
     header::ACCESS_CONTROL_ALLOW_HEADERS,
     header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -134,10 +134,10 @@ pub async fn serve(gate: Arc<Gate>, wanted: ResourceRequest, asked: Asked) -> Re
             Err(status) => why = status.message,
         }
     }
-    Err(unreached(&why))
+    Err(unreachable_backend(&why))
 }
 
-fn unreached(why: &str) -> Status {
+fn unreachable_backend(why: &str) -> Status {
     Status::service_unavailable(format!("error trying to reach service: {why}"), 0)
 }
 
@@ -160,7 +160,7 @@ async fn of_service(gate: &Gate, namespace: &str, name: Name<'_>) -> Result<Vec<
         _ => None,
     });
     let targets: Vec<Target> = pods.collect();
-    if targets.is_empty() { Err(endpoints::nobody(name.name)) } else { Ok(targets) }
+    if targets.is_empty() { Err(endpoints::no_endpoints(name.name)) } else { Ok(targets) }
 }
 
 /// The pod that uses this port of the node.
@@ -174,7 +174,7 @@ async fn of_node(gate: &Gate, node: &Kind, name: Name<'_>) -> Result<Vec<Target>
     let pods = gate.registry.list(pods, None, &options).await?;
     match target::on_node(&pods.items, port) {
         Some((pod, inside)) => Ok(vec![Target::of(pod, inside)?]),
-        None => Err(unreached(&format!("no pod on node {} uses port {port}", name.name))),
+        None => Err(unreachable_backend(&format!("no pod on node {} uses port {port}", name.name))),
     }
 }
 
@@ -207,11 +207,11 @@ async fn forward(
     };
     let is_head = head.method == Method::HEAD;
     let answer = exchange::exchange(streams, tls, Request::from_parts(head, body)).await;
-    let answer = answer.map_err(|why| unreached(&why))?;
+    let answer = answer.map_err(|why| unreachable_backend(&why))?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(returned(answer.map(|body| held(body, permit, &gate.stopping)), page, is_head));
     }
-    let from_client = from_client.ok_or_else(|| unreached("it switched protocols without being asked to"))?;
+    let from_client = from_client.ok_or_else(|| unreachable_backend("it switched protocols without being asked to"))?;
     Ok(exchange::switched(answer, from_client, &gate.stopping, permit))
 }
 
@@ -250,7 +250,7 @@ pub fn keep_secrets(headers: &mut HeaderMap) {
 fn returned(mut answer: Response, at: Page, is_head: bool) -> Response {
     let headers = answer.headers_mut();
     end_with_connection(headers, None);
-    for name in ABOUT_OTHER_PAGES {
+    for name in CORS_HEADERS {
         headers.remove(name);
     }
     let location = headers.get(header::LOCATION).and_then(|link| link.to_str().ok());

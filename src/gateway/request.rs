@@ -77,7 +77,7 @@ impl ResourceRequest {
     }
 }
 
-/// What a path names.
+/// The target of a request path.
 #[derive(Debug)]
 pub enum Target {
     Resource(ResourceRequest),

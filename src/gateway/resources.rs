@@ -81,8 +81,8 @@ fn object(code: u16, form: &Form, wanted: &ResourceRequest, object: Object) -> R
 /// The response to a write. `text` is the stored form of the object, or empty.
 fn written(code: u16, form: &Form, wanted: &ResourceRequest, made: Object, text: &[u8]) -> Response {
     let revision = meta::resource_version(&made).filter(|_| form.is_as_stored(&wanted.kind));
-    let told = revision.and_then(|revision| respond::stored(code, text, revision));
-    told.unwrap_or_else(|| object(code, form, wanted, made))
+    let from_text = revision.and_then(|revision| respond::stored(code, text, revision));
+    from_text.unwrap_or_else(|| object(code, form, wanted, made))
 }
 
 fn subresource(wanted: &ResourceRequest) -> Option<&str> {

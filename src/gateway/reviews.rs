@@ -125,8 +125,8 @@ fn access_causes(spec: &Value, namespace: Option<&str>) -> Vec<Cause> {
 }
 
 fn subject_causes(spec: &Value) -> Option<Cause> {
-    let nobody = text(spec, "user").is_empty() && texts(&spec["groups"]).is_empty();
-    nobody.then(|| invalid("spec.user", &"".into(), "at least one of user or group must be specified"))
+    let has_no_subject = text(spec, "user").is_empty() && texts(&spec["groups"]).is_empty();
+    has_no_subject.then(|| invalid("spec.user", &"".into(), "at least one of user or group must be specified"))
 }
 
 /// The user under review. No groups are added, because the caller supplies them.

@@ -249,7 +249,7 @@ async fn remove_member(
 /// path.
 async fn allowed(gate: &Gate, peer: &Peer, headers: &HeaderMap, verb: &str, path: &str) -> Result<Place, Status> {
     let by = shown(gate, peer, headers).await?;
-    let user = gate.authorizer.judged(by.clone(), headers).await?;
+    let user = gate.authorizer.effective_user(by.clone(), headers).await?;
     let allowed = gate.authorizer.path(&user, verb, path).await;
     if let (Some(audit), Ok(uri)) = (&gate.audit, path.parse::<Uri>()) {
         let (id, ask) = (audit::id_of(headers), Ask::Path { verb, path });
@@ -331,7 +331,7 @@ async fn serve(
     let past = history::taken(&head.method, &mut head.uri)?;
     request::watch_by_parameter(&head.method, &mut head.uri);
     let audited = gate.audit.is_some().then(|| by.clone());
-    let judged = gate.authorizer.judged(by, &head.headers).await;
+    let effective = gate.authorizer.effective_user(by, &head.headers).await;
     let query = Query::parse(head.uri.query());
     let path = head.uri.path();
     // Take one snapshot for the whole request, so that an aggregated resource cannot become a local one after
@@ -346,7 +346,7 @@ async fn serve(
     };
     if let (Some(audit), Some(by)) = (&gate.audit, &audited) {
         // A denied impersonation is audited under the sender's own name.
-        let user = judged.as_ref().unwrap_or(by);
+        let user = effective.as_ref().unwrap_or(by);
         let wanted = target();
         let verb = head.method.as_str().to_ascii_lowercase();
         let (ask, version) = match &wanted {
@@ -356,7 +356,7 @@ async fn serve(
         let (uri, headers) = (&whole, &head.headers);
         *record = Record::begin(audit, &Came { id, by, user, ask, version, uri, headers, client: peer.address });
     }
-    let user = judged?;
+    let user = effective?;
     if head.method == Method::GET
         && let Some(page) = page(&gate, &user, &head, &query, &served, &others, past.is_none()).await?
     {
@@ -374,7 +374,7 @@ async fn serve(
         }
     };
     counted.asks(&wanted, api.is_none(), &head.headers, &query);
-    let registry = entitled(&gate, &user, &wanted, path, &query).await?;
+    let registry = authorized_registry(&gate, &user, &wanted, path, &query).await?;
     if let Some(record) = record {
         record.allow();
     }
@@ -423,7 +423,7 @@ async fn page(
 }
 
 /// Authorizes the request, and returns a registry that is restricted to the user.
-async fn entitled(
+async fn authorized_registry(
     gate: &Gate,
     user: &User,
     wanted: &ResourceRequest,

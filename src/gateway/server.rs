@@ -53,12 +53,12 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_DEADLINE: Duration = Duration::from_secs(15);
 /// The idle time before the first TCP keepalive probe, in seconds.
 #[cfg(target_os = "linux")]
-const SILENCE_S: u32 = 60;
+const TCP_KEEPALIVE_IDLE_S: u32 = 60;
 #[cfg(target_os = "linux")]
-const SILENCE_PROBE_S: u32 = 10;
+const TCP_KEEPALIVE_INTERVAL_S: u32 = 10;
 /// This many unanswered probes close the connection.
 #[cfg(target_os = "linux")]
-const SILENCE_PROBES: u32 = 6;
+const TCP_KEEPALIVE_PROBES: u32 = 6;
 /// The listen backlog of a shared address.
 const SHARED_BACKLOG: u32 = 1_024;
 /// How often a gateway checks for further sockets of a shared address, and retries after a failure to listen.
@@ -440,15 +440,15 @@ fn waiting(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
 
 /// Enables TCP keepalive, so that a command does not run forever for a client whose machine is gone. A client that
 /// merely stops reading still answers the probes.
-fn notice_silence(tcp: &TcpStream) {
+fn enable_keepalive(tcp: &TcpStream) {
     #[cfg(target_os = "linux")]
     {
         use nix::sys::socket::{setsockopt, sockopt};
         // The connection also works without it.
         let _ = setsockopt(tcp, sockopt::KeepAlive, &true);
-        let _ = setsockopt(tcp, sockopt::TcpKeepIdle, &SILENCE_S);
-        let _ = setsockopt(tcp, sockopt::TcpKeepInterval, &SILENCE_PROBE_S);
-        let _ = setsockopt(tcp, sockopt::TcpKeepCount, &SILENCE_PROBES);
+        let _ = setsockopt(tcp, sockopt::TcpKeepIdle, &TCP_KEEPALIVE_IDLE_S);
+        let _ = setsockopt(tcp, sockopt::TcpKeepInterval, &TCP_KEEPALIVE_INTERVAL_S);
+        let _ = setsockopt(tcp, sockopt::TcpKeepCount, &TCP_KEEPALIVE_PROBES);
     }
     #[cfg(not(target_os = "linux"))]
     let _ = tcp;
@@ -457,7 +457,7 @@ fn notice_silence(tcp: &TcpStream) {
 async fn serve(tcp: TcpStream, address: SocketAddr, tls: Certificates, router: Router, end: End) {
     // This only affects latency.
     let _ = tcp.set_nodelay(true);
-    notice_silence(&tcp);
+    enable_keepalive(&tcp);
     if let Err(error) = connection(tcp, address, tls, router, end).await {
         tracing::debug!(%address, error = in_one_line(&*error), "an HTTPS connection failed");
     }
@@ -514,7 +514,7 @@ pub(super) async fn connection(
         }
     };
     // HTTP/2 has GOAWAY, which loses no request. With HTTP/1, the next response closes the connection.
-    let told = async {
+    let draining_http2 = async {
         leaving.cancelled().await;
         if !multiplexes.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
@@ -525,7 +525,7 @@ pub(super) async fn connection(
         () = unknown, if is_anonymous => return Ok(()),
         // Close immediately, including requests in flight.
         () = tls.removed(known.as_deref(), clients), if !is_anonymous => return Ok(()),
-        () = told => serving.as_mut().graceful_shutdown(),
+        () = draining_http2 => serving.as_mut().graceful_shutdown(),
         () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
     }
     serving.await

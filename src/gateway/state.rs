@@ -25,19 +25,19 @@ pub async fn answer(gate: &Gate, user: &User) -> Result<Response, Status> {
         return Err(flow::full());
     };
     let (mut lines, mut hidden) = (Lines::default(), Vec::new());
-    for told in KINDS {
-        let (verb, group, resource) = ("list", told.group, told.plural);
+    for reported in KINDS {
+        let (verb, group, resource) = ("list", reported.group, reported.plural);
         let ask = Ask::Resource { verb, group, resource, subresource: "", namespace: "", name: "" };
         if !gate.authorizer.decide(user, &ask).await?.allowed {
             hidden.push(resource);
             continue;
         }
-        let Some(kind) = gate.registry.kinds().by_resource(group, told.version, resource) else { continue };
+        let Some(kind) = gate.registry.kinds().by_resource(group, reported.version, resource) else { continue };
         // Read locally: a periodic scrape tolerates stale data, and should not load the other servers.
         let mut page = ListOptions { limit: PAGE_OBJECTS, resource_version: "0".to_owned(), ..ListOptions::default() };
         loop {
             let list = gate.registry.list(kind, None, &page).await?;
-            list.items.iter().for_each(|object| lines.add(told, object));
+            list.items.iter().for_each(|object| lines.add(reported, object));
             if list.continue_token.is_empty() {
                 break;
             }

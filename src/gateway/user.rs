@@ -116,7 +116,7 @@ impl User {
 
     /// Describes a denied request, worded as in Kubernetes. `why` may be empty.
     pub fn cannot(&self, ask: &Ask<'_>, why: &str) -> String {
-        let said = match *ask {
+        let denial = match *ask {
             Ask::Path { verb, path } => format!("User {:?} cannot {verb} path {path:?}", self.name),
             Ask::Resource { verb, group, resource, subresource, namespace, .. } => {
                 let part = if subresource.is_empty() { String::new() } else { format!("/{subresource}") };
@@ -128,19 +128,19 @@ impl User {
                 format!("User {:?} cannot {verb} resource {resource:?} in API group {group:?} {place}", self.name)
             }
         };
-        if why.is_empty() { said } else { format!("{said}: {why}") }
+        if why.is_empty() { denial } else { format!("{denial}: {why}") }
     }
 
     /// A 403 with the message of [`cannot`](Self::cannot).
     pub fn refused(&self, ask: &Ask<'_>, why: &str) -> Status {
-        let said = self.cannot(ask, why);
+        let denial = self.cannot(ask, why);
         let (message, details) = match *ask {
-            Ask::Path { .. } => (format!("forbidden: {said}"), Details::default()),
+            Ask::Path { .. } => (format!("forbidden: {denial}"), Details::default()),
             Ask::Resource { group, resource, name, .. } => {
                 let whole = phalanx_api::kinds::in_group(resource, group);
                 let named = if name.is_empty() { whole } else { format!("{whole} {name:?}") };
                 let (name, group, kind) = (name.to_owned(), group.to_owned(), resource.to_owned());
-                (format!("{named} is forbidden: {said}"), Details { name, group, kind, ..Details::default() })
+                (format!("{named} is forbidden: {denial}"), Details { name, group, kind, ..Details::default() })
             }
         };
         let details = Some(Box::new(details));

@@ -18,7 +18,7 @@ use phalanx_store::{Consistency, Txn};
 /// The bytes that binding adds to a pod's text, excluding the node name: one field, and a list with one condition.
 const ADDED_BYTES: usize = 160;
 /// The metadata fields that are copied from a binding to its pod.
-const TOLD: [&str; 2] = ["annotations", "labels"];
+const COPIED_FIELDS: [&str; 2] = ["annotations", "labels"];
 
 /// The assignment of one pod to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,9 +34,9 @@ pub struct Binding {
 
 impl Binding {
     /// The labels and annotations to copy to the pod, by field name.
-    fn told(&self) -> impl Iterator<Item = (&'static str, &Map<String, Value>)> {
-        let told = TOLD.into_iter().filter_map(move |field| Some((field, self.metadata[field].as_object()?)));
-        told.filter(|(_, told)| !told.is_empty())
+    fn copied_metadata(&self) -> impl Iterator<Item = (&'static str, &Map<String, Value>)> {
+        let maps = COPIED_FIELDS.into_iter().filter_map(move |field| Some((field, self.metadata[field].as_object()?)));
+        maps.filter(|(_, map)| !map.is_empty())
     }
 }
 
@@ -67,10 +67,10 @@ impl Registry {
     }
 
     /// Adds the topology labels to a new pod that already specifies its node.
-    pub(super) fn tell_place(&self, pod: &mut Object) {
+    pub(super) fn add_topology_labels(&self, pod: &mut Object) {
         let Some(node) = pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) else { return };
         if let Some(place) = self.places().get(node) {
-            tell(pod, "labels", place);
+            extend_metadata(pod, "labels", place);
         }
     }
 
@@ -137,9 +137,9 @@ fn bind(kind: &Kind, mut pod: Object, binding: &Binding, place: Option<&Place>, 
         let why = format!("pod {name} has non-empty .spec.schedulingGates");
         return Err(Status::conflict(kind, name, &why));
     }
-    if binding.told().next().is_some() {
+    if binding.copied_metadata().next().is_some() {
         let before = pod.clone();
-        binding.told().for_each(|(field, told)| tell(&mut pod, field, told));
+        binding.copied_metadata().for_each(|(field, entries)| extend_metadata(&mut pod, field, entries));
         // A binding may change no more than a user's update could.
         let causes = validate_update(kind, "", &before, &pod);
         if !causes.is_empty() {
@@ -147,7 +147,7 @@ fn bind(kind: &Kind, mut pod: Object, binding: &Binding, place: Option<&Place>, 
         }
     }
     if let Some(place) = place {
-        tell(&mut pod, "labels", place);
+        extend_metadata(&mut pod, "labels", place);
     }
     meta::child_mut(&mut pod, "spec").insert("nodeName".to_owned(), binding.node.clone().into());
     note_scheduled(&mut pod, now);
@@ -155,8 +155,8 @@ fn bind(kind: &Kind, mut pod: Object, binding: &Binding, place: Option<&Place>, 
 }
 
 /// Sets labels or annotations on a pod, overwriting those with the same keys.
-fn tell(pod: &mut Object, field: &str, told: &Map<String, Value>) {
-    meta::child_mut(&mut pod["metadata"], field).extend(told.clone());
+fn extend_metadata(pod: &mut Object, field: &str, entries: &Map<String, Value>) {
+    meta::child_mut(&mut pod["metadata"], field).extend(entries.clone());
 }
 
 /// Sets the `PodScheduled` condition.
@@ -179,7 +179,7 @@ fn note_scheduled(pod: &mut Object, now: &str) {
 /// Like [`bind`], but works directly on the stored text. Returns `None` if the pod is not pending or its text is not in
 /// canonical form.
 fn bound_text(stored: &[u8], binding: &Binding, place: Option<&Place>, now: &str) -> Option<Vec<u8>> {
-    if binding.told().next().is_some() {
+    if binding.copied_metadata().next().is_some() {
         return None;
     }
     let text = std::str::from_utf8(stored).ok()?;

@@ -130,7 +130,7 @@ impl Registry {
     }
 
     /// Whether no guard, policy or webhook currently applies to new objects of a kind.
-    pub(super) fn asks_nobody(&self, kind: &Kind) -> bool {
+    pub(super) fn needs_no_admission(&self, kind: &Kind) -> bool {
         self.guard.is_none() && matches!((self.has_policies(), self.has_webhooks(kind)), (Ok(false), Ok(false)))
     }
 

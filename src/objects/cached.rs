@@ -25,7 +25,7 @@ use phalanx_store::KeyValue;
 /// With many objects, this number of recently used ones stay decoded.
 const RECENT_MAX: usize = 4_096;
 /// The number of eviction candidates examined each time an object is decoded.
-const JUDGED: usize = 4;
+const EVICTION_CANDIDATES: usize = 4;
 
 /// A type-erased decoded object.
 pub(super) type Decoded = Arc<dyn Any + Send + Sync>;
@@ -131,14 +131,14 @@ impl Cache {
             };
             (before, objects.len())
         };
-        self.judge(Some(&kept));
+        self.record_and_evict(Some(&kept));
         self.expect(count);
         before
     }
 
     pub fn remove(&self, name: &str) -> Option<Arc<CacheEntry>> {
         let removed = self.objects.write().remove(name);
-        self.judge(None);
+        self.record_and_evict(None);
         removed
     }
 
@@ -146,14 +146,14 @@ impl Cache {
     pub fn hold(&self, kept: &Arc<CacheEntry>, decoded: Decoded) {
         let before = kept.decoded.lock().replace(decoded);
         if before.is_none() {
-            self.judge(Some(kept));
+            self.record_and_evict(Some(kept));
         }
     }
 
     /// Records a newly decoded object, if any, and evicts others if there are many.
-    fn judge(&self, more: Option<&Arc<CacheEntry>>) {
+    fn record_and_evict(&self, more: Option<&Arc<CacheEntry>>) {
         // Dropped last, after the lock is released.
-        let mut gone: [Option<Decoded>; JUDGED] = Default::default();
+        let mut gone: [Option<Decoded>; EVICTION_CANDIDATES] = Default::default();
         let mut recent = self.recent.lock();
         let Some(recent) = recent.as_mut() else { return };
         recent.extend(more.filter(|kept| kept.has_text()).map(Arc::downgrade));

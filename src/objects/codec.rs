@@ -100,7 +100,7 @@ pub fn legible(kind: &Kind, kv: &KeyValue) -> Option<Object> {
 
 /// Like [`decode`], with an explicit revision. A deleted object carries the revision of its deletion.
 pub fn decode_at(kind: &Kind, kv: &KeyValue, revision: u64) -> Result<Object, Status> {
-    let mut object = from_text(&kv.value).map_err(|error| illegible(kv, &error))?;
+    let mut object = from_text(&kv.value).map_err(|error| invalid_json(kv, &error))?;
     kind.read(&mut object);
     meta::set_text(&mut object, "resourceVersion", &revision.to_string());
     Ok(object)
@@ -126,7 +126,7 @@ struct Outlined {
 
 /// Like [`decode_at`], but decodes only the object's identity, owners, deletion state and finalizers.
 pub fn outline_at(kv: &KeyValue, revision: u64) -> Result<Object, Status> {
-    let Outlined { metadata: of } = serde_json::from_slice(&kv.value).map_err(|error| illegible(kv, &error))?;
+    let Outlined { metadata: of } = serde_json::from_slice(&kv.value).map_err(|error| invalid_json(kv, &error))?;
     let fields = [
         ("deletionTimestamp", of.deletion_timestamp),
         ("finalizers", of.finalizers),
@@ -151,12 +151,12 @@ struct Going {
 
 /// Whether a namespace is terminating. Decodes nothing else, because every create checks this.
 pub fn is_going(namespace: &KeyValue) -> Result<bool, Status> {
-    let going: Going = serde_json::from_slice(&namespace.value).map_err(|error| illegible(namespace, &error))?;
+    let going: Going = serde_json::from_slice(&namespace.value).map_err(|error| invalid_json(namespace, &error))?;
     let is_deleted = going.metadata.deletion_timestamp.as_str().is_some_and(|time| !time.is_empty());
     Ok(is_deleted || going.status["phase"] == "Terminating")
 }
 
-fn illegible(kv: &KeyValue, error: &serde_json::Error) -> Status {
+fn invalid_json(kv: &KeyValue, error: &serde_json::Error) -> Status {
     Status::internal(format!("the store holds invalid JSON at {}: {error}", kv.key))
 }
 

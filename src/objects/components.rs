@@ -8,7 +8,7 @@ use phalanx_api::{Kind, Object};
 use phalanx_store::Consistency;
 
 /// The components that run on the leader, under their Kubernetes names.
-const WITH_THE_LEADER: [&str; 2] = ["controller-manager", "scheduler"];
+const LEADER_COMPONENTS: [&str; 2] = ["controller-manager", "scheduler"];
 const STORE: &str = "etcd-0";
 
 impl Registry {
@@ -26,6 +26,6 @@ impl Registry {
             };
             json!({"apiVersion": "v1", "kind": "ComponentStatus", "metadata": {"name": name}, "conditions": [condition]})
         };
-        WITH_THE_LEADER.into_iter().chain([STORE]).map(component).collect()
+        LEADER_COMPONENTS.into_iter().chain([STORE]).map(component).collect()
     }
 }

@@ -138,7 +138,7 @@ impl Registry {
             let (operation, old, by_user) = (Operation::Delete, &current.object, self.user.is_some());
             let written =
                 Written { kind, subresource: "", operation, namespace, name, old, by_user, dry_run: options.dry_run };
-            self.ask_policies(&written, &Value::Null).await?;
+            self.validate_by_policies(&written, &Value::Null).await?;
             if !std::mem::replace(&mut asked, true) {
                 let asked = Asked {
                     kind,

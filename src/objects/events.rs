@@ -319,7 +319,7 @@ fn shortened(message: &str) -> &str {
 
 impl Record {
     /// Whether a stored event is the same as this record.
-    fn is_told_by(&self, event: &Object) -> bool {
+    fn matches_stored(&self, event: &Object) -> bool {
         let (about, source) = (&event["involvedObject"], &event["source"]);
         let same = |value: &Value, text: &str| value.as_str().unwrap_or_default() == text;
         same(&about["uid"], &self.about.uid)
@@ -387,7 +387,7 @@ async fn create_all(registry: &Registry, kind: &Kind, names: &mut Names, new: Ve
     if new.is_empty() {
         return;
     }
-    let results = if registry.asks_nobody(kind) {
+    let results = if registry.needs_no_admission(kind) {
         let now = meta::time(Timestamp::now());
         registry.create_texts(kind, new.iter().map(|(_, record)| text::complete(record, &now)).collect()).await
     } else {
@@ -461,8 +461,10 @@ fn prefix(about: &ObjectRef) -> String {
 /// Finds an equal event that an earlier leader recorded. Searches only the events about objects with this name.
 async fn recorded(registry: &Registry, kind: &Kind, record: &Record) -> Result<Option<String>, Status> {
     let events = about(registry, kind, &record.about).await?;
-    let same =
-        events.iter().rev().find(|event| record.is_told_by(event) && meta::label(event, history::HISTORY).is_none());
+    let same = events
+        .iter()
+        .rev()
+        .find(|event| record.matches_stored(event) && meta::label(event, history::HISTORY).is_none());
     Ok(same.map(|event| meta::name(event).to_owned()))
 }
 

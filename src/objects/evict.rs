@@ -68,9 +68,9 @@ impl Registry {
             cluster.spend(kind, namespace, &pod, options.dry_run).await?;
             // Ignore an error here: a problem with the pod makes the deletion below fail too.
             if !options.dry_run
-                && let Ok(told) = cluster.announce(kind, namespace, name, &options).await
+                && let Ok(announced) = cluster.announce(kind, namespace, name, &options).await
             {
-                let version = told["metadata"]["resourceVersion"].as_str().map(str::to_owned);
+                let version = announced["metadata"]["resourceVersion"].as_str().map(str::to_owned);
                 options.resource_version = options.resource_version.and(version);
             }
         }
@@ -87,7 +87,7 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<Object, Status> {
         let now = meta::time(Timestamp::now());
-        let told = |pod: &Object| -> Result<Object, Status> {
+        let with_condition = |pod: &Object| -> Result<Object, Status> {
             check(kind, pod, options)?;
             let mut status = pod["status"].clone();
             let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
@@ -101,7 +101,7 @@ impl Registry {
             }
             Ok(status)
         };
-        self.update_status_from(kind, namespace, name, told).await
+        self.update_status_from(kind, namespace, name, with_condition).await
     }
 
     /// Deducts the pod from its budget. A dry run only checks.

@@ -144,16 +144,16 @@ impl Shared {
     }
 
     /// Returns the object, decoding it if only its text is cached.
-    fn look(&self, kept: &CacheEntry) -> Option<Decoded> {
+    fn get_or_decode(&self, kept: &CacheEntry) -> Option<Decoded> {
         kept.decoded().or_else(|| self.model.stored(self.kind.as_deref()?, &kept.stored))
     }
 
-    /// Like `look`, but caches the decoded object for later reads.
+    /// Like `get_or_decode`, but caches the decoded object for later reads.
     fn open(&self, kept: &Arc<CacheEntry>) -> Option<Decoded> {
         if let Some(object) = kept.decoded() {
             return Some(object);
         }
-        let object = self.look(kept)?;
+        let object = self.get_or_decode(kept)?;
         self.objects.hold(kept, object.clone());
         Some(object)
     }
@@ -234,7 +234,7 @@ impl<K: ApiObject> Informer<K> {
     /// All objects, by key.
     pub fn snapshot(&self) -> HashMap<String, Arc<K>> {
         let all = self.any.shared.objects.all().into_iter();
-        all.filter_map(|(key, kept)| Some((String::from(&*key), self.look(&kept)?))).collect()
+        all.filter_map(|(key, kept)| Some((String::from(&*key), self.get_or_decode(&kept)?))).collect()
     }
 
     /// All objects, in no particular order.
@@ -245,11 +245,11 @@ impl<K: ApiObject> Informer<K> {
     /// The objects that match the predicate, in no particular order. The others take no additional memory.
     pub fn some(&self, is_wanted: impl Fn(&K) -> bool) -> Vec<Arc<K>> {
         let all = self.any.shared.objects.all().into_iter();
-        all.filter_map(|(_, kept)| self.look(&kept)).filter(|object| is_wanted(object)).collect()
+        all.filter_map(|(_, kept)| self.get_or_decode(&kept)).filter(|object| is_wanted(object)).collect()
     }
 
-    fn look(&self, kept: &CacheEntry) -> Option<Arc<K>> {
-        self.any.shared.look(kept).map(typed)
+    fn get_or_decode(&self, kept: &CacheEntry) -> Option<Arc<K>> {
+        self.any.shared.get_or_decode(kept).map(typed)
     }
 
     pub fn len(&self) -> usize {
@@ -313,8 +313,8 @@ struct Follower {
 impl Follower {
     /// Applies all changes to the cache, then emits their events.
     async fn change(&self, kind: &Kind, changes: Vec<Change>) {
-        let told: Vec<AnyEvent> = changes.into_iter().filter_map(|change| self.take_in(kind, change)).collect();
-        for event in told {
+        let emitted: Vec<AnyEvent> = changes.into_iter().filter_map(|change| self.take_in(kind, change)).collect();
+        for event in emitted {
             // A consumer that dropped the receiver uses only the cache.
             let _ = self.events.send(event).await;
         }
@@ -350,13 +350,15 @@ impl Follower {
         let kept = CacheEntry::new(stored, created.map_or(i64::MIN, |at| at.0.as_second()), new.clone());
         match self.shared.objects.put(&key_in(metadata), kept) {
             Some(before) if before.stored.mod_revision == revision => None,
-            before => Some(AnyEvent::Applied { new, old: before.and_then(|before| self.shared.look(&before)) }),
+            before => {
+                Some(AnyEvent::Applied { new, old: before.and_then(|before| self.shared.get_or_decode(&before)) })
+            }
         }
     }
 
     fn delete(&self, key: &str, last: Option<Decoded>) -> Option<AnyEvent> {
         let held = self.shared.objects.remove(key);
-        last.or_else(|| self.shared.look(&*held?)).map(AnyEvent::Deleted)
+        last.or_else(|| self.shared.get_or_decode(&*held?)).map(AnyEvent::Deleted)
     }
 }
 

@@ -11,10 +11,10 @@ const WARNINGS_MAX: usize = 64;
 
 /// The warnings and audit annotations of one request.
 #[derive(Debug, Default)]
-pub(super) struct Notes(Mutex<Said>);
+pub(super) struct Notes(Mutex<Collected>);
 
 #[derive(Debug, Default)]
-struct Said {
+struct Collected {
     warnings: Vec<String>,
     annotations: BTreeMap<String, Vec<String>>,
 }
@@ -41,8 +41,8 @@ impl Registry {
 
     pub(super) fn annotate(&self, key: String, value: String) {
         let Some(notes) = &self.notes else { return };
-        let mut said = notes.0.lock();
-        let values = said.annotations.entry(key).or_default();
+        let mut collected = notes.0.lock();
+        let values = collected.annotations.entry(key).or_default();
         if !values.contains(&value) {
             values.push(value);
         }

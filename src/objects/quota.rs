@@ -30,7 +30,7 @@ const DEADLINE: &[u8] = b"\"activeDeadlineSeconds\":";
 pub(super) type Turns = [Mutex<()>; 32];
 /// After waiting this long, a write proceeds without the lock, because the holder may be blocked on an unresponsive
 /// store.
-const TURN_WITHIN: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of attempts to write a recount before it is discarded and redone. Each conflict means that a create
 /// succeeded.
 const CORRECTIONS_MAX: usize = 64;
@@ -39,7 +39,7 @@ impl Registry {
     /// Takes the namespace's lock until the returned guard is dropped.
     pub(super) async fn turn(&self, namespace: &str) -> Option<MutexGuard<'_, ()>> {
         let at = namespace.bytes().map(usize::from).sum::<usize>() % self.turns.len();
-        tokio::time::timeout(TURN_WITHIN, self.turns[at].lock()).await.ok()
+        tokio::time::timeout(LOCK_TIMEOUT, self.turns[at].lock()).await.ok()
     }
 
     /// The transaction operations that charge a write to its namespace's quotas. `old` is the state being replaced.

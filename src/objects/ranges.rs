@@ -119,12 +119,12 @@ impl Registry {
         let mut odd: Vec<String> = held.symmetric_difference(&known).cloned().collect();
         while !odd.is_empty() {
             let some = odd.split_off(odd.len().saturating_sub(REPAIR_BATCH));
-            try_join_all(some.into_iter().map(|address| self.mend_address(address))).await?;
+            try_join_all(some.into_iter().map(|address| self.repair_address(address))).await?;
         }
         Ok(())
     }
 
-    async fn mend_address(&self, address: String) -> Result<(), Status> {
+    async fn repair_address(&self, address: String) -> Result<(), Status> {
         let Ok(address) = address.parse::<IpAddr>() else { return Ok(()) };
         let (record, key) = (allocation::record(Holding::ClusterIp(address)), address_key(address));
         let txn = match (self.stored(&record).await?, self.stored(&key).await?) {

@@ -17,7 +17,7 @@ impl Registry {
     }
 
     /// Overwrites the requester fields of a new object, so that the client cannot forge them.
-    pub(super) fn name_requester(&self, kind: &Kind, object: &mut Object) {
+    pub(super) fn set_requester(&self, kind: &Kind, object: &mut Object) {
         if !kind.is("certificates.k8s.io", "CertificateSigningRequest") {
             return;
         }

@@ -66,11 +66,11 @@ impl Registry {
             if before > start {
                 out.push(b',');
             }
-            let is_told = stored::tell(&kv.value, kv.mod_revision, true, out) || write(kind, kv, out);
-            if !is_told {
+            let is_written = stored::tell(&kv.value, kv.mod_revision, true, out) || write(kind, kv, out);
+            if !is_written {
                 out.truncate(before);
             }
-            is_told
+            is_written
         };
         self.select(kind, namespace, options, &mut take).await
     }

@@ -262,7 +262,7 @@ impl Registry {
         let (jti, about) = match claims {
             Claims::Bound(claims) => (claims.jti, claims.about),
             Claims::Lying(claims) => {
-                return match self.lies_in_its_secret(token, &claims).await? {
+                return match self.secret_of_token(token, &claims).await? {
                     Some(secret) => Ok(Bearer {
                         account: AccountUser { namespace: claims.namespace, name: claims.account },
                         uid: claims.account_uid,
@@ -320,7 +320,7 @@ impl Registry {
     }
 
     /// The Secret that stores the token, if the token is still valid.
-    async fn lies_in_its_secret(&self, token: &str, claims: &SecretClaims) -> Result<Option<NamedUid>, Status> {
+    async fn secret_of_token(&self, token: &str, claims: &SecretClaims) -> Result<Option<NamedUid>, Status> {
         let secrets = self.core_kind("Secret")?;
         let secret = match self.get(&secrets, Some(&claims.namespace), &claims.secret).await {
             Err(status) if status.http_code() == 404 => return Ok(None),

@@ -45,8 +45,8 @@ impl Registry {
         for change in range.changes(&*self.store) {
             match change {
                 Change::All(all) => {
-                    let told = all.iter().filter_map(|kv| Some((name(&kv.key), place_in(&kv.value)?)));
-                    *nodes = Arc::new(told.collect());
+                    let labeled = all.iter().filter_map(|kv| Some((name(&kv.key), place_in(&kv.value)?)));
+                    *nodes = Arc::new(labeled.collect());
                 }
                 Change::Put(kv) => put(nodes, name(&kv.key), place_in(&kv.value)),
                 Change::Gone(key) => put(nodes, name(&key), None),

@@ -334,7 +334,7 @@ fn of_kind(mut object: Object, api_version: &str, kind: &str) -> Object {
 pub fn from_object<K: ApiObject>(object: &Object) -> Result<K, Status> {
     let read = phalanx_api::typed_of(object);
     let read = read.or_else(|error| with_dates(object).map_or(Err(error), |object| phalanx_api::typed_of(&object)));
-    read.map_err(|error| misfit(K::KIND, phalanx_api::meta::name(object), &error))
+    read.map_err(|error| type_mismatch(K::KIND, phalanx_api::meta::name(object), &error))
 }
 
 /// Adds a placeholder time to each condition that has none. Go clients write `null` there, which Kubernetes accepts for
@@ -373,19 +373,19 @@ pub(super) fn stored<K: ApiObject>(kind: &Kind, kv: &KeyValue) -> Result<K, Stat
 }
 
 #[cold]
-fn misfit(kind: &str, name: &str, error: &serde_json::Error) -> Status {
+fn type_mismatch(kind: &str, name: &str, error: &serde_json::Error) -> Status {
     Status::internal(format!("{kind} {name:?} does not match its type: {error}"))
 }
 
 /// Decodes one object of a list. An object that does not match its type (another version may have stored it) is logged
 /// and skipped, so that it does not hide the others.
 fn legible<K: ApiObject>(object: &Object) -> Option<K> {
-    from_object(object).map_err(|status| leave_out(K::KIND, phalanx_api::meta::namespace(object), &status)).ok()
+    from_object(object).map_err(|status| log_skipped(K::KIND, phalanx_api::meta::namespace(object), &status)).ok()
 }
 
 /// Like [`legible`], for a stored value.
 fn legible_stored<K: ApiObject>(kind: &Kind, kv: &KeyValue) -> Option<K> {
-    stored(kind, kv).map_err(|status| leave_out(K::KIND, namespace_of(kind, &kv.key), &status)).ok()
+    stored(kind, kv).map_err(|status| log_skipped(K::KIND, namespace_of(kind, &kv.key), &status)).ok()
 }
 
 /// The namespace in a store key. Empty for cluster-scoped kinds.
@@ -394,6 +394,6 @@ fn namespace_of<'a>(kind: &Kind, key: &'a str) -> &'a str {
 }
 
 #[cold]
-fn leave_out(kind: &str, namespace: &str, status: &Status) {
+fn log_skipped(kind: &str, namespace: &str, status: &Status) {
     tracing::warn!(kind, namespace, %status, "skipped an object that cannot be decoded; correct or delete it");
 }

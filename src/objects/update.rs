@@ -331,7 +331,7 @@ impl Registry {
             let wanted = match wanted {
                 Some(wanted) => self.change(way, options, &current, &written, &asked, wanted).await?,
                 // Operators write thousands of unchanged objects. Avoid the copy if no policy or webhook applies.
-                None if by_user && self.may_ask(&written)? => {
+                None if by_user && self.may_need_admission(&written)? => {
                     Box::pin(self.touch(way, options, &current, &written, &asked)).await?
                 }
                 None => None,
@@ -361,11 +361,11 @@ impl Registry {
             if !gone {
                 self.admit_update(kind, namespace, &current.object, &wanted, options).await?;
                 if way.part != "status" {
-                    self.admit_as_it_is(kind, namespace, Some(&current.object), &wanted, options).await?;
+                    self.admit_final(kind, namespace, Some(&current.object), &wanted, options).await?;
                 }
             }
             // Also admit the update that removes the last finalizer, and with it the object.
-            self.ask_policies(&written, &wanted).await?;
+            self.validate_by_policies(&written, &wanted).await?;
             if self.has_webhooks(kind)? {
                 self.validate(&asked, Some(&*way.shown(kind, &wanted))).await?;
             }
@@ -424,7 +424,7 @@ impl Registry {
     }
 
     /// Whether any policy or webhook might apply to a write.
-    fn may_ask(&self, written: &Written<'_>) -> Result<bool, Status> {
+    fn may_need_admission(&self, written: &Written<'_>) -> Result<bool, Status> {
         Ok(!self.is_past(written, written.old) && self.has_policies()? || self.has_webhooks(written.kind)?)
     }
 
@@ -441,7 +441,7 @@ impl Registry {
         let changed = self.change(way, options, current, written, asked, current.object.clone()).await?;
         let changed = changed.filter(|wanted| *wanted != current.object);
         if changed.is_none() {
-            self.ask_policies(written, &current.object).await?;
+            self.validate_by_policies(written, &current.object).await?;
             self.validate(asked, Some(&*way.shown(written.kind, &current.object))).await?;
         }
         Ok(changed)

@@ -26,11 +26,11 @@ use phalanx_store::{KeyValue, Revision};
 /// The maximum number of cached objects of one kind, which bounds a follower's memory. Informers decode the rest.
 pub(super) const OBJECTS_MAX: usize = 250_000;
 /// The number of objects decoded in one batch.
-const TURN_OBJECTS: usize = 64;
+const BATCH_OBJECTS: usize = 64;
 /// The pause between batches, because replication and clients have priority.
-const REST: Duration = Duration::from_millis(10);
+const BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The polling interval. An object that changes several times within it is decoded once.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decoded objects by store key, each with its revision.
 pub(super) type Held = HashMap<Arc<str>, (Revision, Decoded)>;
@@ -95,14 +95,14 @@ impl ReadAhead {
     pub async fn follow(self, registry: Registry) {
         let mut kinds = self.begin(&registry);
         loop {
-            look(&registry, &mut kinds).await;
-            tokio::time::sleep(LOOK).await;
+            poll_changes(&registry, &mut kinds).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Loads the local replica once.
     pub async fn read(&self, registry: &Registry) {
-        look(registry, &mut self.begin(registry)).await;
+        poll_changes(registry, &mut self.begin(registry)).await;
     }
 
     /// The number of cached objects.
@@ -132,7 +132,7 @@ impl ReadAhead {
 }
 
 /// Applies the changes since the last poll.
-async fn look(registry: &Registry, kinds: &mut [Reading]) {
+async fn poll_changes(registry: &Registry, kinds: &mut [Reading]) {
     for Reading { kind, shelf, followed } in kinds {
         let (is_all, last) = last_states(followed.changes(&*registry.store));
         if is_all {
@@ -145,8 +145,8 @@ async fn look(registry: &Registry, kinds: &mut [Reading]) {
                 Some(kv) => {
                     shelf.put(kind, &kv);
                     read += 1;
-                    if read.is_multiple_of(TURN_OBJECTS) {
-                        tokio::time::sleep(REST).await;
+                    if read.is_multiple_of(BATCH_OBJECTS) {
+                        tokio::time::sleep(BATCH_PAUSE).await;
                     }
                 }
                 None => shelf.remove(&key),

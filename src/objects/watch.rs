@@ -64,7 +64,7 @@ pub struct ObjectWatch {
     foreign: Option<WatchBatch>,
     bookmarks: Option<Interval>,
     /// The revision of the last event sent, so that bookmarks never go backward.
-    told: u64,
+    delivered: u64,
     ended: bool,
 }
 
@@ -126,7 +126,7 @@ impl Registry {
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 ticks
             }),
-            told: from,
+            delivered: from,
             ended: false,
         };
         if options.send_initial_events {
@@ -149,7 +149,7 @@ impl ObjectWatch {
     /// The next event; `None` after [`ObjectEvent::Error`]. Cancel safe.
     pub async fn next(&mut self) -> Option<ObjectEvent> {
         loop {
-            if let Some(event) = self.in_line() {
+            if let Some(event) = self.next_queued() {
                 return Some(event);
             }
             if self.ended {
@@ -194,11 +194,11 @@ impl ObjectWatch {
                 Err(error) => self.fail(codec::watch_status(error)),
             }
         }
-        self.in_line()
+        self.next_queued()
     }
 
     /// The next queued event.
-    fn in_line(&mut self) -> Option<ObjectEvent> {
+    fn next_queued(&mut self) -> Option<ObjectEvent> {
         while let Some(kv) = self.present.pop_front() {
             if let Some(object) = codec::legible(&self.kind, &kv) {
                 return Some(ObjectEvent::Added(object));
@@ -211,8 +211,8 @@ impl ObjectWatch {
 
     /// A bookmark for the watch's current position, which excludes events that are still queued.
     pub fn progress(&self) -> Object {
-        let is_all_told = self.present.is_empty() && self.ready.is_empty() && self.foreign.is_none();
-        let revision = if is_all_told { self.told.max(self.watch.progress()) } else { self.told };
+        let is_all_delivered = self.present.is_empty() && self.ready.is_empty() && self.foreign.is_none();
+        let revision = if is_all_delivered { self.delivered.max(self.watch.progress()) } else { self.delivered };
         self.bookmark(revision)
     }
 
@@ -241,7 +241,7 @@ impl ObjectWatch {
     }
 
     fn take(&mut self, batch: WatchBatch) {
-        self.told = self.told.max(batch.revision);
+        self.delivered = self.delivered.max(batch.revision);
         for event in batch.events {
             // Check the previous value too: an object may be leaving the selection, and a deleted object has no other
             // value.
@@ -249,7 +249,7 @@ impl ObjectWatch {
             if !may_be(&event.kv) && !event.prev.as_ref().is_some_and(may_be) {
                 continue;
             }
-            match self.tell(&event) {
+            match self.to_object_event(&event) {
                 Ok(event) => self.ready.extend(event),
                 Err(status) => tracing::error!(%status, "skipped a watch event that cannot be decoded"),
             }
@@ -272,7 +272,7 @@ impl ObjectWatch {
         self.label.matches(meta::labels(object)) && self.field.matches(object)
     }
 
-    fn tell(&self, event: &WatchEvent) -> Result<Option<ObjectEvent>, Status> {
+    fn to_object_event(&self, event: &WatchEvent) -> Result<Option<ObjectEvent>, Status> {
         let selective = !self.label.is_empty() || !self.field.is_empty();
         let revision = event.kv.mod_revision;
         // Decode the previous state only if it is sent or needed for filtering.

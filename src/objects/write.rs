@@ -53,7 +53,7 @@ pub(super) enum NamespaceState {
 impl NamespaceState {
     fn of(namespace: Option<KeyValue>) -> Result<NamespaceState, Status> {
         let Some(kv) = namespace else { return Ok(NamespaceState::Missing) };
-        Ok(match may_go(&kv.value) && codec::is_going(&kv)? {
+        Ok(match may_be_terminating(&kv.value) && codec::is_going(&kv)? {
             true => NamespaceState::Terminating,
             false => NamespaceState::Active { revision: kv.mod_revision },
         })
@@ -134,7 +134,7 @@ impl Registry {
         let new = NewObject { now: Timestamp::now(), uid: &uid, namespace };
         prepare_create_by(kind, &mut object, &new, author);
         complete_defaults(kind, &mut object);
-        self.name_requester(kind, &mut object);
+        self.set_requester(kind, &mut object);
         self.admit(kind, namespace, &mut object, options).await?;
         let WriteOptions { by_user, dry_run, .. } = *options;
         let (subresource, operation, old) = ("", Operation::Create, &Value::Null);
@@ -173,8 +173,8 @@ impl Registry {
         if name.is_empty() {
             return Err(Status::bad_request("name or generateName is required"));
         }
-        self.admit_as_it_is(kind, namespace, None, &object, options).await?;
-        self.ask_policies(&written, &object).await?;
+        self.admit_final(kind, namespace, None, &object, options).await?;
+        self.validate_by_policies(&written, &object).await?;
         self.validate(&asked, Some(&object)).await?;
         Ok((object, step))
     }
@@ -258,7 +258,7 @@ impl Registry {
     ) -> Result<(), Status> {
         prepare_create_by(kind, object, new, None);
         complete_defaults(kind, object);
-        self.name_requester(kind, object);
+        self.set_requester(kind, object);
         self.admit(kind, new.namespace, object, options).await?;
         if kind.group == rbac::GROUP {
             // A mutation must not grant permissions that the writer lacks.
@@ -328,9 +328,9 @@ pub(super) fn random_uid() -> String {
 
 /// A cheap text search for signs that a namespace is terminating. Every create checks this, and few need to decode the
 /// namespace.
-fn may_go(namespace: &[u8]) -> bool {
-    let says = |text: &str| text.contains("deletionTimestamp") || text.contains("Terminating");
-    !std::str::from_utf8(namespace).is_ok_and(|text| !says(text))
+fn may_be_terminating(namespace: &[u8]) -> bool {
+    let has_marker = |text: &str| text.contains("deletionTimestamp") || text.contains("Terminating");
+    !std::str::from_utf8(namespace).is_ok_and(|text| !has_marker(text))
 }
 
 /// Sets defaults for fields that preparation added. Skips pods, which are the most common creates and already have all

@@ -82,7 +82,7 @@ impl Administration {
                 Value::Null
             }
             AdminRequest::Backup => backup::take(member).await.map_err(|error| in_one_line(&error))?,
-            AdminRequest::Encryption { forget } => encryption::tell(member, forget).await?,
+            AdminRequest::Encryption { forget } => encryption::encryption_report(member, forget).await?,
             AdminRequest::ReplaceAuthority { anew, without_lost } => {
                 ca_rotation::step(member, anew, without_lost).await?
             }

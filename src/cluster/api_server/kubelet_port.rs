@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::{unreachable, while_it_answers};
+use super::{unreachable, with_liveness_check};
 use crate::member::{MemberError, Shared};
 use crate::membership::enroll::Entry;
 use crate::retry::retry;
@@ -104,7 +104,7 @@ async fn forward(member: &Shared, tcp: TcpStream, client: SocketAddr) -> io::Res
     for server in &preference(member) {
         let opened = member.transport.open_stream(server, KUBELETS_PATH, Bytes::from(client.to_string()));
         let opened = async { opened.await.map_err(|error| unreachable(server, &error)) };
-        match while_it_answers(&member.transport, server, opened).await {
+        match with_liveness_check(&member.transport, server, opened).await {
             Ok((send, recv)) => return between(tcp, send, recv).await,
             Err(status) => tracing::debug!(%status, "cannot forward a kubelet connection to a server"),
         }

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::io::ReaderStream;
 
-use super::{unreachable, while_it_answers};
+use super::{unreachable, with_liveness_check};
 use phalanx_api::Status;
 use phalanx_gateway::{ByteStream, LogRequest};
 use phalanx_node::{Agent, logs};
@@ -148,7 +148,7 @@ pub async fn open(transport: &Transport, node: &str, request: &LogRequest) -> Re
         let first = frames.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()));
         Ok((send, first.map_err(|error| unreachable(node, &error))?, frames))
     };
-    let (send, first, frames) = while_it_answers(transport, node, opened).await?;
+    let (send, first, frames) = with_liveness_check(transport, node, opened).await?;
     match serde_json::from_slice(&first).map_err(Status::internal)? {
         Answer::Refused(refusal) => Err(Status::bad_request(refusal)),
         Answer::Follows => {

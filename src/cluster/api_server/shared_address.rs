@@ -54,13 +54,13 @@ impl Sockets {
     }
 
     /// Sets whether the other servers can rely on this one to serve clients.
-    pub(crate) fn vouch(&self, is_able: bool) {
+    pub(crate) fn set_can_serve(&self, is_able: bool) {
         self.is_able.store(is_able, Ordering::Relaxed);
     }
 
     /// Returns whether another server can serve clients at the address. Outside a cluster directory that cannot be
     /// checked, and the result is true.
-    pub(crate) async fn others_answer(&self) -> bool {
+    pub(crate) async fn others_can_serve(&self) -> bool {
         for other in self.dir.neighbours() {
             if !self.offered(&other).await.is_empty() {
                 return true;
@@ -211,15 +211,15 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let address = listener.local_addr().expect("an address");
         let [first, second] = dirs.map(|dir| Sockets::new(&dir, address));
-        assert!(first.hold(&listener) && !second.others_answer().await, "it does not run");
+        assert!(first.hold(&listener) && !second.others_can_serve().await, "it does not run");
 
         let giving = tokio::spawn(first.clone().give());
         // The other server may not be listening yet.
-        while !second.others_answer().await {
+        while !second.others_can_serve().await {
             tokio::task::yield_now().await;
         }
-        first.vouch(false);
-        assert!(!second.others_answer().await);
+        first.set_can_serve(false);
+        assert!(!second.others_can_serve().await);
         giving.abort();
     }
 

@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::codec::{FramedRead, FramedWrite};
 
-use super::{unreachable, while_it_answers};
+use super::{unreachable, with_liveness_check};
 use phalanx_api::Status;
 use phalanx_gateway::{Destination, Streams, Way};
 use phalanx_node::Agent;
@@ -273,7 +273,7 @@ pub async fn open(transport: &Transport, node: &str, way: &Way) -> Result<Stream
     let header = serde_json::to_vec(way).map_err(Status::internal)?;
     let opened = transport.open_stream(node, STREAMS_PATH, header.into());
     let opened = async { opened.await.map_err(|error| unreachable(node, &error)) };
-    let (send, recv) = while_it_answers(transport, node, opened).await?;
+    let (send, recv) = with_liveness_check(transport, node, opened).await?;
     if !matches!(way.to, Destination::Port(_) | Destination::Address(_)) {
         return Ok((Box::pin(recv), Box::pin(send)));
     }
@@ -282,7 +282,7 @@ pub async fn open(transport: &Transport, node: &str, way: &Way) -> Result<Stream
         let first = frames.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()));
         first.map_err(|error| unreachable(node, &error))
     };
-    let first = while_it_answers(transport, node, first).await?;
+    let first = with_liveness_check(transport, node, first).await?;
     let status: Status = serde_json::from_slice(&first.payload).map_err(Status::internal)?;
     if !status.success {
         return Err(status);

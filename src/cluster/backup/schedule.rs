@@ -173,7 +173,7 @@ fn parts<'a>(name: &'a str, cluster: &str) -> Option<(&'a str, &'a str)> {
 
 /// Returns the names to delete: all but the latest `keep` backups, and incomplete files older than the latest. `made`
 /// is the latest backup. Names with later timestamps come from a clock that was ahead, and are deleted first.
-fn superfluous(names: &[String], cluster: &str, keep: usize, made: &str) -> Vec<String> {
+fn names_to_delete(names: &[String], cluster: &str, keep: usize, made: &str) -> Vec<String> {
     let now = parts(made, cluster).map_or("", |(time, _)| time);
     let ours = || names.iter().filter_map(move |name| parts(name, cluster).map(|(time, rest)| (time, rest, name)));
     let mut whole: Vec<(&str, &String)> =
@@ -258,12 +258,12 @@ async fn poll_with(
             last.maker.clear();
         }
     }
-    let said = json!(schedule);
-    let was_tried = last.schedule == said;
+    let configured = json!(schedule);
+    let was_tried = last.schedule == configured;
     // Older versions do not record the schedule. An upgrade must not count as a change of it.
     let is_unrecorded = last.tried_s > 0 && last.schedule.is_null() && last.followed.is_null();
     if was_tried || is_unrecorded {
-        last.followed = said.clone();
+        last.followed = configured.clone();
     }
     let is_mine = match &schedule.by {
         Some(by) => by == member.name(),
@@ -273,7 +273,7 @@ async fn poll_with(
     let may_recheck = is_mine && was_tried && last.unprepared;
     let is_other = may_recheck && prepare(member, schedule).await.err().is_none_or(|why| why != last.failure);
     if is_other || (is_mine && schedule.is_due(last, now_s)?) {
-        (last.tried_s, last.schedule, last.followed) = (now_s, said.clone(), said);
+        (last.tried_s, last.schedule, last.followed) = (now_s, configured.clone(), configured);
         (last.maker, last.unprepared) = (member.name().to_owned(), false);
         if let Err(why) = write(store, last).await {
             // Continue: a backup matters even more when the store cannot be written.
@@ -351,8 +351,8 @@ async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last)
         // The backup is staged and encrypted locally before the upload.
         Folder::Store(_) => member.me.dir.store(),
     };
-    let told = take_towards(member, Some(next)).await.map_err(|error| in_one_line(&error))?;
-    let made = PathBuf::from(told["path"].as_str().unwrap_or_default());
+    let taken = take_towards(member, Some(next)).await.map_err(|error| in_one_line(&error))?;
+    let made = PathBuf::from(taken["path"].as_str().unwrap_or_default());
     store_at(made, folder.place(&name), secret).await.map_err(|error| in_one_line(&error))?;
     last.made_s = now_s;
     folder
@@ -376,7 +376,7 @@ impl Folder {
         }
     }
 
-    /// Deletes the [`superfluous`] files after `made` has been stored.
+    /// Deletes the [`names_to_delete`] files after `made` has been stored.
     async fn clear(&self, cluster: &str, keep: usize, made: &str) -> Result<(), String> {
         match self {
             Self::Directory(dir) => {
@@ -385,13 +385,13 @@ impl Folder {
                     let found = std::fs::read_dir(&dir).map_err(|error| error.to_string())?.flatten();
                     let names: Vec<String> = found.filter_map(|file| file.file_name().into_string().ok()).collect();
                     let remove = |name: String| std::fs::remove_file(dir.join(name)).map_err(|error| error.to_string());
-                    superfluous(&names, &cluster, keep, &made).into_iter().try_for_each(remove)
+                    names_to_delete(&names, &cluster, keep, &made).into_iter().try_for_each(remove)
                 });
                 cleared.await
             }
             Self::Store(store) => {
                 let names = store.names().await.map_err(|error| error.to_string())?;
-                for name in superfluous(&names, cluster, keep, made) {
+                for name in names_to_delete(&names, cluster, keep, made) {
                     store.within(&name).remove().await.map_err(|error| error.to_string())?;
                 }
                 let ours = |name: &str| parts(name, cluster).is_some_and(|(_, rest)| rest == ENDING);

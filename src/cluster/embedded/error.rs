@@ -80,7 +80,7 @@ pub enum ClusterError {
 
 impl ClusterError {
     /// Returns whether the error is transient.
-    pub(super) fn may_pass(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }
 }

@@ -267,7 +267,7 @@ impl Cluster {
                 Err(error) => Err(error),
             }
         };
-        retry((READY_TIMEOUT, CALL_RETRY), ClusterError::may_pass, poll).await
+        retry((READY_TIMEOUT, CALL_RETRY), ClusterError::is_transient, poll).await
     }
 
     async fn not_ready(&self) -> Result<Option<String>, ClusterError> {
@@ -411,7 +411,7 @@ impl Cluster {
                 None => Err(ClusterError::Unavailable { after: CALL_TIMEOUT, why: "there is no leader".into() }),
             })
         };
-        retry((CALL_TIMEOUT, CALL_RETRY), ClusterError::may_pass, poll).await
+        retry((CALL_TIMEOUT, CALL_RETRY), ClusterError::is_transient, poll).await
     }
 
     /// Returns the object registry of a running server, for operations that the other methods do not cover. It stops

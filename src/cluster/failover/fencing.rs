@@ -23,9 +23,9 @@ use phalanx_security::join::MemberRecord;
 const FENCE_RETRY_MS: u64 = 20;
 /// How long a server may be without a leader before it leaves the shared address to others, in milliseconds. Longer
 /// than any election.
-const OUT_OF_TOUCH_MS: u64 = 2_000;
+const LEADERLESS_MS: u64 = 2_000;
 /// How often it then checks whether other servers answer, in milliseconds.
-const OTHERS_LOOK_MS: u64 = 1_000;
+const OTHERS_POLL_MS: u64 = 1_000;
 
 /// Lets exclusive pods run only while the node holds its lease: without it, the node may be declared lost at any time.
 #[derive(Clone)]
@@ -100,7 +100,7 @@ pub(crate) async fn need_lease(leases: LeaseEndpoint, mut exclusive: watch::Rece
 /// resumes.
 pub(crate) async fn share_sleep(leases: LeaseEndpoint, me: String, mut members: watch::Receiver<Vec<MemberRecord>>) {
     loop {
-        leases.share_sleep(are_all_here(&me, &members.borrow_and_update()));
+        leases.share_sleep(are_all_voters_local(&me, &members.borrow_and_update()));
         if members.changed().await.is_err() {
             return;
         }
@@ -108,7 +108,7 @@ pub(crate) async fn share_sleep(leases: LeaseEndpoint, me: String, mut members: 
 }
 
 /// Whether all voters are on this machine: each is `me`, or listens on a loopback address.
-fn are_all_here(me: &str, members: &[MemberRecord]) -> bool {
+fn are_all_voters_local(me: &str, members: &[MemberRecord]) -> bool {
     let is_here = |one: &MemberRecord| {
         one.name == me || one.transport.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback())
     };
@@ -121,16 +121,16 @@ pub(crate) fn is_in_touch(status: &LeaseStatus) -> bool {
     !status.fenced && status.leader.is_some()
 }
 
-/// Sets `serving` to false while this node has had no lease for [`OUT_OF_TOUCH_MS`], as during a partition, and another
+/// Sets `serving` to false while this node has had no lease for [`LEADERLESS_MS`], as during a partition, and another
 /// server that has a leader answers on the shared address.
-pub(crate) async fn keep_in_touch(
+pub(crate) async fn withdraw_while_isolated(
     mut lease: watch::Receiver<LeaseStatus>,
     serving: watch::Sender<bool>,
     sockets: Arc<Sockets>,
 ) {
     // Begins with the current state: after a restart of this loop, `serving` may be false although the lease is back.
     loop {
-        let mut timeout_ms = OUT_OF_TOUCH_MS;
+        let mut timeout_ms = LEADERLESS_MS;
         loop {
             match tokio::time::timeout(Duration::from_millis(timeout_ms), lease.wait_for(is_in_touch)).await {
                 Ok(Ok(_)) => break,
@@ -139,11 +139,11 @@ pub(crate) async fn keep_in_touch(
             }
             // Before asking the others: if two servers lose their leader together, at least one then sees that the
             // other has none either, and keeps serving.
-            sockets.vouch(false);
-            serving.send_replace(!sockets.others_answer().await);
-            timeout_ms = OTHERS_LOOK_MS;
+            sockets.set_can_serve(false);
+            serving.send_replace(!sockets.others_can_serve().await);
+            timeout_ms = OTHERS_POLL_MS;
         }
-        sockets.vouch(true);
+        sockets.set_can_serve(true);
         serving.send_replace(true);
         if lease.wait_for(|status| !is_in_touch(status)).await.is_err() {
             return;
@@ -180,7 +180,7 @@ mod tests {
         let (near, here) = (voter("n1", "127.0.0.1:1"), voter("n2", "192.0.2.2:1"));
         let (far, coming) = (voter("n3", "192.0.2.3:1"), voter("n4", ""));
         let all_here = |members: &[&MemberRecord]| {
-            are_all_here("n2", &members.iter().map(|one| (*one).clone()).collect::<Vec<_>>())
+            are_all_voters_local("n2", &members.iter().map(|one| (*one).clone()).collect::<Vec<_>>())
         };
         assert!(all_here(&[&near, &here]) && all_here(&[&near]) && all_here(&[&here]));
         assert!(!all_here(&[&near, &here, &far]) && !all_here(&[&here, &coming]) && !all_here(&[]));
@@ -195,8 +195,8 @@ mod tests {
             let sockets = Sockets::new(&NodeDir(root.path().join(dir)), SocketAddr::from(([127, 0, 0, 1], 1)));
             let (lease, serving) = (watch::Sender::new(LeaseStatus::default()), watch::Sender::new(true));
             let mut served = serving.subscribe();
-            let keeping = tokio::spawn(keep_in_touch(lease.subscribe(), serving, sockets));
-            tokio::time::sleep(Duration::from_millis(2 * OUT_OF_TOUCH_MS)).await;
+            let keeping = tokio::spawn(withdraw_while_isolated(lease.subscribe(), serving, sockets));
+            tokio::time::sleep(Duration::from_millis(2 * LEADERLESS_MS)).await;
             assert_eq!(*served.borrow(), stays, "{dir}");
             lease.send_replace(LeaseStatus { leader: Some(("n2".into(), 1)), fenced: false, lapses: 0 });
             assert!(served.wait_for(|served| *served).await.is_ok());

@@ -327,7 +327,7 @@ pub(crate) async fn disconnect(agent: &Agent, filter: &ServiceFilter) {
 pub(crate) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
     let Ok(host) = host(dir) else { return Ok(()) };
     let network = host.as_ref().map(PodHost::network).transpose()?.map(PodSide::new);
-    if beside_pods(network.as_ref(), || lives_elsewhere(node)).await? {
+    if beside_pods(network.as_ref(), || is_running_elsewhere(node)).await? {
         tracing::info!(dir = %dir.display(), "skipping the cleanup: this directory is a copy of a running node's");
         return Ok(());
     }
@@ -347,7 +347,7 @@ pub(crate) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
 }
 
 /// Returns whether the node is still running, which means that it runs from another directory.
-async fn lives_elsewhere(node: &NodeFile) -> Result<bool, Refusal> {
+async fn is_running_elsewhere(node: &NodeFile) -> Result<bool, Refusal> {
     for _ in 0..EXIT_POLLS {
         if !pods::is_alive(&node.cluster_id, node.member.index)? {
             return Ok(false);

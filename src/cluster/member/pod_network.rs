@@ -86,11 +86,12 @@ async fn collect_images(agent: Arc<Agent>) {
 }
 
 impl PodNetwork {
-    /// Repairs, once, the network of the pods that outlived the previous agent. Other programs may have removed parts of it in between.
+    /// Repairs the network of the pods that outlived the previous agent, because other programs may have removed parts
+    /// of it. Runs once.
     async fn adopt(&self) {
         let adopt = || async {
             if let Err(error) = self.try_adopt().await {
-                tracing::warn!(%error, "pods that outlived the last agent may miss a part of their network");
+                tracing::warn!(%error, "cannot fully restore the network of pods that outlived the previous agent");
             }
         };
         self.adopted.get_or_init(adopt).await;

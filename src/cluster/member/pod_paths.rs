@@ -28,7 +28,7 @@ const INBOX_MAX: usize = 1_024;
 const MESSAGE_BYTES_MAX: usize = 1_024;
 /// The maximum number of nodes listed individually in `status`.
 const ADVICE_LINES_MAX: usize = 5;
-/// What `--mtu` accepts: the tunnel's headers must leave room for the 576 bytes that IPv4 requires.
+/// The valid values of `--mtu`: the tunnel's headers must leave room for the 576 bytes that IPv4 requires.
 const MTU_RANGE: RangeInclusive<u32> = 626..=65_535;
 
 /// A node's `--overlay` and `--mtu`, which are kept in `pod-network.json`.

@@ -533,7 +533,7 @@ impl Leadership {
             match done {
                 Ok(()) => {
                     for node in term.marks.done() {
-                        this.node_stands(&node, Standing::Held, ctx);
+                        this.set_standing(&node, Standing::Held, ctx);
                     }
                     this.write_marks(ctx);
                 }
@@ -549,7 +549,7 @@ impl Leadership {
         });
     }
 
-    fn node_stands(&mut self, node: &str, standing: Standing, ctx: &mut Ctx<Self>) {
+    fn set_standing(&mut self, node: &str, standing: Standing, ctx: &mut Ctx<Self>) {
         let Some(term) = &mut self.term else { return };
         term.leaving.remove(node);
         let Some(term) = &self.term else { return };
@@ -721,14 +721,14 @@ impl Handler<Changed> for Leadership {
         match event {
             NodeEvent::Lost { node, incarnation, .. } => {
                 now.marks.lost(&node, incarnation);
-                self.node_stands(&node, Standing::Lost, ctx);
+                self.set_standing(&node, Standing::Lost, ctx);
             }
             NodeEvent::Back { node, .. } => {
                 if now.marks.back(&node) {
-                    self.node_stands(&node, Standing::Held, ctx);
+                    self.set_standing(&node, Standing::Held, ctx);
                 }
             }
-            NodeEvent::Away { node } => self.node_stands(&node, Standing::Away, ctx),
+            NodeEvent::Away { node } => self.set_standing(&node, Standing::Away, ctx),
             NodeEvent::Leaving { node } => {
                 now.leaving.insert(node);
                 self.publish_apis(&self.roster.members().borrow());

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use super::identity::NodeIdentity;
 use super::{MemberError, Shared};
 use crate::api_server::fail_fast::FailFastStore;
-use crate::api_server::{View, unreachable, while_it_answers};
+use crate::api_server::{View, unreachable, with_liveness_check};
 use crate::encryption;
 use crate::layout::{LayoutError, NodeDir};
 use crate::membership::enroll::Entry;
@@ -182,7 +182,7 @@ impl Server {
             feed,
         };
         roster::serve(transport, &server.membership());
-        server.serve_newcomers(roster, transport);
+        server.serve_add_server(roster, transport);
         server
     }
 
@@ -281,7 +281,7 @@ impl Server {
     }
 
     /// Registers the handler that adds servers and witnesses to Raft.
-    fn serve_newcomers(&self, roster: &Arc<Roster>, transport: &Transport) {
+    fn serve_add_server(&self, roster: &Arc<Roster>, transport: &Transport) {
         let (store, membership, roster) = (self.store.clone(), self.membership(), roster.clone());
         transport.serve(MEMBERSHIP_PATH, move |peer, request: AddServer| {
             let (store, membership, roster) = (store.clone(), membership.clone(), roster.clone());
@@ -326,8 +326,8 @@ impl Server {
     }
 
     /// Bootstraps a new cluster, or joins Raft unless the replica already has. Returns false if the server can start
-    /// now but must still be re-added in the background; see [`come_back`].
-    pub(crate) async fn take_part(
+    /// now but must still be re-added in the background; see [`rejoin_raft`].
+    pub(crate) async fn found_or_join(
         &self,
         me: &NodeIdentity,
         entry: Entry,
@@ -336,14 +336,14 @@ impl Server {
     ) -> Result<bool, MemberError> {
         let membership = self.membership();
         // An earlier first start may have been interrupted before the bootstrap.
-        let (servers, nobody) =
+        let (servers, has_no_members) =
             (self.store.status().members, membership.members(Consistency::Local).await.is_ok_and(|all| all.is_empty()));
         let first = me.node.member.server_id == Some(FIRST_SERVER) && servers.len() < 2;
-        if entry == Entry::Founds || (first && nobody) {
+        if entry == Entry::Founds || (first && has_no_members) {
             let begun = async { Ok::<_, MemberError>(self.begin_cluster(me, &membership).await?) };
-            unless_full(&me.dir, self.store.takes_nothing(), begun).await?;
+            unless_disk_full(&me.dir, self.store.takes_nothing(), begun).await?;
         } else if entry == Entry::Joins {
-            unless_full(&me.dir, self.store.takes_nothing(), enter_raft(me, roster, transport)).await?;
+            unless_disk_full(&me.dir, self.store.takes_nothing(), enter_raft(me, roster, transport)).await?;
         } else if !servers.iter().any(|server| server.name == me.name()) {
             enter_raft(me, roster, transport).await?;
         } else {
@@ -366,7 +366,7 @@ impl Server {
 }
 
 /// Runs `work`, but fails at once if the store's disk rejects writes (`takes_nothing`).
-pub(crate) async fn unless_full(
+pub(crate) async fn unless_disk_full(
     dir: &NodeDir,
     takes_nothing: impl Future<Output = StoreError>,
     work: impl Future<Output = Result<(), MemberError>>,
@@ -387,7 +387,7 @@ pub(crate) fn has_moved(me: &NodeIdentity, servers: &[phalanx_store::Member]) ->
 
 /// Retries until the leader has re-added a server that has moved or has no vote. It may have been promoted in the
 /// meantime.
-pub(crate) async fn come_back(member: Shared) {
+pub(crate) async fn rejoin_raft(member: Shared) {
     while let Err(error) = enter_raft(&member.me, &member.roster, &member.transport).await {
         tracing::debug!(error = in_one_line(&error), "cannot rejoin Raft yet; retrying");
     }
@@ -403,7 +403,7 @@ pub(crate) async fn enter_raft(me: &NodeIdentity, roster: &Roster, transport: &T
         for server in servers.iter().filter(|server| *server != me.name() || servers.len() == 1) {
             let asked = transport.ask(server, MEMBERSHIP_PATH, &request, ADD_SERVER_ATTEMPT);
             let added = async { asked.await.map_err(|error| unreachable(server, &error)) };
-            match while_it_answers(transport, server, added).await {
+            match with_liveness_check(transport, server, added).await {
                 Ok(()) => return Ok(()),
                 Err(refusal) => last = refusal,
             }

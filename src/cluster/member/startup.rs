@@ -88,7 +88,7 @@ pub(super) async fn appear(
 ) -> Result<(NodeIdentity, Entry, Transport), MemberError> {
     check_name(&config.name)?;
     make_directory(&config.dir.0)?;
-    refuse_second(config)?;
+    reject_if_running(config)?;
     config.dir.unmark_killed().map_err(|error| MemberError::Agent(error.into()))?;
     // Remove the temporary files of a killed process, which may contain keys.
     for dir in [&config.dir.0, &config.dir.pki()] {
@@ -133,7 +133,7 @@ impl Drop for Unfinished {
     }
 }
 
-fn refuse_second(config: &MemberConfig) -> Result<(), MemberError> {
+fn reject_if_running(config: &MemberConfig) -> Result<(), MemberError> {
     match identity::running(&config.dir)? {
         Some((pid, _)) if pid != std::process::id().cast_signed() => {
             Err(MemberError::Running { name: config.name.clone(), dir: config.dir.0.display().to_string(), pid })

@@ -125,7 +125,7 @@ pub(super) struct Tasks {
 
 /// `member/tasks`.
 pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
-    let mut children = vec![task("revocations", member.clone(), removal::keep_out)];
+    let mut children = vec![task("revocations", member.clone(), removal::follow_revocations)];
     if member.server.is_some() {
         children.push(task("encryption", member.clone(), encryption::follow));
         children.push(task("backups", member.clone(), backup::schedule::follow));
@@ -144,7 +144,7 @@ pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
         }));
     }
     if wanted.rejoins {
-        children.push(task("rejoin", member.clone(), server::come_back).restart(Restart::Transient));
+        children.push(task("rejoin", member.clone(), server::rejoin_raft).restart(Restart::Transient));
     }
     if let Some((registry, pool)) = member.registry().zip(wanted.load_balancer) {
         let write = task("load-balancer-pool", (registry.unasked(), pool), |(registry, pool)| {

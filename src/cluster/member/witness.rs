@@ -101,7 +101,7 @@ impl Witness {
             let reachability = Reachability::new(&shared.me, &shared.roster, &shared.transport);
             tokio::select! {
                 never = reachability.watch() => match never {},
-                entered = server::unless_full(&shared.me.dir, full, enters) => entered?,
+                entered = server::unless_disk_full(&shared.me.dir, full, enters) => entered?,
                 () = removal_watcher.removed() => {}
             }
         }

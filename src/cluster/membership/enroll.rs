@@ -51,7 +51,7 @@ pub(crate) async fn enter(
     if known.is_none() && config.role == TokenRole::Server {
         // Only new servers are checked, before they join. An existing server is needed for the quorum, even if its file
         // is invalid.
-        encryption::refuse_fault(&config.dir).await?;
+        encryption::check_at_first_start(&config.dir).await?;
     }
     let mut token = config.join.as_ref();
     let (node, entry) = match (known, token) {
@@ -61,7 +61,7 @@ pub(crate) async fn enter(
             }
             (node, Entry::Returns)
         }
-        (None, Some(token)) => (enlist(config, token, clock).await?, Entry::Joins),
+        (None, Some(token)) => (join_cluster(config, token, clock).await?, Entry::Joins),
         (None, None) if config.role == TokenRole::Server => {
             refuse_full_disk(&config.dir.0, free_bytes(&config.dir.0))?;
             let network = containers::ranges(config).await?;
@@ -132,7 +132,7 @@ fn found(config: &MemberConfig, network: ClusterNetwork, clock: &Clock) -> Resul
 }
 
 /// Joins an existing cluster and returns the new identity.
-async fn enlist(config: &MemberConfig, token: &JoinToken, clock: &Clock) -> Result<NodeFile, MemberError> {
+async fn join_cluster(config: &MemberConfig, token: &JoinToken, clock: &Clock) -> Result<NodeFile, MemberError> {
     // Check that the directory is writable before the cluster reserves the name.
     config.dir.save_members(&[])?;
     // The key is saved, so that an interrupted join can be repeated with the same result.
@@ -270,9 +270,12 @@ fn certify_names(
         return Ok(());
     }
     let places = ports::places(config, &node.member);
-    let told = ports::announced(places[0], &config.dir.members()?).ip();
-    let here =
-        places.into_iter().filter_map(reached).chain([told]).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    let announced_ip = ports::announced(places[0], &config.dir.members()?).ip();
+    let here = places
+        .into_iter()
+        .filter_map(reached)
+        .chain([announced_ip])
+        .filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
     let always = [Ipv4Addr::LOCALHOST, node.network.api_service()].map(IpAddr::from);
     let mut wanted: Vec<String> = here.chain(always).map(|ip| ip.to_string()).collect();
     wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));

@@ -184,7 +184,7 @@ pub(crate) fn serve(transport: &Transport, credentials: &Arc<Credentials>) {
 }
 
 /// Keeps this member's revocation list current. Servers watch the store, and agents poll the leader.
-pub(crate) async fn keep_out(member: Shared) {
+pub(crate) async fn follow_revocations(member: Shared) {
     let (credentials, transport) = (&member.me.credentials, &member.transport);
     let Some(server) = &member.server else {
         loop {
@@ -193,7 +193,7 @@ pub(crate) async fn keep_out(member: Shared) {
                 && let Ok(outdated) = transport.ask(&leader, MEMBERSHIP_PATH, &OutdatedRequest, POLL_TIMEOUT).await
             {
                 credentials.outdate(outdated, transport);
-                member.leave_alone();
+                member.stop_dialing_removed();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -203,7 +203,7 @@ pub(crate) async fn keep_out(member: Shared) {
         match membership.outdated().await {
             Ok(outdated) => {
                 credentials.outdate(outdated, transport);
-                member.leave_alone();
+                member.stop_dialing_removed();
             }
             Err(error) => tracing::warn!(error = in_one_line(&error), "cannot read the removed members"),
         }
@@ -223,7 +223,7 @@ pub(crate) async fn keep_out(member: Shared) {
 
 impl Shared {
     /// Stops dialing removed members.
-    fn leave_alone(&self) {
+    fn stop_dialing_removed(&self) {
         let members = self.roster.members();
         let members = members.borrow();
         for name in self.me.credentials.outdated().keys() {

@@ -164,11 +164,11 @@ pub(crate) fn serve(transport: &Transport, membership: &Membership) {
     transport.serve(MEMBERSHIP_PATH, move |peer, hello: Hello| {
         let (membership, list) = (membership.clone(), list.clone());
         async move {
-            let told = async {
+            let outcome = async {
                 membership.greet(&peer.node, &hello.transport, hello.api.as_deref(), hello.index).await?;
                 list.news(hello.knows.as_deref()).await
             };
-            told.await.map_err(|error| in_one_line(&error))
+            outcome.await.map_err(|error| in_one_line(&error))
         }
     });
 }

@@ -164,7 +164,7 @@ pub(crate) async fn step(member: &Shared, restart: bool, without_lost: bool) -> 
         members.iter().filter(|one| lives(one, &lost) == living).map(|one| one.name.clone()).collect()
     };
     let (living, gone) = (names(true), names(false));
-    let told = |stage: Option<&str>, is_done: bool| json!({"stage": stage, "lost": gone, "done": is_done});
+    let progress = |stage: Option<&str>, is_done: bool| json!({"stage": stage, "lost": gone, "done": is_done});
 
     let haste = roots.haste(clock).map_err(damaged)?;
     let mut tokens = Value::Null;
@@ -176,7 +176,7 @@ pub(crate) async fn step(member: &Shared, restart: bool, without_lost: bool) -> 
     } else {
         if haste.is_none() {
             // Already done: the caller missed the response, or a concurrent call finished it.
-            return Ok(told(Some(stage(haste)), true));
+            return Ok(progress(Some(stage(haste)), true));
         }
         let signing_pem = roots.signing(clock).map_err(damaged)?.cert_pem().to_owned();
         let as_of = revision.unwrap_or_default();
@@ -192,7 +192,7 @@ pub(crate) async fn step(member: &Shared, restart: bool, without_lost: bool) -> 
         }
         if haste == Some(Haste::Known) {
             // Servers switch certificates next. Update the pods' CA files first, so that their requests keep working.
-            token_key::freshen_pods(member, living).await;
+            token_key::refresh_pod_credentials(member, living).await;
         }
         if haste == Some(Haste::Alone) {
             // Any earlier, a holder of the old CA key could read the new token key. Any later, the status would not
@@ -200,9 +200,9 @@ pub(crate) async fn step(member: &Shared, restart: bool, without_lost: bool) -> 
             tokens = match token_key::replace(member, 0, without_lost).await {
                 Ok(replaced) => replaced,
                 Err(why) => {
-                    let mut told = told(Some(stage(haste)), false);
-                    told["waits"] = json!({TOKENS: why});
-                    return Ok(told);
+                    let mut progress = progress(Some(stage(haste)), false);
+                    progress["waits"] = json!({TOKENS: why});
+                    return Ok(progress);
                 }
             };
             // The front proxy key can impersonate any user to aggregated API servers. It is recreated on demand.
@@ -212,13 +212,13 @@ pub(crate) async fn step(member: &Shared, restart: bool, without_lost: bool) -> 
     };
     if membership.write_roots(&next, revision).await.map_err(unread)?.is_none() {
         // A concurrent write won, and the next call sees its result. With `restart`, nothing has started.
-        return Ok(told((!restart).then(|| stage(haste)), false));
+        return Ok(progress((!restart).then(|| stage(haste)), false));
     }
     let haste = next.haste(clock).map_err(damaged)?;
     tracing::info!(step = stage(haste), "replacing the cluster's CA");
-    let mut told = told(Some(stage(haste)), haste.is_none());
-    told["tokenKey"] = tokens;
-    Ok(told)
+    let mut progress = progress(Some(stage(haste)), haste.is_none());
+    progress["tokenKey"] = tokens;
+    Ok(progress)
 }
 
 /// Sends the request to all live members concurrently.

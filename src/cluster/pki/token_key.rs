@@ -54,8 +54,8 @@ pub(crate) fn serve(member: &Shared, agent: &Arc<Agent>) {
             allowed?;
             if let Some(server) = server {
                 // A linearizable read makes this server catch up with the key change.
-                let heard = server.store.get(ACCOUNT_KEY, Consistency::Linearizable).await;
-                heard.map_err(|error| in_one_line(&error))?;
+                let key_read = server.store.get(ACCOUNT_KEY, Consistency::Linearizable).await;
+                key_read.map_err(|error| in_one_line(&error))?;
             }
             if news.is_replaced {
                 agent.renew_tokens();
@@ -97,7 +97,7 @@ pub(crate) async fn replace(member: &Shared, keep_s: u32, without_lost: bool) ->
 
 /// Makes these nodes refresh their pods' credential files during a CA replacement. A node that misses the message does
 /// so within seconds anyway.
-pub(crate) async fn freshen_pods(member: &Shared, nodes: Vec<String>) {
+pub(crate) async fn refresh_pod_credentials(member: &Shared, nodes: Vec<String>) {
     let behind = notify(member, nodes, true).await;
     tracing::debug!(?behind, "asked nodes to refresh the CA files of their pods");
 }

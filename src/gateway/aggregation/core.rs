@@ -12,7 +12,7 @@ use phalanx_api::{Kind, Object, Status, Subresource, meta};
 
 const AVAILABLE: &str = "Available";
 /// The path segments that authorization reads: `namespaces`, namespace, resource, name and subresource.
-const PARTS_JUDGED: usize = 5;
+const AUTHORIZED_SEGMENTS: usize = 5;
 
 /// A group version that an extension server serves behind a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Remote {
         let parts: Vec<String> = rest.trim_end_matches('/').split('/').map(percent::decode).collect();
         let misleads = |(at, part): (usize, &String)| {
             let leads_up = part.split('/').any(|piece| matches!(piece, "." | ".."));
-            leads_up || at < PARTS_JUDGED && (part.is_empty() || part.contains('/'))
+            leads_up || at < AUTHORIZED_SEGMENTS && (part.is_empty() || part.contains('/'))
         };
         if parts.iter().enumerate().any(misleads) {
             return Err(Status::unknown_resource());
@@ -176,7 +176,11 @@ impl Unavailable {
 }
 
 /// The APIService with an updated `Available` condition; `None` if it is unchanged.
-pub fn judged(api_service: &Object, found: Result<(), &Unavailable>, now: jiff::Timestamp) -> Option<Object> {
+pub fn with_availability(
+    api_service: &Object,
+    found: Result<(), &Unavailable>,
+    now: jiff::Timestamp,
+) -> Option<Object> {
     let (status, reason, message) = match found {
         Ok(()) => ("True", "Passed", "all checks passed"),
         Err(why) => ("False", why.reason, why.message.as_str()),
@@ -196,9 +200,9 @@ pub fn judged(api_service: &Object, found: Result<(), &Unavailable>, now: jiff::
     conditions.push(json!({
         "type": AVAILABLE, "status": status, "reason": reason, "message": message, "lastTransitionTime": since,
     }));
-    let mut judged = api_service.clone();
-    judged["status"] = json!({ "conditions": conditions });
-    Some(judged)
+    let mut updated = api_service.clone();
+    updated["status"] = json!({ "conditions": conditions });
+    Some(updated)
 }
 
 #[cfg(test)]
@@ -280,16 +284,16 @@ mod tests {
     fn availability_is_written_when_it_changes() {
         let at = |second| jiff::Timestamp::from_second(second).unwrap();
         let why = Unavailable::of_discovery(&remote(), "no route");
-        let first = judged(&json!({"spec": {}}), Err(&why), at(1)).unwrap();
+        let first = with_availability(&json!({"spec": {}}), Err(&why), at(1)).unwrap();
         assert_eq!(first["status"]["conditions"][0]["reason"], "FailedDiscoveryCheck");
-        assert_eq!(judged(&first, Err(&why), at(2)), None);
+        assert_eq!(with_availability(&first, Err(&why), at(2)), None);
         let refused = |pod: &str| format!("dial pod {pod}: error forwarding port 443 to pod {pod}, uid : refused");
         assert_eq!((cause(&refused("a")), cause(&refused("b")), cause("no route")), ("refused", "refused", "no route"));
         let other = Unavailable::of_service(&remote(), &Status::service_unavailable("no endpoints", 0));
-        let second = judged(&first, Err(&other), at(3)).unwrap();
+        let second = with_availability(&first, Err(&other), at(3)).unwrap();
         assert_eq!(second["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:01Z");
-        let third = judged(&second, Ok(()), at(4)).unwrap();
+        let third = with_availability(&second, Ok(()), at(4)).unwrap();
         assert_eq!(third["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:04Z");
-        assert_eq!(judged(&third, Ok(()), at(5)), None);
+        assert_eq!(with_availability(&third, Ok(()), at(5)), None);
     }
 }

@@ -25,7 +25,7 @@ const AUTHENTICATION: &str = "extension-apiserver-authentication";
 /// The ConfigMap with the cluster's CA.
 const ROOT: &str = "kube-root-ca.crt";
 /// Renew in the middle of the usual jitter range.
-const DICE: f64 = 0.5;
+const JITTER: f64 = 0.5;
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// Creates the certificate and publishes the ConfigMap before any APIService exists, because extension servers read it
@@ -60,7 +60,7 @@ impl Stored {
     fn is_good(&self, root: Option<Life>, now_s: i64) -> bool {
         let identity = self.identity();
         let is_ahead = |life: Life| root.is_some_and(|root| life.is_ahead(root, now_s));
-        identity.key().is_ok() && identity.life().is_ok_and(|life| !life.is_due(now_s, DICE) && !is_ahead(life))
+        identity.key().is_ok() && identity.life().is_ok_and(|life| !life.is_due(now_s, JITTER) && !is_ahead(life))
     }
 }
 
@@ -69,11 +69,11 @@ impl Stored {
 /// # Errors
 /// When the store cannot be read or written.
 pub async fn identity(registry: &Registry) -> Result<ClientIdentity, Status> {
-    let found = registry.store().get(KEY, Consistency::Linearizable).await.map_err(unstored)?.0;
+    let found = registry.store().get(KEY, Consistency::Linearizable).await.map_err(store_error)?.0;
     let known = found.as_ref().and_then(|kv| serde_json::from_slice::<Stored>(&kv.value).ok());
     let roots = roots(registry).await?;
     let stored = match known {
-        Some(stored) if stored.is_good(first_life(&roots), now_s(&system_clock())) => stored,
+        Some(stored) if stored.is_good(oldest_root_validity(&roots), now_s(&system_clock())) => stored,
         old => make(registry, found.map(|kv| kv.mod_revision), old).await?,
     };
     publish(registry, &stored.authorities_pem, &roots).await?;
@@ -87,12 +87,12 @@ async fn roots(registry: &Registry) -> Result<String, Status> {
 }
 
 /// The validity period of the oldest root.
-fn first_life(roots_pem: &str) -> Option<Life> {
+fn oldest_root_validity(roots_pem: &str) -> Option<Life> {
     let roots = certificates(roots_pem).unwrap_or_default();
     roots.iter().filter_map(|root| certificate_life(root).ok()).min_by_key(|life| life.begins_s)
 }
 
-fn unstored(error: StoreError) -> Status {
+fn store_error(error: StoreError) -> Status {
     Status::service_unavailable(error.to_string(), 1)
 }
 
@@ -122,7 +122,7 @@ async fn make(registry: &Registry, revision: Option<Revision>, old: Option<Store
         Some(revision) => Txn::replace(KEY, value, revision),
         None => Txn::create(KEY, value),
     };
-    let written = registry.store().txn(txn).await.map_err(unstored)?;
+    let written = registry.store().txn(txn).await.map_err(store_error)?;
     if written.succeeded {
         return Ok(stored);
     }
@@ -196,7 +196,7 @@ mod tests {
             (Authority::create_by_clock("t", clock.clone()).expect("an authority"), now_s(&clock))
         };
         let (cluster, right_s) = authority(NOW_S);
-        let root = first_life(cluster.cert_pem());
+        let root = oldest_root_validity(cluster.cert_pem());
         assert_eq!(root, Some(cluster.life()));
         // Ahead by a time zone, and by more than the front proxy's CA is backdated.
         for ahead_s in [14 * 3_600, 400 * DAY_S] {

@@ -109,11 +109,11 @@ impl MetricsReader {
 
 /// Parses a response. An error uses the server's message, if there is one.
 fn parse_response(code: StatusCode, body: &[u8]) -> Answer {
-    let said = serde_json::from_slice::<Value>(body);
+    let parsed = serde_json::from_slice::<Value>(body);
     if code == StatusCode::OK {
-        return said.map(Some).map_err(|error| in_one_line(&error));
+        return parsed.map(Some).map_err(|error| in_one_line(&error));
     }
-    let message = said.ok().and_then(|said| said["message"].as_str().map(str::to_owned));
+    let message = parsed.ok().and_then(|parsed| parsed["message"].as_str().map(str::to_owned));
     Err(message.filter(|message| !message.is_empty()).unwrap_or_else(|| format!("bad status: {}", code.as_u16())))
 }
 

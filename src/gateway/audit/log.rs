@@ -99,14 +99,14 @@ impl Rotated {
 
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         if self.size > 0 && self.size + line.len() as u64 > self.bytes_max {
-            self.put_aside()?;
+            self.rotate()?;
         }
         self.file.write_all(line)?;
         self.size += line.len() as u64;
         Ok(())
     }
 
-    fn put_aside(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         // These names sort by time, and nanoseconds keep them unique.
         let ended = jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.9f").to_string();
         match rename(self.path(), self.dir.join(format!("audit-{ended}.log"))) {

@@ -127,7 +127,7 @@ impl Policy {
         Ok(Policy(file))
     }
 
-    pub fn judge(&self, user: &User, ask: &Ask<'_>) -> Verdict {
+    pub fn evaluate(&self, user: &User, ask: &Ask<'_>) -> Verdict {
         let Some(rule) = self.0.rules.iter().find(|rule| rule.matches(user, ask)) else { return Verdict::default() };
         Verdict {
             level: rule.level.unwrap_or_default(),
@@ -223,7 +223,9 @@ rules:
             };
             let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
             let namespace = namespace.trim_matches('-');
-            policy.judge(&user(who), &Ask::Resource { verb, group: "", resource, subresource, namespace, name }).level
+            policy
+                .evaluate(&user(who), &Ask::Resource { verb, group: "", resource, subresource, namespace, name })
+                .level
         };
         for (line, level) in [
             ("system:kube-proxy watch a pods p", Level::None),
@@ -236,7 +238,7 @@ rules:
         ] {
             assert_eq!(of(line), level, "{line}");
         }
-        let path = |path| policy.judge(&user("jane"), &Ask::Path { verb: "get", path });
+        let path = |path| policy.evaluate(&user("jane"), &Ask::Path { verb: "get", path });
         assert_eq!((path("/apis/apps").level, path("/version").level), (Level::None, Level::None));
         let last = path("/metrics");
         assert_eq!(

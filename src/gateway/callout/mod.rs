@@ -36,7 +36,7 @@ const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The default port of a URL.
 const HTTPS_PORT: u16 = 443;
 /// The error message for a timeout.
-const TOO_LATE: &str = "context deadline exceeded";
+const TIMED_OUT: &str = "context deadline exceeded";
 /// How many characters of an error response are reported.
 const REFUSAL_CHARS_MAX: usize = 512;
 
@@ -97,7 +97,7 @@ impl Caller for Callout {
     fn call<'a>(&'a self, client: &'a Client, review: Bytes, within: Duration) -> BoxFuture<'a, Result<Bytes, String>> {
         Box::pin(async move {
             let answer = tokio::time::timeout(within, self.post(client, review, within)).await;
-            answer.unwrap_or_else(|_| Err(TOO_LATE.to_owned()))
+            answer.unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
         })
     }
 }
@@ -131,9 +131,9 @@ where
         code if code.is_success() => Ok(body),
         StatusCode::NOT_FOUND => Err("the server could not find the requested resource".to_owned()),
         code => {
-            let said: String = String::from_utf8_lossy(&body).trim().chars().take(REFUSAL_CHARS_MAX).collect();
-            let said = if said.is_empty() { format!("unknown ({code})") } else { said };
-            Err(format!("an error on the server ({said:?}) has prevented the request from succeeding"))
+            let excerpt: String = String::from_utf8_lossy(&body).trim().chars().take(REFUSAL_CHARS_MAX).collect();
+            let excerpt = if excerpt.is_empty() { format!("unknown ({code})") } else { excerpt };
+            Err(format!("an error on the server ({excerpt:?}) has prevented the request from succeeding"))
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 /// The error for a bundle without a certificate.
-const NO_AUTHORITY: &str = "unable to load root certificates: unable to parse bytes as PEM block";
+const EMPTY_BUNDLE: &str = "unable to load root certificates: unable to parse bytes as PEM block";
 
 /// A connector that trusts these CAs (PEM).
 ///
@@ -24,13 +24,13 @@ const NO_AUTHORITY: &str = "unable to load root certificates: unable to parse by
 /// The bundle contains no certificate.
 pub fn connector(authorities: &[u8]) -> Result<TlsConnector, String> {
     let own: Vec<CertificateDer<'static>> = match authorities.is_empty() {
-        true => of_machine().to_vec(),
+        true => system_roots().to_vec(),
         false => CertificateDer::pem_slice_iter(authorities).map_while(Result::ok).collect(),
     };
     let mut roots = RootCertStore::empty();
     let (usable, _) = roots.add_parsable_certificates(own.iter().cloned());
     if usable == 0 {
-        return Err(NO_AUTHORITY.to_owned());
+        return Err(EMPTY_BUNDLE.to_owned());
     }
     let provider = Arc::new(ring::default_provider());
     let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
@@ -44,7 +44,7 @@ pub fn connector(authorities: &[u8]) -> Result<TlsConnector, String> {
 }
 
 /// The system's CAs, loaded once.
-fn of_machine() -> &'static [CertificateDer<'static>] {
+fn system_roots() -> &'static [CertificateDer<'static>] {
     static CERTIFICATES: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     CERTIFICATES.get_or_init(|| rustls_native_certs::load_native_certs().certs)
 }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::websocket::resize;
-use super::{Connection, GOOD_BYE, PING, Wanted};
+use super::{CLOSE_TIMEOUT, Connection, PING, Wanted};
 use crate::{Destination, Streams, Way};
 use phalanx_api::Status;
 use phalanx_runtime::attach::{self, Channel};
@@ -62,7 +62,7 @@ impl SpdyStream {
 }
 
 /// Runs the SPDY session until the client disconnects, and passes new streams to `accept`.
-async fn speak(
+async fn run_session(
     mut from: impl Stream<Item = io::Result<Bytes>> + Unpin,
     mut to: impl Sink<Bytes> + Unpin,
     accept: mpsc::Sender<SpdyStream>,
@@ -191,7 +191,7 @@ pub async fn forward_ports(
         }
     };
     tokio::select! {
-        () = speak(from, to, accept) => {}
+        () = run_session(from, to, accept) => {}
         () = serve => {}
         () = connection.stopping.cancelled() => {}
     }
@@ -255,7 +255,7 @@ pub async fn remote_command(
     wanted: Wanted,
 ) {
     let (accept, mut accepted) = mpsc::channel::<SpdyStream>(1);
-    let mut speaking = std::pin::pin!(speak(from, to, accept));
+    let mut speaking = std::pin::pin!(run_session(from, to, accept));
     let serve = async {
         let expected = [true, wanted.stdin, wanted.stdout, wanted.stderr, wanted.tty];
         let expected = expected.into_iter().filter(|is| *is).count();
@@ -301,7 +301,7 @@ pub async fn remote_command(
         () = serve => {}
     }
     // The client closes the connection after reading everything.
-    let _ = tokio::time::timeout(GOOD_BYE, speaking).await;
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, speaking).await;
 }
 
 /// The data that a client sends on a stream; empty if it did not open the stream.

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::{Connection, GOOD_BYE, PING, Wanted};
+use super::{CLOSE_TIMEOUT, Connection, PING, Wanted};
 use crate::{Destination, Streams, Way};
 use phalanx_api::Status;
 use phalanx_runtime::TerminalSize;
@@ -43,17 +43,17 @@ pub struct Dialect {
     /// Text messages for browsers without binary support: the channel's digit, then the bytes in base64.
     is_text: bool,
     /// From version 4, the protocol reports the exit status. Earlier versions report only a failure, as text.
-    tells_end: bool,
+    reports_exit: bool,
 }
 
 impl Dialect {
     pub fn of(protocol: &str) -> Self {
-        Self { is_text: protocol.contains("base64."), tells_end: protocol.starts_with('v') }
+        Self { is_text: protocol.contains("base64."), reports_exit: protocol.starts_with('v') }
     }
 
     fn message(self, frame: Frame) -> Message {
         let payload = match frame.channel {
-            Channel::Status if !self.tells_end => failure(&frame.payload),
+            Channel::Status if !self.reports_exit => failure(&frame.payload),
             _ => frame.payload,
         };
         if payload.is_empty() {
@@ -116,7 +116,7 @@ pub async fn good_bye<T>(mut to: impl Sink<Message> + Unpin, mut from: impl Stre
         let _ = to.send(Message::Close(Some(normal))).await;
         while from.next().await.is_some() {}
     };
-    let _ = tokio::time::timeout(GOOD_BYE, closing).await;
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
 }
 
 /// Converts a client message to frames for the container.
@@ -286,6 +286,6 @@ mod tests {
         for nothing in ["", "0", "x", "\u{e9}", "0?"].map(text) {
             assert_eq!(frames(old.read(nothing.clone())), [], "{nothing:?}");
         }
-        assert_eq!(Dialect::of("v4.base64.channel.k8s.io"), Dialect { is_text: true, tells_end: true });
+        assert_eq!(Dialect::of("v4.base64.channel.k8s.io"), Dialect { is_text: true, reports_exit: true });
     }
 }

@@ -127,7 +127,7 @@ impl<T: Ticket> Seats<T> {
         level.nominal.saturating_sub(level.running) + lent.saturating_sub(borrowed).min(limit.saturating_sub(own))
     }
 
-    fn may_sit(&self, level: &Level<T>, flow: u64) -> bool {
+    fn can_take_seat(&self, level: &Level<T>, flow: u64) -> bool {
         level.flows.get(&flow).copied().unwrap_or(0) < self.free(level)
     }
 
@@ -136,7 +136,7 @@ impl<T: Ticket> Seats<T> {
         match self.levels.get(name) {
             None => return Found::Full,
             Some(level) if level.spec.exempt => return Found::Exempt,
-            Some(level) if !self.may_sit(level, flow) => return Found::Full,
+            Some(level) if !self.can_take_seat(level, flow) => return Found::Full,
             Some(_) => {}
         }
         self.sit(name, flow);
@@ -208,8 +208,10 @@ impl<T: Ticket> Seats<T> {
         let level = self.levels.get(name)?;
         let (before, after): (Vec<u64>, Vec<u64>) = level.queues.keys().partition(|queue| **queue <= level.last);
         let first = |queue: &u64| level.queues.get(queue).and_then(VecDeque::front).map(|(flow, _)| *flow);
-        let queue =
-            after.into_iter().chain(before).find(|queue| first(queue).is_some_and(|flow| self.may_sit(level, flow)))?;
+        let queue = after
+            .into_iter()
+            .chain(before)
+            .find(|queue| first(queue).is_some_and(|flow| self.can_take_seat(level, flow)))?;
         let level = self.levels.get_mut(name)?;
         level.last = queue;
         let waiting = level.queues.get_mut(&queue)?;

@@ -39,7 +39,7 @@ impl Issuer {
     /// # Errors
     /// Why the token is rejected.
     pub fn user(&self, all: &Value, now: Timestamp) -> Result<User, String> {
-        self.is_for_us(all, now.as_second() as f64)?;
+        self.check_audience_and_validity(all, now.as_second() as f64)?;
         let mut claims = Claims { all, budget: Budget::new(BUDGET_OF_CONDITIONS) };
         for rule in &self.rules {
             let (holds, why) = match rule {
@@ -85,7 +85,7 @@ impl Issuer {
     }
 
     /// Checks the audience, and the validity period at `now_s` seconds since the epoch.
-    fn is_for_us(&self, claims: &Value, now_s: f64) -> Result<(), String> {
+    fn check_audience_and_validity(&self, claims: &Value, now_s: f64) -> Result<(), String> {
         let ends = claims["exp"].as_f64().ok_or("it has no exp claim")?;
         if ends <= now_s {
             return Err(format!("it expired {:.0} s ago", now_s - ends));

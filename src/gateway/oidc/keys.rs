@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::token::{Judged, KeySet, Token};
+use super::token::{KeySet, Token, Verification};
 use crate::callout::trust;
 
 /// Timeout for fetching both documents.
@@ -64,8 +64,8 @@ impl Keys {
         }
     }
 
-    pub fn judge(&self, token: &Token<'_>) -> Judged {
-        self.known.read().judge(token)
+    pub fn verify_token(&self, token: &Token<'_>) -> Verification {
+        self.known.read().verify_token(token)
     }
 
     /// A permit to wait for keys.

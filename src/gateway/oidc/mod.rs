@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::config::Issuer;
 use self::keys::Keys;
-use self::token::{Judged, Token};
+use self::token::{Token, Verification};
 use super::flow;
 use super::user::User;
 use phalanx_api::Status;
@@ -98,14 +98,16 @@ impl Issuers {
         let named = token.claims["iss"].as_str().unwrap_or_default();
         let Some((issuer, keys)) = self.issuers.iter().find(|(issuer, _)| issuer.url == named) else { return Ok(None) };
         let refused = |why: &str| self.refuse(named, why);
-        if keys.judge(&token) == Judged::Unknown {
+        if keys.verify_token(&token) == Verification::Unknown {
             let place = keys.place().ok_or_else(flow::full)?;
             keys.renewed(Some(place)).await.map_err(|why| refused(&why))?;
         }
-        match keys.judge(&token) {
-            Judged::Good => {}
-            Judged::Bad => return Err(refused("its signature is invalid, or its header has a critical extension")),
-            Judged::Unknown => return Err(refused("the issuer has no matching key")),
+        match keys.verify_token(&token) {
+            Verification::Good => {}
+            Verification::Bad => {
+                return Err(refused("its signature is invalid, or its header has a critical extension"));
+            }
+            Verification::Unknown => return Err(refused("the issuer has no matching key")),
         }
         let user = issuer.user(&token.claims, Timestamp::now()).map_err(|why| refused(&why))?;
         Ok(Some(user.known()))

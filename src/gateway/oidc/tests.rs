@@ -191,16 +191,16 @@ fn rsa_signatures_match_the_standard() {
                      OkHWEsqtFZESc6BfI7noOPqvhJ1phCnvWh6IeYI2w9QOYEUipUTI8np6LbgGY9Fs98rqVt5AXLIhWkWywlVmtVrBp0igcN_IoypGlUPQGe77Rw";
     let key = |name: &str| json!({"kty": "RSA", "kid": name, "n": modulus, "e": "AQAB"});
     let keys = KeySet::of(&json!({"keys": [new_key().published()["keys"][0], key("a")]})).unwrap();
-    let judge = |text: &str| keys.judge(&Token::read(text).unwrap());
-    assert_eq!(judge(&format!("{signed}.{signature}")), Judged::Good);
+    let verify_token = |text: &str| keys.verify_token(&Token::read(text).unwrap());
+    assert_eq!(verify_token(&format!("{signed}.{signature}")), Verification::Good);
     assert_eq!(
-        judge(&format!("{signed}.{}", signature.replacen('c', "d", 1))),
-        Judged::Unknown,
+        verify_token(&format!("{signed}.{}", signature.replacen('c', "d", 1))),
+        Verification::Unknown,
         "it may be a new key's"
     );
     // A token cannot choose its algorithm: {"alg":"none"}, and {"alg":"HS256","kid":"a"}.
     for header in ["eyJhbGciOiJub25lIn0", "eyJhbGciOiJIUzI1NiIsImtpZCI6ImEifQ"] {
-        assert_eq!(judge(&format!("{header}.e30.")), Judged::Unknown);
+        assert_eq!(verify_token(&format!("{header}.e30.")), Verification::Unknown);
     }
     assert!(KeySet::of(&json!({"keys": [{"kty": "oct", "k": "AA"}]})).is_err());
 }
@@ -217,13 +217,13 @@ fn a_token_with_a_critical_extension_is_rejected() {
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let (x, y) = key.public_key().as_ref()[1..].split_at(32);
     let keys = KeySet::of(&json!({"keys": [{"kty": "EC", "crv": "P-256", "x": encode(x), "y": encode(y)}]})).unwrap();
-    let judge = |header: Value| {
+    let verify_token = |header: Value| {
         let signed = format!("{}.e30", encode(header.to_string().as_bytes()));
         let signature = encode(key.sign(&random, signed.as_bytes()).unwrap().as_ref());
-        keys.judge(&Token::read(&format!("{signed}.{signature}")).unwrap())
+        keys.verify_token(&Token::read(&format!("{signed}.{signature}")).unwrap())
     };
-    assert_eq!(judge(json!({"alg": "ES256", "other": 1})), Judged::Good);
-    assert_eq!(judge(json!({"alg": "ES256", "other": 1, "crit": ["other"]})), Judged::Bad);
+    assert_eq!(verify_token(json!({"alg": "ES256", "other": 1})), Verification::Good);
+    assert_eq!(verify_token(json!({"alg": "ES256", "other": 1, "crit": ["other"]})), Verification::Bad);
 }
 
 /// Parses a minimal issuer configuration with these changes.

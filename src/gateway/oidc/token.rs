@@ -86,7 +86,7 @@ impl Key {
         }
     }
 
-    fn has_signed(&self, token: &Token<'_>) -> bool {
+    fn verifies(&self, token: &Token<'_>) -> bool {
         let (signed, signature) = (token.signed.as_bytes(), token.signature.as_slice());
         match self {
             Key::Rsa { modulus, exponent } => {
@@ -100,7 +100,7 @@ impl Key {
 
 /// The result of verifying a token against a key set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judged {
+pub enum Verification {
     Good,
     Bad,
     /// No key matches. A refreshed key set may have one.
@@ -121,17 +121,17 @@ impl KeySet {
         if keys.is_empty() { Err("it has no keys for RS256 or ES256".to_owned()) } else { Ok(KeySet(keys)) }
     }
 
-    pub fn judge(&self, token: &Token<'_>) -> Judged {
+    pub fn verify_token(&self, token: &Token<'_>) -> Verification {
         let Header { alg, kid, crit } = &token.header;
         if crit.is_some() {
-            return Judged::Bad;
+            return Verification::Bad;
         }
         let mut meant = self.0.iter().filter(|(name, key)| (kid.is_empty() || name == kid) && key.algorithm() == alg);
-        let Some((_, first)) = meant.next() else { return Judged::Unknown };
-        if first.has_signed(token) || meant.any(|(_, key)| key.has_signed(token)) {
-            return Judged::Good;
+        let Some((_, first)) = meant.next() else { return Verification::Unknown };
+        if first.verifies(token) || meant.any(|(_, key)| key.verifies(token)) {
+            return Verification::Good;
         }
         // A token without a key ID may be signed by a new key.
-        if kid.is_empty() { Judged::Unknown } else { Judged::Bad }
+        if kid.is_empty() { Verification::Unknown } else { Verification::Bad }
     }
 }

@@ -27,7 +27,7 @@ pub use guard::{RoleGuard, Trusted};
 pub use index::Index;
 
 /// How long a request waits for the roles to sync.
-const KNOWN_WITHIN: Duration = Duration::from_secs(10);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// All kinds of this group.
 const KINDS: [&str; 4] = ["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"];
 
@@ -49,7 +49,7 @@ impl Roles {
         }
         let mut current = self.current.subscribe();
         let known = async { current.wait_for(Option::is_some).await.ok()?.clone() };
-        let known = tokio::time::timeout(KNOWN_WITHIN, known).await.ok().flatten();
+        let known = tokio::time::timeout(SYNC_TIMEOUT, known).await.ok().flatten();
         known.ok_or_else(|| Status::service_unavailable("the roles of the cluster are not known yet", 1))
     }
 

@@ -66,7 +66,7 @@ impl Registry {
                     limit_ranger::admit(self, request, object).await?;
                     service_account::admit(self, request, object).await?;
                     priority::admit(self, request, object).await?;
-                    self.tell_place(object);
+                    self.add_topology_labels(object);
                     self.admit_fencing(object).await?;
                     runtime_class::admit(self, request, object).await
                 };
@@ -90,7 +90,7 @@ impl Registry {
     ///
     /// # Errors
     /// As [`Registry::admit`], and 422 for a namespace with invalid Pod Security labels.
-    pub(super) async fn admit_as_it_is(
+    pub(super) async fn admit_final(
         &self,
         kind: &Kind,
         namespace: &str,

@@ -134,7 +134,7 @@ async fn namespace(registry: &Registry, kind: &Kind, old: Option<&Object>, new: 
         registry
             .warn(format!("existing pods in namespace {name:?} violate the new PodSecurity enforce level \"{is}\""));
     }
-    let mut warnings: Vec<String> = found.iter().map(|(reasons, pods)| told(pods, reasons)).collect();
+    let mut warnings: Vec<String> = found.iter().map(|(reasons, pods)| summarize(pods, reasons)).collect();
     warnings.sort();
     for warning in warnings {
         registry.warn(warning);
@@ -142,7 +142,7 @@ async fn namespace(registry: &Registry, kind: &Kind, old: Option<&Object>, new: 
     Ok(())
 }
 
-fn told(pods: &[&str], reasons: &str) -> String {
+fn summarize(pods: &[&str], reasons: &str) -> String {
     match pods {
         [one] => format!("{one}: {reasons}"),
         [first, _] => format!("{first} (and 1 other pod): {reasons}"),

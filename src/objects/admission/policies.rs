@@ -224,7 +224,7 @@ impl Registry {
                 }
                 let refused = |why: &str| {
                     let (policy, binding) = (&policy.name, &binding.name);
-                    changed_in_vain(
+                    mutation_failed(
                         written.kind,
                         written.name,
                         &format!("policy '{policy}' with binding '{binding}' denied request: {why}"),
@@ -273,7 +273,7 @@ impl Registry {
     ///
     /// # Errors
     /// The first denial, with Kubernetes' message.
-    pub(crate) async fn ask_policies(&self, written: &Written<'_>, object: &Object) -> Result<(), Status> {
+    pub(crate) async fn validate_by_policies(&self, written: &Written<'_>, object: &Object) -> Result<(), Status> {
         if self.is_past(written, object) {
             return Ok(());
         }
@@ -490,7 +490,7 @@ fn refusal(kind: &Kind, name: &str, why: &str, reason: &str) -> Status {
 }
 
 /// The error for a mutating policy that failed.
-fn changed_in_vain(kind: &Kind, name: &str, why: &str) -> Status {
+fn mutation_failed(kind: &Kind, name: &str, why: &str) -> Status {
     let status = Status::forbidden(kind, name, why);
     because(Status { message: why.to_owned(), reason: Some(Reason::Invalid), ..status }, why)
 }

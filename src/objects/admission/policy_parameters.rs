@@ -1,9 +1,9 @@
 //! A user who sets an admission policy's parameters must be allowed to read them, because a policy can print them in
 //! its messages.
 //!
-//! As in Kubernetes, a policy's `paramKind` needs `get` on all objects of that kind, and a binding's `paramRef` needs `get` on the object that it
-//! names, or `list` for a selector. Where the kind is not known yet, the right is needed for everything that it could become. An update that keeps
-//! these fields is not checked.
+//! As in Kubernetes, a policy's `paramKind` needs `get` on all objects of that kind, and a binding's `paramRef` needs
+//! `get` on the object that it names, or `list` for a selector. If the kind is not known yet, the permission is
+//! required for every resource that it could turn out to be. An update that keeps these fields is not checked.
 
 use serde_json::Value;
 

@@ -34,7 +34,7 @@ pub(super) async fn write(
     memory: &Memory,
     options: &WriteOptions,
 ) -> Result<(), Status> {
-    let of = answers_for(registry, &record.about, memory.owner.as_ref()).await;
+    let of = top_controller(registry, &record.about, memory.owner.as_ref()).await;
     let mut known = about(registry, kind, &of).await?;
     known.retain(|event| {
         is_labelled(event) && event["involvedObject"]["uid"] == of.uid && event["reason"] == record.reason
@@ -64,7 +64,7 @@ fn is_labelled(event: &Object) -> bool {
 }
 
 /// The topmost existing controller. A static pod's node is not used, because it has enough history of its own.
-async fn answers_for(registry: &Registry, about: &ObjectRef, owner: Option<&OwnerReference>) -> ObjectRef {
+async fn top_controller(registry: &Registry, about: &ObjectRef, owner: Option<&OwnerReference>) -> ObjectRef {
     let mut found = about.clone();
     let mut next = owner.map(|owner| json!({"apiVersion": owner.api_version, "kind": owner.kind, "name": owner.name}));
     for _ in 0..OWNERS_MAX {

@@ -39,7 +39,7 @@ use super::write::Current;
 use super::{ListOptions, Registry, codec};
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Consistency, KeyValue, Op, RangeRequest, Revision, StoreError, TXN_BYTES_MAX, Txn, TxnResult};
-use timeline::{Found, find, name_makers};
+use timeline::{Found, find, set_authors};
 pub use timeline::{Moment, Point, Version};
 
 /// The prefix of version keys. The object's key follows it.
@@ -413,7 +413,7 @@ impl Registry {
             let object = Some(numbered(wanted_of(&object), from.revision));
             versions.push(Version { created, from, until: None, by: String::new(), ended_by: String::new(), object });
         }
-        known.values_mut().for_each(|versions| name_makers(versions));
+        known.values_mut().for_each(|versions| set_authors(versions));
         Ok(known)
     }
 

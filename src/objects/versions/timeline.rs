@@ -99,7 +99,7 @@ pub(super) fn find(versions: &[Version], moment: Moment) -> Found<'_> {
 }
 
 /// Sets each version's author to the user who replaced the previous version.
-pub(super) fn name_makers(versions: &mut [Version]) {
+pub(super) fn set_authors(versions: &mut [Version]) {
     let mut ended: Option<(Point, String)> = None;
     for version in versions {
         if let Some((_, by)) = ended.take().filter(|(at, _)| *at == version.from) {
@@ -166,7 +166,7 @@ mod tests {
     fn version_author_is_whoever_ended_the_previous_one() {
         let mut versions =
             [version(10, 10, Some(20), "ann"), version(10, 20, Some(30), "bob"), version(50, 50, None, "")];
-        name_makers(&mut versions);
+        set_authors(&mut versions);
         assert_eq!(versions.each_ref().map(|version| version.by.as_str()), ["", "ann", ""]);
     }
 }

@@ -18,11 +18,11 @@ use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{KeyValue, WatchBatch, WatchEventKind};
 
 /// The timeout for one conversion request, as in Kubernetes.
-const WITHIN: Duration = Duration::from_secs(30);
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of objects in one conversion request.
-const PORTION_MAX: usize = 500;
+const BATCH_OBJECTS_MAX: usize = 500;
 /// The maximum size of one conversion request, unless a single object is larger.
-const PORTION_BYTES_MAX: usize = 2 * 1024 * 1024;
+const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 pub(super) fn conversion_of(kind: &Kind) -> Option<&Conversion> {
     kind.custom.as_ref()?.conversion.as_ref()
@@ -159,9 +159,14 @@ impl Registry {
             let uid = uuid::Uuid::new_v4().to_string();
             let converter = &conversion.converter;
             let question = serde_json::to_vec(&converter.question(asked, version, &uid)).map_err(Status::internal)?;
-            let answer = webhooks.caller.call(&converter.client, question.into(), WITHIN).await.map_err(|why| {
-                failed(format!("failed: Post \"{}?timeout={}s\": {why}", converter.client.url(), WITHIN.as_secs()))
-            })?;
+            let answer =
+                webhooks.caller.call(&converter.client, question.into(), CONVERSION_TIMEOUT).await.map_err(|why| {
+                    failed(format!(
+                        "failed: Post \"{}?timeout={}s\": {why}",
+                        converter.client.url(),
+                        CONVERSION_TIMEOUT.as_secs()
+                    ))
+                })?;
             made.extend(converter.answer(asked, version, &uid, &answer).map_err(failed)?);
         }
         Ok(made)
@@ -172,7 +177,7 @@ impl Registry {
 fn portions(sizes: &[usize]) -> Vec<Range<usize>> {
     let (mut portions, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (at, size) in sizes.iter().enumerate() {
-        if at > start && (at - start == PORTION_MAX || bytes + size > PORTION_BYTES_MAX) {
+        if at > start && (at - start == BATCH_OBJECTS_MAX || bytes + size > BATCH_BYTES_MAX) {
             portions.push(start..at);
             (start, bytes) = (at, 0);
         }
@@ -191,8 +196,11 @@ mod tests {
     #[test]
     fn conversion_batch_is_bounded_by_count_and_size() {
         assert!(portions(&[]).is_empty());
-        assert_eq!(portions(&[1; PORTION_MAX + 1]), [0..PORTION_MAX, PORTION_MAX..PORTION_MAX + 1]);
-        let large = PORTION_BYTES_MAX + 1;
+        assert_eq!(
+            portions(&[1; BATCH_OBJECTS_MAX + 1]),
+            [0..BATCH_OBJECTS_MAX, BATCH_OBJECTS_MAX..BATCH_OBJECTS_MAX + 1]
+        );
+        let large = BATCH_BYTES_MAX + 1;
         assert_eq!(portions(&[1, large, 1, 1]), [0..1, 1..2, 2..4]);
     }
 }

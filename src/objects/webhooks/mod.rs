@@ -33,7 +33,7 @@ use phalanx_api::{FieldValidation, Kind, Object, Patch, Status, apply_patch, con
 /// The API group of webhook configurations, which is exempt from webhooks.
 const CONFIGURATIONS: &str = "admissionregistration.k8s.io";
 /// After this time, no more webhooks are called for a request. This is Kubernetes' request timeout.
-const REQUEST_WITHIN: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends requests to webhooks.
 pub trait Caller: Send + Sync {
@@ -181,7 +181,7 @@ impl Registry {
         let Asked { kind, subresource, operation, namespace, name, dry_run, .. } = *asked;
         let by_user = self.user.is_some();
         let written = Written { kind, subresource, operation, namespace, name, old: &Value::Null, by_user, dry_run };
-        self.ask_policies(&written, carried).await?;
+        self.validate_by_policies(&written, carried).await?;
         self.ask_webhooks(asked, Some(carried)).await
     }
 
@@ -312,7 +312,7 @@ impl Registry {
                 return Ok(None);
             }
             Err(why) => {
-                if !self.revives(hook, asked, new.as_ref()).await {
+                if !self.is_needed_for_recovery(hook, asked, new.as_ref()).await {
                     return Err(review::failed(&hook.name, &why));
                 }
                 tracing::warn!(
@@ -388,7 +388,7 @@ impl Registry {
 
 /// Checks that there is time left to call another webhook.
 fn in_time(began: Instant) -> Result<(), Status> {
-    match began.elapsed() < REQUEST_WITHIN {
+    match began.elapsed() < REQUEST_TIMEOUT {
         true => Ok(()),
         false => Err(Status::timeout("request did not complete within requested timeout", 0)),
     }

@@ -12,7 +12,7 @@ use phalanx_api::{Kind, LabelSelector, Object, Status, meta};
 
 impl Registry {
     /// Whether a controller is writing or deleting an object that this unreachable webhook needs in order to recover.
-    pub(super) async fn revives(&self, hook: &Hook, asked: &Asked<'_>, new: Option<&Object>) -> bool {
+    pub(super) async fn is_needed_for_recovery(&self, hook: &Hook, asked: &Asked<'_>, new: Option<&Object>) -> bool {
         let Target::Service { namespace, name, .. } = &hook.client.target else { return false };
         let is_near = self.user.is_none() && asked.namespace == namespace && asked.subresource.is_empty();
         let Some(object) = new.or(asked.old).filter(|_| is_near) else { return false };
@@ -30,11 +30,13 @@ impl Registry {
             _ => false,
         };
         // Deletions are always allowed, because an unresponsive pod is not replaced until it is deleted.
-        is_part && (asked.operation == Operation::Delete || self.is_deserted(namespace, name).await.unwrap_or(false))
+        is_part
+            && (asked.operation == Operation::Delete
+                || self.has_no_ready_endpoints(namespace, name).await.unwrap_or(false))
     }
 
     /// Whether a Service has no ready endpoints.
-    async fn is_deserted(&self, namespace: &str, name: &str) -> Result<bool, Status> {
+    async fn has_no_ready_endpoints(&self, namespace: &str, name: &str) -> Result<bool, Status> {
         let label = LabelSelector::parse(&format!("{SERVICE_NAME}={name}"))?;
         let options = ListOptions { label, ..ListOptions::default() };
         let slices = self.list(self.kind_v1("discovery.k8s.io", "EndpointSlice")?, Some(namespace), &options).await?;

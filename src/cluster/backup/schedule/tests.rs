@@ -75,11 +75,11 @@ fn only_old_or_incomplete_backups_of_this_cluster_are_deleted() {
     let others = ["notes", "shop-final.backup", "shop-2-19700101T010000Z.backup", "shop-19700101T010000Z.txt"];
     let mut names: Vec<String> = others.map(str::to_owned).into();
     names.extend([at(3), at(1), begun(2), at(2), begun(4)]);
-    assert_eq!(superfluous(&names, "shop", 2, &at(3)), [at(1), begun(2)], "the last one may still be written");
-    assert_eq!(superfluous(&names, "shop", 9, &at(3)), [begun(2)]);
-    assert_eq!(superfluous(&names[..4], "shop", 1, &at(3)), Vec::<String>::new());
+    assert_eq!(names_to_delete(&names, "shop", 2, &at(3)), [at(1), begun(2)], "the last one may still be written");
+    assert_eq!(names_to_delete(&names, "shop", 9, &at(3)), [begun(2)]);
+    assert_eq!(names_to_delete(&names[..4], "shop", 1, &at(3)), Vec::<String>::new());
     let ahead = [at(90), at(91), at(1), at(2)];
-    assert_eq!(superfluous(&ahead, "shop", 2, &at(2)), [at(90), at(91)], "the clock was wrong once");
+    assert_eq!(names_to_delete(&ahead, "shop", 2, &at(2)), [at(90), at(91)], "the clock was wrong once");
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use crate::pki::renewal::tests::{World, eventually, token};
 #[tokio::test]
 async fn joining_on_a_full_disk_fails_immediately_with_the_reason() {
     let full = std::future::ready(StoreError::DiskFull { server: 1, reason: "no space".to_owned() });
-    let joins = server::unless_full(&NodeDir("/c".into()), full, std::future::pending()).await;
+    let joins = server::unless_disk_full(&NodeDir("/c".into()), full, std::future::pending()).await;
     let why = joins.expect_err("full").to_string();
     assert_eq!(why, "the disk of /c is full: a server needs 32 MiB there; free up space and start it again");
 }
