@@ -22,7 +22,7 @@ fn colour(map: &ConfigMap) -> Option<&str> {
 }
 
 /// Returns the next color from the watch, skipping the namespace's other ConfigMaps.
-async fn seen(changes: &mut Watch<ConfigMap>) -> Result<String, Box<dyn std::error::Error>> {
+async fn next_colour(changes: &mut Watch<ConfigMap>) -> Result<String, Box<dyn std::error::Error>> {
     while let Some(event) = changes.next().await.transpose()? {
         if let WatchEvent::Added(map) | WatchEvent::Modified(map) = event
             && let Some(colour) = colour(&map)
@@ -41,15 +41,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let mut changes = cluster.watch::<ConfigMap>("default").await?;
     cluster.apply(&settings("red")).await?;
-    println!("seen: {}", seen(&mut changes).await?);
+    println!("watch event: {}", next_colour(&mut changes).await?);
     let leader = cluster.leader().await?;
     cluster.kill_node(&leader).await?;
     println!("{leader} was killed");
 
     // The other two nodes elect a new leader. The watch and the requests fail over automatically.
     cluster.apply(&settings("green")).await?;
-    println!("{} leads now", cluster.leader().await?);
-    println!("seen: {}", seen(&mut changes).await?);
+    println!("{} is the new leader", cluster.leader().await?);
+    println!("watch event: {}", next_colour(&mut changes).await?);
     cluster.start_node(&leader).await?;
     let is_green = |map: &ConfigMap| colour(map) == Some("green");
     let map = cluster.wait_for("default", "settings", is_green, Duration::from_secs(10)).await?;

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Three machines on one, and on them what Phalanx is for: an image, a Deployment, its Service and name, a rolling update under requests, the sudden
-# death of a machine, and ways into containers. Each machine has processes, mounts and a network of its own, and ends with its first process;
-# nothing is left, and nothing here is a special case of Phalanx.
+# Runs a cluster on three simulated machines. Shows an image, a Deployment with its Service and DNS name, a rolling
+# update under load, exec into containers, and the failure of a machine. Each machine has its own PID, mount and network
+# namespaces, and stops when its init process exits. The script cleans up after itself. Phalanx runs as it does on real
+# machines.
 #
-#   sudo examples/hosts.sh [PHALANX]      # ./target/debug/phalanx unless said otherwise
+#   sudo examples/hosts.sh [PHALANX]      # default: ./target/debug/phalanx
 #
-# Needs root, busybox-static, curl, iproute2 and util-linux; kubectl is shown where it is installed. Exits with 0 only if every step held.
+# Requires root, busybox-static, curl, iproute2 and util-linux. The kubectl steps run only if it is installed.
+# Exits with 0 only if every step succeeded.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 phalanx=$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug/phalanx}")
@@ -18,7 +20,7 @@ end() {
     local status=$?
     for name in "${!pid[@]}"; do kill -KILL "${pid[$name]}" 2> /dev/null || true; done
     wait "${holders[@]}" 2> /dev/null || true
-    # Control groups are no part of a namespace: what the machines had is empty now.
+    # Cgroups outlive the namespaces, so remove the machines' cgroups, which are now empty.
     find /sys/fs/cgroup -depth -type d -path "*/phalanx/*" -newer "$dir/begun" -exec rmdir {} + 2> /dev/null || true
     rm -rf "$dir"
     ((status == 0)) || echo "FAILED at: $step"
@@ -30,7 +32,7 @@ say() {
     printf '\n\e[1m== %s\e[0m\n' "$1"
 }
 
-# A machine: the first process of namespaces of its own.
+# Starts a machine: an init process in new namespaces.
 boot() {
     setpriv --pdeathsig KILL unshare --net --mount --uts --ipc --pid --fork --kill-child --mount-proc \
         bash -c 'echo up; while :; do sleep 3600; done' > "$dir/$1.up" 2> /dev/null &
@@ -47,7 +49,7 @@ on() {
     nsenter --target "${pid[$machine]}" --net --mount --uts --ipc --pid -- env "PHALANX_DIR=$dir/$machine" "$@"
 }
 
-# A member of the cluster on a machine; returns when it is ready.
+# Starts a cluster member on a machine, and waits until it is ready.
 member() {
     local machine=$1
     shift
@@ -106,19 +108,19 @@ member h1 server
 for h in h2 h3; do member "$h" server --join "$(on h1 "$phalanx" token create --role server)"; done
 on h1 "$phalanx" status
 
-say "an image, without any registry"
+say "load an image without a registry"
 on h1 "$phalanx" image build-layout "$dir/busybox"
 for h in h1 h2 h3; do on "$h" "$phalanx" image load "$dir/busybox"; done
 
-say "a Deployment, its Service and its name"
+say "a Deployment, its Service and its DNS name"
 manifests v1 | on h1 "$phalanx" apply -f -
 on h1 "$phalanx" rollout status deploy/web
 on h1 "$phalanx" get pods,services -o wide
 on h1 "$phalanx" exec deploy/web -- nslookup web.default.svc.cluster.local
 service=$(on h1 "$phalanx" get service web -o json | grep -m1 '"clusterIP":' | cut -d'"' -f4)
 
-# One request after the other from h2, each over a connection of its own: what was said, and how long it took.
-ask() {
+# Sends sequential requests from h2, each on a new connection, and records each response and its latency.
+start_load() {
     rm -f "$dir/enough"
     # shellcheck disable=SC2016
     on h2 bash -c 'until [[ -e $0 ]]; do curl -sS -m 5 -w " %{time_total}" "http://$1/" 2>&1 | paste -s -d " " -; done' \
@@ -126,8 +128,8 @@ ask() {
     asking=$!
     sleep 0.5
 }
-# Ends that. At most $1 may have failed.
-asked() {
+# Stops the requests and prints a summary. Fails if more than $1 of them failed.
+stop_load() {
     touch "$dir/enough"
     wait "$asking"
     awk -v may="$1" '
@@ -136,15 +138,15 @@ asked() {
         END { printf "%d requests, %d failed, the slowest took %d ms\n", NR, failed, most * 1000; exit NR == 0 || failed > may }' "$dir/asked"
 }
 
-say "a rolling update under requests"
-ask
+say "a rolling update under load"
+start_load
 for version in v2 v3; do
     manifests "$version" | on h1 "$phalanx" apply -f - > /dev/null
     on h1 "$phalanx" rollout status deploy/web | tail -1
 done
-asked 0
+stop_load 0
 
-say "into containers"
+say "exec into containers"
 # shellcheck disable=SC2016
 on h1 "$phalanx" exec deploy/web -- sh -c 'echo "in $(hostname): $(cat index.html)"'
 pod=$(on h1 "$phalanx" get pods -o name | head -1)
@@ -157,18 +159,18 @@ if command -v kubectl > /dev/null; then
     on h1 kubectl get events --field-selector "involvedObject.name=${pod#*/}" | tail -4
 fi
 
-say "a machine dies with everything in it"
+say "a machine loses power"
 on h1 "$phalanx" get pods -o wide
-ask
-# Its cable first, as when the power is cut: nothing of it can say goodbye.
+start_load
+# Take its link down first, so that it cannot close its connections, as in a power failure.
 on fabric ip link set to-h3 down
 began=$(date +%s%N)
 kill -KILL "${pid[h3]}"
 until on h1 "$phalanx" get pods -o wide | awk '/^web/ && $2 == "1/1" && !/ h3 / { n++ } END { exit n != 6 }'; do sleep 0.02; done
 echo "all six pods are Ready on the other two after $((($(date +%s%N) - began) / 1000000)) ms"
 sleep 2
-# An answer that was under way is lost with its machine. Nobody else fails: who asked it in vain reaches another a second later.
-asked 1
+# Only a request in flight on h3 may fail. A new connection to h3 gets no reply, and reaches another pod a second later.
+stop_load 1
 on h1 "$phalanx" get pods -o wide
 
-say "all of it held"
+say "all steps succeeded"

@@ -39,8 +39,8 @@ const MANAGED: &str = "app.kubernetes.io/managed-by";
 /// Keeps a page from being deleted until its file has been removed.
 const FINALIZER: &str = "example.phalanx.dev/published";
 /// The delay before a failed reconciliation is retried.
-const AGAIN: Duration = Duration::from_secs(1);
-const WITHIN: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct PageSpec {
@@ -126,23 +126,23 @@ async fn reconcile(page: Arc<Page>, client: Arc<Client>) -> Result<Action, Final
     finalizer(&pages, FINALIZER, page, work).await
 }
 
-fn again(_page: Arc<Page>, _error: &FinalizerError<Failure>, _client: Arc<Client>) -> Action {
-    Action::requeue(AGAIN)
+fn error_policy(_page: Arc<Page>, _error: &FinalizerError<Failure>, _client: Arc<Client>) -> Action {
+    Action::requeue(RETRY_DELAY)
 }
 
 /// Runs the controller until the process receives a signal.
 async fn run() -> Result<(), Box<dyn Error>> {
     let client = Client::try_default().await?;
     let all: Api<Page> = Api::all_with(client.clone(), &pages());
-    let made: Api<ConfigMap> = Api::all(client.clone());
-    let own = watcher::Config::default().labels(&format!("{MANAGED}={NAME}"));
+    let config_maps: Api<ConfigMap> = Api::all(client.clone());
+    let managed = watcher::Config::default().labels(&format!("{MANAGED}={NAME}"));
     Controller::new_with(all, watcher::Config::default(), pages())
-        .owns(made, own)
+        .owns(config_maps, managed)
         .shutdown_on_signal()
-        .run(reconcile, again, Arc::new(client))
+        .run(reconcile, error_policy, Arc::new(client))
         .for_each(|done| async move {
             match done {
-                Ok((page, _)) => println!("looked after {page}"),
+                Ok((page, _)) => println!("reconciled {page}"),
                 // The page has been deleted in the meantime.
                 Err(controller::Error::ObjectNotFound(_)) => {}
                 Err(error) => eprintln!("{error}"),
@@ -153,11 +153,11 @@ async fn run() -> Result<(), Box<dyn Error>> {
 }
 
 /// Returns a kubeconfig with only the permissions of the operator's service account.
-async fn of_account(cluster: &Cluster) -> Result<Kubeconfig, Box<dyn Error>> {
+async fn account_kubeconfig(cluster: &Cluster) -> Result<Kubeconfig, Box<dyn Error>> {
     let accounts: Api<ServiceAccount> = Api::namespaced(cluster.client().await?, "default");
     let wanted = TokenRequest { spec: Some(TokenRequestSpec::default()), ..TokenRequest::default() };
     let given = accounts.create_token_request(NAME, &PostParams::default(), &wanted).await?;
-    let token = given.status.and_then(|status| status.token).ok_or("the account got no token")?;
+    let token = given.status.and_then(|status| status.token).ok_or("the token request returned no token")?;
     let mut kubeconfig = Kubeconfig::from_yaml(&cluster.kubeconfig().await?)?;
     for user in &mut kubeconfig.auth_infos {
         user.auth_info = Some(AuthInfo { token: Some(token.clone().into()), ..AuthInfo::default() });
@@ -178,7 +178,7 @@ fn html(map: &ConfigMap) -> &str {
     map.data.as_ref().and_then(|data| data.get("index.html")).map_or("", String::as_str)
 }
 
-async fn show() -> Result<(), Box<dyn Error>> {
+async fn demo() -> Result<(), Box<dyn Error>> {
     let page = |text: &str| {
         let page = json!({"apiVersion": "example.phalanx.dev/v1", "kind": "Page", "metadata": {"name": "hello"}, "spec": {"text": text}});
         page.to_string()
@@ -187,31 +187,31 @@ async fn show() -> Result<(), Box<dyn Error>> {
     let cluster = Cluster::builder().processes(&program).start().await?;
     cluster.apply_yaml(&format!("{MANIFEST}---\n{}\n", page("Hello"))).await?;
     let (kubeconfig, site) = (cluster.dir().join("page-operator.json"), cluster.dir().join("site"));
-    std::fs::write(&kubeconfig, serde_json::to_vec(&of_account(&cluster).await?)?)?;
+    std::fs::write(&kubeconfig, serde_json::to_vec(&account_kubeconfig(&cluster).await?)?)?;
     cluster.apply_yaml(&pod(&program, &kubeconfig, &site).to_string()).await?;
 
-    let says = |text: &'static str| move |map: &ConfigMap| html(map).contains(text);
-    let map = cluster.wait_for("default", "hello", says("Hello"), WITHIN).await?;
-    print!("made: {}", html(&map));
+    let contains = |text: &'static str| move |map: &ConfigMap| html(map).contains(text);
+    let map = cluster.wait_for("default", "hello", contains("Hello"), TIMEOUT).await?;
+    print!("created: {}", html(&map));
     cluster.apply_yaml(&page("Good morning")).await?;
-    let map = cluster.wait_for("default", "hello", says("Good morning"), WITHIN).await?;
-    print!("changed: {}", html(&map));
+    let map = cluster.wait_for("default", "hello", contains("Good morning"), TIMEOUT).await?;
+    print!("updated: {}", html(&map));
 
     cluster.delete::<ConfigMap>("default", "hello").await?;
     let is_new = |new: &ConfigMap| new.metadata.uid != map.metadata.uid;
-    let map = cluster.wait_for("default", "hello", is_new, WITHIN).await?;
-    print!("deleted, and made again: {}", html(&map));
+    let map = cluster.wait_for("default", "hello", is_new, TIMEOUT).await?;
+    print!("deleted and recreated: {}", html(&map));
 
     let pages: Api<Page> = Api::namespaced_with(cluster.client().await?, "default", &pages());
     pages.delete("hello", &DeleteParams::default()).await?;
-    cluster.wait_gone::<ConfigMap>("default", "hello", WITHIN).await?;
+    cluster.wait_gone::<ConfigMap>("default", "hello", TIMEOUT).await?;
     if std::fs::read_dir(&site)?.next().is_some() {
-        return Err("the page has gone before its file".into());
+        return Err("the page was deleted before its file was removed".into());
     }
-    println!("gone with its page, and so is the file");
+    println!("deleted the page; its ConfigMap and its file were removed too");
 
     let pod = cluster.get::<Pod>("default", NAME).await?;
-    println!("done by a pod on {}, whose log says:", pod.spec.and_then(|spec| spec.node_name).unwrap_or_default());
+    println!("log of the operator's pod on {}:", pod.spec.and_then(|spec| spec.node_name).unwrap_or_default());
     print!("{}", cluster.logs("default", NAME, &LogOptions::default()).await?);
     cluster.shutdown().await?;
     Ok(())
@@ -223,6 +223,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Runtime::new()?;
     match std::env::args().nth(1).as_deref() {
         Some("run") => runtime.block_on(run()),
-        _ => runtime.block_on(show()),
+        _ => runtime.block_on(demo()),
     }
 }

@@ -1,4 +1,4 @@
-# What examples/operator.rs needs: its kind, and an account whose role lets it do this and nothing else.
+# The CRD for examples/operator.rs, and a service account with only the permissions that the operator needs.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: pages.example.phalanx.dev}
@@ -23,11 +23,11 @@ spec:
             type: object
             required: [text]
             properties:
-              text: {type: string, maxLength: 1000, description: What the page says.}
+              text: {type: string, maxLength: 1000, description: The text of the page.}
           status:
             type: object
             properties:
-              configMap: {type: string, description: Where the page is.}
+              configMap: {type: string, description: The name of the ConfigMap that holds the page.}
               observedGeneration: {type: integer, format: int64}
 ---
 apiVersion: v1

@@ -39,7 +39,7 @@ async fn greeter(context: TaskContext) -> Result<(), String> {
 async fn fragile(context: TaskContext) -> Result<(), String> {
     context.log(format!("run {}", context.restarts() + 1));
     if context.restarts() == 0 {
-        panic!("the first run is doomed");
+        panic!("the first run always fails");
     }
     context.stopped().await;
     Ok(())

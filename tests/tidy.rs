@@ -1,22 +1,22 @@
-//! The rules of the house that a machine can check, over all sources of the repository: length, headers, layers, hidden dependencies, unsafe
-//! code, unsupervised tasks, unfinished code, paths of someone's machine and dead links in documents.
+//! Checks the project's conventions in all source files and documents: file length, module headers, layering, private
+//! dependencies, unsafe code, unsupervised tasks, unfinished code, machine-specific paths and broken links.
 //!
-//! Must never depend on anything: it is read by whoever breaks a rule. Each rule is tried on a planted violation, too. What a layer may
-//! use is read from the map in `ARCHITECTURE.md`; there is no second list.
+//! This file must have no dependencies, so that a contributor who breaks a rule can easily read it. Each rule is also
+//! tested with a deliberate violation. The order of the layers comes only from the code map in `ARCHITECTURE.md`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Longest source file in lines, unless its first lines say why it is longer.
+/// The maximum number of lines in a source file, unless its header justifies more.
 const LINES_MAX: usize = 800;
-/// Where a long file says why, in lines from its start.
+/// The justification must be within this many lines of the start of the file.
 const EXCUSE_LINES: usize = 10;
-/// How a long file says why.
+/// The prefix of the line that justifies a long file.
 const EXCUSE: &str = "//! Long because";
-/// What only some folders may name, and which files those are by the start of their paths.
+/// Private dependencies, each with the path prefixes of the files that may use it.
 const HIDDEN: [(&str, &[&str]); 2] =
     [("actix", &["actors/", "benches/actors", "benches/peers/"]), ("openraft", &["src/store/"])];
-/// The files with unsafe code, each with the root of its crate, which denies it to all others. Every other crate forbids it.
+/// The files with unsafe code, each with its crate root, which denies it elsewhere. All other crates forbid it.
 const UNSAFE: [(&str, &str); 6] = [
     ("src/sys/inherited.rs", "src/sys/lib.rs"),
     ("src/sys/memory.rs", "src/sys/lib.rs"),
@@ -25,12 +25,12 @@ const UNSAFE: [(&str, &str); 6] = [
     ("src/runtime/reap.rs", "src/runtime/lib.rs"),
     ("src/runtime/signal.rs", "src/runtime/lib.rs"),
 ];
-/// What no code may contain.
+/// Markers of unfinished code.
 const FORBIDDEN: [&str; 4] = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
-/// What no document may contain: the reader has another machine.
+/// Machine-specific paths, which documents must not contain.
 const MACHINE_PATHS: [&str; 2] = ["/tmp/", "/root/"];
-/// The only tasks and threads that are spawned outside the supervision tree: path prefix, number of spawns, and reason. The first matching prefix
-/// counts. Any other loop is a `ChildSpec::task`, a `ctx.spawn` or a `spawn_linked`.
+/// The tasks and threads that may be spawned outside the supervision tree: path prefix, number of spawns, and reason.
+/// The first matching prefix applies. Any other loop is a `ChildSpec::task`, a `ctx.spawn` or a `spawn_linked`.
 const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/cluster/embedded/", 6, "supervises embedded nodes, and runs calls on their threads"),
     ("src/cluster/", 4, "per connection, request or child process"),
@@ -55,17 +55,17 @@ const SPAWNS: &[(&str, usize, &str)] = &[
 /// Code that may spawn freely: the supervisor itself, and commands, which do not run a node's loops.
 const SPAWNS_FREELY: [&str; 2] = ["actors/", "src/cli"];
 
-/// Where it lies, a crate begins.
+/// The file that marks a crate's root directory.
 const MANIFEST: &str = "Cargo.toml";
 
-/// A file of the repository, by its path from the root with `/` between the parts.
+/// A file in the repository. Its path is relative to the root and separated by `/`.
 struct Source {
     path: String,
     text: String,
 }
 
 #[test]
-fn the_repository_keeps_the_rules() {
+fn repository_has_no_violations() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
     walk(root, root, &mut sources);
@@ -75,7 +75,7 @@ fn the_repository_keeps_the_rules() {
 }
 
 #[test]
-fn the_list_of_spawns_leaves_no_room_for_new_ones() {
+fn spawn_allowances_match_actual_counts() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
     walk(root, root, &mut sources);
@@ -102,10 +102,10 @@ fn behavior_table_names_existing_tests() {
         .filter_map(|(_, line)| Some(line.split_once("fn ")?.1.split_once('(')?.0))
         .collect();
     let missing = names.filter(|name| !functions.contains(name));
-    assert_eq!(missing.collect::<Vec<_>>(), Vec::<&str>::new(), "no such tests");
+    assert_eq!(missing.collect::<Vec<_>>(), Vec::<&str>::new(), "tests/README.md lists tests that do not exist");
 }
 
-/// Cargo looks for no programs there by itself: most files share one, for each links the whole of Phalanx.
+/// Cargo's test autodiscovery is off: most files share a test binary, because each binary links all of Phalanx.
 #[test]
 fn every_test_file_belongs_to_a_test_binary() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -119,7 +119,7 @@ fn every_test_file_belongs_to_a_test_binary() {
         Some(folder) => !is_program(folder),
         None => !file.contains('/') && !is_program(file) && !is_module(file),
     });
-    assert_eq!(lost.collect::<Vec<_>>(), Vec::<&str>::new(), "in no program of the manifest");
+    assert_eq!(lost.collect::<Vec<_>>(), Vec::<&str>::new(), "these files are in no test binary of Cargo.toml");
 }
 
 fn walk(root: &Path, folder: &Path, sources: &mut Vec<Source>) {
@@ -128,7 +128,7 @@ fn walk(root: &Path, folder: &Path, sources: &mut Vec<Source>) {
     entries.sort();
     for path in entries {
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        // What git or cargo made, or someone's editor.
+        // Skip the files of git, cargo and editors.
         if name.starts_with('.') || name.starts_with("target") || path.is_symlink() {
             continue;
         }
@@ -143,9 +143,9 @@ fn walk(root: &Path, folder: &Path, sources: &mut Vec<Source>) {
     }
 }
 
-// ---- the rules ---------------------------------------------------------------------------------------------------------------
+// ---- the rules ------------------------------------------------------------------------------------------------------
 
-/// One line for each violation: `file:line: what is wrong`.
+/// Returns one line for each violation: `file:line: what is wrong`.
 fn check(sources: &[Source]) -> Vec<String> {
     let layers = layers(sources);
     let crates: Vec<&str> = sources.iter().filter_map(|source| source.path.strip_suffix(MANIFEST)).collect();
@@ -175,12 +175,12 @@ fn report(found: &mut Vec<String>, path: &str, line: usize, what: impl std::fmt:
 fn documents(source: &Source, found: &mut Vec<String>) {
     for (n, line) in source.text.lines().enumerate() {
         for path in MACHINE_PATHS.iter().filter(|path| line.contains(**path)) {
-            report(found, &source.path, n + 1, format_args!("`{path}` is a path of someone's machine"));
+            report(found, &source.path, n + 1, format_args!("`{path}` is a machine-specific path"));
         }
     }
 }
 
-/// What leads to another document or to a heading must lead there.
+/// Checks that links to other documents and to headings resolve.
 fn links(source: &Source, sources: &[Source], found: &mut Vec<String>) {
     for (n, line) in source.text.lines().enumerate() {
         for link in line.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
@@ -192,13 +192,13 @@ fn links(source: &Source, sources: &[Source], found: &mut Vec<String>) {
             let target = sources.iter().find(|other| other.path == path);
             let leads = |to: &Source| heading.is_empty() || headings(&to.text).any(|own| own == heading);
             if !target.is_some_and(leads) {
-                report(found, &source.path, n + 1, format_args!("`{link}` leads nowhere"));
+                report(found, &source.path, n + 1, format_args!("`{link}` is a broken link"));
             }
         }
     }
 }
 
-/// The path from the root of what a document calls `page`.
+/// Resolves `page`, a link relative to `document`, to a path relative to the repository root.
 fn beside(document: &str, page: &str) -> String {
     let mut parts: Vec<&str> = document.split('/').collect();
     parts.pop();
@@ -212,7 +212,7 @@ fn beside(document: &str, page: &str) -> String {
     parts.join("/")
 }
 
-/// The headings of a document, as links name them.
+/// Returns the anchors of a document's headings.
 fn headings(text: &str) -> impl Iterator<Item = String> {
     let titles = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
     titles.map(|title| {
@@ -236,25 +236,25 @@ fn header(source: &Source, found: &mut Vec<String>) {
     let test =
         source.path.ends_with("_test.rs") || source.path.ends_with("/tests.rs") || source.path.contains("/tests/");
     if module && !test && !source.text.starts_with("//!") {
-        report(found, &source.path, 1, "no `//!` header: say what it is, what it must never do, who calls it");
+        report(found, &source.path, 1, "no `//!` header: describe the module's purpose, constraints and callers");
     }
 }
 
 fn words(source: &Source, code: &str, found: &mut Vec<String>) {
     for word in FORBIDDEN {
         for (n, _) in lines_with(code, word) {
-            report(found, &source.path, n, format_args!("`{word}` marks what is not finished"));
+            report(found, &source.path, n, format_args!("`{word}` marks unfinished code"));
         }
     }
     for (name, homes) in HIDDEN.iter().filter(|(_, homes)| !homes.iter().any(|home| source.path.starts_with(home))) {
         for (n, _) in lines_with(code, name).filter(|(_, line)| idents(line).any(|(_, ident)| ident == *name)) {
-            report(found, &source.path, n, format_args!("`{name}` is named outside {}", homes.join(", ")));
+            report(found, &source.path, n, format_args!("`{name}` is used outside {}", homes.join(", ")));
         }
     }
 }
 
 fn unsafe_code(source: &Source, code: &str, crates: &[&str], found: &mut Vec<String>) {
-    // A crate of a layer has no folder `src`: it begins with the layer's own module.
+    // A layer's crate has no `src` directory: its `lib.rs` is next to its manifest.
     let root = ["src/lib.rs", "src/main.rs", "lib.rs", "build.rs"]
         .iter()
         .filter_map(|root| source.path.strip_suffix(root))
@@ -262,13 +262,13 @@ fn unsafe_code(source: &Source, code: &str, crates: &[&str], found: &mut Vec<Str
     let denies = UNSAFE.iter().any(|(_, root)| *root == source.path);
     let rule = if denies { "#![deny(unsafe_code)]" } else { "#![forbid(unsafe_code)]" };
     if root && !code.lines().any(|line| line.trim() == rule) {
-        report(found, &source.path, 1, format_args!("a crate's root without `{rule}`"));
+        report(found, &source.path, 1, format_args!("the crate root lacks `{rule}`"));
     }
     let allowed = !source.path.starts_with("src/") || UNSAFE.iter().any(|(home, _)| *home == source.path);
     for (n, line) in lines_with(code, "unsafe_code").filter(|_| !allowed) {
         if idents(line).any(|(_, ident)| ident == "unsafe_code") && !(root && line.trim() == rule) {
             let homes = UNSAFE.map(|(home, _)| home).join(", ");
-            report(found, &source.path, n, format_args!("unsafe code is allowed in {homes} alone"));
+            report(found, &source.path, n, format_args!("unsafe code is allowed only in {homes}"));
         }
     }
 }
@@ -303,7 +303,8 @@ fn supervision(spawned: &[(&str, usize)], found: &mut Vec<String>) {
         let (prefix, allowed, reason) = allowance(path).unwrap_or(&("this folder", 0, "it is not listed"));
         if count > *allowed {
             let what = format!(
-                "one of {count} unsupervised spawns, and `SPAWNS` allows {allowed} in {prefix} ({reason}): make a loop a child in the supervision tree"
+                "one of {count} unsupervised spawns, and `SPAWNS` allows {allowed} in {prefix} ({reason}): \
+                 run long-lived loops in the supervision tree"
             );
             report(found, path, *line, what);
         }
@@ -311,19 +312,19 @@ fn supervision(spawned: &[(&str, usize)], found: &mut Vec<String>) {
 }
 
 fn layering(source: &Source, code: &str, layers: &[String], crates: &[&str], found: &mut Vec<String>) {
-    // The roots assemble all layers.
+    // Files directly in `src/` may use all layers.
     let Some((own, _)) = source.path.strip_prefix("src/").and_then(|path| path.split_once('/')) else { return };
     let place = |module: &str| layers.iter().position(|layer| *layer == module.replace('-', "_"));
     let Some(own_place) = place(own) else {
         return report(found, &source.path, 1, format_args!("`src/{own}/` is not in the map of ARCHITECTURE.md"));
     };
     let code = without_tests(code);
-    // In a crate of its own, a layer names the others by their crates, and `crate` is itself.
+    // A layer that is a crate refers to other layers by crate name, and `crate::` refers to the layer itself.
     let is_crate = crates.contains(&&*format!("src/{own}/"));
     let modules = if is_crate { Vec::new() } else { uses(&code) };
     for (line, module) in modules.into_iter().chain(uses_of_crates(&code)) {
         if place(&module).is_some_and(|place| place > own_place) {
-            let what = format!("`{own}` uses `{module}`, which lies below it in the map of ARCHITECTURE.md");
+            let what = format!("`{own}` uses `{module}`, which is below it in the map of ARCHITECTURE.md");
             report(found, &source.path, line, what);
         }
     }
@@ -339,14 +340,14 @@ fn layers(sources: &[Source]) -> Vec<String> {
         .collect()
 }
 
-// ---- reading Rust as far as the rules need -------------------------------------------------------------------------------------
+// ---- minimal Rust lexing --------------------------------------------------------------------------------------------
 
 /// The modules of this crate that `code` names as `crate::module` or within `crate::{..}`, with their lines.
 fn uses(code: &str) -> Vec<(usize, String)> {
     let line_of = |at: usize| code[..at].matches('\n').count() + 1;
     let mut found = Vec::new();
     for (at, _) in code.match_indices("crate::") {
-        // `$crate` is another matter, and so is a name that merely ends so.
+        // Skip `$crate` and identifiers that merely end in `crate`.
         if code[..at].ends_with(|c: char| c == '$' || c == '_' || c.is_alphanumeric()) {
             continue;
         }
@@ -357,7 +358,7 @@ fn uses(code: &str) -> Vec<(usize, String)> {
             );
             continue;
         }
-        // In a group: what stands first in it or after a comma, not deeper in.
+        // In a `{..}` group, take the first segment of each top-level item.
         let (mut depth, mut first) = (0, false);
         for (i, c) in code[rest..].char_indices() {
             match c {
@@ -386,25 +387,25 @@ fn uses_of_crates(code: &str) -> impl Iterator<Item = (usize, String)> {
     lines_with(code, "phalanx_").flat_map(move |(n, line)| of(line).map(move |layer| (n, layer)))
 }
 
-/// The lines that hold these words, by their numbers. To look at each character of all sources takes a development build many seconds, so that comes
-/// after this.
+/// Returns the lines that contain `words`, with their numbers. A cheap filter: scanning every character of all sources
+/// takes many seconds in a debug build.
 fn lines_with<'a>(code: &'a str, words: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let lines = if code.contains(words) { code } else { "" };
     lines.lines().enumerate().filter(move |(_, line)| line.contains(words)).map(|(n, line)| (n + 1, line))
 }
 
-/// Names and keywords, each with where it begins.
+/// Returns the identifiers and keywords, with their byte offsets.
 fn idents(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut at = 0;
     text.split(|c: char| c != '_' && !c.is_alphanumeric()).filter_map(move |word| {
-        // Every separator within code is one byte, or the name after it is of no interest.
+        // The next word starts after this word and one separator character.
         let begin = at;
         at = begin + word.len() + text[begin + word.len()..].chars().next().map_or(0, char::len_utf8);
         (!word.is_empty()).then_some((begin, word))
     })
 }
 
-/// `code` without its modules of tests, which may use any layer. Lines stay where they are.
+/// Returns `code` without its test modules, which may use any layer. Line numbers are preserved.
 fn without_tests(code: &str) -> String {
     let mut out = code.to_owned();
     while let Some((begin, end)) = test_module(&out) {
@@ -438,16 +439,16 @@ fn test_module(code: &str) -> Option<(usize, usize)> {
     None
 }
 
-/// `text` with a blank for each comment and for what stands within quotes. Lines stay where they are.
+/// Returns `text` with comments and the contents of literals blanked out. Line numbers are preserved.
 fn code(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    // What is left of it, and what of that is to be looked at character by character.
+    // The unprocessed text, and the length that will be left of it at the end of the current line.
     let (mut rest, mut line_ends) = (text, text.len());
     while let Some(c) = rest.chars().next() {
         if rest.len() <= line_ends {
             let line = rest.find('\n').map_or(rest, |end| &rest[..=end]);
             line_ends = rest.len() - line.len();
-            // Most lines have neither.
+            // Fast path: most lines have no comment and no literal.
             if !['/', '"', '\''].iter().any(|begins| line.contains(*begins)) {
                 out.push_str(line);
                 rest = &rest[line.len()..];
@@ -531,9 +532,9 @@ fn character(text: &str) -> usize {
     }
 }
 
-// ---- the rules find what they are for --------------------------------------------------------------------------------------------
+// ---- tests of the rules ---------------------------------------------------------------------------------------------
 
-/// What is found when `path` holds `text`, in a repository with a map of two layers.
+/// Returns the violations for a file `path` that contains `text`, in a repository with a minimal code map.
 fn planted(path: &str, text: &str) -> Vec<String> {
     let map =
         "| folder | is |\n|---|---|\n| `actors/` | x |\n| `src/api/` | x |\n| `src/own/` | x |\n| `src/store/` | x |\n";
@@ -568,7 +569,7 @@ fn tidy_detects_long_file_without_justification() {
 }
 
 #[test]
-fn a_module_without_a_header_is_found() {
+fn tidy_detects_missing_module_header() {
     finds("src/api/x.rs", "use std::fmt;\n", 1, "header");
     finds("actors/src/core/x.rs", "// A comment is none.\n", 1, "header");
     passes("src/api/x_test.rs", "use std::fmt;\n");
@@ -576,7 +577,7 @@ fn a_module_without_a_header_is_found() {
 }
 
 #[test]
-fn a_layer_that_uses_one_below_it_is_found() {
+fn tidy_detects_layering_violation() {
     finds("src/api/x.rs", "//! X.\nuse crate::store::Store;\n", 2, "`api` uses `store`");
     finds("src/api/x.rs", "//! X.\nfn f() {\n    crate::store::f()\n}\n", 3, "`api` uses `store`");
     finds(
@@ -600,27 +601,27 @@ fn a_layer_that_uses_one_below_it_is_found() {
 
 #[test]
 fn tidy_detects_exposed_private_dependency() {
-    finds("src/api/x.rs", "//! X.\nuse actix::Addr;\n", 2, "`actix` is named outside");
-    finds("transport/src/x.rs", "//! X.\nfn f(_: openraft::Raft) {}\n", 2, "`openraft` is named outside");
+    finds("src/api/x.rs", "//! X.\nuse actix::Addr;\n", 2, "`actix` is used outside");
+    finds("transport/src/x.rs", "//! X.\nfn f(_: openraft::Raft) {}\n", 2, "`openraft` is used outside");
     passes("actors/src/x.rs", "//! X.\nuse actix::Addr;\n");
     passes("src/store/x.rs", "//! X.\nuse openraft::Raft;\n");
     passes("src/api/x.rs", "//! X, not actix.\nconst FILTER: &str = r#\"openraft=\"warn\"\"#;\n");
 }
 
 #[test]
-fn a_crate_that_allows_unsafe_code_is_found() {
+fn tidy_detects_crate_that_allows_unsafe_code() {
     finds("tools/x/src/main.rs", "//! X.\nfn main() {}\n", 1, "forbid(unsafe_code)");
     finds("src/own/lib.rs", "//! X.\n// #![forbid(unsafe_code)]\n", 1, "forbid(unsafe_code)");
     finds("src/own/build.rs", "//! X.\nfn main() {}\n", 1, "forbid(unsafe_code)");
-    finds("src/api/x.rs", "//! X.\n#![allow(unsafe_code)]\n", 2, "unsafe code is allowed in");
-    finds("src/api/x.rs", "//! X.\n#[expect(unsafe_code)]\nfn f() {}\n", 2, "unsafe code is allowed in");
+    finds("src/api/x.rs", "//! X.\n#![allow(unsafe_code)]\n", 2, "unsafe code is allowed only in");
+    finds("src/api/x.rs", "//! X.\n#[expect(unsafe_code)]\nfn f() {}\n", 2, "unsafe code is allowed only in");
     passes("src/lib.rs", "//! X.\n#![forbid(unsafe_code)]\n");
     passes("src/api/mod.rs", "//! X.\n");
     passes("actors/src/lib.rs", "//! X.\n#![forbid(unsafe_code)]\n");
 }
 
 #[test]
-fn an_unsupervised_task_or_thread_is_found() {
+fn tidy_detects_unsupervised_spawn() {
     let with = |call: &str| format!("//! X.\nfn f() {{ {call}; }}\n");
     for call in [
         "tokio::spawn(run())",
@@ -663,8 +664,8 @@ fn tidy_detects_local_path_in_document() {
 
 #[test]
 fn tidy_detects_broken_link() {
-    finds("docs/x.md", "# X\nSee [y](y.md).\n", 2, "`y.md` leads nowhere");
-    finds("docs/x.md", "# X\nSee [y](#y) and [X](#x).\n", 2, "`#y` leads nowhere");
+    finds("docs/x.md", "# X\nSee [y](y.md).\n", 2, "`y.md` is a broken link");
+    finds("docs/x.md", "# X\nSee [y](#y) and [X](#x).\n", 2, "`#y` is a broken link");
     passes("docs/x.md", "# What's up?\nSee [it](#whats-up), [the map](../ARCHITECTURE.md), [a picture](x.png).\n");
     passes("docs/x.md", "# X\nSee [their page](https://example.org/x.md#y).\n");
 }
