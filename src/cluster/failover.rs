@@ -32,7 +32,11 @@ impl NodeDir {
     /// Records that the node's process and all of its containers are dead.
     pub(super) fn mark_killed(&self) {
         if let Err(error) = std::fs::write(self.killed_file(), "") {
-            tracing::warn!(dir = %self.0.display(), %error, "cannot record that the node is dead; replacing its pods may be delayed");
+            tracing::warn!(
+                dir = %self.0.display(),
+                %error,
+                "cannot record that the node is dead; replacing its pods may be delayed"
+            );
         }
     }
 
