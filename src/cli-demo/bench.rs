@@ -39,7 +39,7 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Polling interval for a killed container.
 const CONTAINER_POLL: Duration = Duration::from_millis(1);
 /// Timeout for a container's response.
-const CONTAINER_ANSWER: Duration = Duration::from_millis(500);
+const CONTAINER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Arguments of `phalanx bench`.
 #[derive(Args, Clone, Debug)]
@@ -125,7 +125,7 @@ impl Kind {
 
     fn meaning(self) -> &'static str {
         match self {
-            Self::Node => "node killed, until all replicas Ready on others",
+            Self::Node => "node killed, until all replicas are Ready on other nodes",
             Self::Leader => "leader killed, until the next write is accepted",
             Self::Container => "container killed, until its new process answers HTTP",
         }
@@ -144,17 +144,17 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
     let dir = directory()?;
     let progress = Progress::start(format!("Starting {}", text::counted(args.nodes, "node")));
     let options = UpOptions::of_processes(dir.path().join("cluster"), "bench", args.nodes, args.servers);
-    let say = |p| {
+    let on_progress = |p| {
         if let UpProgress::Ready { node } = p {
             progress.set(format!("{node} is up"));
         }
     };
-    let place = options.dir.clone();
+    let cluster_dir = options.dir.clone();
     let mut interrupts = Interrupts::listen()?.or_hang_up()?;
     let cluster = tokio::select! {
-        cluster = LocalCluster::up(options, say) => cluster.map_err(CliError::new)?,
+        cluster = LocalCluster::up(options, on_progress) => cluster.map_err(CliError::new)?,
         code = interrupts.next_exit_code() => {
-            LocalCluster::abandon(&place).await;
+            LocalCluster::abandon(&cluster_dir).await;
             return Err(CliError::interrupted(code));
         }
     };
@@ -162,7 +162,7 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
         measured = measure(&cluster, &args, &progress) => measured,
         code = interrupts.next_exit_code() => Err(CliError::interrupted(code)),
     };
-    progress.set("Stopping everything");
+    progress.set("Stopping the cluster");
     let stopped = cluster.down().await.map_err(CliError::new);
     let nodes = cluster.nodes();
     // After a graceful stop, there is nothing left to kill.
@@ -183,7 +183,7 @@ fn directory() -> Result<TempDir, CliError> {
 }
 
 fn remove(dir: TempDir) -> Result<(), CliError> {
-    dir.close().map_err(|e| CliError::new(format!("the temporary directory could not be removed: {e}")))
+    dir.close().map_err(|e| CliError::new(format!("cannot remove the temporary directory: {e}")))
 }
 
 type Samples = Vec<(Kind, Vec<Duration>)>;
@@ -206,12 +206,12 @@ async fn measure(cluster: &LocalCluster, args: &FailoverArgs, progress: &Progres
     let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/deployments");
     progress.set(format!("Starting {}", text::counted(replicas, "replica")));
     any(&clients, async |c: &ApiClient| c.post(&path, &deployment).await).await?;
-    bench.whole("the first start").await?;
+    bench.wait_until_healthy("initial rollout").await?;
 
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|k| args.only.is_empty() || args.only.contains(k)).collect();
     let mut samples: Samples = kinds.iter().map(|k| (*k, Vec::new())).collect();
     for round in 1..=args.rounds {
-        for (kind, taken) in &mut samples {
+        for (kind, durations) in &mut samples {
             progress.set(format!("Round {round} of {}: {}", args.rounds, kind.name()));
             let took = match kind {
                 Kind::Node => bench.node().await,
@@ -219,9 +219,9 @@ async fn measure(cluster: &LocalCluster, args: &FailoverArgs, progress: &Progres
                 Kind::Container => bench.container().await,
             };
             let failed = |e| CliError::new(format!("round {round}, {}: {e}", kind.name()));
-            taken.push(took.map_err(failed)?);
-            tracing::info!(round, kind = kind.name(), ms = taken.last().map(Duration::as_millis), "measured");
-            bench.whole("the restart").await.map_err(failed)?;
+            durations.push(took.map_err(failed)?);
+            tracing::info!(round, kind = kind.name(), ms = durations.last().map(Duration::as_millis), "measured");
+            bench.wait_until_healthy("restart").await.map_err(failed)?;
         }
     }
     progress.set("Checking for lost writes");
@@ -246,10 +246,10 @@ struct Bench<'a> {
 
 impl Bench<'_> {
     /// Applies changes until the board satisfies a condition, and returns the time of the deciding change.
-    async fn until(&mut self, what: &str, is_so: impl Fn(&Board) -> bool) -> Result<Instant, CliError> {
+    async fn until(&mut self, what: &str, condition: impl Fn(&Board) -> bool) -> Result<Instant, CliError> {
         let deadline = tokio::time::Instant::now() + RECOVERY_LIMIT;
         loop {
-            if is_so(&self.board) {
+            if condition(&self.board) {
                 return Ok(Instant::now());
             }
             match tokio::time::timeout_at(deadline, self.changes.recv()).await {
@@ -268,7 +268,7 @@ impl Bench<'_> {
     }
 
     /// Waits until all nodes are Ready, all servers accept writes, and exactly the desired pods exist.
-    async fn whole(&mut self, after: &str) -> Result<(), CliError> {
+    async fn wait_until_healthy(&mut self, after: &str) -> Result<(), CliError> {
         let (nodes, replicas) = (self.nodes.clone(), self.replicas);
         self.until(after, |b| b.settled(replicas) && nodes.iter().all(|n| b.node_ready(n))).await?;
         // A restarted server must catch up before the next is killed. It responds once it has.
@@ -276,7 +276,7 @@ impl Bench<'_> {
             let deadline = tokio::time::Instant::now() + RECOVERY_LIMIT;
             while write::first_accepted(std::slice::from_ref(client), Duration::from_secs(2)).await.is_err() {
                 if tokio::time::Instant::now() > deadline {
-                    return Err(CliError::new(format!("{after}: {name} accepts no writes")));
+                    return Err(CliError::new(format!("{after}: server {name} does not accept writes")));
                 }
             }
         }
@@ -305,7 +305,7 @@ impl Bench<'_> {
         let leader = leader(self.cluster, None).await?;
         let others = self.nodes.iter().filter(|n| **n != leader).map(String::as_str);
         let victim = self.board.busiest(others).map(str::to_owned);
-        let victim = victim.ok_or_else(|| CliError::new("only the leader runs pods"))?;
+        let victim = victim.ok_or_else(|| CliError::new("no node to kill: only the leader runs pods"))?;
         let begun = self.kill(&victim).await?;
         let replicas = self.replicas;
         let recovered = self.until("recovery", |b| b.ready() >= replicas).await?;
@@ -329,8 +329,9 @@ impl Bench<'_> {
 
     async fn container(&mut self) -> Result<Duration, CliError> {
         let pod = self.board.counting().find(|p| p.restarts == 0).cloned();
-        let pod = pod.ok_or_else(|| CliError::new("every container has already been killed once"))?;
-        let took = restart_of(&pod).await?;
+        let pod =
+            pod.ok_or_else(|| CliError::new("no container to kill: every container has already been killed once"))?;
+        let took = time_restart(&pod).await?;
         // Replace the pod: its next crash would be delayed by CrashLoopBackOff.
         let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/{}", pod.name);
         any(self.clients, async |c: &ApiClient| c.delete(&path, &json!({})).await).await?;
@@ -341,24 +342,25 @@ impl Bench<'_> {
 }
 
 /// Kills a container's process and waits until a new one responds.
-async fn restart_of(pod: &PodSeen) -> Result<Duration, CliError> {
-    let ip: IpAddr = pod.ip.parse().map_err(|_| CliError::new(format!("{} has no address", pod.name)))?;
+async fn time_restart(pod: &PodSeen) -> Result<Duration, CliError> {
+    let ip: IpAddr = pod.ip.parse().map_err(|_| CliError::new(format!("pod {} has no IP address", pod.name)))?;
     let address = SocketAddr::new(ip, PORT);
-    let old = pid(address).await.ok_or_else(|| CliError::new(format!("{} at {address} does not respond", pod.name)))?;
+    let old =
+        pid(address).await.ok_or_else(|| CliError::new(format!("pod {} at {address} does not respond", pod.name)))?;
     // Never signal a process without verifying that it is the right one.
     let ours = processes::process(old).is_some_and(|p| p.args.iter().any(|a| a == "demo-server"));
     if !ours {
         return Err(CliError::new(format!("{address} is not served by a container of this cluster")));
     }
     let begun = Instant::now();
-    kill(Pid::from_raw(old), Signal::SIGKILL).map_err(|e| CliError::new(format!("kill {old}: {e}")))?;
+    kill(Pid::from_raw(old), Signal::SIGKILL).map_err(|e| CliError::new(format!("cannot kill process {old}: {e}")))?;
     while begun.elapsed() < RECOVERY_LIMIT {
         if pid(address).await.is_some_and(|new| new != old) {
             return Ok(begun.elapsed());
         }
         tokio::time::sleep(CONTAINER_POLL).await;
     }
-    Err(CliError::new(format!("{} was not restarted within {} s", pod.name, RECOVERY_LIMIT.as_secs())))
+    Err(CliError::new(format!("pod {} was not restarted within {} s", pod.name, RECOVERY_LIMIT.as_secs())))
 }
 
 /// Returns the PID of the demo server at an address.
@@ -373,7 +375,7 @@ async fn pid(address: SocketAddr) -> Option<i32> {
         let value: Value = serde_json::from_str(body.trim()).ok()?;
         i32::try_from(value["pid"].as_i64()?).ok()
     };
-    tokio::time::timeout(CONTAINER_ANSWER, ask).await.ok()?
+    tokio::time::timeout(CONTAINER_TIMEOUT, ask).await.ok()?
 }
 
 /// The nearest-rank percentile of sorted samples: the smallest that at least `percent` of them do not exceed.
@@ -382,8 +384,8 @@ fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     sorted.get(rank - 1).or(sorted.last()).copied().unwrap_or_default()
 }
 
-fn summary(taken: &[Duration]) -> [(&'static str, f64); 4] {
-    let mut sorted = taken.to_vec();
+fn summary(durations: &[Duration]) -> [(&'static str, f64); 4] {
+    let mut sorted = durations.to_vec();
     sorted.sort();
     let ms = |d: Duration| (d.as_secs_f64() * 10_000.0).round() / 10.0;
     [
@@ -396,9 +398,10 @@ fn summary(taken: &[Duration]) -> [(&'static str, f64); 4] {
 
 fn summary_json(samples: &Samples) -> Value {
     let mut out = Map::new();
-    for (kind, taken) in samples {
-        let mut entry: Map<String, Value> = summary(taken).into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
-        entry.insert("rounds".into(), taken.len().into());
+    for (kind, durations) in samples {
+        let mut entry: Map<String, Value> =
+            summary(durations).into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
+        entry.insert("rounds".into(), durations.len().into());
         out.insert(kind.name().to_owned(), entry.into());
     }
     out.into()
@@ -408,9 +411,9 @@ fn summary_text(samples: &Samples, args: &FailoverArgs, load: &str) -> String {
     let mut table = Table::new();
     table.load_style(presets::UTF8_HORIZONTAL_ONLY);
     table.set_header(["Recovery", "Rounds", "p50 ms", "p90 ms", "p99 ms", "max ms"]);
-    for (kind, taken) in samples {
-        let mut row = vec![kind.meaning().to_owned(), taken.len().to_string()];
-        row.extend(summary(taken).iter().map(|(_, ms)| format!("{ms:.1}")));
+    for (kind, durations) in samples {
+        let mut row = vec![kind.meaning().to_owned(), durations.len().to_string()];
+        row.extend(summary(durations).iter().map(|(_, ms)| format!("{ms:.1}")));
         table.add_row(row);
     }
     for column in 1..6 {
@@ -421,8 +424,9 @@ fn summary_text(samples: &Samples, args: &FailoverArgs, load: &str) -> String {
     let cores = text::counted(std::thread::available_parallelism().map_or(0, usize::from), "core");
     let load = load.split(' ').next().unwrap_or("?");
     format!(
-        "{table}\n{} ({}) with {} as processes of one machine with {cores}; initial load {load}.\n\
-         Wall clock of this process, from just before SIGKILL. Percentiles by nearest rank: below 100 rounds p99 is the maximum.\n",
+        "{table}\n{} ({}) and {}, all on one machine with {cores}; load average at the start: {load}.\n\
+         Times are wall-clock times, measured by this process from just before the SIGKILL.\n\
+         Percentiles use the nearest-rank method, so with fewer than 100 rounds p99 equals the maximum.\n",
         text::counted(args.nodes, "node"),
         text::counted(args.servers, "server"),
         text::counted(args.replicas, "replica")

@@ -215,6 +215,6 @@ mod tests {
         let mut answer = String::new();
         last.read_to_string(&mut answer).await.expect("read");
         assert!(answer.contains("request 3"), "{answer}");
-        server.await.expect("it ends").expect("was told to");
+        server.await.expect("the task does not panic").expect("the server shuts down cleanly");
     }
 }

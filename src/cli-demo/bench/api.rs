@@ -59,7 +59,7 @@ pub struct ApiArgs {
 
 /// Runs the command.
 pub async fn run(args: ApiArgs, global: &Global) -> Result<(), CliError> {
-    allow_connections();
+    raise_file_limit();
     let client = ApiClient::connect(global).await?;
     let mut interrupts = Interrupts::listen()?.or_hang_up()?;
     let namespace = format!("phalanx-bench-{:08x}", rand::random::<u32>());
@@ -88,7 +88,7 @@ pub async fn run(args: ApiArgs, global: &Global) -> Result<(), CliError> {
 }
 
 /// Raises the open file limit, because each watch needs a connection.
-fn allow_connections() {
+fn raise_file_limit() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
         && soft < hard
     {
@@ -112,7 +112,7 @@ async fn remove(client: &ApiClient, namespace: &str) -> Result<(), CliError> {
 
 /// Returns the server's resource usage, or `None` if it is not exposed to this user.
 async fn used(client: &ApiClient) -> Result<Option<Used>, CliError> {
-    match whole(client, "/metrics", "text/plain").await {
+    match read_body(client, "/metrics", "text/plain").await {
         Ok(text) => Ok(Used::parse(&String::from_utf8_lossy(&text))),
         Err(CliError::Server { .. }) => Ok(None),
         Err(error) => Err(error),
@@ -120,7 +120,7 @@ async fn used(client: &ApiClient) -> Result<Option<Used>, CliError> {
 }
 
 /// Reads a response without parsing it, which would add client time to the measurement.
-async fn whole(client: &ApiClient, path: &str, accept: &str) -> Result<Vec<u8>, CliError> {
+async fn read_body(client: &ApiClient, path: &str, accept: &str) -> Result<Vec<u8>, CliError> {
     let mut stream = client.stream(path, accept).await?;
     let mut bytes = Vec::new();
     while let Some(chunk) = stream.next().await {
@@ -176,25 +176,25 @@ impl Bench {
         rows.push(self.row("create", self.each(objects, clients, create)).await?);
         progress.set(format!("Reading {all}"));
         let get = |client: ApiClient, path: String, number: u32| async move {
-            whole(&client, &format!("{path}/{}", name(number)), JSON).await.map(drop)
+            read_body(&client, &format!("{path}/{}", name(number)), JSON).await.map(drop)
         };
         rows.push(self.row("get", self.each(objects, clients, get)).await?);
-        progress.set(format!("Changing {all}"));
+        progress.set(format!("Patching {all}"));
         let patch = |client: ApiClient, path: String, number: u32| async move {
             let change = json!({"data": {"changed": "yes"}});
             client.patch(&format!("{path}/{}", name(number)), MERGE_PATCH, &change).await.map(drop)
         };
         rows.push(self.row("patch", self.each(objects, clients, patch)).await?);
         progress.set(format!("Listing {all}"));
-        let list = |client: ApiClient, path: String, _| async move { whole(&client, &path, JSON).await.map(drop) };
+        let list = |client: ApiClient, path: String, _| async move { read_body(&client, &path, JSON).await.map(drop) };
         rows.push(self.row("list", self.each(LISTS, LISTERS, list)).await?);
         if watchers > 0 {
             let all = text::counted(watchers, "watcher");
-            progress.set(format!("Starting the watches of {all}"));
+            progress.set(format!("Starting {all}"));
             let mut watching = Watchers::new(watchers);
-            rows.push(self.row("watch", watching.gather(self)).await?);
+            rows.push(self.row("watch", watching.start_watches(self)).await?);
             progress.set(format!("Sending changes to {all}"));
-            rows.push(self.row("event", watching.see_changes(self)).await?);
+            rows.push(self.row("event", watching.measure_events(self)).await?);
         }
         Ok(rows)
     }
@@ -215,27 +215,27 @@ impl Bench {
         Ok(Row { what, took, each, cpu_s, memory_bytes: after.map(|used| used.memory_bytes) })
     }
 
-    /// Sends a request for each number below `count`, `at_once` at a time.
-    async fn each<S, F>(&self, count: u32, at_once: u32, send: S) -> Result<Vec<Duration>, CliError>
+    /// Sends a request for each number below `count`, `concurrency` at a time.
+    async fn each<S, F>(&self, count: u32, concurrency: u32, send: S) -> Result<Vec<Duration>, CliError>
     where
         S: Fn(ApiClient, String, u32) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = Result<(), CliError>> + Send + 'static,
     {
         let next = Arc::new(AtomicU32::new(0));
         let mut tasks = JoinSet::new();
-        for _ in 0..at_once.min(count) {
+        for _ in 0..concurrency.min(count) {
             let (next, send) = (Arc::clone(&next), send.clone());
             let (client, path) = (self.client.clone(), self.objects.clone());
             tasks.spawn(async move {
-                let mut taken = Vec::new();
+                let mut latencies = Vec::new();
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     if number >= count {
-                        return Ok::<_, CliError>(taken);
+                        return Ok::<_, CliError>(latencies);
                     }
                     let begun = Instant::now();
                     send(client.clone(), path.clone(), number).await?;
-                    taken.push(begun.elapsed());
+                    latencies.push(begun.elapsed());
                 }
             });
         }
@@ -249,7 +249,7 @@ impl Bench {
 
 /// A report from a watcher.
 enum Seen {
-    /// The watch started after this time.
+    /// The watch has started; the value is how long that took.
     Begun(Duration),
     /// The object has changed.
     Change(Instant),
@@ -274,12 +274,12 @@ impl Watchers {
 
     async fn next(&mut self) -> Report {
         let received = tokio::time::timeout(EVENT_DEADLINE, self.received.recv()).await;
-        let late = || CliError::new(format!("a watcher received nothing for {} s", EVENT_DEADLINE.as_secs()));
+        let late = || CliError::new(format!("a watcher received no event for {} s", EVENT_DEADLINE.as_secs()));
         received.ok().flatten().ok_or_else(late)?
     }
 
     /// Starts the watches and returns how long each took.
-    async fn gather(&mut self, bench: &Bench) -> Result<Vec<Duration>, CliError> {
+    async fn start_watches(&mut self, bench: &Bench) -> Result<Vec<Duration>, CliError> {
         let list = bench.client.get(&format!("{}?limit=1", bench.objects)).await?;
         let from = text::str_at(&list, "/metadata/resourceVersion");
         let path = format!("{}{}", bench.objects, text::query(&[("watch", "1"), ("resourceVersion", from)]));
@@ -294,30 +294,30 @@ impl Watchers {
                 }
             });
         }
-        let mut taken = Vec::with_capacity(self.watchers as usize);
-        while taken.len() < self.watchers as usize {
+        let mut latencies = Vec::with_capacity(self.watchers as usize);
+        while latencies.len() < self.watchers as usize {
             if let Seen::Begun(after) = self.next().await? {
-                taken.push(after);
+                latencies.push(after);
             }
         }
-        Ok(taken)
+        Ok(latencies)
     }
 
     /// Changes one object repeatedly, and returns the latency from each request to each watcher.
-    async fn see_changes(&mut self, bench: &Bench) -> Result<Vec<Duration>, CliError> {
+    async fn measure_events(&mut self, bench: &Bench) -> Result<Vec<Duration>, CliError> {
         let path = format!("{}/{}", bench.objects, name(0));
-        let mut taken = Vec::new();
+        let mut latencies = Vec::new();
         for number in 0..CHANGES {
             let change = json!({"data": {"changed": number.to_string()}});
             let begun = Instant::now();
             bench.client.patch(&path, MERGE_PATCH, &change).await?;
             for _ in 0..self.watchers {
                 if let Seen::Change(at) = self.next().await? {
-                    taken.push(at.saturating_duration_since(begun));
+                    latencies.push(at.saturating_duration_since(begun));
                 }
             }
         }
-        Ok(taken)
+        Ok(latencies)
     }
 }
 
@@ -354,7 +354,7 @@ async fn watch(
             }
         }
     }
-    Err(CliError::new("the server ended a watch"))
+    Err(CliError::new("the server closed a watch unexpectedly"))
 }
 
 fn rows_json(rows: &[Row]) -> Value {
@@ -391,7 +391,7 @@ fn rows_text(rows: &[Row], args: ApiArgs, server: &str) -> String {
     format!(
         "{}{objects}, {clients}, {watchers}, against {server}.\n\
          Event latency is the time from sending a change until one watcher receives it.\n\
-         CPU time is per request and covers all work on that server, but not on the other servers.\n",
+         CPU time is that server's total divided by the number of requests; other servers are not included.\n",
         align(&table)
     )
 }
@@ -415,6 +415,6 @@ mod tests {
         let text = rows_text(&[row(Some(0.2)), row(None)], args, "https://h:1");
         let cells = |line: usize| text.lines().nth(line).unwrap().split_whitespace().collect::<Vec<_>>();
         assert_eq!(cells(1), ["get", "100", "50", "50.00", "99.00", "2.000", "3"]);
-        assert_eq!(cells(2)[5..], ["?", "?"], "the server does not say");
+        assert_eq!(cells(2)[5..], ["?", "?"], "the server exposes no metrics");
     }
 }

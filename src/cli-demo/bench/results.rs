@@ -45,7 +45,7 @@ pub fn rounded(number: f64) -> f64 {
 
 /// Formats an optional number as a table cell.
 pub fn known(value: Option<f64>, digits: usize) -> String {
-    value.map_or("?".to_owned(), |of| format!("{of:.digits$}"))
+    value.map_or("?".to_owned(), |number| format!("{number:.digits$}"))
 }
 
 #[cfg(test)]

@@ -120,7 +120,7 @@ impl Row {
     }
 }
 
-/// The storage layers of a server, without the rest.
+/// A test bed: the store, object registry and actor system of a server, without its network.
 pub struct Bed {
     store: ReplicatedStore,
     pub registry: Registry,
@@ -169,7 +169,7 @@ impl Bed {
     async fn measure(&self, args: ScheduleArgs, progress: &Progress) -> Result<Vec<Row>, CliError> {
         let ScheduleArgs { nodes, pods, .. } = args;
         let all = text::counted(pods, "pod");
-        progress.set(format!("Finding nodes for {all}"));
+        progress.set(format!("Selecting nodes for {all}"));
         let place = tokio::task::spawn_blocking(move || {
             let placed = place(args);
             // Release the memory left by this phase, so that it does not count toward the next.
@@ -216,7 +216,7 @@ impl Bed {
         let pods = args.pods as usize;
         progress.set(format!("Binding {}", text::counted(pods, "pod")));
         let deps = control_deps(self.registry.clone());
-        let (mut bound, mut watch) = (Bound::of(pods), None);
+        let (mut bound, mut watch) = (Bound::new(pods), None);
         self.follow(&mut watch, &mut bound).await?;
         let start = Start::now();
         let (children, _watches) = control_children(&deps);
@@ -272,7 +272,7 @@ struct Bound {
 }
 
 impl Bound {
-    fn of(pods: usize) -> Bound {
+    fn new(pods: usize) -> Bound {
         Bound { has_node: vec![false; pods], count: 0 }
     }
 
@@ -428,7 +428,7 @@ fn rows_text(rows: &[Row], args: ScheduleArgs) -> String {
     }
     let ScheduleArgs { nodes, pods, affinity, spread, no_tokens } = args;
     let (nodes, pods) = (text::counted(nodes, "node"), text::counted(pods, "pod"));
-    let tokens = if no_tokens { " without tokens" } else { "" };
+    let tokens = if no_tokens { " without service account tokens" } else { "" };
     let rules = match (affinity, spread) {
         (false, false) => "",
         (true, false) => ", with anti-affinity",
@@ -438,7 +438,8 @@ fn rows_text(rows: &[Row], args: ScheduleArgs) -> String {
     let cores = text::counted(std::thread::available_parallelism().map_or(0, usize::from), "core");
     format!(
         "{}{pods}{tokens}{rules} on {nodes} (simulated); {cores}.\n\
-         `place` is node selection alone, in one thread. `bind` is from the first binding to the last, stored on disk and seen by a watcher.\n\
+         `place` measures only node selection, in one thread.\n\
+         `bind` measures from the first binding to the last, each stored on disk and seen by a watcher.\n\
          CPU time and memory cover this whole process: scheduler, store and watches.\n",
         align(&table)
     )
@@ -461,7 +462,7 @@ mod tests {
     #[test]
     fn each_scheduled_pod_is_counted_once() {
         let args = ScheduleArgs { nodes: 1, pods: 3, affinity: false, spread: false, no_tokens: true };
-        let mut bound = Bound::of(3);
+        let mut bound = Bound::new(3);
         for number in [2, 0, 2, 3] {
             bound.note(&pod(number, args).expect("a pod").metadata.name.expect("a name"));
         }

@@ -68,12 +68,12 @@ async fn measure(bed: &Bed, args: TakeoverArgs, progress: &Progress) -> Result<V
     progress.set(format!("Creating {}", text::counted(args.objects, "object")));
     let applications = create(bed, args).await?;
     progress.set("Starting with empty caches");
-    let cold = begin(bed, "cold", ReadAhead::default(), &applications).await?;
+    let cold = take_over(bed, "cold", ReadAhead::default(), &applications).await?;
     progress.set("Warming the caches");
     let ahead = read_ahead();
     ahead.read(&bed.registry).await;
     progress.set("Starting with warm caches");
-    let warm = begin(bed, "warm", ahead, &applications).await?;
+    let warm = take_over(bed, "warm", ahead, &applications).await?;
     Ok(vec![cold, warm])
 }
 
@@ -82,8 +82,8 @@ async fn create(bed: &Bed, args: TakeoverArgs) -> Result<Arc<[String]>, CliError
     let applications = args.objects / (APPLICATION_PODS + 1);
     let pods = applications * APPLICATION_PODS;
     let nodes = pods.div_ceil(NODE_PODS);
-    let room = ScheduleArgs { nodes, pods, affinity: false, spread: false, no_tokens: false };
-    bed.create(None, nodes, move |number| node(number, room)).await?;
+    let capacity = ScheduleArgs { nodes, pods, affinity: false, spread: false, no_tokens: false };
+    bed.create(None, nodes, move |number| node(number, capacity)).await?;
     bed.create(Some(NAMESPACE), applications, application).await?;
     // Sorted by name, which is also the order of their numbers.
     let stored = bed.registry.api::<ReplicaSet>().list(Some(NAMESPACE), &ListOptions::default()).await;
@@ -106,11 +106,11 @@ async fn create(bed: &Bed, args: TakeoverArgs) -> Result<Arc<[String]>, CliError
 }
 
 /// Starts the scheduler and controllers, and waits until they have done the pending work.
-async fn begin(bed: &Bed, what: &'static str, ahead: ReadAhead, applications: &[String]) -> Result<Row, CliError> {
+async fn take_over(bed: &Bed, what: &'static str, ahead: ReadAhead, applications: &[String]) -> Result<Row, CliError> {
     let (pods, store) = (bed.registry.api::<Pod>(), bed.registry.store());
     let waiting = typed_of(&pod(what, what))?;
     pods.create(Some(NAMESPACE), &waiting, &WriteOptions::default()).await.map_err(CliError::new)?;
-    // Take it from the last application, which is reconciled last.
+    // Delete a pod of the last application, which is reconciled last.
     let lost = applications.len() as u32 * APPLICATION_PODS - if ahead.is_empty() { 1 } else { 2 };
     let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     pods.delete(Some(NAMESPACE), &pod_name(lost), &at_once).await.map_err(CliError::new)?;
@@ -152,7 +152,7 @@ async fn next_bound(events: &mut TypedWatch<Pod>) -> Result<Pod, CliError> {
             }
             Some(TypedEvent::Error(status)) => return Err(CliError::new(status)),
             Some(_) => {}
-            None => return Err(CliError::new("the watch of pods has ended")),
+            None => return Err(CliError::new("the pod watch ended unexpectedly")),
         }
     }
 }
@@ -162,15 +162,15 @@ async fn until_idle(watches: &Watches) -> Result<(), CliError> {
     let (sets, whole) = (watches.replica_sets.informer(), APPLICATION_PODS.cast_signed());
     let (mut left, mut since) = (usize::MAX, Instant::now());
     loop {
-        let is_whole = |set: &ReplicaSet| set.status.as_ref().is_some_and(|status| status.replicas == whole);
-        let now = sets.objects().iter().filter(|set| !is_whole(set)).count();
+        let is_complete = |set: &ReplicaSet| set.status.as_ref().is_some_and(|status| status.replicas == whole);
+        let now = sets.objects().iter().filter(|set| !is_complete(set)).count();
         if now == 0 {
             return Ok(());
         }
         if now < left {
             (left, since) = (now, Instant::now());
         } else if since.elapsed() > STALL {
-            return Err(CliError::new(format!("{now} of the applications were not reconciled")));
+            return Err(CliError::new(format!("the controllers stalled; ReplicaSets not yet reconciled: {now}")));
         }
         tokio::time::sleep(IDLE_POLL).await;
     }
@@ -225,8 +225,9 @@ fn rows_text(rows: &[Row], args: TakeoverArgs) -> String {
     }
     let cores = text::counted(std::thread::available_parallelism().map_or(0, usize::from), "core");
     format!(
-        "{}{}; {cores}. Time from becoming leader until a pending pod is bound, and until a missing one\n\
-         is replaced. `cold` starts with empty caches; `warm` starts with a follower's caches, as in a real cluster.\n\
+        "{}{}; {cores}.\n\
+         Times run from becoming leader until a pending pod is bound, and until a missing pod is replaced.\n\
+         `cold` starts with empty caches; `warm` starts with a follower's caches, as in a real cluster.\n\
          Memory covers this whole process, including the store.\n",
         align(&table),
         text::counted(args.objects, "object")

@@ -34,10 +34,10 @@ pub fn table(show: &Show, columns: Option<u16>) -> String {
 
 /// Explains what the measurements do and do not show.
 pub const HONESTY: &str = "\
-Each result is one run on this machine: wall clock from just before SIGKILL\n\
-(or start) to the moment at which a client of the API saw the result. All nodes\n\
-are processes of one machine, so there is no network between them, and no disk\n\
-or power was lost. `phalanx bench failover` repeats it and gives percentiles.";
+Each result is one run on this machine: wall-clock time from just before SIGKILL\n\
+(or the start) until an API client saw the result. All nodes are processes on\n\
+one machine, so there is no network between them, and no disk or power failed.\n\
+`phalanx bench failover` repeats the measurements and reports percentiles.";
 
 #[cfg(test)]
 mod tests {

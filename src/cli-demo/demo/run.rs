@@ -195,7 +195,7 @@ async fn in_directory(stage: &Arc<Stage>, args: &DemoArgs) -> Result<(), CliErro
     let played = AssertUnwindSafe(play(stage, &cluster)).catch_unwind().await;
     stage.emit(Event::Act("Stopping everything".into()));
     let stopped = stop(&cluster).await;
-    let removed = dir.close().map_err(|e| CliError::new(format!("the temporary directory could not be removed: {e}")));
+    let removed = dir.close().map_err(|e| CliError::new(format!("cannot remove the temporary directory: {e}")));
     match played {
         Ok(result) => result.and(stopped).and(removed),
         Err(panic) => std::panic::resume_unwind(panic),
@@ -238,7 +238,7 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError
     // Pick an agent, so that the control plane keeps its quorum after the second kill.
     let agents: Vec<&str> = nodes.iter().filter(|n| !n.server).map(|n| n.name.as_str()).collect();
     let victim = stage.show.lock().board.busiest(agents).map(str::to_owned);
-    let victim = victim.ok_or_else(|| CliError::new("no agent runs a pod: there is nothing to show"))?;
+    let victim = victim.ok_or_else(|| CliError::new("no node to kill: no agent runs a pod"))?;
     stage.emit(Event::Act(format!("Killing node {victim}")));
     kill(stage, cluster, &victim, false).await?;
     stage.until("recovery from the node's death", RECOVERY_LIMIT, Show::all_stopped).await?;
