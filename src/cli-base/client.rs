@@ -96,7 +96,7 @@ pub struct ApiClient {
 struct Alone {
     config: kube::Config,
     login: Option<Arc<Login>>,
-    told: OnceCell<()>,
+    discovered: OnceCell<()>,
 }
 
 /// A request body with its media type.
@@ -158,14 +158,14 @@ impl ApiClient {
                 "{shown} has no user {user:?}, which context {context:?} refers to; run `phalanx config set-context {context} --user NAME` to select another"
             )));
         }
-        look_for_files(&kubeconfig)?;
+        check_files_exist(&kubeconfig)?;
         if let Some(life) = client_cert_validity(&kubeconfig)
             && life.has_ended(now_s(&system_clock()))
         {
             return Err(CliError::new(format!("{shown}: {}", ended_advice(life))));
         }
         let mut servers = servers::named(&kubeconfig);
-        // With several files, the directory of one says nothing about the clusters in the others.
+        // With several files, the directory of one implies nothing about the clusters in the others.
         let home = match files.as_slice() {
             [one] => Some(one.as_path()),
             _ => current_context(&kubeconfig).and_then(|(_, context)| read.home_of(&context.cluster)),
@@ -210,7 +210,7 @@ impl ApiClient {
             // Other servers may not serve the same path prefix.
             let is_certain = is_certain && config.cluster_url.path().trim_matches('/').is_empty();
             let (config, login) = (config.clone(), login.clone());
-            alone = is_certain.then(|| Arc::new(Alone { config, login, told: OnceCell::new() }));
+            alone = is_certain.then(|| Arc::new(Alone { config, login, discovered: OnceCell::new() }));
         }
         let client = |url| {
             let mut config = config.clone();
@@ -236,7 +236,7 @@ impl ApiClient {
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.default_retry = false;
         let server = config.cluster_url.to_string().trim_end_matches('/').to_owned();
-        // A kubeconfig may say `namespace: ""`.
+        // A kubeconfig may contain `namespace: ""`.
         let own = Some(config.default_namespace.clone()).filter(|namespace| !namespace.is_empty());
         let namespace = own.unwrap_or_else(|| "default".to_owned());
         let client = match login {
@@ -452,7 +452,7 @@ impl ApiClient {
     /// server.
     pub async fn watch(&self, path: &str, accept: &str) -> Result<Watch, CliError> {
         if let Some(alone) = &self.alone {
-            alone.told.get_or_init(|| self.discover_servers(alone)).await;
+            alone.discovered.get_or_init(|| self.discover_servers(alone)).await;
         }
         Watch::start(self.clone(), path, accept).await
     }
@@ -626,7 +626,7 @@ fn identity<'a>(kubeconfig: &'a Kubeconfig, user: &str) -> Option<&'a AuthInfo> 
 }
 
 /// Checks that the files of the current context are readable. kube's own error does not name the missing file.
-fn look_for_files(kubeconfig: &Kubeconfig) -> Result<(), CliError> {
+fn check_files_exist(kubeconfig: &Kubeconfig) -> Result<(), CliError> {
     let mut needed = Vec::new();
     if let Some((_, Context { cluster: name, .. })) = current_context(kubeconfig)
         && let Some(cluster) = kubeconfig.clusters.iter().find(|known| known.name == *name)
@@ -707,14 +707,14 @@ clusters: [{name: here, cluster: {server: 'https://h:1'}}, {name: there, cluster
 users: [{name: eve, user: {client-certificate: /nowhere/eve.crt, client-key: /nowhere/eve.key}}]
 ";
         let mut config = phalanx_cluster::kubeconfig::parse(text).expect("a kubeconfig");
-        let missing = |config: &Kubeconfig| look_for_files(config).expect_err("missing").to_string();
+        let missing = |config: &Kubeconfig| check_files_exist(config).expect_err("missing").to_string();
         let said = missing(&config);
         assert!(said.starts_with("unable to read client-cert /nowhere/eve.crt for eve: "), "{said}");
         config.contexts[0].context.as_mut().expect("a context").cluster = "there".to_owned();
         let said = missing(&config);
         assert!(said.starts_with("unable to read certificate-authority /nowhere/ca.crt for there: "), "{said}");
         config.current_context = None;
-        assert!(look_for_files(&config).is_ok());
+        assert!(check_files_exist(&config).is_ok());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Columns of text, aligned as kubectl aligns them.
 //!
-//! A column is as wide as its widest cell and three spaces, at least six (kubectl's tabwriter: minwidth 6,
+//! A column's width is its widest cell plus three spaces, and at least six (kubectl's tabwriter: minwidth 6,
 //! padding 3); the last one is not padded.
 
 use crate::text::harmless;

@@ -216,7 +216,7 @@ fn given_up(response: &Value, waits: &str, is_late: bool) -> Option<String> {
     }
     is_late.then(|| {
         format!(
-            "incomplete, and the old CA or the old signing key is still valid: {waits}. Restart the lost nodes or remove them with `phalanx node remove`, then run the command again; --force continues without lost nodes"
+            "the replacement is incomplete, and the old CA or the old signing key is still valid: {waits}. Restart the lost nodes or remove them with `phalanx node remove`, then run the command again; --force continues without lost nodes"
         )
     })
 }
@@ -260,7 +260,8 @@ mod tests {
         assert_eq!(given_up(&response, &held_up, false), None, "there is time");
         let late = given_up(&response, &held_up, true).expect("no more time");
         assert!(
-            late.starts_with("incomplete, ") && late.contains(" is still valid: n2: it is lost; w1: no. "),
+            late.starts_with("the replacement is incomplete, ")
+                && late.contains(" is still valid: n2: it is lost; w1: no. "),
             "{late}"
         );
         let earlier = json!({"waits": {"n3": "why"}, "earlier": ["n3"], "lost": []});

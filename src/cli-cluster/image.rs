@@ -151,11 +151,11 @@ fn execute(command: ImageCommand, dir: &Path, form: Output) -> Result<String, Cl
         // Handled by the caller.
         ImageCommand::BuildLayout { .. } | ImageCommand::Pull { .. } => Ok(String::new()),
         ImageCommand::Scan(args) => {
-            let (said, failure) = scan::scan(&store, args, form)?;
+            let (printed, failure) = scan::scan(&store, args, form)?;
             match failure {
                 // Print the findings even though the command fails.
-                Some(failure) => print(&said).and(Err(failure)),
-                None => Ok(said),
+                Some(failure) => print(&printed).and(Err(failure)),
+                None => Ok(printed),
             }
         }
         ImageCommand::Load { path, name } => {
@@ -189,17 +189,17 @@ fn execute(command: ImageCommand, dir: &Path, form: Output) -> Result<String, Cl
         }
         ImageCommand::Rm { images } => {
             let locked = store.lock().map_err(CliError::new)?;
-            let mut said = String::new();
+            let mut printed = String::new();
             for image in images {
                 let (names, freed) = locked.remove(&image).map_err(CliError::new)?;
                 for name in names {
-                    said.push_str(&format!("{name} removed\n"));
+                    printed.push_str(&format!("{name} removed\n"));
                 }
                 if freed > 0 {
-                    said.push_str(&format!("{} free\n", size(freed)));
+                    printed.push_str(&format!("{} free\n", size(freed)));
                 }
             }
-            Ok(said)
+            Ok(printed)
         }
     }
 }

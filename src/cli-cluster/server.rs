@@ -112,8 +112,8 @@ impl RangeArgs {
     /// Returns the configured ranges, or `None` if neither flag was given.
     pub fn network(&self) -> Result<Option<ClusterNetwork>, CliError> {
         let (pods, services) = (self.pod_cidr.as_deref(), self.service_cidr.as_deref());
-        let said = pods.is_some() || services.is_some();
-        said.then(|| ClusterNetwork::parse(pods, services).map_err(CliError::new)).transpose()
+        let is_specified = pods.is_some() || services.is_some();
+        is_specified.then(|| ClusterNetwork::parse(pods, services).map_err(CliError::new)).transpose()
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{simulate, traces};
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx up                                Run until Ctrl-C or until the terminal closes
-  phalanx up --nodes 5 --servers 3 --detach runs on until `phalanx down`
+  phalanx up --nodes 5 --servers 3 --detach Run in the background until `phalanx down`
 
 If the directory already holds a cluster, that cluster is resumed.")]
 pub struct UpArgs {

@@ -211,11 +211,11 @@ fn explained(error: CliError) -> CliError {
 
 /// Joins the server's multi-line list of conflicts into one line.
 fn conflicts(message: &str) -> String {
-    message.lines().fold(String::new(), |said, line| match line.strip_prefix("- ") {
-        _ if said.is_empty() => line.to_owned(),
-        Some(field) if said.ends_with(':') => format!("{said} {field}"),
-        Some(field) => format!("{said}, {field}"),
-        None => format!("{said}; {line}"),
+    message.lines().fold(String::new(), |joined, line| match line.strip_prefix("- ") {
+        _ if joined.is_empty() => line.to_owned(),
+        Some(field) if joined.ends_with(':') => format!("{joined} {field}"),
+        Some(field) => format!("{joined}, {field}"),
+        None => format!("{joined}; {line}"),
     })
 }
 

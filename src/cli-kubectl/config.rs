@@ -225,12 +225,12 @@ impl Plugin {
             user["exec"] = exec;
         }
         if user["exec"].is_null() {
-            let is_said = self.exec_api_version.is_some()
+            let has_exec_flags = self.exec_api_version.is_some()
                 || !self.exec_arg.is_empty()
                 || !self.exec_env.is_empty()
                 || self.exec_interactive_mode.is_some()
                 || self.exec_provide_cluster_info.is_some();
-            return match is_said {
+            return match has_exec_flags {
                 true => Err(CliError::new("the --exec-* flags require --exec-command")),
                 false => Ok(()),
             };
@@ -242,8 +242,8 @@ impl Plugin {
         if let Some(mode) = self.exec_interactive_mode {
             exec["interactiveMode"] = mode.into();
         }
-        if let Some(tells) = self.exec_provide_cluster_info {
-            exec["provideClusterInfo"] = tells.into();
+        if let Some(provides_info) = self.exec_provide_cluster_info {
+            exec["provideClusterInfo"] = provides_info.into();
         }
         if !self.exec_arg.is_empty() {
             exec["args"] = self.exec_arg.into();

@@ -235,11 +235,11 @@ pub async fn run(args: DebugArgs, global: &Global) -> Result<(), CliError> {
             None => format!("pod/{name} created"),
         });
     }
-    let looked_at = match own {
+    let debug_container = match own {
         Some(own) => text::str_at(own, "/name"),
         None => pod::container(&changed, "", args.quiet)?,
     };
-    attach_when_running(&client, name, looked_at, &args).await
+    attach_when_running(&client, name, debug_container, &args).await
 }
 
 fn pods_path(client: &ApiClient) -> String {

@@ -203,7 +203,7 @@ async fn since(moment: &str, what: &[String], selector: &str, global: &Global) -
             let now = client.find(&path).await?.map(own);
             let Some(file) = now.as_ref().or(then.as_ref()).map(file_name) else {
                 return Err(CliError::new(format!(
-                    "{} did not exist then and does not exist now",
+                    "{} exists neither at the --from point nor now",
                     target.resource.display(name)
                 )));
             };

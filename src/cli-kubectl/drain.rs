@@ -241,12 +241,12 @@ async fn deadlock(client: &ApiClient, pods: &Resource, pod: &Value) -> Option<St
     let tied = text::name(list_at(&list, "/items").iter().find(|waiting| is_tied(waiting, pod))?);
     let node = str_at(pod, "/spec/nodeName");
     Some(format!(
-        "Warning: {node} cannot be drained while {tied} has its volume there: {tied} cannot start elsewhere, and the disruption \
-         budget waits for it; relax the budget, or add --disable-eviction"
+        "Warning: {node} cannot be drained while {tied} has its volume there: {tied} cannot start elsewhere, \
+         so the disruption budget blocks the eviction; relax the budget, or add --disable-eviction"
     ))
 }
 
-/// Evicts one pod. `is_told` records that a [`deadlock`] warning was printed.
+/// Evicts one pod. `has_warned` records that a [`deadlock`] warning was printed.
 async fn evict(
     client: &ApiClient,
     pods: &Resource,

@@ -31,7 +31,7 @@ const ADDED: &str = "ADDED";
   phalanx get pods                      List the pods in the namespace
   phalanx get pods -A -o wide -w        Watch all pods, with more columns
   phalanx get deploy/web -o yaml        Print one object in full
-  phalanx get deploy,rs,pods -l app=web several kinds, by label
+  phalanx get deploy,rs,pods -l app=web List several kinds by label
   phalanx get all                       List the common workload and Service types
   phalanx get pods -L app --sort-by .metadata.creationTimestamp
   phalanx get deploy --at 10m           List Deployments as they were ten minutes ago

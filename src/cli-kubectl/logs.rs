@@ -28,7 +28,7 @@ const LINES_QUEUE: usize = 1024;
   phalanx logs deploy/web --tail 20     Show the last lines from one pod of a Deployment
   phalanx logs deploy/web --all-pods    Show the logs of all its pods
   phalanx logs -l app=web -f --prefix   Follow all pods with a label
-  phalanx logs web-1 -c init --previous of a container's life before this one")]
+  phalanx logs web-1 -c init --previous Show the log of the container's previous run")]
 pub struct LogsArgs {
     /// A pod, or TYPE/NAME of a workload or Service
     #[arg(value_name = "POD|TYPE/NAME", required_unless_present = "selector", conflicts_with = "selector")]

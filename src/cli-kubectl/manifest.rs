@@ -455,9 +455,13 @@ impl Intent {
 pub fn at(place: &Place, what: &str, error: CliError) -> CliError {
     match error {
         CliError::Server { code, reason, message } => {
-            let said = refusal::of(what, &message);
+            let explanation = refusal::of(what, &message);
             // As in kubectl, the message starts with the object.
-            let message = if reason == "Invalid" { format!("{said}; see {place}") } else { format!("{place}: {said}") };
+            let message = if reason == "Invalid" {
+                format!("{explanation}; see {place}")
+            } else {
+                format!("{place}: {explanation}")
+            };
             CliError::Server { code, reason, message }
         }
         CliError::Message(message) => CliError::Message(format!("{place}: {what}: {message}")),

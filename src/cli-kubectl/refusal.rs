@@ -22,8 +22,8 @@ pub fn of(what: &str, message: &str) -> String {
 /// Extracts the reason from an error about a patch that yields an invalid object. Kubernetes quotes the patched object
 /// first.
 pub fn of_patch(message: &str) -> Option<&str> {
-    let said = message.trim_start().strip_prefix("\"\" is invalid: patch: Invalid value: ")?;
-    said.strip_prefix("\"\": ").or_else(|| said.rsplit_once("\": ").map(|(_, why)| why))
+    let detail = message.trim_start().strip_prefix("\"\" is invalid: patch: Invalid value: ")?;
+    detail.strip_prefix("\"\": ").or_else(|| detail.rsplit_once("\": ").map(|(_, why)| why))
 }
 
 /// Strips the decoder's prefixes.

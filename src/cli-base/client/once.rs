@@ -52,7 +52,7 @@ impl ApiClient {
                     let since_s = i64::try_from(begun.elapsed().as_secs()).unwrap_or(i64::MAX);
                     let age_s = found.as_ref().and_then(|found| repeat::age_s(found, date.as_deref(), since_s));
                     match repeat::deletion(found, age_s, uid) {
-                        Deletion::Done(said) => return Ok((at, answer_of(&said)?)),
+                        Deletion::Done(outcome) => return Ok((at, answer_of(&outcome)?)),
                         Deletion::Again(uid) => {
                             let mut options: Value = serde_json::from_slice(request.body()).unwrap_or_default();
                             options["preconditions"]["uid"] = uid.into();

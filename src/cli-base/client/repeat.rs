@@ -138,7 +138,7 @@ fn has_all(found: &Value, sent: &Value) -> bool {
             .iter()
             // The server keeps it as `data`.
             .filter(|(name, _)| *name != "stringData")
-            .all(|(name, sent)| found.get(name).map_or_else(|| says_nothing(sent), |found| has_all(found, sent))),
+            .all(|(name, sent)| found.get(name).map_or_else(|| is_empty_value(sent), |found| has_all(found, sent))),
         (Value::Array(found), Value::Array(sent)) => {
             found.len() >= sent.len() && sent.iter().zip(found).all(|(sent, found)| has_all(found, sent))
         }
@@ -146,14 +146,14 @@ fn has_all(found: &Value, sent: &Value) -> bool {
     }
 }
 
-fn says_nothing(value: &Value) -> bool {
+fn is_empty_value(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) => false,
         Value::Number(number) => number.as_i64() == Some(0),
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(says_nothing),
+        Value::Object(fields) => fields.values().all(is_empty_value),
     }
 }
 

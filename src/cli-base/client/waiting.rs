@@ -19,7 +19,7 @@ pub struct Availability {
     pub one_serves: bool,
 }
 
-/// Returns the message for a wait of this length, or `None` if there is none or it equals `said`.
+/// Returns the message for a wait of this length, or `None` if there is none or it equals `last_notice`.
 pub fn remark(waited: Duration, availability: Availability, last_notice: &str) -> Option<String> {
     let Availability { known, living, one_serves } = availability;
     if waited < QUIET || one_serves {

@@ -1,4 +1,4 @@
-//! `-o jsonpath=`: text with paths in braces, `{range PATH}...{end}`, and texts in quotes.
+//! `-o jsonpath=`: text with paths in braces, `{range PATH}...{end}`, and quoted string literals.
 
 use phalanx_api::custom::JsonPath;
 use serde_json::Value;

@@ -84,7 +84,7 @@ pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String,
     if let Some(digest) = digest.filter(|_| args.save) {
         store.save_report(&digest, report.to_string().as_bytes()).map_err(CliError::new)?;
     }
-    let said = match form {
+    let rendered = match form {
         Output::Json => text::json(&report)?,
         Output::Yaml => text::yaml(&report)?,
         Output::Name => findings.iter().map(|finding| format!("{}\n", finding.id)).collect(),
@@ -97,7 +97,7 @@ pub fn scan(store: &ImageStore, args: ScanArgs, form: Output) -> Result<(String,
     let bad = findings.iter().filter(|finding| limit.is_some_and(|limit| finding.severity >= limit)).count();
     let what = if bad == 1 { "1 vulnerability is".to_owned() } else { format!("{bad} vulnerabilities are") };
     let failure = limit.filter(|_| bad > 0).map(|limit| CliError::new(format!("{what} of severity {limit} or worse")));
-    Ok((said, failure))
+    Ok((rendered, failure))
 }
 
 fn listed(packages: &[Package], form: Output) -> Result<String, CliError> {

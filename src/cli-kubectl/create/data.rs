@@ -197,8 +197,8 @@ impl Secret {
             Self::DockerRegistry {
                 name, docker_server, docker_username, docker_password, docker_email, hash, ..
             } => {
-                let said = |text: &Option<String>| text.clone().unwrap_or_default();
-                let (docker_username, docker_password) = (said(docker_username), said(docker_password));
+                let or_empty = |text: &Option<String>| text.clone().unwrap_or_default();
+                let (docker_username, docker_password) = (or_empty(docker_username), or_empty(docker_password));
                 let mut user = json!({
                     "username": docker_username, "password": docker_password,
                     "auth": STANDARD.encode(format!("{docker_username}:{docker_password}")),

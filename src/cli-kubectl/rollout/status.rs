@@ -4,10 +4,10 @@ use phalanx_cli_base::text::{self, int_at, str_at};
 use serde_json::Value;
 
 /// The status message and whether the rollout is complete, or an error if it cannot complete.
-pub type Told = Result<(String, bool), String>;
+pub type RolloutProgress = Result<(String, bool), String>;
 
 /// Returns the rollout status of any supported workload.
-pub fn status_of(workload: &Value) -> Told {
+pub fn status_of(workload: &Value) -> RolloutProgress {
     match str_at(workload, "/kind") {
         "DaemonSet" => daemon_set_status(workload),
         "StatefulSet" => stateful_set_status(workload),
@@ -16,7 +16,7 @@ pub fn status_of(workload: &Value) -> Told {
 }
 
 /// Returns the rollout status of a Deployment. An exceeded progress deadline is an error.
-pub fn deployment_status(deployment: &Value) -> Told {
+pub fn deployment_status(deployment: &Value) -> RolloutProgress {
     let name = text::name(deployment);
     if is_unseen(deployment) {
         return Ok(("Waiting for deployment spec update to be observed...".into(), false));
@@ -56,7 +56,7 @@ fn check_strategy(workload: &Value) -> Result<(), String> {
     }
 }
 
-fn daemon_set_status(set: &Value) -> Told {
+fn daemon_set_status(set: &Value) -> RolloutProgress {
     check_strategy(set)?;
     if is_unseen(set) {
         return Ok(("Waiting for daemon set spec update to be observed...".into(), false));
@@ -75,7 +75,7 @@ fn daemon_set_status(set: &Value) -> Told {
     Ok((format!("Waiting for daemon set \"{name}\" rollout to finish: {what}..."), false))
 }
 
-fn stateful_set_status(set: &Value) -> Told {
+fn stateful_set_status(set: &Value) -> RolloutProgress {
     check_strategy(set)?;
     if int_at(set, "/status/observedGeneration") == 0 || is_unseen(set) {
         return Ok(("Waiting for statefulset spec update to be observed...".into(), false));

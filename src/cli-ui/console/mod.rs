@@ -188,8 +188,8 @@ impl ConsoleState {
         let body = axum::body::to_bytes(request.into_body(), KEY_BYTES_MAX).await;
         let body = body.map_err(|_| Status::request_entity_too_large(KEY_BYTES_MAX))?;
         let asked: Value = serde_json::from_slice(&body).map_err(|e| Status::bad_request(e.to_string()))?;
-        let said = |name: &str| asked[name].as_str().unwrap_or_default();
-        let token = self.pass.exchange(said("key"), said("visitor")).ok_or_else(Status::unauthorized)?;
+        let field = |name: &str| asked[name].as_str().unwrap_or_default();
+        let token = self.pass.exchange(field("key"), field("visitor")).ok_or_else(Status::unauthorized)?;
         Ok(value(&json!({ "token": token, "namespace": self.namespace })))
     }
 }

@@ -259,7 +259,7 @@ mod tests {
         let mut board = Board::default();
         assert_eq!(board.apply(pod("a", "n1", true, 5)).len(), 2);
         assert!(board.apply(pod("a", "n1", false, 4)).is_empty());
-        assert!(board.apply(pod("a", "n1", true, 5)).is_empty(), "told once, by whoever is first");
+        assert!(board.apply(pod("a", "n1", true, 5)).is_empty(), "only the first server to report a change counts");
         assert_eq!(board.ready(), 1);
         let lagging = Change::Pods { version: 3, pods: vec![] };
         assert!(board.apply(lagging).is_empty(), "an old list without the pod does not delete it");

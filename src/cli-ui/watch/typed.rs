@@ -91,7 +91,7 @@ impl Screen {
     /// `:pods`, `:deploy shop`, `:po app=web /text`, `:wall`, `:q`.
     pub(super) fn command(&mut self, text: &str) -> Vec<Effect> {
         let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let effects = self.say(&line);
+        let effects = self.run_line(&line);
         if !(line.is_empty() || matches!(effects[..], [Effect::Quit])) {
             self.lines.keep(&line);
         }
@@ -106,10 +106,10 @@ impl Screen {
             ']' => Some(lines.at + 1),
             _ => Some(lines.before),
         };
-        lines.go(to).map(|line| self.say(&line)).unwrap_or_default()
+        lines.go(to).map(|line| self.run_line(&line)).unwrap_or_default()
     }
 
-    fn say(&mut self, line: &str) -> Vec<Effect> {
+    fn run_line(&mut self, line: &str) -> Vec<Effect> {
         let mut words = line.split(' ').filter(|word| !word.is_empty());
         let Some(first) = words.next() else { return Vec::new() };
         let text = |screen: &mut Self, title: &str, call: &str| {

@@ -143,7 +143,7 @@ impl Wall {
                 run.noticed.get_or_insert(now.saturating_sub(run.at));
             }
         }
-        self.look(now);
+        self.check_recovery(now);
     }
 
     /// Applies the result of `phalanx status`.
@@ -174,7 +174,7 @@ impl Wall {
                 self.board.restart(name);
             }
         }
-        self.look(now);
+        self.check_recovery(now);
     }
 
     /// Loads the Events about lost nodes. `at` is the current wall clock time.
@@ -223,7 +223,7 @@ impl Wall {
         };
         self.runs.push_front(run);
         self.runs.truncate(RUNS_MAX);
-        self.look(now);
+        self.check_recovery(now);
     }
 
     /// Reverts [`Self::died`] after a kill has failed.
@@ -246,7 +246,7 @@ impl Wall {
         })
     }
 
-    fn look(&mut self, now: Duration) {
+    fn check_recovery(&mut self, now: Duration) {
         // Count pods only while a stopwatch runs: there may be 50,000, with as many changes per minute.
         if !self.runs.iter().any(Run::is_open) {
             return;

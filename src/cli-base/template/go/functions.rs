@@ -74,8 +74,7 @@ pub fn call(name: &str, arguments: &[Value]) -> Result<Value, String> {
         "slice" => {
             let whole = first()?;
             let ends = arguments[1..].iter().map(|at| at.as_u64().and_then(|at| usize::try_from(at).ok()));
-            let ends: Vec<usize> =
-                ends.collect::<Option<_>>().ok_or("error calling slice: cannot slice with such an index")?;
+            let ends: Vec<usize> = ends.collect::<Option<_>>().ok_or("error calling slice: invalid slice index")?;
             let range = |length: usize| ends.first().copied().unwrap_or(0)..ends.get(1).copied().unwrap_or(length);
             let part = match whole {
                 Value::String(text) => text.get(range(text.len())).map(Value::from),
