@@ -80,16 +80,16 @@ pub fn check(object: &Object, ranges: &[Object]) -> Result<(), String> {
                 _ => {}
             }
         }
-        let mut told: Vec<String> = Vec::new();
+        let mut distinct: Vec<String> = Vec::new();
         for fault in faults {
-            if !told.contains(&fault) {
-                told.push(fault);
+            if !distinct.contains(&fault) {
+                distinct.push(fault);
             }
         }
-        match told.len() {
+        match distinct.len() {
             0 => {}
-            1 => return Err(told.remove(0)),
-            _ => return Err(format!("[{}]", told.join(", "))),
+            1 => return Err(distinct.remove(0)),
+            _ => return Err(format!("[{}]", distinct.join(", "))),
         }
     }
     Ok(())

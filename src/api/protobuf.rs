@@ -231,7 +231,7 @@ fn read_field(field: &Field, wire: Wire<'_>, depth: usize, map: &mut Map<String,
         }
         Shape::Map(item) => {
             let Wire::Len(entry) = wire else {
-                return Err(malformed(format!("{} is no map entry", field.name)));
+                return Err(malformed(format!("{} is not a map entry", field.name)));
             };
             let (mut key, mut value) = (String::new(), None);
             let mut reader = Reader { bytes: entry };

@@ -11,10 +11,10 @@ use super::quantity::Quantity;
 /// containers'.
 pub fn class(spec: &Value) -> &'static str {
     let whole = &spec["resources"];
-    let said = ["requests", "limits"].iter().any(|part| !entries(&whole[*part]).is_empty());
+    let has_pod_resources = ["requests", "limits"].iter().any(|part| !entries(&whole[*part]).is_empty());
     let containers = ["initContainers", "containers"].into_iter().flat_map(|list| items(&spec[list]));
     let of_containers = || containers.map(|container| &container["resources"]).collect();
-    let all: Vec<&Value> = if said { vec![whole] } else { of_containers() };
+    let all: Vec<&Value> = if has_pod_resources { vec![whole] } else { of_containers() };
     let (mut any, mut guaranteed) = (false, true);
     let quantity = |value: &Value| Quantity::from_value(value).ok().filter(|quantity| !quantity.is_zero());
     for resources in all {

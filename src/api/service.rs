@@ -290,13 +290,13 @@ fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
     absent(spec, "ipFamilyPolicy", if by_hand { "RequireDualStack" } else { "SingleStack" });
     let whole = Value::Object(std::mem::take(spec));
     let mut families = families(&whole);
-    let said = whole["ipFamilies"].as_array().is_some_and(|list| !list.is_empty());
+    let is_specified = whole["ipFamilies"].as_array().is_some_and(|list| !list.is_empty());
     let named = cluster_ips(&whole);
     if let Value::Object(taken) = whole {
         *spec = taken;
     }
     // Validation rejects invalid families later.
-    if !said {
+    if !is_specified {
         families.extend(named.into_iter().map(Family::of));
         if families.is_empty() {
             families.push(Family::IPv4);
@@ -304,7 +304,7 @@ fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
     }
     if let ([only], true, false) = (families.as_slice(), by_hand, spec["ipFamilyPolicy"] == "SingleStack") {
         families.push(only.other());
-    } else if said {
+    } else if is_specified {
         return;
     }
     let names: Vec<&str> = families.iter().map(|family| family.name()).collect();
@@ -318,19 +318,20 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
     let spec = child_mut(new, "spec");
     absent(spec, "type", "ClusterIP");
     let mut after = Value::Object(std::mem::take(spec));
-    let said = |after: &Value, field: &str| after.get(field).is_some_and(|value| !value.is_null() && *value != "");
+    let is_specified =
+        |after: &Value, field: &str| after.get(field).is_some_and(|value| !value.is_null() && *value != "");
     if has_cluster_ip(before) && has_cluster_ip(&after) {
-        if !said(&after, "clusterIP") && after["clusterIPs"].as_array().is_none_or(Vec::is_empty) {
+        if !is_specified(&after, "clusterIP") && after["clusterIPs"].as_array().is_none_or(Vec::is_empty) {
             after["clusterIP"] = before["clusterIP"].clone();
         }
-        if said(&after, "clusterIP") {
+        if is_specified(&after, "clusterIP") {
             if after["clusterIP"] == before["clusterIP"] && after["clusterIPs"].as_array().is_none_or(Vec::is_empty) {
                 after["clusterIPs"] = before["clusterIPs"].clone();
             } else if after["clusterIP"] != before["clusterIP"] && after["clusterIPs"] == before["clusterIPs"] {
                 after["clusterIPs"] = json!([after["clusterIP"]]);
             }
         }
-        if !said(&after, "ipFamilyPolicy") && said(before, "ipFamilyPolicy") {
+        if !is_specified(&after, "ipFamilyPolicy") && is_specified(before, "ipFamilyPolicy") {
             after["ipFamilyPolicy"] = before["ipFamilyPolicy"].clone();
         }
         // Switching to SingleStack releases the second family, unless the writer also changed it.

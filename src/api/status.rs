@@ -421,8 +421,8 @@ impl Status {
     }
 
     /// Converts a lookup's 404 into `Ok(None)`.
-    pub fn found<T>(looked: Result<T, Status>) -> Result<Option<T>, Status> {
-        match looked {
+    pub fn found<T>(lookup: Result<T, Status>) -> Result<Option<T>, Status> {
+        match lookup {
             Ok(object) => Ok(Some(object)),
             Err(status) if status.http_code() == 404 => Ok(None),
             Err(status) => Err(status),

@@ -46,11 +46,11 @@ pub fn may_say(text: &[u8], name: &str) -> bool {
 #[must_use]
 pub fn tell(text: &[u8], revision: u64, in_list: bool, out: &mut Vec<u8>) -> bool {
     let before = out.len();
-    let is_told = put(text, revision, in_list, out).is_some();
-    if !is_told {
+    let is_written = put(text, revision, in_list, out).is_some();
+    if !is_written {
         out.truncate(before);
     }
-    is_told
+    is_written
 }
 
 fn put(text: &[u8], revision: u64, in_list: bool, out: &mut Vec<u8>) -> Option<()> {

@@ -112,7 +112,7 @@ pub fn value(text: &str) -> Result<Object, YamlError> {
             line: location.map_or(0, |at| at.line() as usize),
             column: location.map_or(0, |at| at.column() as usize),
             document: 1,
-            message: said(&error, &text),
+            message: describe_error(&error, &text),
         }
     })
 }
@@ -225,7 +225,7 @@ fn first_content_line(text: &str) -> Option<usize> {
 }
 
 /// A one-line description of the error, without its position.
-fn said(error: &Error, text: &str) -> String {
+fn describe_error(error: &Error, text: &str) -> String {
     match phalanx_yaml::cause(error) {
         Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => {
             format!("lists and maps are nested deeper than {DEPTH_MAX}")

@@ -33,25 +33,25 @@ impl<'a> Estimate<'a> {
     }
 
     pub fn cost(&mut self, node: &Node) -> u64 {
-        self.look(node).0
+        self.cost_and_path(node).0
     }
 
     fn sum<'n>(&mut self, nodes: impl IntoIterator<Item = &'n Node>) -> u64 {
         nodes.into_iter().fold(0, |sum: u64, node| sum.saturating_add(self.cost(node)))
     }
 
-    fn look(&mut self, node: &Node) -> (u64, Path) {
+    fn cost_and_path(&mut self, node: &Node) -> (u64, Path) {
         match node {
             Node::Const(_) => (0, None),
             Node::Variable(number) => (1, self.names.get(*number).map(|known| vec![known.name.clone()])),
             Node::Local(number) => (1, self.locals.get(*number).cloned().flatten()),
             Node::Select { of, field, .. } => {
-                let (cost, path) = self.look(of);
+                let (cost, path) = self.cost_and_path(of);
                 (cost.saturating_add(1), below(path, field))
             }
             Node::Has { of, .. } => (self.cost(of), None),
             Node::Call { name: "_[_]", args } if args.len() == 2 => {
-                let (cost, path) = self.look(&args[0]);
+                let (cost, path) = self.cost_and_path(&args[0]);
                 (cost.saturating_add(self.cost(&args[1])).saturating_add(1), below(path, ANY))
             }
             Node::Call { args, .. } | Node::Search { args, .. } => (self.sum(args).saturating_add(1), None),
@@ -63,7 +63,7 @@ impl<'a> Estimate<'a> {
             Node::List(items) => (self.sum(items.iter().map(|(item, _)| item)), None),
             Node::Map(entries) => (self.sum(entries.iter().flat_map(|(key, value, _)| [key, value])), None),
             Node::Loop(each) => {
-                let (cost, path) = self.look(&each.range);
+                let (cost, path) = self.cost_and_path(&each.range);
                 let is_optional = matches!(each.kind, LoopKind::OptMap | LoopKind::OptFlatMap);
                 let times = match &path {
                     Some(path) if !is_optional => (self.most)(path),

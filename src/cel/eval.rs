@@ -25,9 +25,9 @@ const LIST_COST: u64 = 10;
 const MAP_COST: u64 = 30;
 /// The number of value visits that cost one unit. In Kubernetes many visits are free, such as those to nested values
 /// when two lists are compared, so a short expression on a large object can keep a CPU busy for minutes.
-const LOOKS: usize = 10;
+const VISITS_PER_COST_UNIT: usize = 10;
 /// The number of bytes read that count as one visit.
-const BYTES_A_LOOK: usize = 64;
+const BYTES_PER_VISIT: usize = 64;
 /// The cost of compiling a pattern at run time, and the number of such patterns that are cached.
 const PATTERN_COST: u64 = 2_000;
 const PATTERNS_MAX: usize = 32;
@@ -38,13 +38,13 @@ pub(super) struct Meter {
     pub cost_max: u64,
     room: usize,
     /// Visits that have not been charged yet.
-    looks: usize,
+    visits: usize,
     patterns: Vec<(String, Regex)>,
 }
 
 impl Meter {
     pub(super) fn new(cost_max: u64) -> Self {
-        Self { cost: 0, cost_max, room: ROOM_BYTES_MAX, looks: 0, patterns: vec![] }
+        Self { cost: 0, cost_max, room: ROOM_BYTES_MAX, visits: 0, patterns: vec![] }
     }
 
     pub(super) fn charge(&mut self, cost: u64) -> Result<(), RunError> {
@@ -53,15 +53,15 @@ impl Meter {
     }
 
     /// Charges for visiting this many values.
-    pub(super) fn look(&mut self, parts: usize) -> Result<(), RunError> {
-        let looks = self.looks.saturating_add(parts);
-        self.looks = looks % LOOKS;
-        self.charge((looks / LOOKS) as u64)
+    pub(super) fn charge_visits(&mut self, parts: usize) -> Result<(), RunError> {
+        let visits = self.visits.saturating_add(parts);
+        self.visits = visits % VISITS_PER_COST_UNIT;
+        self.charge((visits / VISITS_PER_COST_UNIT) as u64)
     }
 
     /// Charges for reading this many bytes.
     pub(super) fn read(&mut self, bytes: usize) -> Result<(), RunError> {
-        self.look(bytes / BYTES_A_LOOK)
+        self.charge_visits(bytes / BYTES_PER_VISIT)
     }
 
     /// Compiles a pattern at run time. Results are cached, because loops repeat the same patterns.

@@ -387,7 +387,7 @@ impl<'a> Value<'a> {
 
     /// Whether two values are equal. Values of different types are not, except that numbers compare by value.
     pub(super) fn equals(&self, other: &Value<'a>, meter: &mut Meter) -> Result<bool, RunError> {
-        meter.look(1)?;
+        meter.charge_visits(1)?;
         meter.read(self.bytes().max(other.bytes()))?;
         Ok(match (self, other) {
             (Value::Null, Value::Null) => true,
@@ -550,7 +550,7 @@ impl<'a> Items<'a> {
             return Ok(true);
         }
         // The order does not matter, and the items of such lists are unique.
-        meter.look(other.len())?;
+        meter.charge_visits(other.len())?;
         let places = other.by_identity(self.kind())?;
         for item in self.iter() {
             let item = item?;

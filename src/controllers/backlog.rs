@@ -1,4 +1,4 @@
-//! The order in which a controller reconciles objects when it starts, as on a new leader: objects that lack something
+//! The order in which a controller reconciles objects when it starts, as on a new leader: objects with pending work
 //! come first.
 //!
 //! ```text

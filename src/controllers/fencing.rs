@@ -106,7 +106,7 @@ impl Reconciler for DefaultFencing {
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         let Some(pod) = self.pods.lock().get(&key).cloned() else { return Ok(Next::Gone) };
         let why = if self.writer.registry().failover_settings().await?.exclusive == Fencing::Off {
-            "the cluster's default is off"
+            "fencing is off by default in this cluster"
         } else if self.is_tied(&pod).await? {
             "its volumes tie it to one node"
         } else {

@@ -2,7 +2,7 @@
 //! a new one at once, forever.
 //!
 //! Pure. Finished pods are deleted, so the store has no count of them, and a new leader starts with short delays, as in
-//! Kubernetes. Used by the controllers whose pods each have a place: a node, or an ordinal.
+//! Kubernetes. Used by the controllers whose pods each belong to one node or one ordinal.
 
 use std::collections::HashMap;
 use std::time::Duration;

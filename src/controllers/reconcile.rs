@@ -8,8 +8,8 @@
 //!
 //! Level-triggered: an event only names an object to reconcile, and the pass decides from the informers' state at that
 //! moment. Events that arrive during a pass are coalesced into one more pass. A restarted kind actor creates a new
-//! [`Reconciler`] and starts from the informers, never from the old one's state. At the start, objects that lack
-//! something are reconciled first and unchanged ones a few at a time, because a new leader has thousands of them and
+//! [`Reconciler`] and starts from the informers, never from the old one's state. At the start, objects with pending
+//! work are reconciled first and unchanged ones a few at a time, because a new leader has thousands of them and
 //! one thread.
 
 use std::collections::HashMap;

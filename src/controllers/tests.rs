@@ -574,7 +574,7 @@ async fn an_ingress_problem_is_reported_once() {
     let ingress = json!({"metadata": meta, "spec": {"defaultBackend": backend, "tls": tls}});
     cluster.create::<Ingress>(ingress).await;
     cluster.event("BadAnnotation", "ssl-redirect: \"yes\" is neither true nor false").await;
-    cluster.event("BadCertificate", "the Secret \"web-tls\" with its certificate does not exist").await;
+    cluster.event("BadCertificate", "the TLS Secret \"web-tls\" does not exist").await;
     let made = || rcgen::generate_simple_self_signed(vec!["a.example".to_owned()]).unwrap();
     let (one, other) = (made(), made());
     let data = json!({"tls.crt": one.cert.pem(), "tls.key": other.signing_key.serialize_pem()});

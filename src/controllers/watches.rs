@@ -292,7 +292,7 @@ type Newcomer = BoxFuture<'static, Option<mpsc::Sender<AnyEvent>>>;
 /// The events for a new subscriber, produced lazily.
 type Replay = Box<dyn Iterator<Item = AnyEvent> + Send>;
 
-fn tell(newcomer: mpsc::Sender<AnyEvent>, events: Replay) -> Newcomer {
+fn send_replay(newcomer: mpsc::Sender<AnyEvent>, events: Replay) -> Newcomer {
     Box::pin(async move {
         for event in events {
             newcomer.send(event).await.ok()?;
@@ -312,10 +312,10 @@ async fn spread(informer: AnyInformer, mut events: mpsc::Receiver<AnyEvent>, sha
                 // Events that are still queued repeat what the cache already has; receivers compare revisions. This
                 // order groups similar pods, which spares the scheduler a scan of all nodes for each.
                 let present = informer.in_order().map(|new| AnyEvent::Applied { new, old: None });
-                tell(next, Box::new(present.chain([AnyEvent::Resynced])))
+                send_replay(next, Box::new(present.chain([AnyEvent::Resynced])))
             });
         }
-        let telling = async {
+        let replaying = async {
             match &mut newcomer {
                 Some(newcomer) => newcomer.await,
                 None => std::future::pending().await,
@@ -333,14 +333,14 @@ async fn spread(informer: AnyInformer, mut events: mpsc::Receiver<AnyEvent>, sha
                     missed.push(event);
                 }
             }
-            told = telling => {
+            replayed = replaying => {
                 let missed = mem::take(&mut missed);
-                newcomer = match told {
+                newcomer = match replayed {
                     Some(subscriber) if missed.is_empty() => {
                         subscribers.push(subscriber);
                         None
                     }
-                    Some(subscriber) => Some(tell(subscriber, Box::new(missed.into_iter()))),
+                    Some(subscriber) => Some(send_replay(subscriber, Box::new(missed.into_iter()))),
                     None => None,
                 };
             }

@@ -193,12 +193,12 @@ impl Outcome {
 
     /// Checks `anyOf`, `oneOf`, `allOf` and `not`. Ratcheting applies to the combination, not within each alternative.
     fn combined(&mut self, checks: &Checks, path: &str, value: &Value) {
-        let say =
+        let add_cause =
             |causes: &mut Causes, why: &str| causes.invalid(NO_FIELD, &"".into(), &format!("{path:?} must {why}"));
         if !checks.any_of.is_empty() {
             let (good, best) = choose(&checks.any_of, path, value);
             if good == 0 {
-                say(&mut self.causes, "validate at least one schema (anyOf)");
+                add_cause(&mut self.causes, "validate at least one schema (anyOf)");
             }
             self.take(best);
         }
@@ -207,7 +207,7 @@ impl Outcome {
             if good != 1 {
                 let found =
                     if good == 0 { "Found none valid".to_owned() } else { format!("Found {good} valid alternatives") };
-                say(&mut self.causes, &format!("validate one and only one schema (oneOf). {found}"));
+                add_cause(&mut self.causes, &format!("validate one and only one schema (oneOf). {found}"));
             }
             self.take(best);
         }
@@ -219,10 +219,10 @@ impl Outcome {
         }
         if good != checks.all_of.len() {
             let none = if good == 0 { ". None validated" } else { "" };
-            say(&mut self.causes, &format!("validate all the schemas (allOf){none}"));
+            add_cause(&mut self.causes, &format!("validate all the schemas (allOf){none}"));
         }
         if checks.not.as_ref().is_some_and(|schema| schema.outcome(path, value, None).is_good()) {
-            say(&mut self.causes, "not validate the schema (not)");
+            add_cause(&mut self.causes, "not validate the schema (not)");
         }
     }
 

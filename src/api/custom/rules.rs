@@ -118,9 +118,10 @@ impl Rule {
 
 /// Evaluates a `messageExpression`. Returns `None` if the result is not a valid message.
 fn message(program: &Program, variables: &[(&str, Input<'_>)], budget: &mut Budget) -> Option<String> {
-    let said = program.run(variables, budget).ok()?;
-    let said = said.as_str()?.trim();
-    (!said.is_empty() && said.len() <= MESSAGE_BYTES_MAX && !said.contains('\n')).then(|| said.to_owned())
+    let evaluated = program.run(variables, budget).ok()?;
+    let evaluated = evaluated.as_str()?.trim();
+    (!evaluated.is_empty() && evaluated.len() <= MESSAGE_BYTES_MAX && !evaluated.contains('\n'))
+        .then(|| evaluated.to_owned())
 }
 
 fn type_of(schema: &Value, is_resource: bool) -> Result<Type, String> {
@@ -228,7 +229,7 @@ struct Place<'a> {
 /// Validates the rules of an `openAPIV3Schema` that is otherwise structural.
 pub(super) fn definition(schema: &Value, path: &str, causes: &mut Causes) {
     let mut costs = Vec::new();
-    look(schema, path, Place { is_resource: true, apart: None, most: Some(1) }, &mut costs, causes);
+    check_schema_rules(schema, path, Place { is_resource: true, apart: None, most: Some(1) }, &mut costs, causes);
     let total = costs.iter().fold(0, |sum: u64, (_, cost)| sum.saturating_add(*cost));
     if total <= TOTAL_MAX {
         return;
@@ -245,7 +246,13 @@ pub(super) fn definition(schema: &Value, path: &str, causes: &mut Causes) {
 }
 
 /// Walks the schema and collects the estimated cost of each expression.
-fn look(schema: &Value, path: &str, place: Place<'_>, costs: &mut Vec<(String, u64)>, causes: &mut Causes) {
+fn check_schema_rules(
+    schema: &Value,
+    path: &str,
+    place: Place<'_>,
+    costs: &mut Vec<(String, u64)>,
+    causes: &mut Causes,
+) {
     let rules = items(&schema[LIST]);
     if !rules.is_empty() {
         let of = type_of(schema, place.is_resource);
@@ -274,14 +281,26 @@ fn look(schema: &Value, path: &str, place: Place<'_>, costs: &mut Vec<(String, u
     let each = &schema["items"];
     if each.is_object() {
         let apart = place.apart.or((text(schema, "x-kubernetes-list-type") != "map").then_some(path));
-        look(each, &format!("{path}.items"), Place { apart, ..within(each, most("maxItems")) }, costs, causes);
+        check_schema_rules(
+            each,
+            &format!("{path}.items"),
+            Place { apart, ..within(each, most("maxItems")) },
+            costs,
+            causes,
+        );
     }
     let each = &schema["additionalProperties"];
     if each.is_object() {
-        look(each, &format!("{path}.additionalProperties"), within(each, most("maxProperties")), costs, causes);
+        check_schema_rules(
+            each,
+            &format!("{path}.additionalProperties"),
+            within(each, most("maxProperties")),
+            costs,
+            causes,
+        );
     }
     for (name, field) in entries(&schema["properties"]) {
-        look(field, &format!("{path}.properties[{name}]"), within(field, place.most), costs, causes);
+        check_schema_rules(field, &format!("{path}.properties[{name}]"), within(field, place.most), costs, causes);
     }
 }
 

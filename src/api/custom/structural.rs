@@ -71,7 +71,7 @@ enum Level {
 }
 
 /// Whether a keyword is set, by Go's zero-value rules.
-fn is_said(value: &Value) -> bool {
+fn is_specified(value: &Value) -> bool {
     !matches!(value, Value::Null | Value::Bool(false))
         && value != ""
         && value.as_array().is_none_or(|list| !list.is_empty())
@@ -93,7 +93,7 @@ pub(crate) fn check(schema: &Value, path: &str, causes: &mut Causes) {
 /// Checks the keywords at the root of a schema whose status is a subresource.
 pub(crate) fn check_root(schema: &Value, path: &str, causes: &mut Causes) {
     if let Some((name, _)) =
-        entries(schema).iter().find(|(name, value)| is_said(value) && !ROOT_FIELDS.contains(&name.as_str()))
+        entries(schema).iter().find(|(name, value)| is_specified(value) && !ROOT_FIELDS.contains(&name.as_str()))
     {
         let why = format!(
             "only {ROOT_WORDS} fields are allowed at the root of the schema if the status subresource is enabled"
@@ -113,7 +113,7 @@ fn node(schema: &Value, path: &str, level: Level, causes: &mut Causes) {
     if !ty.is_empty() && !TYPES.contains(&ty) {
         causes.not_supported(format!("{path}.type"), ty, &TYPES);
     }
-    for (name, why) in NOT_SUPPORTED.iter().filter(|(name, _)| is_said(&schema[*name])) {
+    for (name, why) in NOT_SUPPORTED.iter().filter(|(name, _)| is_specified(&schema[*name])) {
         causes.forbidden(format!("{path}.{name}"), why);
     }
     if schema["x-kubernetes-preserve-unknown-fields"] == Value::Bool(false) {
@@ -212,7 +212,7 @@ fn metadata(schema: &Value, path: &str, causes: &mut Causes) {
     let names_only = entries(&schema["properties"]).keys().all(|name| name == "name" || name == "generateName");
     let others = entries(schema)
         .iter()
-        .any(|(name, value)| is_said(value) && !["type", "description", "properties"].contains(&name.as_str()));
+        .any(|(name, value)| is_specified(value) && !["type", "description", "properties"].contains(&name.as_str()));
     if !names_only || others {
         let why = "must not specify anything other than name and generateName, but metadata is implicitly specified";
         causes.forbidden(path, why);
@@ -331,7 +331,7 @@ fn narrower(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes:
     if !text(schema, "type").is_empty() {
         causes.forbidden(format!("{path}.type"), "must be empty to be structural");
     }
-    for (name, why) in ONLY_OUTSIDE.iter().filter(|(name, _)| is_said(&schema[*name])) {
+    for (name, why) in ONLY_OUTSIDE.iter().filter(|(name, _)| is_specified(&schema[*name])) {
         causes.forbidden(format!("{path}.{name}"), why);
     }
     if schema["items"].is_object() {

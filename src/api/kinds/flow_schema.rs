@@ -167,11 +167,11 @@ fn subject(subject: &Value, path: &str, causes: &mut Causes) {
         let why = format!("{field} is forbidden when subject kind is not '{kind}'");
         causes.forbidden(format!("{path}.{field}"), &why);
     }
-    let (who, path) = (&subject[*own], format!("{path}.{own}"));
-    if who.is_null() {
+    let (member, path) = (&subject[*own], format!("{path}.{own}"));
+    if member.is_null() {
         return causes.required(path, &format!("{own} is required when subject kind is '{of}'"));
     }
-    let name = text(who, "name");
+    let name = text(member, "name");
     if name.is_empty() {
         causes.required(format!("{path}.name"), "");
     }
@@ -179,7 +179,7 @@ fn subject(subject: &Value, path: &str, causes: &mut Causes) {
         if name != "*" {
             causes.form(format!("{path}.name"), name, dns_subdomain);
         }
-        match text(who, "namespace") {
+        match text(member, "namespace") {
             "" => causes.required(format!("{path}.namespace"), "must specify namespace for service account"),
             namespace => causes.form(format!("{path}.namespace"), namespace, dns_label),
         }

@@ -57,7 +57,7 @@ pub static KIND: KindDef = KindDef {
     example: "{spec: {containers: [{name: c, image: nginx}]}}",
     rules: Rules {
         defaults,
-        prepare_create: |pod, _| say_that_gates_are_closed(pod),
+        prepare_create: |pod, _| set_scheduling_gated_condition(pod),
         prepare_update,
         validate: pod::pod,
         validate_create,
@@ -169,7 +169,7 @@ fn requests_of_the_whole(spec: &mut Map<String, Value>) {
 
 /// Gives a new pod with scheduling gates a condition that explains why it is not scheduled. The scheduler ignores it
 /// until the gates are removed.
-fn say_that_gates_are_closed(pod: &mut Object) {
+fn set_scheduling_gated_condition(pod: &mut Object) {
     if items(&pod["spec"]["schedulingGates"]).is_empty() {
         return;
     }

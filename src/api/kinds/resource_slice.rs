@@ -54,14 +54,14 @@ fn validate(slice: &Object, causes: &mut Causes) {
     if !spec["nodeSelector"].is_null() {
         placement::node_selector(&spec["nodeSelector"], &"spec.nodeSelector", causes);
     }
-    let said: Vec<String> =
+    let set_fields: Vec<String> =
         PLACES.iter().filter(|field| !spec[**field].is_null()).map(|field| format!("`{field}`")).collect();
     let fields = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    match said.len() {
+    match set_fields.len() {
         0 => causes.required("spec", fields),
         1 => {}
         _ => {
-            let shown = format!("{{{}}}", said.join(", "));
+            let shown = format!("{{{}}}", set_fields.join(", "));
             causes.invalid("spec", &shown.into(), &format!("{fields}, but multiple fields are set"));
         }
     }

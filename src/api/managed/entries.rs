@@ -77,9 +77,9 @@ impl Entry {
             ("subresource", self.subresource.into()),
             ("time", self.time.into()),
         ];
-        let said =
+        let present =
             fields.into_iter().filter(|(field, value)| !matches!(*field, "subresource" | "time") || *value != "");
-        Value::Object(said.map(|(field, value)| (field.to_owned(), value)).collect())
+        Value::Object(present.map(|(field, value)| (field.to_owned(), value)).collect())
     }
 }
 

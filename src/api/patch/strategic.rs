@@ -271,9 +271,9 @@ fn new(value: &Value) -> Option<Value> {
     }
     Some(match value {
         Value::Array(items) => {
-            let says_something =
+            let has_content =
                 |item: &&Value| directive(item).is_none() || item.as_object().is_some_and(|map| map.len() > 1);
-            Value::Array(items.iter().filter(says_something).filter_map(new).collect())
+            Value::Array(items.iter().filter(has_content).filter_map(new).collect())
         }
         Value::Object(map) => {
             let fields = map.iter().filter(|(name, value)| !value.is_null() && !is_directive(name));

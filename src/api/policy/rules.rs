@@ -148,14 +148,14 @@ impl Policy {
             match scope.run(&validation.rule) {
                 Ok(value) if value.as_bool() == Some(true) => {}
                 Ok(_) => {
-                    let told = validation
+                    let evaluated = validation
                         .message_expression
                         .as_ref()
                         .and_then(|expression| message(&scope.run(expression).ok()?));
                     verdict.denials.push(Denial {
                         rule: at,
                         reason: validation.reason.clone(),
-                        message: told.unwrap_or_else(|| validation.message.clone()),
+                        message: evaluated.unwrap_or_else(|| validation.message.clone()),
                     });
                 }
                 Err(why) => {

@@ -51,25 +51,25 @@ pub struct Lines(BTreeMap<&'static str, String>);
 
 impl Lines {
     /// Adds the metrics of one object.
-    pub fn add(&mut self, told: &Told, object: &Object) {
+    pub fn add(&mut self, definition: &Told, object: &Object) {
         let mut labels = String::new();
         if !meta::namespace(object).is_empty() {
             put(&mut labels, "namespace", meta::namespace(object));
         }
-        put(&mut labels, told.label, meta::name(object));
-        if ["pods", "services"].contains(&told.plural) {
+        put(&mut labels, definition.label, meta::name(object));
+        if ["pods", "services"].contains(&definition.plural) {
             put(&mut labels, "uid", meta::uid(object));
         }
         let mut emitter = Emitter { lines: self, labels };
-        for (name, place) in told.counts {
+        for (name, place) in definition.counts {
             emitter.emit(name, &[], object.pointer(place).and_then(number).unwrap_or_default());
         }
-        for (name, place) in told.known {
+        for (name, place) in definition.known {
             if let Some(value) = object.pointer(place).and_then(number) {
                 emitter.emit(name, &[], value);
             }
         }
-        (told.more)(&mut emitter, object);
+        (definition.more)(&mut emitter, object);
     }
 
     /// Renders the samples in Prometheus' text format.

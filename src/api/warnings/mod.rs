@@ -71,7 +71,7 @@ const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 struct Warnings(Vec<String>);
 
 impl Warnings {
-    fn say(&mut self, warning: String) {
+    fn add_warning(&mut self, warning: String) {
         if self.0.len() < WARNINGS_MAX {
             self.0.push(warning);
         }
@@ -79,7 +79,7 @@ impl Warnings {
 
     /// Adds a warning about one field.
     fn of(&mut self, field: impl Display, what: impl Display) {
-        self.say(format!("{field}: {what}"));
+        self.add_warning(format!("{field}: {what}"));
     }
 
     /// Adds a warning about one annotation in the metadata at `at`.
@@ -90,10 +90,10 @@ impl Warnings {
 
 /// The warnings for a write of a valid object. `old` is the previous state, or `None` for a create.
 pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> {
-    let mut said = Warnings::default();
+    let mut collected = Warnings::default();
     if kind.custom.is_some() {
-        finalizers(old, new, &mut said);
-        return said.0;
+        finalizers(old, new, &mut collected);
+        return collected.0;
     }
     let same = |old: &Object| {
         meta::annotations(old) == meta::annotations(new)
@@ -104,68 +104,68 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
     }
     let (spec, is_new) = (&new["spec"], old.is_none());
     if let Some(old) = old {
-        pod::images("spec.template.spec", &old["spec"]["template"]["spec"], &spec["template"]["spec"], &mut said);
+        pod::images("spec.template.spec", &old["spec"]["template"]["spec"], &spec["template"]["spec"], &mut collected);
     }
     match (kind.group.as_str(), kind.kind.as_str()) {
         ("", "Pod") if is_new => {
-            host_name(new, "the Pod's hostname", &mut said);
-            pod::look("", new, &mut said);
+            host_name(new, "the Pod's hostname", &mut collected);
+            pod::collect_warnings("", new, &mut collected);
         }
         ("", "ReplicationController") | ("apps", "Deployment" | "ReplicaSet") => {
             if is_new {
-                host_name(new, "Pod names and hostnames", &mut said);
+                host_name(new, "Pod names and hostnames", &mut collected);
             }
-            pod::look("spec.template.", &spec["template"], &mut said);
+            pod::collect_warnings("spec.template.", &spec["template"], &mut collected);
         }
-        ("apps", "DaemonSet") => pod::look("spec.template.", &spec["template"], &mut said),
+        ("apps", "DaemonSet") => pod::collect_warnings("spec.template.", &spec["template"], &mut collected),
         ("apps", "StatefulSet") => {
-            pod::look("spec.template.", &spec["template"], &mut said);
+            pod::collect_warnings("spec.template.", &spec["template"], &mut collected);
             for (n, claim) in items(&spec["volumeClaimTemplates"]).iter().enumerate() {
-                asked_storage(&format!("spec.volumeClaimTemplates[{n}]"), &claim["spec"], &mut said);
+                asked_storage(&format!("spec.volumeClaimTemplates[{n}]"), &claim["spec"], &mut collected);
             }
             if spec["revisionHistoryLimit"].as_i64().is_some_and(|limit| limit < 0) {
                 let why = "a negative value retains all historical revisions; a value >= 0 is recommended";
-                said.of("spec.revisionHistoryLimit", why);
+                collected.of("spec.revisionHistoryLimit", why);
             }
         }
-        ("batch", "Job") => job("spec", new, spec, is_new, &mut said),
-        ("batch", "CronJob") => job("spec.jobTemplate.spec", new, &spec["jobTemplate"]["spec"], is_new, &mut said),
-        ("", "PodTemplate") => pod::look("template.", &new["template"], &mut said),
-        ("", "Service") => service(new, &mut said),
-        ("", "PersistentVolume") => volume(new, &mut said),
+        ("batch", "Job") => job("spec", new, spec, is_new, &mut collected),
+        ("batch", "CronJob") => job("spec.jobTemplate.spec", new, &spec["jobTemplate"]["spec"], is_new, &mut collected),
+        ("", "PodTemplate") => pod::collect_warnings("template.", &new["template"], &mut collected),
+        ("", "Service") => service(new, &mut collected),
+        ("", "PersistentVolume") => volume(new, &mut collected),
         ("", "PersistentVolumeClaim") => {
             if meta::annotation(new, STORAGE_CLASS).is_some() {
-                said.annotation("", STORAGE_CLASS, STORAGE_CLASS_NOW);
+                collected.annotation("", STORAGE_CLASS, STORAGE_CLASS_NOW);
             }
-            asked_storage("spec", spec, &mut said);
+            asked_storage("spec", spec, &mut collected);
         }
         ("", "ServiceAccount") => {
             let has = |account: &Object| meta::annotation(account, MOUNTABLE_SECRETS).is_some();
             if has(new) && !old.is_some_and(has) {
                 let why = "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets";
-                said.annotation("", MOUNTABLE_SECRETS, why);
+                collected.annotation("", MOUNTABLE_SECRETS, why);
             }
         }
         ("networking.k8s.io", "Ingress")
             if is_new && meta::annotation(new, INGRESS_CLASS).is_some() && spec["ingressClassName"].is_null() =>
         {
             let now = "'spec.ingressClassName'";
-            said.say(format!("annotation {INGRESS_CLASS:?} is deprecated, please use {now} instead"));
+            collected.add_warning(format!("annotation {INGRESS_CLASS:?} is deprecated, please use {now} instead"));
         }
         ("node.k8s.io", "RuntimeClass") => {
             for key in entries(&new["scheduling"]["nodeSelector"]).keys() {
                 if let Some(why) = old_label(key) {
-                    said.of("scheduling.nodeSelector", why);
+                    collected.of("scheduling.nodeSelector", why);
                 }
             }
         }
         _ => {}
     }
-    said.0
+    collected.0
 }
 
 /// Warns if an object's name, which becomes a hostname, is not a DNS label.
-fn host_name(object: &Object, becomes: &str, said: &mut Warnings) {
+fn host_name(object: &Object, becomes: &str, collected: &mut Warnings) {
     let name = meta::name(object);
     let mut why = Vec::new();
     if name.len() > HOST_NAME_LEN_MAX {
@@ -176,43 +176,43 @@ fn host_name(object: &Object, becomes: &str, said: &mut Warnings) {
     }
     if !why.is_empty() {
         let what = "which can result in surprising behavior; a DNS label is recommended";
-        said.of("metadata.name", format_args!("this is used in {becomes}, {what}: [{}]", why.join(" ")));
+        collected.of("metadata.name", format_args!("this is used in {becomes}, {what}: [{}]", why.join(" ")));
     }
 }
 
 /// Warns about finalizers without a domain, whose names could collide.
-fn finalizers(old: Option<&Object>, new: &Object, said: &mut Warnings) {
+fn finalizers(old: Option<&Object>, new: &Object, collected: &mut Warnings) {
     const KUBERNETES: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
     let known: BTreeSet<&str> = old.map(meta::finalizers).unwrap_or_default().into_iter().collect();
     for name in meta::finalizers(new) {
         if !name.contains('/') && !KUBERNETES.contains(&name) && !known.contains(name) {
             let why = "prefer a domain-qualified finalizer name including a path (/) to avoid accidental conflicts with \
                        other finalizer writers";
-            said.of("metadata.finalizers", format_args!("{name:?}: {why}"));
+            collected.of("metadata.finalizers", format_args!("{name:?}: {why}"));
         }
     }
 }
 
 /// Checks a Job or a CronJob's job template. `spec` is at `at` in `object`.
-fn job(at: &str, object: &Object, spec: &Value, is_new: bool, said: &mut Warnings) {
+fn job(at: &str, object: &Object, spec: &Value, is_new: bool, collected: &mut Warnings) {
     if is_new {
-        host_name(object, "Pod names and hostnames", said);
+        host_name(object, "Pod names and hostnames", collected);
     }
     let more = |field: &str, most: i64| spec[field].as_i64().is_some_and(|count| count > most);
     if spec["completionMode"] == "Indexed" && more("completions", COMPLETIONS_MAX) && more("parallelism", PARALLEL_MAX)
     {
         let why = "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
                    Kubernetes might not be able to track completedIndexes when a big number of indexes fail";
-        said.of(at, why);
+        collected.of(at, why);
     }
-    pod::look(&format!("{at}.template."), &spec["template"], said);
+    pod::collect_warnings(&format!("{at}.template."), &spec["template"], collected);
 }
 
-fn service(service: &Object, said: &mut Warnings) {
+fn service(service: &Object, collected: &mut Warnings) {
     let spec = &service["spec"];
     if meta::annotation(service, TOPOLOGY_HINTS).is_some() {
         let now = "service.kubernetes.io/topology-mode";
-        said.say(format!("annotation {TOPOLOGY_HINTS} is deprecated, please use {now} instead"));
+        collected.add_warning(format!("annotation {TOPOLOGY_HINTS} is deprecated, please use {now} instead"));
     }
     let (form, external) = (text(spec, "type"), items(&spec["externalIPs"]));
     if form == "ClusterIP" && spec["clusterIP"] == "None" {
@@ -222,47 +222,48 @@ fn service(service: &Object, said: &mut Warnings) {
             ("SessionAffinity", spec["sessionAffinity"] == "ClientIP"),
         ];
         for (field, _) in ignored.into_iter().filter(|(_, is_set)| *is_set) {
-            said.say(format!("spec.{field} is ignored for headless services"));
+            collected.add_warning(format!("spec.{field} is ignored for headless services"));
         }
     }
     for (list, addresses) in [("clusterIPs", items(&spec["clusterIPs"])), ("externalIPs", external)] {
         for (n, one) in addresses.iter().enumerate() {
-            address(&format!("spec.{list}[{n}]"), one, said);
+            address(&format!("spec.{list}[{n}]"), one, collected);
         }
     }
-    address("spec.loadBalancerIP", &spec["loadBalancerIP"], said);
+    address("spec.loadBalancerIP", &spec["loadBalancerIP"], collected);
     for (n, range) in items(&spec["loadBalancerSourceRanges"]).iter().enumerate() {
         let range = range.as_str().unwrap_or_default();
         let Ok(net) = range.trim().parse::<IpNet>() else { continue };
         if net.addr() != net.network() {
             let (whole, one) = (net.trunc(), format!("{}/{}", net.addr(), net.max_prefix_len()));
             let why = format!("is ambiguous in this context (should be \"{whole}\" or \"{one}\"?)");
-            said.of(format_args!("spec.loadBalancerSourceRanges[{n}]"), format_args!("CIDR value {range:?} {why}"));
+            collected
+                .of(format_args!("spec.loadBalancerSourceRanges[{n}]"), format_args!("CIDR value {range:?} {why}"));
         }
     }
     if form == "ExternalName" && !external.is_empty() {
-        said.say("spec.externalIPs is ignored when spec.type is \"ExternalName\"".to_owned());
+        collected.add_warning("spec.externalIPs is ignored when spec.type is \"ExternalName\"".to_owned());
     }
     if form != "ExternalName" && !text(spec, "externalName").is_empty() {
-        said.say("spec.externalName is ignored when spec.type is not \"ExternalName\"".to_owned());
+        collected.add_warning("spec.externalName is ignored when spec.type is not \"ExternalName\"".to_owned());
     }
 }
 
-fn volume(volume: &Object, said: &mut Warnings) {
+fn volume(volume: &Object, collected: &mut Warnings) {
     for (key, now) in [(STORAGE_CLASS, STORAGE_CLASS_NOW), (MOUNT_OPTIONS, MOUNT_OPTIONS_NOW)] {
         if meta::annotation(volume, key).is_some() {
-            said.annotation("", key, now);
+            collected.annotation("", key, now);
         }
     }
     let spec = &volume["spec"];
     if spec["persistentVolumeReclaimPolicy"] == "Recycle" {
         let why = "The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.";
-        said.of("spec.persistentVolumeReclaimPolicy", why);
+        collected.of("spec.persistentVolumeReclaimPolicy", why);
     }
     for (n, term) in items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]).iter().enumerate() {
-        node_term(&format!("spec.nodeAffinity.required.nodeSelectorTerms[{n}]"), term, said);
+        node_term(&format!("spec.nodeAffinity.required.nodeSelectorTerms[{n}]"), term, collected);
     }
-    old_volume("spec", spec, said);
+    old_volume("spec", spec, collected);
 }
 
 // ---- shared by several kinds ----
@@ -273,48 +274,48 @@ fn old_label(key: &str) -> Option<&'static str> {
 }
 
 /// Checks a node selector term.
-fn node_term(at: &str, term: &Value, said: &mut Warnings) {
+fn node_term(at: &str, term: &Value, collected: &mut Warnings) {
     for (n, expression) in items(&term["matchExpressions"]).iter().enumerate() {
         let key = text(expression, "key");
         if let Some(why) = old_label(key) {
-            said.of(format_args!("{at}.matchExpressions[{n}].key"), format_args!("{key} is {why}"));
+            collected.of(format_args!("{at}.matchExpressions[{n}].key"), format_args!("{key} is {why}"));
         }
     }
 }
 
 /// Warns about a deprecated volume type.
-fn old_volume(at: &str, source: &Value, said: &mut Warnings) {
+fn old_volume(at: &str, source: &Value, collected: &mut Warnings) {
     for (field, name, why) in OLD_VOLUMES {
         if source[field].is_object() {
-            said.of(format_args!("{at}.{name}"), why);
+            collected.of(format_args!("{at}.{name}"), why);
         }
     }
 }
 
 /// Checks the storage that a claim requests.
-fn asked_storage(at: &str, claim: &Value, said: &mut Warnings) {
+fn asked_storage(at: &str, claim: &Value, collected: &mut Warnings) {
     for part in ["requests", "limits"] {
-        whole_bytes(&format!("{at}.resources.{part}"), &claim["resources"][part], "storage", said);
+        whole_bytes(&format!("{at}.resources.{part}"), &claim["resources"][part], "storage", collected);
     }
 }
 
 /// Warns about fractional bytes: `100m` of memory is a tenth of a byte, where 100 MB was meant.
-fn whole_bytes(at: &str, amounts: &Value, resource: &str, said: &mut Warnings) {
+fn whole_bytes(at: &str, amounts: &Value, resource: &str, collected: &mut Warnings) {
     let Ok(amount) = Quantity::from_value(&amounts[resource]) else { return };
     if !amount.is_whole() {
         let why = format!("fractional byte value \"{amount}\" is invalid, must be an integer");
-        said.of(format_args!("{at}[{resource}]"), why);
+        collected.of(format_args!("{at}[{resource}]"), why);
     }
 }
 
 /// Warns about a non-canonical address, which other software may parse differently or fail to match as text.
-fn address(at: &str, address: &Value, said: &mut Warnings) {
+fn address(at: &str, address: &Value, collected: &mut Warnings) {
     let text = address.as_str().unwrap_or_default();
     let Ok(IpAddr::V6(ip)) = text.parse::<IpAddr>() else { return };
     if let Some(ip) = ip.to_ipv4_mapped() {
         let why = format!("will be considered invalid in a future Kubernetes release: use \"{ip}\"");
-        said.of(at, format_args!("non-standard IP address {text:?} {why}"));
+        collected.of(at, format_args!("non-standard IP address {text:?} {why}"));
     } else if ip.to_string() != text {
-        said.of(at, format_args!("IPv6 address {text:?} should be in RFC 5952 canonical format (\"{ip}\")"));
+        collected.of(at, format_args!("IPv6 address {text:?} should be in RFC 5952 canonical format (\"{ip}\")"));
     }
 }

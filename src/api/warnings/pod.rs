@@ -33,57 +33,57 @@ const OLD_ANNOTATIONS: [(&str, &str); 3] = [
 type File<'a> = (&'a str, String);
 
 /// Checks `pod`, which is at `at` in its object. `at` is empty or ends with a dot.
-pub fn look(at: &str, pod: &Object, said: &mut Warnings) {
+pub fn collect_warnings(at: &str, pod: &Object, collected: &mut Warnings) {
     let (spec, annotations) = (&pod["spec"], &pod["metadata"]["annotations"]);
     let here = format!("{at}spec");
-    nodes(&here, spec, said);
+    nodes(&here, spec, collected);
     for (key, why) in OLD_ANNOTATIONS.into_iter().filter(|(key, _)| annotations.get(key).is_some()) {
-        said.annotation(at, key, why);
+        collected.annotation(at, key, why);
     }
     for (n, volume) in items(&spec["volumes"]).iter().enumerate() {
         let here = format!("{here}.volumes[{n}]");
-        old_volume(&here, volume, said);
+        old_volume(&here, volume, collected);
         let claim = &volume["ephemeral"]["volumeClaimTemplate"]["spec"];
-        asked_storage(&format!("{here}.ephemeral.volumeClaimTemplate.spec"), claim, said);
+        asked_storage(&format!("{here}.ephemeral.volumeClaimTemplate.spec"), claim, collected);
     }
-    items(&spec["volumes"]).iter().for_each(|volume| files(volume, said));
-    twice(&format!("{here}.hostAliases"), &spec["hostAliases"], "ip", said);
-    twice(&format!("{here}.imagePullSecrets"), &spec["imagePullSecrets"], "name", said);
+    items(&spec["volumes"]).iter().for_each(|volume| files(volume, collected));
+    twice(&format!("{here}.hostAliases"), &spec["hostAliases"], "ip", collected);
+    twice(&format!("{here}.imagePullSecrets"), &spec["imagePullSecrets"], "name", collected);
     for (n, _) in items(&spec["imagePullSecrets"]).iter().enumerate().filter(|(_, one)| text(one, "name").is_empty()) {
-        said.of(format_args!("{here}.imagePullSecrets[{n}].name"), "invalid empty name \"\"");
+        collected.of(format_args!("{here}.imagePullSecrets[{n}].name"), "invalid empty name \"\"");
     }
     for resource in ["memory", "ephemeral-storage"] {
-        whole_bytes(&format!("{here}.overhead"), &spec["overhead"], resource, said);
+        whole_bytes(&format!("{here}.overhead"), &spec["overhead"], resource, collected);
     }
     if annotations.get(SECCOMP_OF_POD).is_some() && spec["securityContext"]["seccompProfile"].is_null() {
-        said.annotation(at, SECCOMP_OF_POD, SECCOMP_NOW);
+        collected.annotation(at, SECCOMP_OF_POD, SECCOMP_NOW);
     }
     let containers = containers(&here, spec);
     for (here, container) in &containers {
-        profiles(at, annotations, spec, container, said);
+        profiles(at, annotations, spec, container, collected);
         for resource in ["memory", "ephemeral-storage"] {
             for part in ["limits", "requests"] {
-                whole_bytes(&format!("{here}.resources.{part}"), &container["resources"][part], resource, said);
+                whole_bytes(&format!("{here}.resources.{part}"), &container["resources"][part], resource, collected);
             }
         }
-        environment(here, container, said);
+        environment(here, container, collected);
     }
-    ports(&containers, said);
+    ports(&containers, collected);
     if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
         let why = "must be >= 0; negative values are invalid and will be treated as 1";
-        said.of(format_args!("{here}.terminationGracePeriodSeconds"), why);
+        collected.of(format_args!("{here}.terminationGracePeriodSeconds"), why);
     }
-    pod_affinity(&here, spec, said);
+    pod_affinity(&here, spec, collected);
     for (n, server) in items(&spec["dnsConfig"]["nameservers"]).iter().enumerate() {
-        address(&format!("{here}.dnsConfig.nameservers[{n}]"), server, said);
+        address(&format!("{here}.dnsConfig.nameservers[{n}]"), server, collected);
     }
     for (n, alias) in items(&spec["hostAliases"]).iter().enumerate() {
-        address(&format!("{here}.hostAliases[{n}].ip"), &alias["ip"], said);
+        address(&format!("{here}.hostAliases[{n}].ip"), &alias["ip"], collected);
     }
 }
 
 /// Warns when a plain-process pod's image is changed, which has no effect. `old` is the previous spec.
-pub fn images(here: &str, old: &Value, spec: &Value, said: &mut Warnings) {
+pub fn images(here: &str, old: &Value, spec: &Value, collected: &mut Warnings) {
     if spec["runtimeClassName"] != PROCESS {
         return;
     }
@@ -91,32 +91,32 @@ pub fn images(here: &str, old: &Value, spec: &Value, said: &mut Warnings) {
         let before = items(&old["containers"]).iter().find(|before| before["name"] == container["name"]);
         if before.is_some_and(|before| before["image"] != container["image"]) {
             let why = "ignored: pods of the runtime class \"process\" are plain processes and run no image";
-            said.of(format_args!("{here}.containers[{n}].image"), why);
+            collected.of(format_args!("{here}.containers[{n}].image"), why);
         }
     }
 }
 
 /// Checks node selection.
-fn nodes(here: &str, spec: &Value, said: &mut Warnings) {
+fn nodes(here: &str, spec: &Value, collected: &mut Warnings) {
     for key in entries(&spec["nodeSelector"]).keys() {
         if let Some(why) = old_label(key) {
-            said.of(format_args!("{here}.nodeSelector[{key}]"), why);
+            collected.of(format_args!("{here}.nodeSelector[{key}]"), why);
         }
     }
     let affinity = &spec["affinity"]["nodeAffinity"];
     let way = "requiredDuringSchedulingIgnoredDuringExecution";
     for (n, term) in items(&affinity[way]["nodeSelectorTerms"]).iter().enumerate() {
-        node_term(&format!("{here}.affinity.nodeAffinity.{way}.nodeSelectorTerms[{n}]"), term, said);
+        node_term(&format!("{here}.affinity.nodeAffinity.{way}.nodeSelectorTerms[{n}]"), term, collected);
     }
     let way = "preferredDuringSchedulingIgnoredDuringExecution";
     for (n, term) in items(&affinity[way]).iter().enumerate() {
         let (at, term) = (format!("{here}.affinity.nodeAffinity.{way}[{n}].preference"), &term["preference"]);
-        node_term(&at, term, said);
+        node_term(&at, term, collected);
         for (n, expression) in items(&term["matchExpressions"]).iter().enumerate() {
             for (m, value) in items(&expression["values"]).iter().filter_map(Value::as_str).enumerate() {
                 if let Err(why) = label_value(value) {
                     let field = format!("{at}.matchExpressions[{n}].values[{m}]");
-                    said.of(field, format_args!("{value} is invalid, {why}"));
+                    collected.of(field, format_args!("{value} is invalid, {why}"));
                 }
             }
         }
@@ -124,41 +124,41 @@ fn nodes(here: &str, spec: &Value, said: &mut Warnings) {
     for (n, spread) in items(&spec["topologySpreadConstraints"]).iter().enumerate() {
         let (at, key) = (format!("{here}.topologySpreadConstraints[{n}]"), text(spread, "topologyKey"));
         if let Some(why) = old_label(key) {
-            said.of(format_args!("{at}.topologyKey"), format_args!("{key} is {why}"));
+            collected.of(format_args!("{at}.topologyKey"), format_args!("{key} is {why}"));
         }
-        selects(&at, spread, said);
+        selects(&at, spread, collected);
     }
 }
 
 /// Checks pod affinity and anti-affinity.
-fn pod_affinity(here: &str, spec: &Value, said: &mut Warnings) {
+fn pod_affinity(here: &str, spec: &Value, collected: &mut Warnings) {
     for side in ["podAffinity", "podAntiAffinity"] {
         let affinity = &spec["affinity"][side];
         let way = "requiredDuringSchedulingIgnoredDuringExecution";
         for (n, term) in items(&affinity[way]).iter().enumerate() {
-            selects(&format!("{here}.affinity.{side}.{way}[{n}]"), term, said);
+            selects(&format!("{here}.affinity.{side}.{way}[{n}]"), term, collected);
         }
         let way = "preferredDuringSchedulingIgnoredDuringExecution";
         for (n, term) in items(&affinity[way]).iter().enumerate() {
-            selects(&format!("{here}.affinity.{side}.{way}[{n}].podAffinityTerm"), &term["podAffinityTerm"], said);
+            selects(&format!("{here}.affinity.{side}.{way}[{n}].podAffinityTerm"), &term["podAffinityTerm"], collected);
         }
     }
 }
 
 /// Warns about a term that matches no pods.
-fn selects(at: &str, term: &Value, said: &mut Warnings) {
+fn selects(at: &str, term: &Value, collected: &mut Warnings) {
     if term["labelSelector"].is_null() {
-        said.of(format_args!("{at}.labelSelector"), "a null labelSelector results in matching no pod");
+        collected.of(format_args!("{at}.labelSelector"), "a null labelSelector results in matching no pod");
     }
 }
 
 /// Warns about list items with the same value in `field`.
-fn twice(at: &str, list: &Value, field: &str, said: &mut Warnings) {
+fn twice(at: &str, list: &Value, field: &str, collected: &mut Warnings) {
     let mut known = BTreeSet::new();
     for (n, item) in items(list).iter().enumerate() {
         let value = text(item, field);
         if !known.insert(value) {
-            said.of(format_args!("{at}[{n}].{field}"), format_args!("duplicate {field} {value:?}"));
+            collected.of(format_args!("{at}[{n}].{field}"), format_args!("duplicate {field} {value:?}"));
         }
     }
 }
@@ -174,22 +174,22 @@ fn containers<'a>(here: &str, spec: &'a Value) -> Vec<(String, &'a Value)> {
 }
 
 /// Warns about a container's legacy profile annotations.
-fn profiles(at: &str, annotations: &Value, spec: &Value, container: &Value, said: &mut Warnings) {
+fn profiles(at: &str, annotations: &Value, spec: &Value, container: &Value, collected: &mut Warnings) {
     let (own, name) = (&container["securityContext"], text(container, "name"));
     let has = |key: &str| annotations.get(key).is_some();
     let seccomp = format!("{SECCOMP_OF}{name}");
     if has(&seccomp) && own["seccompProfile"].is_null() {
-        said.annotation(at, &seccomp, SECCOMP_NOW);
+        collected.annotation(at, &seccomp, SECCOMP_NOW);
     }
     let app_armor = format!("{APP_ARMOR_OF}{name}");
     let by_field = [own, &spec["securityContext"]].iter().any(|context| !context["appArmorProfile"].is_null());
     if has(&app_armor) && !by_field {
-        said.annotation(at, &app_armor, APP_ARMOR_NOW);
+        collected.annotation(at, &app_armor, APP_ARMOR_NOW);
     }
 }
 
 /// Warns about variables with the same name, of which only the last takes effect.
-fn environment(here: &str, container: &Value, said: &mut Warnings) {
+fn environment(here: &str, container: &Value, collected: &mut Warnings) {
     let mut known = BTreeSet::new();
     for (n, variable) in items(&container["env"]).iter().enumerate() {
         let (name, value) = (text(variable, "name"), text(variable, "value"));
@@ -200,7 +200,7 @@ fn environment(here: &str, container: &Value, said: &mut Warnings) {
         let before = format!("$({name})");
         if variable["valueFrom"].is_object() || value == before || !value.contains(&before) {
             let why = format!("hides previous definition of {name:?}, which may be dropped when using apply");
-            said.of(format_args!("{here}.env[{n}]"), why);
+            collected.of(format_args!("{here}.env[{n}]"), why);
         }
     }
 }
@@ -211,7 +211,7 @@ fn on_host(port: &Value) -> (&str, i64) {
 }
 
 /// Warns about duplicate port names and numbers. All containers of a pod share one address.
-fn ports(containers: &[(String, &Value)], said: &mut Warnings) {
+fn ports(containers: &[(String, &Value)], collected: &mut Warnings) {
     let mut all: Vec<(String, &Value)> = Vec::new();
     for (here, container) in containers {
         let each = items(&container["ports"]).iter().enumerate();
@@ -222,7 +222,7 @@ fn ports(containers: &[(String, &Value)], said: &mut Warnings) {
         if !address.is_empty() && number == 0 {
             let (name, own, protocol) = (text(port, "name"), &port["containerPort"], text(port, "protocol"));
             let shown = format!("{{Name:{name} HostPort:0 ContainerPort:{own} Protocol:{protocol} HostIP:{address}}}");
-            said.of(here, format_args!("hostIP set without hostPort: {shown}"));
+            collected.of(here, format_args!("hostIP set without hostPort: {shown}"));
         }
         for (there, other) in all[..n].iter().take(COMPARED_MAX) {
             if other["containerPort"] != port["containerPort"] || other["protocol"] != port["protocol"] {
@@ -238,7 +238,7 @@ fn ports(containers: &[(String, &Value)], said: &mut Warnings) {
             } else {
                 continue;
             };
-            said.of(here, format_args!("{how} port definition with {there}"));
+            collected.of(here, format_args!("{how} port definition with {there}"));
         }
     }
     let mut names: BTreeMap<&str, &str> = BTreeMap::new();
@@ -250,14 +250,14 @@ fn ports(containers: &[(String, &Value)], said: &mut Warnings) {
             Entry::Occupied(first) => {
                 let (name, first) = (first.key(), first.get());
                 let then = format!("services and probes that select ports by name will use {first}");
-                said.of(here, format_args!("duplicate port name {name:?} with {first}, {then}"));
+                collected.of(here, format_args!("duplicate port name {name:?} with {first}, {then}"));
             }
         }
     }
 }
 
 /// Warns about overlapping file paths in one volume.
-fn files(volume: &Value, said: &mut Warnings) {
+fn files(volume: &Value, collected: &mut Warnings) {
     const KINDS: [(&str, &str); 3] = [("configMap", "ConfigMap"), ("secret", "Secret"), ("downwardAPI", "DownwardAPI")];
     fn listed<'a>(source: &'a Value, from: &str) -> impl Iterator<Item = File<'a>> {
         items(&source["items"]).iter().map(move |item| (text(item, "path").trim_end_matches('/'), from.to_owned()))
@@ -268,12 +268,12 @@ fn files(volume: &Value, said: &mut Warnings) {
     for (field, kind) in KINDS {
         let source = &volume[field];
         let name = text(source, if field == "secret" { "secretName" } else { "name" });
-        overlaps(volume, &called(kind, name), &listed(source, "").collect::<Vec<_>>(), said);
+        overlaps(volume, &called(kind, name), &listed(source, "").collect::<Vec<_>>(), collected);
     }
     let mut all: Vec<File<'_>> = Vec::new();
     for source in items(&volume["projected"]["sources"]) {
         if source.as_object().is_some_and(Map::is_empty) {
-            said.say(format!("volume {:?} (Projected) has no sources provided", text(volume, "name")));
+            collected.add_warning(format!("volume {:?} (Projected) has no sources provided", text(volume, "name")));
         }
         for (field, kind) in KINDS {
             let source = &source[field];
@@ -284,10 +284,10 @@ fn files(volume: &Value, said: &mut Warnings) {
             all.push((text(token, "path").trim_end_matches('/'), "ServiceAccountToken".to_owned()));
         }
     }
-    overlaps(volume, "Projected", &all, said);
+    overlaps(volume, "Projected", &all, collected);
 }
 
-fn overlaps(volume: &Value, kind: &str, files: &[File<'_>], said: &mut Warnings) {
+fn overlaps(volume: &Value, kind: &str, files: &[File<'_>], collected: &mut Warnings) {
     let is_in = |path: &str, folder: &str| {
         let rest = path.strip_prefix(folder).filter(|_| !folder.is_empty());
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -299,7 +299,7 @@ fn overlaps(volume: &Value, kind: &str, files: &[File<'_>], said: &mut Warnings)
             if is_in(file.0, other.0) || is_in(other.0, file.0) {
                 let name = text(volume, "name");
                 let both = format!("{} with {}", shown(file), shown(other));
-                said.say(format!("volume {name:?} ({kind}): overlapping paths: {both}"));
+                collected.add_warning(format!("volume {name:?} ({kind}): overlapping paths: {both}"));
             }
         }
     }

@@ -157,7 +157,7 @@ fn distinct<'a>(items: &Items<'a>, meter: &mut Meter) -> Done<'a> {
 
 fn flat<'a>(items: &Items<'a>, depth: i64, meter: &mut Meter) -> Done<'a> {
     fn add<'a>(items: &Items<'a>, depth: i64, into: &mut Vec<Value<'a>>, meter: &mut Meter) -> Result<(), RunError> {
-        meter.look(1)?;
+        meter.charge_visits(1)?;
         for item in items.iter() {
             match item? {
                 Value::List(within) if depth > 0 => add(&within, depth - 1, into, meter)?,

@@ -290,7 +290,7 @@ fn clause_of(clause: char, precision: usize, value: &Value<'_>, meter: &mut Mete
 /// Formats a value for `%s`. `within` means inside a list or map, where strings are quoted.
 fn shown(value: &Value<'_>, within: bool, meter: &mut Meter) -> Result<String, RunError> {
     // Charge for each visit, because a value can contain the same part many times.
-    meter.look(1)?;
+    meter.charge_visits(1)?;
     meter.make(SHOWN_BYTES + value.bytes())?;
     Ok(match value {
         Value::Null => "null".to_owned(),
@@ -316,7 +316,9 @@ fn shown(value: &Value<'_>, within: bool, meter: &mut Meter) -> Result<String, R
         }
         other => match written(other) {
             Some(text) => text,
-            None => return failed(format!("error during formatting: no text for {}", value.type_name())),
+            None => {
+                return failed(format!("error during formatting: cannot convert {} to a string", value.type_name()));
+            }
         },
     })
 }

@@ -272,8 +272,9 @@ pub fn status(
 ) -> HorizontalPodAutoscalerStatus {
     let old = autoscaler.status.clone().unwrap_or_default();
     // Clients match statuses to metrics by position, so a missing metric gets an empty entry, as in Kubernetes.
-    let told = proposals.iter().map(|proposal| proposal.as_ref().map(|known| known.status.clone()).unwrap_or_default());
-    let metrics: Vec<_> = told.collect();
+    let statuses =
+        proposals.iter().map(|proposal| proposal.as_ref().map(|known| known.status.clone()).unwrap_or_default());
+    let metrics: Vec<_> = statuses.collect();
     HorizontalPodAutoscalerStatus {
         conditions: Some(conditions(old.conditions.unwrap_or_default(), &decision.findings, now)),
         current_metrics: proposals.iter().any(Result::is_ok).then_some(metrics),

@@ -209,8 +209,8 @@ impl Autoscalers {
     fn warn(&self, autoscaler: &HorizontalPodAutoscaler, findings: &[Finding]) {
         let before = autoscaler.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let known: Vec<&str> = before.filter_map(|condition| condition.reason.as_deref()).collect();
-        let is_told = |reason: &str| reason.starts_with("FailedGet") || reason == AMBIGUOUS;
-        let unknown = findings.iter().filter(|finding| !finding.holds && is_told(finding.reason));
+        let needs_event = |reason: &str| reason.starts_with("FailedGet") || reason == AMBIGUOUS;
+        let unknown = findings.iter().filter(|finding| !finding.holds && needs_event(finding.reason));
         for finding in unknown.filter(|finding| !known.contains(&finding.reason)) {
             self.writer.note(autoscaler, EventType::Warning, finding.reason, &finding.message);
         }

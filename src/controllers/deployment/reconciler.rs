@@ -1,7 +1,7 @@
 //! Carries out what [`core`](super::core) decides for one Deployment.
 //!
 //! Every write is guarded by the resource version that it was decided on, so a pass with a stale cache fails instead of
-//! doing harm.
+//! overwriting newer state.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -47,7 +47,8 @@ impl Pass<'_> {
     pub(super) fn roll_back(&self, status: &mut DeploymentStatus) -> (Option<Rollback>, Option<Timestamp>) {
         let new = self.new.map(|new| &self.members[new].set);
         let Some(new) = new.filter(|new| !was_complete(new)) else { return (None, None) };
-        let is_late = condition(status, PROGRESSING).is_some_and(|told| told.reason.as_deref() == Some(TIMED_OUT));
+        let is_late =
+            condition(status, PROGRESSING).is_some_and(|progressing| progressing.reason.as_deref() == Some(TIMED_OUT));
         let old = self.old_by_age().into_iter().map(|at| &self.members[at].set);
         let good = old
             .filter(|set| was_complete(set) && set.metadata.deletion_timestamp.is_none())
@@ -68,7 +69,7 @@ impl Pass<'_> {
             labels.remove(HASH_LABEL);
         }
         let (deadline, from, to) = (deadline.as_secs(), revision(&new.metadata), revision(&good.metadata));
-        let message = format!("Revision {from} made no progress for {deadline} s: back to revision {to}");
+        let message = format!("Revision {from} made no progress for {deadline} s: rolling back to revision {to}");
         set_condition(status, ROLLED_BACK, "True", TIMED_OUT, message.clone(), self.now);
         (Some(Rollback { template, message }), None)
     }

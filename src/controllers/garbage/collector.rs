@@ -74,9 +74,9 @@ impl GarbageCollector {
         GarbageCollector { writer, watches, graph, pending, listed, unlisted: watch::Sender::new(0) }
     }
 
-    fn note(&self, look: Vec<Uid>, keys: &mut Vec<Key>) {
-        self.pending.lock().extend(look.iter().cloned());
-        keys.extend(look);
+    fn note(&self, to_check: Vec<Uid>, keys: &mut Vec<Key>) {
+        self.pending.lock().extend(to_check.iter().cloned());
+        keys.extend(to_check);
     }
 
     fn shared_feed<K: ApiObject>(self: &Arc<Self>, hub: &Hub<K>) -> Feed {
@@ -84,12 +84,12 @@ impl GarbageCollector {
         let (api_version, kind): (Arc<str>, Arc<str>) = (K::API_VERSION.into(), K::KIND.into());
         feed(hub.subscribe(), move |event, keys| match event {
             InformerEvent::Applied { new, .. } => {
-                let look = this.graph.lock().observe(Item::of(&api_version, &kind, new.metadata()));
-                this.note(look, keys);
+                let to_check = this.graph.lock().observe(Item::of(&api_version, &kind, new.metadata()));
+                this.note(to_check, keys);
             }
             InformerEvent::Deleted(old) => {
-                let look = this.graph.lock().gone(old.metadata().uid.as_deref().unwrap_or_default());
-                this.note(look, keys);
+                let to_check = this.graph.lock().gone(old.metadata().uid.as_deref().unwrap_or_default());
+                this.note(to_check, keys);
             }
             InformerEvent::Resynced => drop(unlisted.take()),
         })
@@ -139,8 +139,8 @@ impl GarbageCollector {
                     self.observe(kind, &object, &mut keys);
                 }
                 Some(ObjectEvent::Deleted(object)) => {
-                    let look = self.graph.lock().gone(meta::uid(&object));
-                    self.note(look, &mut keys);
+                    let to_check = self.graph.lock().gone(meta::uid(&object));
+                    self.note(to_check, &mut keys);
                 }
                 Some(ObjectEvent::Bookmark(_)) => {}
                 Some(ObjectEvent::Error(_)) | None => return (keys, None),
@@ -165,8 +165,8 @@ impl GarbageCollector {
         let present: HashSet<&str> = list.items.iter().map(meta::uid).collect();
         let known: Vec<Uid> = self.graph.lock().uids_of(&kind.group, &kind.kind).cloned().collect();
         for uid in known.iter().filter(|uid| !present.contains(&***uid)) {
-            let look = self.graph.lock().gone(uid);
-            self.note(look, &mut self.listed.lock());
+            let to_check = self.graph.lock().gone(uid);
+            self.note(to_check, &mut self.listed.lock());
         }
         for some in list.items.chunks(EVENTS_AT_ONCE) {
             some.iter().for_each(|object| self.observe(kind, object, &mut self.listed.lock()));
@@ -180,8 +180,8 @@ impl GarbageCollector {
 
     fn observe(&self, kind: &Kind, object: &Object, keys: &mut Vec<Key>) {
         if let Some(item) = item_of(kind, object) {
-            let look = self.graph.lock().observe(item);
-            self.note(look, keys);
+            let to_check = self.graph.lock().observe(item);
+            self.note(to_check, keys);
         }
     }
 

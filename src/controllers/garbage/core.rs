@@ -154,7 +154,7 @@ impl Graph {
         for owner in &item.owners {
             self.dependents.entry(Arc::clone(&owner.uid)).or_default().insert(Arc::clone(&uid));
         }
-        let mut look = Vec::new();
+        let mut to_check = Vec::new();
         let orphans = item.deleting && item.orphan;
         if orphans {
             if self.orphaning.len() >= VERIFIED_MAX {
@@ -166,31 +166,31 @@ impl Graph {
             self.items.get(&owner.uid).is_none_or(|owner| owner.waits_for_dependents() || !owner.may_own(&item))
         };
         if item.waits_for_dependents() || orphans || item.owners.iter().any(troubled) {
-            look.push(Arc::clone(&uid));
+            to_check.push(Arc::clone(&uid));
         }
         let waits_now = item.waits_for_dependents() && !old.as_ref().is_some_and(|old| old.waits_for_dependents());
         if waits_now {
-            look.extend(self.dependents.get(&uid).into_iter().flatten().cloned());
+            to_check.extend(self.dependents.get(&uid).into_iter().flatten().cloned());
         }
         // A waiting owner may have lost its last blocking dependent, or this object may have dropped its reference.
         let owners = old_owners.iter().chain(&item.owners);
-        look.extend(owners.filter(|owner| self.is_waiting(&owner.uid)).map(|owner| Arc::clone(&owner.uid)));
+        to_check.extend(owners.filter(|owner| self.is_waiting(&owner.uid)).map(|owner| Arc::clone(&owner.uid)));
         self.items.insert(uid, Arc::new(item));
-        look
+        to_check
     }
 
     /// Records a deletion. Returns the UIDs to pass to [`Graph::decide`].
     pub fn gone(&mut self, uid: &str) -> Vec<Uid> {
         let Some(item) = self.items.remove(uid) else { return Vec::new() };
         self.note_absent(Arc::clone(&item.uid));
-        let mut look: Vec<Uid> = self.dependents.get(uid).into_iter().flatten().cloned().collect();
+        let mut to_check: Vec<Uid> = self.dependents.get(uid).into_iter().flatten().cloned().collect();
         for owner in &item.owners {
             self.unlink(&owner.uid, &item.uid);
             if self.is_waiting(&owner.uid) {
-                look.push(Arc::clone(&owner.uid));
+                to_check.push(Arc::clone(&owner.uid));
             }
         }
-        look
+        to_check
     }
 
     /// Records the result of an owner's lookup, for dependents in `namespace`.

@@ -49,13 +49,13 @@ pub fn complaint(fronts: &BTreeMap<String, Front>) -> Option<String> {
         return None;
     }
     let (node, why) = fronts.iter().find_map(|(node, front)| Some((node, front.as_ref().err()?)))?;
-    Some(format!("no node has its ports open for clients; {node}: {why}"))
+    Some(format!("no node is listening on the ingress ports; {node}: {why}"))
 }
 
 /// Why a Secret that an Ingress references cannot be served as a certificate.
 pub fn certificate(name: &str, secret: Option<&Secret>) -> Option<String> {
     let Some(secret) = secret else {
-        return Some(format!("the Secret {name:?} with its certificate does not exist"));
+        return Some(format!("the TLS Secret {name:?} does not exist"));
     };
     let of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field)).map_or(&[][..], |data| &data.0);
     let error = certified(of("tls.crt"), of("tls.key")).err()?;
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!((named.len(), named[0].ip.as_deref(), complaint(&both)), (1, Some("10.0.0.1"), None));
         let none = fronts(&[Err("taken".to_owned())]);
         assert_eq!(status(&none).load_balancer.and_then(|of| of.ingress), None);
-        assert_eq!(complaint(&none).as_deref(), Some("no node has its ports open for clients; n0: taken"));
+        assert_eq!(complaint(&none).as_deref(), Some("no node is listening on the ingress ports; n0: taken"));
         assert_eq!(complaint(&fronts(&[])), None);
     }
 

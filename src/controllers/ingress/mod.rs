@@ -227,14 +227,14 @@ impl Reconciler for Ingresses {
             self.writer.update_status(&Ingress { status: Some(wanted), ..(*ingress).clone() }).await?;
         }
         let certificate = self.certificates(&ingress).await?;
-        let look = match certificate {
+        let check_after = match certificate {
             _ if secrets_of(&ingress).next().is_none() => None,
             Some(_) => Some(CHECK_BROKEN_EVERY),
             None => Some(CHECK_EVERY),
         };
         let faults = faults_of(&ingress);
         let waits = [
-            look,
+            check_after,
             self.complain(&ingress, SERVED, complaint),
             self.complain(&ingress, CERTIFICATE, certificate),
             self.complain(&ingress, ANNOTATION, (!faults.is_empty()).then(|| faults.join("; "))),

@@ -67,11 +67,11 @@ impl Tally {
             failed_indexes: parse(&status.failed_indexes),
             fatal: None,
         };
-        tally.look(spec, all);
+        tally.count_finished(spec, all);
         tally
     }
 
-    fn look(&mut self, spec: &JobSpec, all: &[Arc<Pod>]) {
+    fn count_finished(&mut self, spec: &JobSpec, all: &[Arc<Pod>]) {
         let named: HashSet<String> = self.waiting.iter().flatten().cloned().collect();
         let (mut completed, mut failed) = (Vec::new(), Vec::new());
         for pod in all.iter().filter(|pod| is_tracked(pod)) {

@@ -32,7 +32,7 @@ pub(super) fn new_pod(job: &Job, attempt: Attempt) -> Pod {
         }
         if let Some(spec) = &mut spec {
             spec.hostname = Some(format!("{name}-{index}"));
-            spec.init_containers.iter_mut().flatten().chain(&mut spec.containers).for_each(tell_index);
+            spec.init_containers.iter_mut().flatten().chain(&mut spec.containers).for_each(add_index_env);
         }
     }
     if let Some((counted, ignored)) = attempt.failures {
@@ -61,7 +61,7 @@ pub(super) fn new_pod(job: &Job, attempt: Attempt) -> Pod {
     }
 }
 
-fn tell_index(container: &mut Container) {
+fn add_index_env(container: &mut Container) {
     let variables = container.env.get_or_insert_default();
     if variables.iter().all(|variable| variable.name != INDEX_VARIABLE) {
         let field = ObjectFieldSelector { field_path: format!("metadata.labels['{INDEX}']"), api_version: None };

@@ -99,16 +99,16 @@ pub fn plan(service: &Service, view: &View<'_>) -> Plan {
 
 fn choose(now: Option<Ipv4Addr>, asked: Option<&str>, view: &View<'_>) -> Result<Ipv4Addr, String> {
     let none =
-        "there are no addresses for load balancers: start `phalanx up`, or a server, with --load-balancer-addresses";
+        "no load balancer address pool is configured: start `phalanx up` or a server with --load-balancer-addresses";
     let pool = view.pool.ok_or(none)?;
     let free = |address: &Ipv4Addr| pool.contains(*address) && !view.taken.contains(address);
     if let Some(asked) = asked {
         let wanted = asked.parse().ok().filter(|address| pool.contains(*address));
-        let wanted = wanted.ok_or_else(|| format!("{asked} is not among the addresses for load balancers, {pool}"))?;
+        let wanted = wanted.ok_or_else(|| format!("{asked} is not in the load balancer address pool ({pool})"))?;
         return Some(wanted).filter(free).ok_or_else(|| format!("another service has the address {asked}"));
     }
     let chosen = now.filter(free).or_else(|| pool.addresses().find(free));
-    chosen.ok_or_else(|| format!("all addresses for load balancers are in use, {pool}"))
+    chosen.ok_or_else(|| format!("all addresses in the load balancer pool ({pool}) are in use"))
 }
 
 fn weight(address: Ipv4Addr, node: &str) -> u64 {
@@ -189,7 +189,7 @@ mod tests {
             assert!(said.contains(why), "{said}");
         };
         refused(plan_with(asks(1), none.clone(), &[1], some), "another service has");
-        refused(plan_with(asks(9), none.clone(), &[], some), "not among the addresses");
+        refused(plan_with(asks(9), none.clone(), &[], some), "not in the load balancer address pool");
         refused(plan_with(none.clone(), none.clone(), &[1, 2, 3], some), "all addresses");
         refused(plan_with(none.clone(), none.clone(), &[], None), "--load-balancer-addresses");
         let other = json!({"loadBalancerClass": "example.com/other"});

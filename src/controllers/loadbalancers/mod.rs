@@ -198,8 +198,8 @@ impl Reconciler for LoadBalancers {
             result => result?,
         }
         if let (Some(address), true) = (plan.address, plan.address != had) {
-            let said = format!("the address of the load balancer is {address}");
-            self.writer.note(&*service, EventType::Normal, "AddressAllocated", &said);
+            let allocated_message = format!("the address of the load balancer is {address}");
+            self.writer.note(&*service, EventType::Normal, "AddressAllocated", &allocated_message);
         }
         Ok(Next::Settled)
     }

@@ -42,7 +42,7 @@ impl Reconciler for Strays {
     async fn reconcile(self: Arc<Self>, _: Key) -> Result<Next, ReconcileError> {
         let count = self.writer.registry().remove_strays().await?;
         if count > 0 {
-            tracing::info!(count, "objects whose namespace is gone were deleted");
+            tracing::info!(count, "deleted objects whose namespace no longer exists");
         }
         Ok(Next::Settled)
     }

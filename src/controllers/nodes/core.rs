@@ -109,7 +109,7 @@ fn time_added(taint: &Taint) -> Option<Timestamp> {
 }
 
 #[doc(hidden)]
-#[deprecated(note = "silence alone no longer removes pods: see `verdict`")]
+#[deprecated(note = "pods are no longer removed just because their node is unreachable; see `verdict`")]
 pub fn lost_pods(node: &Node, on_node: &[Arc<Pod>], now: Timestamp) -> Evictions {
     let mut evictions = evictions(node, on_node, |taint| taint.time_added.as_ref().map_or(now, |time| time.0), now);
     evictions.now.extend(on_node.iter().filter(|pod| pods::is_terminating(pod)).cloned());

@@ -78,10 +78,10 @@ pub async fn node_dead(registry: &Registry, node: &str, is_dead: impl Fn() -> bo
 
 /// Records in the history, for `phalanx why`, which of these pods were removed with their node.
 pub async fn remember_loss(registry: &Registry, recorder: &Recorder, pods: &[Arc<Pod>]) {
-    let mut told: HashMap<&str, usize> = HashMap::new();
+    let mut events_per_owner: HashMap<&str, usize> = HashMap::new();
     for pod in pods.iter().filter(|pod| !pods::is_finished(pod)) {
         let owner = controller_of(&pod.metadata).map(|owner| owner.uid.as_str());
-        let count = told.entry(owner.or(pod.metadata.uid.as_deref()).unwrap_or_default()).or_default();
+        let count = events_per_owner.entry(owner.or(pod.metadata.uid.as_deref()).unwrap_or_default()).or_default();
         // Further entries would only displace earlier ones.
         if *count == HISTORY_MAX {
             continue;
@@ -149,7 +149,7 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
             Err(status) if matches!(status.http_code(), 404 | 409) => {}
             Err(status) => {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
-                tracing::warn!(pod = name, %status, "a pod of a lost node could not be deleted");
+                tracing::warn!(pod = name, %status, "cannot delete a pod of a lost node");
             }
         }
     }

@@ -108,7 +108,12 @@ impl Nodes {
     }
 
     /// Applies the verdict on each pod of a node. Returns the earliest time at which a verdict changes.
-    async fn judge(&self, node: &Node, contact: &Contact, pods: &[Arc<Pod>]) -> Result<Option<Instant>, Status> {
+    async fn apply_verdicts(
+        &self,
+        node: &Node,
+        contact: &Contact,
+        pods: &[Arc<Pod>],
+    ) -> Result<Option<Instant>, Status> {
         let (name, annotations) = (key_of(&node.metadata), node.metadata.annotations.as_ref());
         let settings = self.writer.registry().failover_settings().await?;
         let settings = settings.for_node(|key| annotations?.get(key).map(String::as_str));
@@ -181,8 +186,9 @@ impl Nodes {
         change["metadata"] = json!({"uid": pod.metadata.uid});
         let api = self.writer.registry().unasked().api::<Pod>();
         let (namespace, name) = (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref().unwrap_or_default());
-        let told = api.patch(namespace, name, Some("status"), &Patch::Strategic(change), &self.writer.options()).await;
-        if let Err(status) = told {
+        let patched =
+            api.patch(namespace, name, Some("status"), &Patch::Strategic(change), &self.writer.options()).await;
+        if let Err(status) = patched {
             tracing::debug!(pod = name, %status, "cannot record why a pod is evicted");
         }
         writer.delete(pod, DeleteOptions::default()).await.map(drop)
@@ -234,7 +240,7 @@ impl Reconciler for Nodes {
         }
         let seen = self.first_seen.lock().get(&key).cloned().unwrap_or_default();
         let on_node = self.pods.lock().on(&key);
-        let judged = self.judge(&node, &contact, &on_node).await;
+        let recheck = self.apply_verdicts(&node, &contact, &on_node).await;
         let evictions = core::evictions(&node, &on_node, |taint: &Taint| seen.since(taint).unwrap_or(now), now);
         let writer = if core::is_silent(&node) { self.writer.unasked() } else { self.writer.clone() };
         let mut refusal = None;
@@ -242,8 +248,8 @@ impl Reconciler for Nodes {
             // A webhook that rejects one eviction must not block the others.
             refusal = self.evict(pod, &writer, now).await.err().or(refusal);
         }
-        let judged = refusal.map_or(judged, Err)?.map(|at| at.saturating_duration_since(Instant::now()));
-        let next = evictions.next_at.map(|at| until(at, now)).into_iter().chain(judged).min();
+        let recheck = refusal.map_or(recheck, Err)?.map(|at| at.saturating_duration_since(Instant::now()));
+        let next = evictions.next_at.map(|at| until(at, now)).into_iter().chain(recheck).min();
         Ok(next.map_or(Next::Settled, Next::After))
     }
 }

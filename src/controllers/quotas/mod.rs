@@ -37,7 +37,7 @@ impl Quotas {
             match self.writer.registry().quota_changes().await {
                 Ok(found) => *changes = Some(found),
                 Err(status) => {
-                    tracing::warn!(%status, "the quota controller cannot watch");
+                    tracing::warn!(%status, "the quota controller cannot start a watch");
                     tokio::time::sleep(WATCH_AGAIN).await;
                 }
             }

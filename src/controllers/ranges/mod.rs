@@ -55,7 +55,7 @@ impl Ranges {
                     (known.into_iter().collect(), Some(watch))
                 }
                 Err(status) => {
-                    tracing::warn!(%status, "ServiceCIDRs cannot be watched");
+                    tracing::warn!(%status, "cannot watch ServiceCIDRs");
                     tokio::time::sleep(WATCH_AGAIN).await;
                     (Vec::new(), None)
                 }

@@ -30,7 +30,7 @@ pub fn is_wanted(workload: &ObjectMeta) -> bool {
 /// Since when a pod has been unready. `None` if its condition has no time, since it may have been ready a moment ago.
 fn unready_since(pod: &Pod) -> Option<Timestamp> {
     let since = match pods::condition(pod, "Ready") {
-        Some(told) => told.last_transition_time.as_ref(),
+        Some(ready_condition) => ready_condition.last_transition_time.as_ref(),
         None => pod.metadata.creation_timestamp.as_ref(),
     };
     since.map(|at| at.0)
@@ -50,8 +50,9 @@ pub fn decide<'a>(
     match late.min_by_key(|(late_at, _)| *late_at) {
         Some((late_at, pod)) if late_at <= now => {
             let (pod, minutes) = (pod.metadata.name.as_deref().unwrap_or_default(), DEADLINE.as_mins());
-            let message =
-                format!("Pod {pod} of revision {from} was not ready for {minutes} minutes: back to revision {to}");
+            let message = format!(
+                "Pod {pod} of revision {from} was not ready for {minutes} minutes: rolling back to revision {to}"
+            );
             (Some(Rollback { template: template.clone(), message }), None)
         }
         Some((late_at, _)) => (None, Some(late_at)),

@@ -1,7 +1,7 @@
 //! Keeps a pod that an update would delete while the API rejects its replacement as invalid.
 //!
 //! Validation of a StatefulSet cannot rule that out: the set may have been stored under older rules, and admission
-//! policies see only the pod. Called by the reconciler of this folder.
+//! policies see only the pod. Called by the StatefulSet reconciler.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub async fn check(writer: &Writer, set: &StatefulSet, spec: &StatefulSetSpec, p
     match writer.registry().api::<Pod>().create(set.metadata.namespace.as_deref(), &pod, &options).await {
         Err(status) if status.http_code() == 422 => {
             plan.delete.retain(|pod| replaced(pod).is_none());
-            let message = format!("The update waits and running pods are kept: {}", status.message);
+            let message = format!("The update is blocked and running pods are kept: {}", status.message);
             writer.note(set, EventType::Warning, "FailedUpdate", &message);
             Err(status)
         }

@@ -242,13 +242,13 @@ impl Reconciler for Attachments {
             }
         }
         let mut held = BTreeSet::new();
-        let told = self.held.lock().remove(&key).unwrap_or_default();
+        let reported = self.held.lock().remove(&key).unwrap_or_default();
         for (name, Wanted { attachment, volume, pod }) in &wanted {
             if node.is_none() || known.iter().any(|old| old.metadata.name.as_ref() == Some(name)) {
                 continue;
             }
             if let Some(other) = self.other(volume, &key) {
-                if !told.contains(name) {
+                if !reported.contains(name) {
                     let volume = volume.metadata.name.as_deref().unwrap_or_default();
                     let why = format!(
                         "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to node {other} and can't be attached to another"
@@ -300,11 +300,12 @@ fn is_same(one: &Node, other: &Node) -> bool {
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
     };
-    let (one_says, other_says) = (one.status.as_ref(), other.status.as_ref());
+    let (one_status, other_status) = (one.status.as_ref(), other.status.as_ref());
     one.metadata.uid == other.metadata.uid
         && one.spec == other.spec
         && is_ready(one) == is_ready(other)
-        && one_says.and_then(|of| of.volumes_in_use.as_ref()) == other_says.and_then(|of| of.volumes_in_use.as_ref())
-        && one_says.and_then(|of| of.volumes_attached.as_ref())
-            == other_says.and_then(|of| of.volumes_attached.as_ref())
+        && one_status.and_then(|of| of.volumes_in_use.as_ref())
+            == other_status.and_then(|of| of.volumes_in_use.as_ref())
+        && one_status.and_then(|of| of.volumes_attached.as_ref())
+            == other_status.and_then(|of| of.volumes_attached.as_ref())
 }

@@ -205,10 +205,10 @@ fn provision(
     };
     let modes = spec.access_modes.clone().unwrap_or_default();
     if let Some(mode) = modes.iter().find(|mode| !matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod")) {
-        return failed(format!("a directory on one node cannot be {mode}; ask for ReadWriteOnce"));
+        return failed(format!("a node-local directory does not support access mode {mode}; use ReadWriteOnce"));
     }
     if is_block(spec.volume_mode.as_deref()) {
-        return failed("a directory cannot be a block device; ask for volumeMode Filesystem".to_owned());
+        return failed("a directory cannot be a block device; use volumeMode Filesystem".to_owned());
     }
     let meta = &claim.metadata;
     let name = format!("pvc-{}", meta.uid.as_deref().unwrap_or_default());
@@ -307,8 +307,8 @@ pub fn with_bound_status(mut claim: PersistentVolumeClaim, volume: &PersistentVo
 /// Whether a local-path volume must be expanded, or has been and the claim's status lags. Other volumes are expanded by
 /// their drivers.
 fn grows(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
-    let told = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));
-    is_provisioned(volume) && (grown(volume, claim).is_some() || told.map_or(0, whole) < capacity(volume))
+    let reported = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));
+    is_provisioned(volume) && (grown(volume, claim).is_some() || reported.map_or(0, whole) < capacity(volume))
 }
 
 /// The volume with the size that its claim requests; `None` if it already has it.
@@ -364,8 +364,8 @@ pub fn node_of(volume: &PersistentVolume) -> Option<&str> {
 /// as having one. `None` if it is already marked.
 pub fn held(volume: &PersistentVolume, made: bool) -> Option<PersistentVolume> {
     let is_held = volume.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == DIRECTORY);
-    let is_told = !made || is_made(volume);
-    if !is_provisioned(volume) || (is_held && is_told) || volume.metadata.deletion_timestamp.is_some() {
+    let is_marked = !made || is_made(volume);
+    if !is_provisioned(volume) || (is_held && is_marked) || volume.metadata.deletion_timestamp.is_some() {
         return None;
     }
     let mut held = volume.clone();

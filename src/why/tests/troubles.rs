@@ -298,7 +298,7 @@ fn services() -> Vec<(Facts, Vec<&'static str>)> {
     let class = object("IngressClass", "phalanx", json!({"controller": "phalanx.dev/ingress"}), json!({}));
     let classes = [("IngressClass", vec![class])].into();
     let shop = object("Ingress", "shop", json!({}), json!({}));
-    let uncertified = event(&shop, "BadCertificate", "the Secret \"web-tls\" with its certificate does not exist");
+    let uncertified = event(&shop, "BadCertificate", "the TLS Secret \"web-tls\" does not exist");
     vec![
         (
             of(service(json!(8080))),
@@ -379,7 +379,7 @@ fn services() -> Vec<(Facts, Vec<&'static str>)> {
         (
             Facts { events: vec![uncertified], ..of(shop) },
             vec![
-                "ingress/shop: It has no usable certificate: the Secret \"web-tls\" with its certificate does not exist. \
+                "ingress/shop: It has no usable certificate: the TLS Secret \"web-tls\" does not exist. \
                  What would help: put the certificate and key in that Secret, or use another Secret.",
             ],
         ),

@@ -233,7 +233,7 @@ fn a_failing_update_rolls_back_but_one_waiting_for_a_lost_node_does_not() {
     assert_eq!((plan.rollback, plan.again_at), (None, Some(late_at)));
     sim.now = late_at;
     let message = format!(
-        "Pod {} of revision d-h1 was not ready for 10 minutes: back to revision d-h0",
+        "Pod {} of revision d-h1 was not ready for 10 minutes: rolling back to revision d-h0",
         sim.pods[new].metadata.name.as_deref().unwrap()
     );
     assert_eq!(sim.plan().rollback.map(|back| back.message), Some(message));

@@ -376,7 +376,7 @@ fn a_rollout_past_its_deadline_rolls_back_once_if_auto_rollback_is_enabled() {
     }
     sim.image("broken");
     sim.stall();
-    let message = "Revision 7 made no progress for 600 s: back to revision 6";
+    let message = "Revision 7 made no progress for 600 s: rolling back to revision 6";
     assert!(sim.events.iter().any(|event| event == message), "{:?}", sim.events);
     assert_eq!((told(&sim).unwrap().message.as_deref(), image(&sim).as_deref()), (Some(message), Some("nginx:2")));
     sim.stall();

@@ -307,7 +307,7 @@ fn a_stuck_update_rolls_back_if_auto_rollback_is_enabled() {
     assert_eq!(plan.rollback, None);
     sim.now = plan.again_at.unwrap();
     let back = sim.plan().rollback.unwrap();
-    assert_eq!(back.message, "Pod db-2 of revision db-9 was not ready for 10 minutes: back to revision db-0");
+    assert_eq!(back.message, "Pod db-2 of revision db-9 was not ready for 10 minutes: rolling back to revision db-0");
     sim.spec().template = back.template;
     sim.settle();
     assert_eq!((sim.images(), sim.plan().rollback), (all(0..3, "0"), None));
