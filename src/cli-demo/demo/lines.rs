@@ -34,7 +34,7 @@ pub fn table(show: &Show, columns: Option<u16>) -> String {
 
 /// Explains what the measurements do and do not show.
 pub const HONESTY: &str = "\
-Each result is one run on this machine: wall-clock time from just before SIGKILL\n\
+Each result is one run on this machine: elapsed time from just before SIGKILL\n\
 (or the start) until an API client saw the result. All nodes are processes on\n\
 one machine, so there is no network between them, and no disk or power failed.\n\
 `phalanx bench failover` repeats the measurements and reports percentiles.";
