@@ -42,7 +42,11 @@ const SPAWNS: &[(&str, usize, &str)] = &[
         "per connection or request; the audit writer, which is monitored; the loops of a gateway without a node",
     ),
     ("src/image/mock.rs", 1, "a registry for tests"),
-    ("src/network/", 19, "per connection; listeners that restart in place; the threads of infra/pod-network"),
+    (
+        "src/network/",
+        16,
+        "per connection or kernel call; listeners, linked to agent/listeners; the threads of infra/pod-network",
+    ),
     ("src/node/", 5, "per plugin, log stream or finished pod; the start of the resolver"),
     ("src/objects/", 1, "per cleanup of old versions"),
     ("src/runtime/", 10, "per container, exec or stream"),

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use super::pods::EgressProxy;
 use super::proxy::Proxy;
 use super::services::ServiceFilter;
-use super::{ServicePort, ServiceTable, ServiceTableError};
+use super::{ListenerLink, ServicePort, ServiceTable, ServiceTableError};
 
 /// Both data planes of a node.
 #[derive(Debug)]
@@ -56,5 +56,9 @@ impl ServiceTable for BothSides {
 
     fn announced(&self, port: &str) -> Option<SocketAddr> {
         self.machine.announced(port)
+    }
+
+    fn links(&self) -> Vec<ListenerLink> {
+        vec![self.machine.link(), self.egress.link()]
     }
 }

@@ -30,6 +30,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use super::ListenerLink;
 use super::catalog::{Catalog, ServiceKey, endpoints};
 use super::ports::is_ready;
 
@@ -51,6 +52,7 @@ pub struct Health {
     /// Whether all nodes of the cluster are on this machine and share its ports.
     is_everywhere: bool,
     runtime: Handle,
+    link: ListenerLink,
     state: Arc<RwLock<State>>,
     ports: parking_lot::Mutex<BTreeMap<u16, Listener>>,
 }
@@ -78,7 +80,19 @@ impl Drop for Listener {
 impl Health {
     /// Creates the servers for the node with this name and address. Connections run on `runtime`.
     pub fn new(node: String, address: IpAddr, runtime: Handle) -> Self {
-        Self { node, is_everywhere: address.is_loopback(), runtime, state: Arc::default(), ports: Default::default() }
+        Self {
+            node,
+            is_everywhere: address.is_loopback(),
+            runtime,
+            link: ListenerLink::default(),
+            state: Arc::default(),
+            ports: Default::default(),
+        }
+    }
+
+    /// The link that reports the panics of the health check listeners.
+    pub fn link(&self) -> ListenerLink {
+        self.link.clone()
     }
 
     /// Updates these Services and opens the ports that they need. `is_healthy` is whether the data plane is up to date.
@@ -108,8 +122,8 @@ impl Health {
         ports.retain(|port, _| wanted.contains(port));
         for port in wanted {
             let state = self.state.clone();
-            let serve = crate::restart::on_panic("health check", move || listen(port, state.clone()));
-            ports.entry(port).or_insert_with(|| Listener(self.runtime.spawn(serve)));
+            let serve = move || listen(port, state.clone());
+            ports.entry(port).or_insert_with(|| Listener(self.link.start(&self.runtime, "health check", serve)));
         }
     }
 

@@ -13,6 +13,7 @@
 //! policies         enforces NetworkPolicies; `nft` is the nftables client
 //! drift            repairs kernel state that other programs remove, driven by `notifications`
 //! dns              the cluster's DNS server
+//! link             reports the panics of listeners to a supervisor
 //! any_certificate  TLS to pods without certificate verification
 //! ```
 //! Must never contact the control plane: callers provide the desired state. Called by `node`, and by `controllers` for
@@ -27,6 +28,7 @@ pub mod dns;
 pub mod drift;
 pub mod health;
 pub mod ingress;
+mod link;
 pub mod load_balancer;
 pub mod nft;
 mod notifications;
@@ -37,7 +39,6 @@ pub mod pods;
 pub mod policies;
 pub mod ports;
 pub mod proxy;
-mod restart;
 mod service;
 pub mod service_links;
 pub mod services;
@@ -45,6 +46,7 @@ mod sockets;
 mod table;
 
 pub use both_sides::BothSides;
+pub use link::ListenerLink;
 pub use plan::{ClusterNetwork, PlanError};
 pub use service::{Protocol, ServicePort};
 pub use table::{ServiceTable, ServiceTableError};

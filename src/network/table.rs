@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use async_trait::async_trait;
 use ipnet::IpNet;
 
-use super::ServicePort;
+use super::{ListenerLink, ServicePort};
 
 /// Why a change could not be applied, as a one-line message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,5 +38,10 @@ pub trait ServiceTable: Debug + Send + Sync + 'static {
     /// The address at which pods on the host's network reach a port. `None` means the Service's own addresses.
     fn announced(&self, _port: &str) -> Option<SocketAddr> {
         None
+    }
+
+    /// The links of this data plane's userspace listeners, for the caller to supervise.
+    fn links(&self) -> Vec<ListenerLink> {
+        Vec::new()
     }
 }

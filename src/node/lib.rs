@@ -13,7 +13,8 @@
 //! ├── sync                         assignments from the control plane, and from disk before there is one
 //! ├── manifests                    static pods from files on this machine
 //! ├── services                     Services, DNS and network policies for the node's network
-//! └── ingress                      the node's ports for Ingresses, and their certificates
+//! ├── ingress                      the node's ports for Ingresses, and their certificates
+//! └── listeners                    restarts a Service, egress, Ingress, health check or DNS listener after a panic
 //! ```
 //! Data flows one way: `sync` receives assignments and saves them, Pod actors realize them, and `reporter` sends
 //! statuses and events. The agent must never stop a container because the control plane is unreachable, because one of
@@ -112,6 +113,7 @@ use self::periodic::Rounds;
 use self::pod::Wake;
 use self::pod_leases::PodLeases;
 use self::report::{Recorder, StatusBoard};
+use self::services::ListenersActor;
 use self::streams::{PodDialer, PodRef, RunningContainers, StreamError};
 use self::summary::{Disks, Summaries};
 use self::sync::own_grace;
@@ -310,6 +312,7 @@ impl Agent {
                     control: self.control.clone(),
                 },
             ))
+            .child(child("listeners", ListenersActor(self.services.clone())))
     }
 
     pub(crate) fn refresher(&self) -> Refresher {

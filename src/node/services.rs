@@ -45,7 +45,7 @@ use phalanx_network::paths::Report;
 use phalanx_network::policies::{Objects, is_at};
 use phalanx_network::ports::{ServicePorts, TableChange, port_name};
 use phalanx_network::proxy::Proxy;
-use phalanx_network::{ServiceTable, service_links};
+use phalanx_network::{ListenerLink, ServiceTable, service_links};
 use phalanx_sys::errors::in_one_line;
 
 /// The maximum time that a stopping pod waits for all nodes to stop routing to it. It counts against the pod's grace
@@ -94,6 +94,7 @@ pub struct Services {
     /// The runtime for connections and the DNS server. Actors share threads that must not be blocked.
     runtime: Handle,
     dns: Mutex<Option<DnsServer>>,
+    dns_link: ListenerLink,
     /// The catalog's revision, or 0 if it is empty. Set under the catalog's lock, so that readers see a matching pair.
     revision: Mutex<u64>,
     /// Notified of each change that must be persisted.
@@ -147,6 +148,7 @@ impl Services {
             zone: Arc::new(RwLock::new(Zone::new(&config.cluster_dns.domain)?)),
             runtime,
             dns: Mutex::default(),
+            dns_link: ListenerLink::default(),
             revision: Mutex::new(kept.revision),
             changed: watch::Sender::default(),
             heard: watch::Sender::new(kept.revision > 0),
@@ -310,16 +312,33 @@ impl Actor for ServicesActor {
     }
 }
 
+/// The actor `listeners`. It exits when a Service, egress, Ingress, health check or DNS listener panics, and that
+/// listener restarts with it. All others keep running.
+#[derive(Clone)]
+pub(super) struct ListenersActor(pub(super) Arc<Services>);
+
+impl Actor for ListenersActor {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        let services = &self.0;
+        let own = [services.ingress.link(), services.health.link(), services.dns_link.clone()];
+        for link in services.table.links().into_iter().chain(own) {
+            ctx.spawn(link.supervise());
+        }
+        Ok(())
+    }
+}
+
 /// Starts the DNS server, unless it is running.
 async fn resolve(services: Arc<Services>) {
     let config = &services.config;
     let mut retry = Retry::default();
     while services.dns.lock().is_none() {
-        let start = DnsServer::start(
+        let start = DnsServer::start_linked(
             config.dns,
             services.zone.clone(),
             Upstreams::default(),
             config.cluster_dns.addresses.clone(),
+            services.dns_link.clone(),
         );
         let start = config.pod_reach.clone().within(start);
         match services.runtime.spawn(start).await {

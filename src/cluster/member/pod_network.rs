@@ -9,7 +9,7 @@ use phalanx_network::drift::Keeper;
 use phalanx_network::pods::{self, NetworkError};
 use phalanx_network::proxy::Proxy;
 use phalanx_network::services::ServiceFilter;
-use phalanx_network::{ServiceTable, load_balancer};
+use phalanx_network::{ListenerLink, ServiceTable, load_balancer};
 use phalanx_node::{Agent, Isolated};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
@@ -54,6 +54,7 @@ pub(super) fn child(member: &Shared, agent: &Arc<Agent>, filter: Option<ServiceF
     ];
     if agent.pod_reach().is_apart() {
         let proxy = Proxy::new(Handle::current(), agent.layout().host_port_addresses(), agent.pod_reach().clone());
+        children.push(task("host-port-listeners", proxy.link(), ListenerLink::supervise));
         children
             .push(task("host-ports", (network, Arc::new(proxy)), |(network, proxy)| network.proxy_host_ports(proxy)));
     } else {

@@ -2,10 +2,11 @@
 //!
 //! Must never forward a query for the cluster domain: a name that is not in the zone does not exist. Started by the
 //! agent's `services` actor, and stopped when it is dropped.
+mod tcp;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use hickory_proto::op::{Edns, MessageType, Metadata, OpCode, ResponseCode};
@@ -17,14 +18,13 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use parking_lot::RwLock;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 
 use super::forward::{Forwarder, Upstreams};
 use super::zone::{Answer, Zone};
+use crate::ListenerLink;
 
-/// The idle timeout of a TCP connection.
-const TCP_IDLE: Duration = Duration::from_secs(10);
-/// The number of responses buffered for a slow TCP client.
-const TCP_ANSWERS_MAX: usize = 32;
 /// The largest UDP response that avoids fragmentation. Clients retry longer ones over TCP.
 const UDP_ANSWER_BYTES_MAX: u16 = 1_232;
 /// The maximum length of a CNAME chain.
@@ -43,7 +43,13 @@ pub struct DnsError {
 /// A running DNS server.
 pub struct DnsServer {
     addr: SocketAddr,
-    _server: Server<Handler>,
+    listeners: [JoinHandle<()>; 2],
+}
+
+impl Drop for DnsServer {
+    fn drop(&mut self) {
+        self.listeners.iter().for_each(JoinHandle::abort);
+    }
 }
 
 impl DnsServer {
@@ -56,7 +62,21 @@ impl DnsServer {
         addr: SocketAddr,
         zone: Arc<RwLock<Zone>>,
         upstreams: Upstreams,
+        never: Vec<IpAddr>,
+    ) -> Result<Self, DnsError> {
+        Self::start_linked(addr, zone, upstreams, never, ListenerLink::default()).await
+    }
+
+    /// Like [`DnsServer::start`], and reports the panics of its listeners to `link`.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub async fn start_linked(
+        addr: SocketAddr,
+        zone: Arc<RwLock<Zone>>,
+        upstreams: Upstreams,
         mut never: Vec<IpAddr>,
+        link: ListenerLink,
     ) -> Result<Self, DnsError> {
         let failed = |source| DnsError { addr, source };
         let (udp, tcp) = bind(addr).await.map_err(failed)?;
@@ -64,15 +84,33 @@ impl DnsServer {
         if addr.port() == 53 {
             never.push(addr.ip());
         }
-        let mut server = Server::new(Handler { zone, forwarder: Forwarder::new(upstreams, never) });
-        server.register_socket(udp);
-        server.register_listener(tcp, TCP_IDLE, TCP_ANSWERS_MAX);
-        Ok(Self { addr, _server: server })
+        let handler = Handler { zone, forwarder: Arc::new(Forwarder::new(upstreams, never)) };
+        let (socket, listener, udp_handler) = (Arc::new(udp), Arc::new(tcp), handler.clone());
+        let receive = move || serve_udp(socket.clone(), udp_handler.clone());
+        let accept = move || tcp::accept(listener.clone(), handler.clone(), tcp::CONNECTIONS_MAX);
+        let runtime = Handle::current();
+        let listeners = [link.start(&runtime, "UDP DNS", receive), link.start(&runtime, "TCP DNS", accept)];
+        Ok(Self { addr, listeners })
     }
 
     /// The UDP and TCP address of the server.
     pub fn addr(&self) -> SocketAddr {
         self.addr
+    }
+}
+
+/// Runs hickory's receive loop on a duplicate of the socket, so that the port stays bound if the loop fails.
+///
+/// # Panics
+/// If the loop cannot start, fails or panics, so that the supervisor restarts it.
+async fn serve_udp(socket: Arc<std::net::UdpSocket>, handler: Handler) {
+    let mut server = Server::new(handler);
+    match socket.try_clone().and_then(UdpSocket::from_std) {
+        Ok(socket) => server.register_socket(socket),
+        Err(error) => panic!("cannot duplicate the socket: {error}"),
+    }
+    if let Err(error) = server.block_until_done().await {
+        panic!("cannot receive queries: {error}");
     }
 }
 
@@ -93,14 +131,14 @@ fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-async fn bind(addr: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
+async fn bind(addr: SocketAddr) -> io::Result<(std::net::UdpSocket, TcpListener)> {
     let mut tries = 0;
     loop {
         let tcp = socket(addr, Type::STREAM)?;
         tcp.listen(BACKLOG)?;
         let tcp = TcpListener::from_std(tcp.into())?;
-        match socket(tcp.local_addr()?, Type::DGRAM).and_then(|udp| UdpSocket::from_std(udp.into())) {
-            Ok(udp) => return Ok((udp, tcp)),
+        match socket(tcp.local_addr()?, Type::DGRAM) {
+            Ok(udp) => return Ok((udp.into(), tcp)),
             Err(error) if addr.port() == 0 && tries < PORT_TRIES && error.kind() == io::ErrorKind::AddrInUse => {
                 tries += 1
             }
@@ -109,9 +147,10 @@ async fn bind(addr: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     }
 }
 
+#[derive(Clone)]
 struct Handler {
     zone: Arc<RwLock<Zone>>,
-    forwarder: Forwarder,
+    forwarder: Arc<Forwarder>,
 }
 
 struct Reply {

@@ -105,14 +105,10 @@ impl Drop for Place {
 }
 
 /// Accepts connections until it is dropped; accepted ones continue. With `tls`, clients must start with a handshake.
-pub async fn accept(listener: TcpListener, port: u16, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
-    crate::restart::on_panic("ingress", || accept_all(&listener, port, tls.clone(), shared.clone())).await;
-}
-
-async fn accept_all(listener: &TcpListener, port: u16, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
+pub async fn accept(listener: Arc<TcpListener>, port: u16, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
     loop {
         let Ok(permit) = shared.places.all.clone().acquire_owned().await else { return };
-        let (tcp, client) = match crate::sockets::accept(listener).await {
+        let (tcp, client) = match crate::sockets::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "a connection of a client could not be accepted");

@@ -47,6 +47,7 @@ use self::listener::Places;
 use self::pool::Pool;
 use self::routes::SecretRef;
 use self::table::Table;
+use super::ListenerLink;
 use super::catalog::{Catalog, Touched};
 use super::pods::PodReach;
 use super::proxy::balancer::{Older, settled};
@@ -134,6 +135,7 @@ pub enum Scheme {
 pub struct IngressProxy {
     node: String,
     runtime: Handle,
+    link: ListenerLink,
     shared: Arc<Shared>,
     acceptors: Mutex<BTreeMap<Scheme, Acceptor>>,
     needs: watch::Sender<Needs>,
@@ -190,7 +192,13 @@ impl IngressProxy {
             end: end.clone(),
         });
         let (acceptors, needs) = (Mutex::default(), watch::Sender::default());
-        Self { node: node.into(), runtime, shared, acceptors, needs, _end: end.drop_guard() }
+        let link = ListenerLink::default();
+        Self { node: node.into(), runtime, link, shared, acceptors, needs, _end: end.drop_guard() }
+    }
+
+    /// The link that reports the panics of this proxy's listeners.
+    pub fn link(&self) -> ListenerLink {
+        self.link.clone()
     }
 
     /// Routes new requests by the current catalog. [`Update::settled`] resolves once all earlier requests have been
@@ -240,9 +248,11 @@ impl IngressProxy {
         let _entered = self.runtime.enter();
         let listener = std::net::TcpListener::bind((ip, port))?;
         listener.set_nonblocking(true)?;
-        let listener = TcpListener::from_std(listener)?;
+        let listener = Arc::new(TcpListener::from_std(listener)?);
         let at = listener.local_addr()?;
-        let accepting = self.runtime.spawn(listener::accept(listener, at.port(), tls, self.shared.clone()));
+        let shared = self.shared.clone();
+        let accept = move || listener::accept(listener.clone(), at.port(), tls.clone(), shared.clone());
+        let accepting = self.link.start(&self.runtime, "Ingress", accept);
         if scheme == Scheme::Https {
             self.shared.https_port.store(at.port(), Ordering::Relaxed);
         }

@@ -19,12 +19,14 @@ use ipnet::Ipv4Net;
 use nix::sys::socket::{SockaddrIn, getsockopt, sockopt::OriginalDst};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::netlink::{Netlink, Route};
 use super::{Attachment, Doing, NetworkError, Node, PodInterfaces, PodReach, PodSide, names};
+use crate::ListenerLink;
 use crate::nft::{Base, Batch, Family, Field, Hook, Ip, Kind, Rule, Socket, Table, Value};
 use crate::proxy::udp;
 
@@ -51,12 +53,13 @@ pub struct EgressProxy {
     stand_ins: Arc<Mutex<StandIns>>,
     _network: PodSide,
     _end: DropGuard,
-    served: JoinHandle<()>,
+    link: ListenerLink,
+    listeners: [JoinHandle<()>; 2],
 }
 
 impl Drop for EgressProxy {
     fn drop(&mut self) {
-        self.served.abort();
+        self.listeners.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -125,20 +128,18 @@ impl EgressProxy {
             .await?;
         let stand_ins = Arc::<Mutex<StandIns>>::default();
         let (end, known) = (CancellationToken::new(), stand_ins.clone());
-        let (kernel, ended) = (Mutex::new(kernel), end.clone());
-        let served = tokio::spawn(async move {
-            let choose = |client: SocketAddr| {
-                let all = kernel.lock().connections(UDP).unwrap_or_default();
-                let found = all.iter().find(|connection| connection.client == client)?;
-                known.lock().meant(found.to, address)
-            };
-            let pods = PodReach::default();
-            tokio::select! {
-                () = udp::pass_on(datagrams, choose, |_| true, UDP_IDLE, &pods, &ended) => {}
-                () = crate::restart::on_panic("egress", || serve(&connections, address, known.clone())) => {}
-            }
-        });
-        Ok(Self { address, stand_ins, _network: network, _end: end.drop_guard(), served })
+        let (datagrams, kernel, ended) = (Arc::new(datagrams), Arc::new(Mutex::new(kernel)), end.clone());
+        let udp = move || relay(datagrams.clone(), kernel.clone(), address, known.clone(), ended.clone());
+        let (connections, known) = (Arc::new(connections), stand_ins.clone());
+        let tcp = move || serve(connections.clone(), address, known.clone());
+        let (link, runtime) = (ListenerLink::default(), Handle::current());
+        let listeners = [link.start(&runtime, "UDP egress", udp), link.start(&runtime, "TCP egress", tcp)];
+        Ok(Self { address, stand_ins, _network: network, _end: end.drop_guard(), link, listeners })
+    }
+
+    /// The link that reports the panics of this proxy's listeners.
+    pub fn link(&self) -> ListenerLink {
+        self.link.clone()
     }
 
     /// The address at which pods reach a Service endpoint. It differs from `endpoint` if that is on the host's loopback
@@ -177,14 +178,31 @@ async fn receive() -> Result<Arrivals, NetworkError> {
     Ok(Arrivals { connections: listener, datagrams, kernel })
 }
 
-async fn serve(listener: &TcpListener, own: Ipv4Addr, stand_ins: Arc<Mutex<StandIns>>) {
+/// Relays each UDP flow to its original destination, which conntrack has recorded.
+async fn relay(
+    socket: Arc<UdpSocket>,
+    kernel: Arc<Mutex<Socket>>,
+    own: Ipv4Addr,
+    stand_ins: Arc<Mutex<StandIns>>,
+    end: CancellationToken,
+) {
+    let choose = |client: SocketAddr| {
+        let all = kernel.lock().connections(UDP).unwrap_or_default();
+        let found = all.iter().find(|connection| connection.client == client)?;
+        stand_ins.lock().meant(found.to, own)
+    };
+    let pods = PodReach::default();
+    udp::pass_on(socket, choose, |_| true, UDP_IDLE, &pods, &end).await;
+}
+
+async fn serve(listener: Arc<TcpListener>, own: Ipv4Addr, stand_ins: Arc<Mutex<StandIns>>) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
         // The semaphore is never closed.
         let place = places.clone().acquire_owned().await;
         while connections.try_join_next().is_some() {}
-        let Ok((pod, _)) = crate::sockets::accept(listener).await else {
+        let Ok((pod, _)) = crate::sockets::accept(&listener).await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };

@@ -37,7 +37,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use self::addresses::Places;
 use self::balancer::{Balancer, Via};
 use super::pods::PodReach;
-use super::{Protocol, ServicePort, ServiceTable, ServiceTableError};
+use super::{ListenerLink, Protocol, ServicePort, ServiceTable, ServiceTableError};
 
 /// The limit of concurrent TCP connections through one node's proxy. Further ones wait in the listen queue.
 pub const CONNECTIONS_MAX: usize = 8_192;
@@ -50,6 +50,7 @@ const PASSING_PAUSE: Duration = Duration::from_millis(5);
 /// A node's userspace Service proxy.
 pub struct Proxy {
     runtime: Handle,
+    link: ListenerLink,
     shared: Arc<Shared>,
     /// The lock serializes changes.
     ports: tokio::sync::Mutex<BTreeMap<String, Port>>,
@@ -106,11 +107,17 @@ impl Proxy {
         let shared = Shared { pods, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)), end: end.clone() };
         Self {
             runtime,
+            link: ListenerLink::default(),
             shared: Arc::new(shared),
             ports: tokio::sync::Mutex::default(),
             places: Mutex::new(Places::load(kept)),
             _end: end.drop_guard(),
         }
+    }
+
+    /// The link that reports the panics of this proxy's listeners.
+    pub fn link(&self) -> ListenerLink {
+        self.link.clone()
     }
 
     async fn change(&self, changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
@@ -214,14 +221,18 @@ impl Proxy {
             Protocol::Tcp => {
                 let listener = std::net::TcpListener::bind(at)?;
                 listener.set_nonblocking(true)?;
-                let listener = TcpListener::from_std(listener)?;
-                (listener.local_addr()?, self.runtime.spawn(tcp::accept(listener, via, balancer, shared)))
+                let listener = Arc::new(TcpListener::from_std(listener)?);
+                let at = listener.local_addr()?;
+                let accept = move || tcp::accept(listener.clone(), via, balancer.clone(), shared.clone());
+                (at, self.link.start(&self.runtime, "TCP proxy", accept))
             }
             Protocol::Udp => {
                 let socket = std::net::UdpSocket::bind(at)?;
                 socket.set_nonblocking(true)?;
-                let socket = UdpSocket::from_std(socket)?;
-                (socket.local_addr()?, self.runtime.spawn(udp::relay(socket, via, balancer, shared)))
+                let socket = Arc::new(UdpSocket::from_std(socket)?);
+                let at = socket.local_addr()?;
+                let relay = move || udp::relay(socket.clone(), via, balancer.clone(), shared.clone());
+                (at, self.link.start(&self.runtime, "UDP proxy", relay))
             }
             Protocol::Sctp => return Err(io::Error::new(io::ErrorKind::Unsupported, "SCTP needs the packet filter")),
         };
@@ -265,6 +276,10 @@ impl ServiceTable for Proxy {
 
     fn announced(&self, port: &str) -> Option<SocketAddr> {
         self.places.lock().get(port)
+    }
+
+    fn links(&self) -> Vec<ListenerLink> {
+        vec![self.link()]
     }
 }
 

@@ -19,13 +19,9 @@ const ENDPOINT_TRIES: usize = 4;
 /// The delay after `accept` fails, for example with too many open files.
 const ACCEPT_PAUSE_MS: u64 = 50;
 
-pub async fn accept(listener: TcpListener, via: Via, balancer: Arc<Balancer>, shared: Arc<Shared>) {
-    crate::restart::on_panic("service proxy", || accept_all(&listener, via, &balancer, &shared)).await;
-}
-
-async fn accept_all(listener: &TcpListener, via: Via, balancer: &Arc<Balancer>, shared: &Shared) {
+pub async fn accept(listener: Arc<TcpListener>, via: Via, balancer: Arc<Balancer>, shared: Arc<Shared>) {
     loop {
-        let (client, from) = match crate::sockets::accept(listener).await {
+        let (client, from) = match crate::sockets::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "a connection to a service could not be accepted");

@@ -29,7 +29,7 @@ struct Client {
     datagrams: mpsc::Sender<Vec<u8>>,
 }
 
-pub(super) async fn relay(socket: UdpSocket, via: Via, balancer: Arc<Balancer>, shared: Arc<Shared>) {
+pub(super) async fn relay(socket: Arc<UdpSocket>, via: Via, balancer: Arc<Balancer>, shared: Arc<Shared>) {
     let choose = |client: SocketAddr| balancer.choose(client.ip(), via, &[], Instant::now());
     let keeps = |endpoint| balancer.has(via, endpoint);
     pass_on(socket, choose, keeps, IDLE, &shared.pods, &shared.end).await;
@@ -38,18 +38,6 @@ pub(super) async fn relay(socket: UdpSocket, via: Via, balancer: Arc<Balancer>, 
 /// Relays the datagrams that arrive at `socket`. `choose` selects the endpoint for a client's first datagram, and it is
 /// used while `keeps` returns true. A client is forgotten after `idle` without traffic.
 pub(crate) async fn pass_on(
-    socket: UdpSocket,
-    choose: impl Fn(SocketAddr) -> Option<SocketAddr>,
-    keeps: impl Fn(SocketAddr) -> bool,
-    idle: Duration,
-    pods: &PodReach,
-    end: &CancellationToken,
-) {
-    let socket = Arc::new(socket);
-    crate::restart::on_panic("UDP relay", || receive_all(socket.clone(), &choose, &keeps, idle, pods, end)).await;
-}
-
-async fn receive_all(
     socket: Arc<UdpSocket>,
     choose: impl Fn(SocketAddr) -> Option<SocketAddr>,
     keeps: impl Fn(SocketAddr) -> bool,

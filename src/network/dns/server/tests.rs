@@ -5,6 +5,7 @@ use crate::catalog::testing::{applied, removed, service};
 use crate::objects::Change;
 use hickory_proto::op::{Message, Query};
 use serde_json::json;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -149,4 +150,34 @@ async fn cname_loop_terminates() {
     };
     let node = Node::start(Vec::new(), [alias("a", "b"), alias("b", "a")]).await;
     assert_eq!(said(&node.udp("a.shop.svc.cluster.local", RecordType::A, None).await).0, ResponseCode::ServFail);
+}
+
+#[tokio::test]
+async fn tcp_connections_beyond_the_limit_wait_until_one_closes() {
+    async fn connect_and_send(addr: SocketAddr, query: &[u8]) -> tokio::net::TcpStream {
+        let mut stream = tokio::net::TcpStream::connect(addr).await.unwrap();
+        stream.write_u16(query.len() as u16).await.unwrap();
+        stream.write_all(query).await.unwrap();
+        stream
+    }
+    async fn response_code(stream: &mut tokio::net::TcpStream) -> ResponseCode {
+        let mut response = vec![0; usize::from(stream.read_u16().await.unwrap())];
+        stream.read_exact(&mut response).await.unwrap();
+        Message::from_vec(&response).unwrap().metadata.response_code
+    }
+    let listener = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let addr = listener.local_addr().unwrap();
+    let zone = Arc::new(RwLock::new(Zone::new("cluster.local").unwrap()));
+    let forwarder = Arc::new(Forwarder::new(Upstreams::These(Vec::new()), Vec::new()));
+    let _server = tokio::spawn(tcp::accept(listener, Handler { zone, forwarder }, 2));
+
+    let query = question("nope.shop.svc.cluster.local", RecordType::A, None);
+    let mut first = connect_and_send(addr, &query).await;
+    assert_eq!(response_code(&mut first).await, ResponseCode::NXDomain);
+    let mut truncated = connect_and_send(addr, &query[..query.len() - 3]).await;
+    assert_eq!(response_code(&mut truncated).await, ResponseCode::FormErr);
+    let mut third = connect_and_send(addr, &query).await;
+    assert!(timeout(Duration::from_millis(100), third.peek(&mut [0; 1])).await.is_err(), "the limit is two");
+    drop(first);
+    assert_eq!(response_code(&mut third).await, ResponseCode::NXDomain);
 }
