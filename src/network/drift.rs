@@ -104,7 +104,7 @@ impl Keeper {
                 tracing::warn!(%error, "cannot enter the pod network; changes by other programs will not be repaired");
                 return;
             }
-            let watched = Watched { interfaces, services, policies, complained: false, told: None };
+            let watched = Watched { interfaces, services, policies, failure_logged: false, logged_at: None };
             runtime.block_on(async {
                 tokio::select! { () = ended.cancelled() => {}, () = watched.keep() => {} }
             });
@@ -123,9 +123,9 @@ struct Watched {
     services: ServiceFilter,
     policies: PolicyFilter,
     /// Whether the last repair failed and that was logged.
-    complained: bool,
+    failure_logged: bool,
     /// When a repair was last logged.
-    told: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
 impl Watched {
@@ -143,20 +143,20 @@ impl Watched {
         let mut check_at = Instant::now();
         loop {
             let mut damaged = BTreeSet::new();
-            let heard = async {
+            let table_changes = async {
                 match &mut tables {
-                    Some(tables) => tables.heard(|notices| damaged.extend(deletions.by_others(notices))).await,
+                    Some(tables) => tables.receive(|notices| damaged.extend(deletions.by_others(notices))).await,
                     None => std::future::pending().await,
                 }
             };
             let moved = async {
                 match &mut links {
-                    Some(links) => links.heard(|_| {}).await,
+                    Some(links) => links.receive(|_| {}).await,
                     None => std::future::pending().await,
                 }
             };
             let (whole, is_of_tables) = tokio::select! {
-                whole = heard => (whole.unwrap_or_default(), true),
+                whole = table_changes => (whole.unwrap_or_default(), true),
                 _ = moved => (true, false),
                 () = sleep_until(check_at) => (true, false),
             };
@@ -173,10 +173,10 @@ impl Watched {
             let poll_ms = if repaired.is_ok() { POLL_MS } else { PAUSE_MS_MAX };
             check_at = Instant::now() + Duration::from_millis(poll_ms);
             match repaired {
-                Ok(()) => (found, self.complained) = (Found::default(), false),
-                Err(error) if !self.complained => {
+                Ok(()) => (found, self.failure_logged) = (Found::default(), false),
+                Err(error) if !self.failure_logged => {
                     tracing::warn!(%error, "cannot repair the pod network; retrying");
-                    self.complained = true;
+                    self.failure_logged = true;
                 }
                 Err(_) => {}
             }
@@ -191,14 +191,15 @@ impl Watched {
         let results = [("network policies", &policies), ("pods' interfaces", &links), ("services", &services)];
         let restored: Vec<&str> =
             results.into_iter().filter(|(_, of)| **of == Ok(true)).map(|(what, _)| what).collect();
-        let is_news = self.told.is_none_or(|told| told.elapsed() >= Duration::from_millis(LOG_INTERVAL_MS));
-        if !restored.is_empty() && is_news {
+        let is_log_due =
+            self.logged_at.is_none_or(|logged_at| logged_at.elapsed() >= Duration::from_millis(LOG_INTERVAL_MS));
+        if !restored.is_empty() && is_log_due {
             let what = restored.join(", ");
             tracing::warn!(
                 what,
                 "repaired the node's network after another program removed part of it or blocked pod traffic"
             );
-            self.told = Some(Instant::now());
+            self.logged_at = Some(Instant::now());
         }
         policies.and(links).and(services).map(drop)
     }

@@ -39,11 +39,11 @@ const NODE_PORT: u16 = 10_256;
 /// The limit of concurrent clients per port. Further ones wait in the listen queue.
 const CLIENTS_MAX: usize = 64;
 /// The timeout of one client connection.
-const ANSWER_MS: u64 = 5_000;
+const CONNECTION_TIMEOUT_MS: u64 = 5_000;
 /// The retry interval for a port that is in use.
-const TAKEN_MS: u64 = 250;
+const RETRY_MS: u64 = 250;
 /// The taint of a node that is about to be removed.
-const LEAVES: &str = "ToBeDeletedByClusterAutoscaler";
+const REMOVAL_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 const WEIGHT: HeaderName = HeaderName::from_static("x-load-balancing-endpoint-weight");
 
 /// The health check servers of one node.
@@ -137,11 +137,11 @@ impl Health {
 
 fn stays(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    node.metadata.deletion_timestamp.is_none() && taints.all(|taint| taint.key != LEAVES)
+    node.metadata.deletion_timestamp.is_none() && taints.all(|taint| taint.key != REMOVAL_TAINT)
 }
 
 async fn listen(port: u16, state: Arc<RwLock<State>>) {
-    let places = Arc::new(Semaphore::new(CLIENTS_MAX));
+    let permits = Arc::new(Semaphore::new(CLIENTS_MAX));
     let mut has_logged = false;
     let listener = loop {
         match TcpListener::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))).await {
@@ -151,22 +151,22 @@ async fn listen(port: u16, state: Arc<RwLock<State>>) {
                 if !std::mem::replace(&mut has_logged, true) {
                     tracing::debug!(port, %error, "cannot bind a health check port; retrying");
                 }
-                sleep(Duration::from_millis(TAKEN_MS)).await;
+                sleep(Duration::from_millis(RETRY_MS)).await;
             }
         }
     };
     loop {
         // The semaphore is never closed.
-        let Ok(place) = places.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let Ok((client, _)) = listener.accept().await else {
-            sleep(Duration::from_millis(TAKEN_MS)).await;
+            sleep(Duration::from_millis(RETRY_MS)).await;
             continue;
         };
         let state = state.clone();
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             // Drop a client that sends nothing.
-            let _ = timeout(Duration::from_millis(ANSWER_MS), talk(client, port, state)).await;
+            let _ = timeout(Duration::from_millis(CONNECTION_TIMEOUT_MS), talk(client, port, state)).await;
         });
     }
 }
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(asked("n3", "127.0.0.1", &catalog, "/healthz", 1), (200, Some(2)));
         assert_eq!(asked("n1", "192.0.2.1", &catalog, "/healthz", NODE_PORT), (200, None));
         assert_eq!(asked("n1", "192.0.2.1", &catalog, "/secrets", NODE_PORT), (404, None));
-        let taints = json!([{"key": LEAVES, "effect": "NoSchedule"}]);
+        let taints = json!([{"key": REMOVAL_TAINT, "effect": "NoSchedule"}]);
         catalog.apply([applied("Node", json!({"metadata": {"name": "n1"}, "spec": {"taints": taints}}))]);
         assert_eq!(asked("n1", "192.0.2.1", &catalog, "/healthz", NODE_PORT), (503, None));
         assert_eq!(asked("n1", "192.0.2.1", &catalog, "/livez", NODE_PORT), (200, None));

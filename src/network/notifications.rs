@@ -41,7 +41,7 @@ impl Notices {
     ///
     /// # Errors
     /// Only permanent socket errors.
-    pub async fn heard(&mut self, mut of: impl FnMut(&[u8])) -> io::Result<bool> {
+    pub async fn receive(&mut self, mut of: impl FnMut(&[u8])) -> io::Result<bool> {
         let (mut whole, mut any) = (true, false);
         loop {
             let mut ready = self.socket.readable().await?;

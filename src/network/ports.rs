@@ -58,7 +58,7 @@ pub struct ServicePorts {
     /// The ports before conflicts are resolved, by name.
     wanted: HashMap<String, (Rank, ServicePort)>,
     claims: HashMap<Claim, BTreeSet<Rank>>,
-    told: BTreeMap<String, ServicePort>,
+    published: BTreeMap<String, ServicePort>,
 }
 
 impl ServicePorts {
@@ -70,7 +70,7 @@ impl ServicePorts {
             names: HashMap::new(),
             wanted: HashMap::new(),
             claims: HashMap::new(),
-            told: BTreeMap::new(),
+            published: BTreeMap::new(),
         }
     }
 
@@ -115,12 +115,12 @@ impl ServicePorts {
         let mut change = TableChange::default();
         for name in concerned {
             match self.granted(&name) {
-                Some(port) if self.told.get(&name) != Some(&port) => {
-                    self.told.insert(name, port.clone());
+                Some(port) if self.published.get(&name) != Some(&port) => {
+                    self.published.insert(name, port.clone());
                     change.changed.push(port);
                 }
                 Some(_) => {}
-                None => change.removed.extend(self.told.remove(&name).map(|port| port.name)),
+                None => change.removed.extend(self.published.remove(&name).map(|port| port.name)),
             }
         }
         change
@@ -128,7 +128,7 @@ impl ServicePorts {
 
     /// All current ports.
     pub fn all(&self) -> Vec<ServicePort> {
-        self.told.values().cloned().collect()
+        self.published.values().cloned().collect()
     }
 
     fn withdraw(&mut self, name: &str, concerned: &mut BTreeSet<String>) {

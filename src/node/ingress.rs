@@ -25,9 +25,9 @@ use phalanx_network::ingress::{IngressPorts, IngressProxy, Needs, Scheme, certif
 
 /// The retry interval for a port that is in use. This bounds the outage when the node that holds the port dies and
 /// another shares its machine.
-const TAKEN_MS: u64 = 100;
+const IN_USE_RETRY_MS: u64 = 100;
 /// The retry interval after any other bind error.
-const REFUSED_MS: u64 = 5_000;
+const BIND_RETRY_MS: u64 = 5_000;
 /// The interval between checks for changed certificates.
 const POLL_MS: u64 = 10_000;
 /// The interval while a certificate is missing. Most are created right after their Ingress.
@@ -99,7 +99,11 @@ async fn listen(proxy: &IngressProxy, openings: &Openings, ip: IpAddr, ports: [(
                 match proxy.open(scheme, ip, port) {
                     Ok(address) => at.push(format!("{scheme:?} at {address}")),
                     Err(error) => {
-                        pause = Some(if error.kind() == io::ErrorKind::AddrInUse { TAKEN_MS } else { REFUSED_MS });
+                        pause = Some(if error.kind() == io::ErrorKind::AddrInUse {
+                            IN_USE_RETRY_MS
+                        } else {
+                            BIND_RETRY_MS
+                        });
                         refused = Some(format!("port {port} of {ip}: {}", explain(&error)));
                         // Stop at the first failure, or two nodes on one machine could end up with one port each.
                         break;
@@ -170,8 +174,8 @@ async fn fetch(
         return Ok(true);
     }
     let secrets: Vec<&SecretRef> = needs.secrets.iter().collect();
-    let asked: Vec<_> = secrets.iter().map(|(at, name)| (SourceKind::Secret, at.clone(), name.clone())).collect();
-    let versions = control.source_versions(&asked).await?;
+    let sources: Vec<_> = secrets.iter().map(|(at, name)| (SourceKind::Secret, at.clone(), name.clone())).collect();
+    let versions = control.source_versions(&sources).await?;
     for (secret, version) in secrets.into_iter().zip(&versions) {
         if known.get(secret) == Some(version) {
             continue;

@@ -53,14 +53,14 @@ use phalanx_sys::errors::in_one_line;
 pub const WITHDRAWAL_MS_MAX: u64 = 1_000;
 /// How long a starting agent waits for the control plane before it uses the state on disk, which may be older than what
 /// the kernel and other nodes have.
-const FIRST_NEWS_MS: u64 = 1_000;
+const FIRST_UPDATE_MS: u64 = 1_000;
 /// The minimum delay before changes are written to disk. An agent that is killed during it, and restarts without a
 /// control plane, routes connections by the older state.
-const KEEP_MS_MIN: u64 = 100;
+const SAVE_MS_MIN: u64 = 100;
 /// The maximum delay, reached with a large catalog.
-const KEEP_MS_MAX: u64 = 2_000;
+const SAVE_MS_MAX: u64 = 2_000;
 /// The delay as a multiple of the last write's duration.
-const KEEP_WRITES: u32 = 20;
+const SAVE_DELAY_FACTOR: u32 = 20;
 /// The delay before changes are written with fsync, which is slow and stalls other writers.
 const SYNC_MS: u64 = 30_000;
 /// The maximum number of queued events that are applied together.
@@ -100,7 +100,7 @@ pub struct Services {
     /// Notified of each change that must be persisted.
     changed: watch::Sender<()>,
     /// Whether the catalog has been loaded from the control plane or from disk, or neither is available.
-    heard: watch::Sender<bool>,
+    loaded: watch::Sender<bool>,
     /// Counts the requests to enforce policies. `enforced` counts those that are fulfilled, and is locked during an
     /// update.
     wanted: AtomicU64,
@@ -109,7 +109,7 @@ pub struct Services {
 
 /// The catalog on disk.
 #[derive(Default, Serialize, Deserialize)]
-struct Kept<O> {
+struct Saved<O> {
     revision: u64,
     objects: Vec<(String, O)>,
 }
@@ -127,7 +127,7 @@ impl Services {
         };
         let files = [layout.services(), layout.services_synced()];
         let read = |file: &PathBuf| serde_json::from_slice(&std::fs::read(file).ok()?).ok();
-        let kept: Kept<Value> = files.iter().find_map(read).unwrap_or_default();
+        let kept: Saved<Value> = files.iter().find_map(read).unwrap_or_default();
         let objects = kept.objects.into_iter().filter_map(|(kind, object)| {
             let key = ObjectKey::of(&kind, &object)?;
             Some((key, Object::parse(&kind, object).ok()??))
@@ -151,7 +151,7 @@ impl Services {
             dns_link: ListenerLink::default(),
             revision: Mutex::new(kept.revision),
             changed: watch::Sender::default(),
-            heard: watch::Sender::new(kept.revision > 0),
+            loaded: watch::Sender::new(kept.revision > 0),
             wanted: AtomicU64::new(0),
             enforced: Arc::default(),
             config,
@@ -187,8 +187,8 @@ impl Services {
     /// The Service environment variables for a pod's containers. `isolated` is whether the pod has its own network. As
     /// in Kubernetes, this waits until Services are known.
     pub(super) async fn variables(&self, pod: &Pod, isolated: bool) -> Vec<(String, String)> {
-        let heard = async { drop(self.heard.subscribe().wait_for(|heard| *heard).await) };
-        let _ = timeout(Duration::from_millis(FIRST_NEWS_MS), heard).await;
+        let loaded = async { drop(self.loaded.subscribe().wait_for(|loaded| *loaded).await) };
+        let _ = timeout(Duration::from_millis(FIRST_UPDATE_MS), loaded).await;
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
         let announced = |port: &str| if isolated { None } else { self.table.announced(port) };
@@ -232,9 +232,9 @@ impl Services {
     fn unlisted_pods(&self, catalog: &Catalog) -> Vec<Arc<Pod>> {
         let mut unlisted_pods = Vec::new();
         for (known, ips) in self.addresses.networked() {
-            let told = catalog.pods.get(&(known.namespace().to_owned(), known.name().to_owned()));
-            let is_told = ips.iter().all(|ip| told.is_some_and(|told| is_at(told, *ip)));
-            if is_told || self.addresses.are_given_back(known.uid()) {
+            let listed = catalog.pods.get(&(known.namespace().to_owned(), known.name().to_owned()));
+            let is_listed = ips.iter().all(|ip| listed.is_some_and(|listed| is_at(listed, *ip)));
+            if is_listed || self.addresses.are_given_back(known.uid()) {
                 continue;
             }
             let pod_ips = ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect();
@@ -303,9 +303,9 @@ pub struct ServicesActor {
 impl Actor for ServicesActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let Self { services, control } = self.clone();
-        ctx.spawn(resolve(services.clone()));
+        ctx.spawn(start_dns(services.clone()));
         for is_synced in [false, true] {
-            ctx.spawn(keep(services.clone(), services.changed.subscribe(), is_synced));
+            ctx.spawn(save(services.clone(), services.changed.subscribe(), is_synced));
         }
         ctx.spawn(async move { Follower::new(&services, &*control).run().await });
         Ok(())
@@ -329,7 +329,7 @@ impl Actor for ListenersActor {
 }
 
 /// Starts the DNS server, unless it is running.
-async fn resolve(services: Arc<Services>) {
+async fn start_dns(services: Arc<Services>) {
     let config = &services.config;
     let mut retry = Retry::default();
     while services.dns.lock().is_none() {
@@ -357,9 +357,9 @@ async fn resolve(services: Arc<Services>) {
 
 /// Writes changes to one of the files. It runs separately from the feed, because a disk can be slow and other nodes'
 /// pods wait for the feed.
-async fn keep(services: Arc<Services>, mut changed: watch::Receiver<()>, is_synced: bool) {
+async fn save(services: Arc<Services>, mut changed: watch::Receiver<()>, is_synced: bool) {
     let pause_after = |write| if is_synced { Duration::from_millis(SYNC_MS) } else { pause_after(write) };
-    let (mut pause, mut is_told) = (pause_after(Duration::ZERO), false);
+    let (mut pause, mut has_logged) = (pause_after(Duration::ZERO), false);
     while changed.changed().await.is_ok() {
         tokio::time::sleep(pause).await;
         // This write also covers the changes made during the delay.
@@ -369,16 +369,16 @@ async fn keep(services: Arc<Services>, mut changed: watch::Receiver<()>, is_sync
         let file = services.files[usize::from(is_synced)].clone();
         let written = tokio::task::spawn_blocking(move || {
             let objects = objects.into_iter().map(|(key, object)| (key.kind, object)).collect();
-            let text = phalanx_api::typed_text(&Kept { revision, objects })?;
+            let text = phalanx_api::typed_text(&Saved { revision, objects })?;
             super::disk::replace(&file, &text, is_synced)
         });
         let written = written.await;
         pause = pause_after(begun.elapsed());
         let Ok(Err(error)) = written else {
-            is_told = false;
+            has_logged = false;
             continue;
         };
-        if !std::mem::replace(&mut is_told, true) {
+        if !std::mem::replace(&mut has_logged, true) {
             tracing::warn!(%error, "cannot save the Service catalog; will retry");
         }
         // Retry even if nothing else changes: the disk may have space later.
@@ -389,8 +389,8 @@ async fn keep(services: Arc<Services>, mut changed: watch::Receiver<()>, is_sync
 
 /// How long to batch changes after a write that took `write`.
 fn pause_after(write: Duration) -> Duration {
-    let [least, most] = [KEEP_MS_MIN, KEEP_MS_MAX].map(Duration::from_millis);
-    write.saturating_mul(KEEP_WRITES).clamp(least, most)
+    let [least, most] = [SAVE_MS_MIN, SAVE_MS_MAX].map(Duration::from_millis);
+    write.saturating_mul(SAVE_DELAY_FACTOR).clamp(least, most)
 }
 
 struct Follower<'a> {
@@ -411,7 +411,7 @@ impl<'a> Follower<'a> {
             let all: Vec<ServiceKey> = catalog.services().map(|(key, _)| key.clone()).collect();
             ports.update(catalog, &all)
         });
-        let replace_at = Some(Instant::now() + Duration::from_millis(FIRST_NEWS_MS));
+        let replace_at = Some(Instant::now() + Duration::from_millis(FIRST_UPDATE_MS));
         let mut paths = services.paths.subscribe();
         paths.mark_changed();
         Self { services, control, ports, paths, replace_at, enforce_at: replace_at }
@@ -433,7 +433,7 @@ impl<'a> Follower<'a> {
                 Err(error) => tracing::debug!(%error, "cannot open the Service feed"),
             }
             // No more data is expected for now.
-            self.services.heard.send_replace(true);
+            self.services.loaded.send_replace(true);
             let again = Instant::now() + retry.next();
             while Instant::now() < again {
                 tokio::select! {
@@ -516,7 +516,7 @@ impl<'a> Follower<'a> {
         }
         // Update DNS after the data plane, which may have assigned addresses to these Services.
         services.name(&touched.services);
-        services.heard.send_replace(true);
+        services.loaded.send_replace(true);
         if touched != Touched::default() {
             services.changed.send_replace(());
         }
@@ -635,8 +635,8 @@ mod tests {
         let closed = json!({"podSelector": {}, "policyTypes": ["Egress"]});
         let policy = applied("NetworkPolicy", json!({"metadata": metadata, "spec": closed}));
         let gone = Change::Removed(ObjectKey::of("Pod", &pod).unwrap());
-        for told in [policy, applied("Pod", pod), gone] {
-            services.catalog.write().apply([told]);
+        for change in [policy, applied("Pod", pod), gone] {
+            services.catalog.write().apply([change]);
             services.enforce().await.unwrap();
             assert!(holds());
         }
@@ -655,7 +655,7 @@ mod tests {
         };
         let before = agent();
         let (services, files) = (before.services.clone(), &before.services.files);
-        let kept = [false, true].map(|is_synced| keep(services.clone(), services.changed.subscribe(), is_synced));
+        let kept = [false, true].map(|is_synced| save(services.clone(), services.changed.subscribe(), is_synced));
         for kind in ["NetworkPolicy", "Service"] {
             let object = json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": {}});
             services.catalog.write().apply([applied(kind, object)]);
@@ -663,7 +663,7 @@ mod tests {
         services.changed.send_replace(());
         let are_written = async {
             while !files.iter().all(|file| file.exists()) {
-                tokio::time::sleep(Duration::from_millis(KEEP_MS_MIN)).await;
+                tokio::time::sleep(Duration::from_millis(SAVE_MS_MIN)).await;
             }
         };
         tokio::select! {
@@ -684,11 +684,11 @@ mod tests {
         let (services, [file, later]) = (agent.services.clone(), &agent.services.files);
         // Make the write fail.
         std::fs::create_dir_all(file.join("full")).unwrap();
-        let kept = [false, true].map(|is_synced| keep(services.clone(), services.changed.subscribe(), is_synced));
+        let kept = [false, true].map(|is_synced| save(services.clone(), services.changed.subscribe(), is_synced));
         services.changed.send_replace(());
         let is_written = async |file: &PathBuf| {
             while !file.is_file() {
-                tokio::time::sleep(Duration::from_millis(KEEP_MS_MIN)).await;
+                tokio::time::sleep(Duration::from_millis(SAVE_MS_MIN)).await;
             }
         };
         let are_written = async {

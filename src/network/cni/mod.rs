@@ -53,7 +53,7 @@ pub enum CniError {
     },
     #[error("the network {0:?} gave the pod no address")]
     NoAddress(String),
-    #[error("cannot keep a record of the pod's network in {}: {source}", path.display())]
+    #[error("cannot save the pod's network configuration in {}: {source}", path.display())]
     Record { path: PathBuf, source: std::io::Error },
 }
 

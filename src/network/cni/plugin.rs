@@ -87,14 +87,16 @@ pub async fn run(
         Some(answer) if status.success() => Ok(answer),
         None if status.success() && output.trim().is_empty() => Ok(Value::Null),
         None if status.success() => Err(format!("its output is not a JSON object: {output:?}").into()),
-        answer => Err(complaint(answer.as_ref(), &errors).unwrap_or_else(|| format!("it ended with {status}")).into()),
+        answer => {
+            Err(error_message(answer.as_ref(), &errors).unwrap_or_else(|| format!("it ended with {status}")).into())
+        }
     }
 }
 
 /// The error message of a failed plugin, in one line.
-fn complaint(answer: Option<&Value>, errors: &str) -> Option<String> {
-    let said = |field: &str| answer.and_then(|of| of[field].as_str()).filter(|text| !text.is_empty());
-    let text = match (said("msg"), said("details")) {
+fn error_message(answer: Option<&Value>, errors: &str) -> Option<String> {
+    let text_of = |field: &str| answer.and_then(|of| of[field].as_str()).filter(|text| !text.is_empty());
+    let text = match (text_of("msg"), text_of("details")) {
         (Some(message), Some(details)) => format!("{message}; {details}"),
         (Some(message), None) => message.to_owned(),
         _ => errors.to_owned(),

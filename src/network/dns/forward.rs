@@ -64,26 +64,26 @@ pub(super) struct Forwarder {
     /// This server's own addresses.
     never: Vec<IpAddr>,
     present: Mutex<Present>,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 struct Present {
     servers: Vec<SocketAddr>,
     resolver: Option<Arc<TokioResolver>>,
-    looked: Instant,
+    checked_at: Instant,
 }
 
 impl Forwarder {
     pub fn new(upstreams: Upstreams, never: Vec<IpAddr>) -> Self {
         let servers = read(&upstreams, &never);
-        let present = Present { resolver: resolver(&servers), servers, looked: Instant::now() };
+        let present = Present { resolver: resolver(&servers), servers, checked_at: Instant::now() };
         // Each query holds its own sockets, so leave enough file descriptors for the node.
-        let places = usize::try_from(phalanx_sys::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
-        Self { upstreams, never, present: Mutex::new(present), places: Semaphore::new(places) }
+        let permits = usize::try_from(phalanx_sys::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
+        Self { upstreams, never, present: Mutex::new(present), permits: Semaphore::new(permits) }
     }
 
     pub async fn ask(&self, name: &Name, kind: RecordType) -> Forwarded {
-        let (Ok(_place), Some(resolver)) = (self.places.try_acquire(), self.resolver()) else {
+        let (Ok(_permit), Some(resolver)) = (self.permits.try_acquire(), self.resolver()) else {
             return Forwarded::failed(ResponseCode::ServFail);
         };
         match resolver.lookup(name.clone(), kind).await {
@@ -103,8 +103,8 @@ impl Forwarder {
 
     fn resolver(&self) -> Option<Arc<TokioResolver>> {
         let mut present = self.present.lock();
-        if present.looked.elapsed() >= Duration::from_millis(FILE_POLL_MS) {
-            present.looked = Instant::now();
+        if present.checked_at.elapsed() >= Duration::from_millis(FILE_POLL_MS) {
+            present.checked_at = Instant::now();
             let servers = read(&self.upstreams, &self.never);
             if servers != present.servers {
                 tracing::info!(?servers, "the upstream DNS servers changed");

@@ -192,9 +192,9 @@ impl Handler {
                     return reply;
                 }
                 Answer::Foreign => {
-                    let told = self.forwarder.ask(&name, kind).await;
-                    reply.answers.extend(told.answers);
-                    (reply.code, reply.authority) = (told.code, told.authority);
+                    let forwarded = self.forwarder.ask(&name, kind).await;
+                    reply.answers.extend(forwarded.answers);
+                    (reply.code, reply.authority) = (forwarded.code, forwarded.authority);
                     return reply;
                 }
             }
@@ -205,7 +205,7 @@ impl Handler {
 }
 
 /// Rotates the addresses, so that clients that take the first one are spread out.
-fn turn(answers: &mut [Record]) {
+fn rotate(answers: &mut [Record]) {
     let many = answers.len() > 1 && answers.iter().all(|record| record.record_type() == answers[0].record_type());
     if many && answers[0].record_type() != RecordType::CNAME {
         answers.rotate_left(rand::random_range(0..answers.len()));
@@ -220,12 +220,12 @@ impl RequestHandler for Handler {
         let question = request.request_info().ok().map(|info| info.query.original().clone());
         let mut reply = match question {
             _ if request.metadata.message_type != MessageType::Query => return refused(metadata),
-            _ if request.metadata.op_code != OpCode::Query => fault(ResponseCode::NotImp),
-            None => fault(ResponseCode::FormErr),
-            Some(question) if question.query_class() != DNSClass::IN => fault(ResponseCode::Refused),
+            _ if request.metadata.op_code != OpCode::Query => error_reply(ResponseCode::NotImp),
+            None => error_reply(ResponseCode::FormErr),
+            Some(question) if question.query_class() != DNSClass::IN => error_reply(ResponseCode::Refused),
             Some(question) => self.resolve(question.name(), question.query_type()).await,
         };
-        turn(&mut reply.answers);
+        rotate(&mut reply.answers);
         metadata.response_code = reply.code;
         metadata.authoritative = reply.ours;
         let mut builder = MessageResponseBuilder::from_message_request(request);
@@ -248,7 +248,7 @@ impl RequestHandler for Handler {
     }
 }
 
-fn fault(code: ResponseCode) -> Reply {
+fn error_reply(code: ResponseCode) -> Reply {
     Reply { code, ours: false, answers: Vec::new(), authority: Vec::new() }
 }
 

@@ -310,7 +310,7 @@ fn only_external_deletions_mark_a_table_damaged() {
         host.command("nft", "flush chain ip phalanx-services-10.244.1.0 output");
         let (mut damaged, mut deletions) = (Vec::new(), Deletions::default());
         while damaged.len() < 2 {
-            assert!(notices.heard(|notice| damaged.extend(deletions.by_others(notice))).await.unwrap());
+            assert!(notices.receive(|notice| damaged.extend(deletions.by_others(notice))).await.unwrap());
         }
         let names: Vec<&str> = damaged.iter().map(|table| table.name.as_str()).collect();
         assert_eq!(names, ["x", "phalanx-services-10.244.1.0"]);

@@ -92,35 +92,35 @@ impl Options {
         if left.is_empty() {
             return (Self::default(), Vec::new());
         }
-        let mut said = Parser { left, faults: Vec::new() };
+        let mut parser = Parser { left, faults: Vec::new() };
 
-        let clients = ["allowlist-source-range", "whitelist-source-range"].map(|name| said.read(name, ranges));
+        let clients = ["allowlist-source-range", "whitelist-source-range"].map(|name| parser.read(name, ranges));
         let redirects = [("temporal", StatusCode::FOUND), ("permanent", StatusCode::MOVED_PERMANENTLY)];
         let redirects = redirects.map(|(kind, usual)| {
-            let to = said.take(&format!("{kind}-redirect"), destination);
-            let status = said.take(&format!("{kind}-redirect-code"), status).unwrap_or(usual);
+            let to = parser.take(&format!("{kind}-redirect"), destination);
+            let status = parser.take(&format!("{kind}-redirect-code"), status).unwrap_or(usual);
             to.map(|(to, with_request)| Redirect { status, to, with_request })
         });
-        let to_https = match (said.take("force-ssl-redirect", flag), said.take("ssl-redirect", flag)) {
+        let to_https = match (parser.take("force-ssl-redirect", flag), parser.take("ssl-redirect", flag)) {
             (Some(true), _) => ToHttps::Always,
             (_, Some(true)) => ToHttps::WithCertificate,
             _ => ToHttps::Never,
         };
-        let (rewrite, use_regex) = (said.read("rewrite-target", template), said.take("use-regex", flag));
+        let (rewrite, use_regex) = (parser.read("rewrite-target", template), parser.take("use-regex", flag));
         let options = Self {
             clients: clients.into_iter().flatten().next().map(Option::unwrap_or_default),
-            app_root: said.take("app-root", app_root).flatten(),
+            app_root: parser.take("app-root", app_root).flatten(),
             redirect: redirects.into_iter().flatten().next(),
             to_https,
             expressions: rewrite.is_some() || use_regex == Some(true),
             rewrite: rewrite.flatten(),
-            speech: said.take("backend-protocol", speech).flatten(),
-            host: said.take("upstream-vhost", host),
-            body_bytes_max: said.take("proxy-body-size", size).filter(|max| *max > 0),
-            answer: said.take("proxy-read-timeout", seconds),
+            speech: parser.take("backend-protocol", speech).flatten(),
+            host: parser.take("upstream-vhost", host),
+            body_bytes_max: parser.take("proxy-body-size", size).filter(|max| *max > 0),
+            answer: parser.take("proxy-read-timeout", seconds),
         };
 
-        let Parser { left, mut faults } = said;
+        let Parser { left, mut faults } = parser;
         if !left.is_empty() {
             let names: Vec<&str> = left.into_keys().collect();
             faults.push(format!("these {PREFIX} annotations have no effect: {}", names.join(", ")));
@@ -218,7 +218,7 @@ fn ranges(text: &str) -> Result<Vec<IpNet>, String> {
 fn destination(text: &str) -> Result<(String, bool), String> {
     let (to, with_request) = text.strip_suffix(REQUEST_URI).map_or((text, false), |to| (to, true));
     if to.contains('$') {
-        return Err(format!("{text:?}: of nginx's variables only {REQUEST_URI} is known, and only at the end"));
+        return Err(format!("{text:?}: the only supported nginx variable is {REQUEST_URI}, at the end"));
     }
     let uri = clean(to)?.parse::<Uri>().ok();
     match uri.as_ref().and_then(Uri::scheme_str) {
@@ -229,7 +229,7 @@ fn destination(text: &str) -> Result<(String, bool), String> {
 
 fn status(text: &str) -> Result<StatusCode, String> {
     let status = text.parse::<StatusCode>().ok().filter(|status| matches!(status.as_u16(), 301..=303 | 307 | 308));
-    status.ok_or_else(|| format!("{text:?} is not the status of a redirect: 301, 302, 303, 307 or 308"))
+    status.ok_or_else(|| format!("{text:?} is not a redirect status: use 301, 302, 303, 307 or 308"))
 }
 
 /// Returns `None` for `/` itself, which needs no redirect.

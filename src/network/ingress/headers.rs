@@ -77,9 +77,9 @@ impl Host {
 
     fn at(authority: &Authority) -> Option<Self> {
         // Drop the credentials before an `@`.
-        let said = authority.as_str().rsplit('@').next().unwrap_or_default();
+        let host_and_port = authority.as_str().rsplit('@').next().unwrap_or_default();
         let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
-        Some(Self { name, authority: Some(HeaderValue::from_str(said).ok()?) })
+        Some(Self { name, authority: Some(HeaderValue::from_str(host_and_port).ok()?) })
     }
 
     /// The HTTPS URL of the same resource. `port` is this node's HTTPS port, or 0 if it has none. Returns `None` if the

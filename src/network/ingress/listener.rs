@@ -111,7 +111,7 @@ pub async fn accept(listener: Arc<TcpListener>, port: u16, tls: Option<TlsAccept
         let (tcp, client) = match crate::sockets::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "a connection of a client could not be accepted");
+                tracing::debug!(%error, "cannot accept a client connection");
                 sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
                 continue;
             }
@@ -136,18 +136,18 @@ pub async fn accept(listener: Arc<TcpListener>, port: u16, tls: Option<TlsAccept
 async fn serve(tcp: TcpStream, client: Client, tls: Option<TlsAcceptor>, shared: Arc<Shared>) {
     let _ = tcp.set_nodelay(true);
     let stream = Watched::new(tcp, client.progress.clone());
-    let Some(tls) = tls else { return talk(stream, client, shared).await };
+    let Some(tls) = tls else { return serve_http(stream, client, shared).await };
     match timeout(Duration::from_millis(HANDSHAKE_MS), tls.accept(stream)).await {
-        Ok(Ok(stream)) => talk(stream, client, shared).await,
+        Ok(Ok(stream)) => serve_http(stream, client, shared).await,
         Ok(Err(error)) => tracing::debug!(client = %client.origin.client, %error, "a TLS handshake failed"),
-        Err(_) => tracing::debug!(client = %client.origin.client, "a TLS handshake took too long"),
+        Err(_) => tracing::debug!(client = %client.origin.client, "a TLS handshake timed out"),
     }
 }
 
-async fn talk(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, client: Client, shared: Arc<Shared>) {
-    let asked = Arc::new(AtomicBool::new(false));
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, client: Client, shared: Arc<Shared>) {
+    let has_request = Arc::new(AtomicBool::new(false));
     let (progress, from, stopping) = (client.progress.clone(), client.origin.client, shared.stopping.clone());
-    let seen = asked.clone();
+    let seen = has_request.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         seen.store(true, Ordering::Relaxed);
         let (shared, client) = (shared.clone(), client.clone());
@@ -163,7 +163,7 @@ async fn talk(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, clie
     tokio::pin!(serving);
     let no_request = async {
         sleep(Duration::from_millis(FIRST_REQUEST_MS)).await;
-        if asked.load(Ordering::Relaxed) {
+        if has_request.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
     };

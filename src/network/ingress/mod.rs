@@ -284,7 +284,7 @@ impl IngressProxy {
 }
 
 /// An update that already applies to new requests.
-#[must_use = "older requests may still be on their way"]
+#[must_use = "older requests may still be in flight"]
 pub struct Update(Vec<Older>);
 
 impl Update {

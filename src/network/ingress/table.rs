@@ -103,12 +103,12 @@ impl Table {
 fn split(of: Result<Lead, String>) -> (Lead, Option<String>) {
     match of {
         Ok(lead) => (lead, None),
-        Err(why) => (Lead { port: nobody(), http2: false }, Some(why)),
+        Err(why) => (Lead { port: empty_port(), http2: false }, Some(why)),
     }
 }
 
 /// A port without endpoints.
-fn nobody() -> ServicePort {
+fn empty_port() -> ServicePort {
     ServicePort {
         name: String::new(),
         protocol: Protocol::Tcp,
@@ -134,7 +134,10 @@ fn lead(catalog: &Catalog, backend: &Backend, node: &str) -> Result<Lead, String
     let service = catalog.service(key).and_then(|service| service.spec.as_ref());
     let spec = service.ok_or_else(|| format!("there is no service {}/{}", key.namespace, key.name))?;
     if spec.type_.as_deref() == Some("ExternalName") {
-        return Err(format!("the service {}/{} is a name outside of the cluster", key.namespace, key.name));
+        return Err(format!(
+            "the service {}/{} has type ExternalName, which an Ingress cannot use",
+            key.namespace, key.name
+        ));
     }
     let port = spec.ports.iter().flatten().find(|port| match wanted {
         BackendPort::Name(name) => port.name.as_ref() == Some(name),

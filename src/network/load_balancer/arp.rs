@@ -41,7 +41,7 @@ impl Arp {
     }
 
     /// Waits until a machine claims an address, and returns the address and that machine's MAC.
-    pub async fn heard(&self) -> io::Result<(Ipv4Addr, Mac)> {
+    pub async fn next_claim(&self) -> io::Result<(Ipv4Addr, Mac)> {
         let mut frame = [0; FRAME_BYTES];
         loop {
             let mut ready = self.0.readable().await?;

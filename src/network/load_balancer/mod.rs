@@ -30,9 +30,9 @@ use super::catalog::ServiceKey;
 use super::pods::netlink::Netlink;
 
 /// The lifetime of an address on the interface.
-const LENT_S: u32 = 3;
+const ADDRESS_LIFETIME_S: u32 = 3;
 /// The interval between renewals.
-const LEND_MS: u64 = 1_000;
+const RENEW_MS: u64 = 1_000;
 /// The number of announcements, one per renewal. Neighbors do not change an entry that they learned within the last
 /// second.
 const ANNOUNCEMENTS: u32 = 4;
@@ -68,7 +68,7 @@ pub fn hold(
                         tracing::warn!(%error, "cannot announce load balancer addresses on this node; retrying")
                     }
                 }
-                sleep(Duration::from_millis(LEND_MS)).await;
+                sleep(Duration::from_millis(RENEW_MS)).await;
             }
         });
     })?;
@@ -114,11 +114,11 @@ impl Holder {
             if due <= Instant::now() {
                 let now = wanted.borrow_and_update().values().copied().collect();
                 self.lend(&now, in_touch()).await?;
-                due = Instant::now() + Duration::from_millis(LEND_MS);
+                due = Instant::now() + Duration::from_millis(RENEW_MS);
             }
-            let heard = async {
+            let claimed = async {
                 match &self.arp {
-                    Some(arp) => arp.heard().await,
+                    Some(arp) => arp.next_claim().await,
                     None => std::future::pending().await,
                 }
             };
@@ -128,7 +128,7 @@ impl Holder {
                     Err(_) => return self.lend(&BTreeSet::new(), true).await,
                 },
                 () = sleep_until(due) => {}
-                claim = heard => self.contested(claim?, in_touch()).await?,
+                claim = claimed => self.contested(claim?, in_touch()).await?,
             }
         }
     }
@@ -151,7 +151,7 @@ impl Holder {
                     new.insert(Loan { over, announcements: ANNOUNCEMENTS })
                 }
             };
-            self.netlink.lend_address(loan.link(), (*address).into(), LENT_S).await?;
+            self.netlink.lend_address(loan.link(), (*address).into(), ADDRESS_LIFETIME_S).await?;
             if loan.announcements > 0 {
                 loan.announcements -= 1;
                 if let (Some(arp), Some(over)) = (&self.arp, &loan.over) {

@@ -307,13 +307,13 @@ pub(super) fn describe(batch: &[u8], seq: u32) -> String {
 fn describe_message(message: &Message<'_>) -> String {
     let text = |kind| message.attributes().text(kind).unwrap_or_default();
     let what = match message.kind {
-        NEW_TABLE => "to make the table".to_owned(),
+        NEW_TABLE => "to create the table".to_owned(),
         DELETE_TABLE => "to delete the table".to_owned(),
-        NEW_CHAIN => format!("to make the chain {} in table", text(3)),
+        NEW_CHAIN => format!("to create the chain {} in table", text(3)),
         DELETE_CHAIN => format!("to delete the chain {} from table", text(3)),
         NEW_RULE => format!("a rule ({}) of the chain {} in table", expressions(message), text(2)),
         DELETE_RULE => format!("to delete rules of the chain {} in table", text(2)),
-        NEW_SET => format!("to make the set {} in table", text(2)),
+        NEW_SET => format!("to create the set {} in table", text(2)),
         DELETE_SET => format!("to delete the set {} from table", text(2)),
         NEW_ELEMENTS => format!("new elements of the set {} in table", text(2)),
         DELETE_ELEMENTS => format!("to delete elements of the set {} in table", text(2)),

@@ -86,7 +86,7 @@ impl Socket {
             match self.request(DELETE, ip.number(), |w| w.nest(ORIGINAL, |w| w.0.extend_from_slice(&tuple))) {
                 // The entry expired meanwhile.
                 Ok(()) | Err(Errno::ENOENT) => {}
-                Err(errno) => return Err(NftError::Refused { what: "to forget a connection".to_owned(), errno }),
+                Err(errno) => return Err(NftError::Refused { what: "to delete a conntrack entry".to_owned(), errno }),
             }
         }
         Ok(())

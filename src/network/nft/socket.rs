@@ -60,7 +60,8 @@ fn reason(errno: Errno) -> String {
     match errno {
         Errno::EPERM => "this needs the capability CAP_NET_ADMIN".to_owned(),
         Errno::ENOENT => {
-            "it, or something it names, is not there (or this kernel lacks the nftables module for it)".to_owned()
+            "it or an object that it refers to does not exist (or this kernel lacks the nftables module for it)"
+                .to_owned()
         }
         Errno::EEXIST => "a different object with this name or key exists".to_owned(),
         Errno::EBUSY => "it is in use".to_owned(),
@@ -293,8 +294,8 @@ impl Socket {
     ) -> Result<(Vec<T>, bool), NftError> {
         let request = self.numbered(kind, flags, body);
         let mut found = Vec::new();
-        let heard = self.converse(&request.0, flags == ROOT_AND_MATCH, &mut |message| read(message, &mut found));
-        match heard {
+        let result = self.converse(&request.0, flags == ROOT_AND_MATCH, &mut |message| read(message, &mut found));
+        match result {
             Ok(is_whole) => Ok((found, is_whole)),
             Err(errno) => Err(NftError::Refused { what: what.to_owned(), errno }),
         }

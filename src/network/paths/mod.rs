@@ -5,7 +5,7 @@
 //!   A    ── ping, over the control transport ─▶    B
 //!        ◀─ an acknowledgement for each, over the control transport ──
 //! ```
-//! Only a ping that is acknowledged while its probe is not counts against a path. Outages, packet loss, dead peers and older versions that answer
+//! A path counts as failed only if a ping is acknowledged but its probe is not. Outages, packet loss, dead peers and older versions that answer
 //! nothing affect both alike, and so change nothing. `core` decides; this file drives it.
 //!
 //! Must never move pod traffic to a path that has not carried probes in both directions, unless `--overlay` asks for it. Called by `cluster`.
@@ -171,7 +171,7 @@ impl Driver<'_> {
                         pods,
                         forced_vxlan = now.tunnel,
                         mtu = now.mtu,
-                        "the path to another node's pods changes"
+                        "the path to another node's pods changed"
                     );
                 }
             }

@@ -117,12 +117,12 @@ impl EgressProxy {
         let metric = names::metric(number);
         let out = Route { via: Some(address.into()), metric, ..Route::new(ANY.into(), None) };
         // Pod addresses that no local node has must not go to the outside either.
-        let nobody = Route { metric, ..Route::new(interfaces.node.config.cluster.pods.into(), None) };
+        let unreachable = Route { metric, ..Route::new(interfaces.node.config.cluster.pods.into(), None) };
         interfaces
             .change(async move |_: &Node| {
                 let net = Netlink::open().doing(doing)?;
                 let link = net.link(&names::host_end(number, UID)).await.doing(doing)?.map(|link| link.index);
-                net.replace_route(nobody).await.doing(doing)?;
+                net.replace_route(unreachable).await.doing(doing)?;
                 net.replace_route(Route { link, ..out }).await.doing(doing)
             })
             .await?;
@@ -161,7 +161,7 @@ struct Arrivals {
 
 /// Redirects all traffic in the current network namespace to new local sockets.
 async fn receive() -> Result<Arrivals, NetworkError> {
-    let doing = || "receive what pods send to the outside".into();
+    let doing = || "redirect the pods' outbound traffic".into();
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).await.doing(doing)?;
     let port = listener.local_addr().doing(doing)?.port();
     let datagrams = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).await.doing(doing)?;
@@ -196,11 +196,11 @@ async fn relay(
 }
 
 async fn serve(listener: Arc<TcpListener>, own: Ipv4Addr, stand_ins: Arc<Mutex<StandIns>>) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
         // The semaphore is never closed.
-        let place = places.clone().acquire_owned().await;
+        let permit = permits.clone().acquire_owned().await;
         while connections.try_join_next().is_some() {}
         let Ok((pod, _)) = crate::sockets::accept(&listener).await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -209,9 +209,9 @@ async fn serve(listener: Arc<TcpListener>, own: Ipv4Addr, stand_ins: Arc<Mutex<S
         let to = getsockopt(&pod, OriginalDst).ok().map(|to| SocketAddrV4::from(SockaddrIn::from(to)));
         let to = to.and_then(|to| stand_ins.lock().meant(to.into(), own));
         connections.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             if let Err(error) = pass_on(pod, to).await {
-                tracing::debug!(?to, %error, "a pod's connection to the outside has failed");
+                tracing::debug!(?to, %error, "a pod's outbound connection failed");
             }
         });
     }

@@ -181,7 +181,7 @@ pub enum NetworkError {
         /// The system's error.
         source: io::Error,
     },
-    #[error("the pods' range {pods} has no part for node number {number}: the cluster needs a larger one")]
+    #[error("the pod range {pods} has no subnet for node number {number}: the cluster needs a larger range")]
     NoRange { pods: Ipv4Net, number: u32 },
     #[error(
         "{range} is the pod range, but this machine has a route to {taken} already: create the cluster with another range (--pod-cidr)"
@@ -305,7 +305,7 @@ impl Node {
 
     /// Unreachable routes for the node's ranges, so that traffic to unassigned addresses does not leak to the host's
     /// default gateway.
-    fn nobody(&self) -> impl Iterator<Item = Route> + use<> {
+    fn unreachable_routes(&self) -> impl Iterator<Item = Route> + use<> {
         let metric = names::metric(self.config.number);
         self.ranges_of(self.config.number).map(move |range| Route { metric, ..Route::new(range, None) })
     }
@@ -471,7 +471,7 @@ impl PodInterfaces {
                 }
             }
             let over = |link: Link| node.to_services(link.index).chain([node.own_gateway(link.index)]);
-            for route in node.nobody().chain(loopback.into_iter().flat_map(over)) {
+            for route in node.unreachable_routes().chain(loopback.into_iter().flat_map(over)) {
                 net.remove_route(route).await.doing(doing)?;
             }
             filter::leave_others(node)
@@ -563,7 +563,11 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     let own = node.ranges_of(node.config.number).filter(|_| !node.config.plugins);
     refuse_taken(&routes, node.own_v6(), node.config.cluster.services(), own)?;
     let ip = node.config.node_ip;
-    let own = net.route_to(ip).await.doing(|| format!("find {ip}"))?.filter(|route| route.local && !ip.is_loopback());
+    let own = net
+        .route_to(ip)
+        .await
+        .doing(|| format!("look up the route to {ip}"))?
+        .filter(|route| route.local && !ip.is_loopback());
     if let Some(link) = own.and_then(|route| route.link) {
         *node.source.get_mut() = Some(ip);
         let link = net.link_at(link).await.doing(|| format!("find the interface with {ip}"))?;

@@ -27,12 +27,12 @@ pub(super) async fn within<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let namespace = namespace.try_clone()?;
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     std::thread::Builder::new().name("netns".into()).spawn(move || {
         // The caller may have been canceled.
-        let _ = tell.send(enter(&namespace).map(|()| work()));
+        let _ = sender.send(enter(&namespace).map(|()| work()));
     })?;
-    told.await.unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace died")))
+    receiver.await.unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace died")))
 }
 
 /// Moves the calling thread into a namespace. Use it only on dedicated threads.

@@ -131,7 +131,7 @@ pub(super) async fn current_paths(node: &Node) -> io::Result<BTreeMap<u32, Path>
 pub(super) async fn apply(node: &Node, net: &Netlink, node_routes: &mut NodeRoutes) -> Result<(), NetworkError> {
     let Some(nodes) = &node_routes.nodes else { return Ok(()) };
     if let Some(own) = nodes.iter().find(|own| own.number == node.config.number && !own.address.is_loopback()) {
-        let route = net.route_to(own.address).await.doing(|| format!("find {}", own.address))?;
+        let route = net.route_to(own.address).await.doing(|| format!("look up the route to {}", own.address))?;
         if route.is_some_and(|route| route.local) {
             *node.source.lock() = Some(own.address);
         }

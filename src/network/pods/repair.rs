@@ -88,7 +88,7 @@ pub(super) fn switch_on(node: &Node) -> Result<bool, NetworkError> {
 /// Creates the routes and addresses that exist even without pods.
 pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Result<bool, NetworkError> {
     let mut changed = false;
-    for route in node.nobody() {
+    for route in node.unreachable_routes() {
         let is_there = |of: &Route| of.ours && (of.to, of.metric, of.link) == (route.to, route.metric, None);
         if !routes.iter().any(is_there) {
             net.replace_route(route).await.doing(|| format!("set the route of {}", route.to))?;
@@ -100,10 +100,10 @@ pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Resul
     };
     let gateway = node.config.plugins.then(|| names::gateway(Ipv4Addr::UNSPECIFIED.into()));
     for address in gateway.into_iter().chain(node.own_v6()) {
-        net.add_address(loopback.index, address).await.doing(|| format!("have {address}"))?;
+        net.add_address(loopback.index, address).await.doing(|| format!("add the address {address}"))?;
     }
     if let Some(address) = node.config.inner_ip() {
-        net.add_inner_address(loopback.index, address).await.doing(|| format!("have {address}"))?;
+        net.add_inner_address(loopback.index, address).await.doing(|| format!("add the address {address}"))?;
     }
     match net.add_route(node.own_gateway(loopback.index)).await {
         Err(error) if is(&error, Errno::EEXIST) || is(&error, Errno::ENETDOWN) => {}
@@ -112,7 +112,7 @@ pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Resul
     // Without a default route, the host would reject traffic to cluster IPs before the packet filter translates it.
     for route in node.to_services(loopback.index) {
         let services = route.to.network();
-        if net.route_to(services).await.doing(|| format!("find {services}"))?.is_some() {
+        if net.route_to(services).await.doing(|| format!("look up the route to {services}"))?.is_some() {
             continue;
         }
         match net.replace_route(route).await {
@@ -162,7 +162,7 @@ async fn connect(node: &Node, net: &Netlink, routes: &[Route]) -> Result<bool, N
         // that.
         let is_gone = restored.as_ref().is_err_and(|error| is(error, Errno::ENODEV));
         if !is_gone && node.living.lock().pods.contains_key(&uid) {
-            let was_missing = restored.doing(|| format!("connect {name} to its pod again"))?;
+            let was_missing = restored.doing(|| format!("reconnect {name} to its pod"))?;
             changed |= !was_open || was_missing;
         }
     }

@@ -130,7 +130,7 @@ impl Plan {
         self.pods.is_empty()
     }
 
-    /// Whether the rules would allow this as a new connection. Used to judge connections that are already open.
+    /// Whether the rules would allow this as a new connection. Used to check connections that are already open.
     pub fn allows(&self, protocol: u8, client: IpAddr, server: SocketAddr) -> bool {
         let sides = [(Direction::Egress, client, server.ip()), (Direction::Ingress, server.ip(), client)];
         client == server.ip()

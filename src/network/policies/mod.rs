@@ -133,7 +133,7 @@ impl Tables {
             let table = self.table(*ip);
             is_broken |= match seen.may_be_whole(&table) {
                 Some(is_whole) => !is_whole,
-                None => !self.says(&table, *ip, plan)?,
+                None => !self.has_plan(&table, *ip, plan)?,
             };
         }
         if is_broken {
@@ -151,7 +151,7 @@ impl Tables {
 
     /// Whether the kernel's table contains the whole plan. Recreating it to be safe would cause as many notifications
     /// as were lost.
-    fn says(&mut self, table: &Table, ip: Ip, plan: &Plan) -> Result<bool, NftError> {
+    fn has_plan(&mut self, table: &Table, ip: Ip, plan: &Plan) -> Result<bool, NftError> {
         let mut wanted: BTreeMap<&str, Elements> =
             plan.sets.iter().map(|(name, (_, elements))| (name.as_str(), elements.clone())).collect();
         for direction in [Direction::Ingress, Direction::Egress] {

@@ -44,8 +44,8 @@ pub const CONNECTIONS_MAX: usize = 8_192;
 
 /// The number of retries for an address that was just released. A process that is forked at that moment holds a copy of
 /// the socket until it calls `exec`.
-const PASSING_TRIES: u32 = 50;
-const PASSING_PAUSE: Duration = Duration::from_millis(5);
+const REBIND_TRIES: u32 = 50;
+const REBIND_PAUSE: Duration = Duration::from_millis(5);
 
 /// A node's userspace Service proxy.
 pub struct Proxy {
@@ -137,10 +137,10 @@ impl Proxy {
             known.listeners = stay;
             closing.extend(go);
         }
-        let mut passing = BTreeSet::new();
+        let mut released = BTreeSet::new();
         for (frontend, listener) in closing {
             listener.close().await;
-            passing.insert(frontend.at);
+            released.insert(frontend.at);
         }
         let mut settling = Vec::new();
         for port in changed {
@@ -149,7 +149,7 @@ impl Proxy {
                 listeners: BTreeMap::new(),
             });
             settling.push(entry.balancer.set(port.clone()));
-            self.open(&port, entry, &passing).await;
+            self.open(&port, entry, &released).await;
         }
         {
             let mut places = self.places.lock();
@@ -159,14 +159,14 @@ impl Proxy {
         balancer::settled(settling).await;
     }
 
-    /// Opens the port's missing listeners. `passing` are the addresses that this change has released.
-    async fn open(&self, port: &ServicePort, entry: &mut Port, passing: &BTreeSet<SocketAddr>) {
+    /// Opens the port's missing listeners. `released` are the addresses that this change has released.
+    async fn open(&self, port: &ServicePort, entry: &mut Port, released: &BTreeSet<SocketAddr>) {
         for frontend in frontends(port) {
             if entry.listeners.contains_key(&frontend) {
                 continue;
             }
             let listen = || self.listen(port.protocol, frontend.at, frontend.via, &entry.balancer);
-            let listening = if passing.contains(&frontend.at) { when_free(listen).await } else { listen() };
+            let listening = if released.contains(&frontend.at) { when_free(listen).await } else { listen() };
             match listening {
                 Ok((_, listener)) => drop(entry.listeners.insert(frontend, listener)),
                 // This is normal for cluster IPs, and for node ports that another node on this machine has bound.
@@ -180,7 +180,7 @@ impl Proxy {
         match announced {
             Some(frontend) if own => {
                 // Keep the loopback address for the pods that know it, until the Service is deleted.
-                tracing::debug!(port = port.name, at = %frontend.at, "a service has its own address now, too");
+                tracing::debug!(port = port.name, at = %frontend.at, "a Service now also listens on its cluster IP");
             }
             Some(frontend) => self.places.lock().set(&port.name, frontend.at),
             None if own => self.places.lock().forget(&port.name),
@@ -188,7 +188,7 @@ impl Proxy {
                 let port = &port.name;
                 tracing::warn!(
                     port,
-                    "SCTP services need the packet filter, which this node may not use; the service is unreachable from this node"
+                    "SCTP services need the packet filter, which this node has no permission to use; the service is unreachable from this node"
                 );
             }
             None => {
@@ -202,7 +202,7 @@ impl Proxy {
                 }
                 tracing::warn!(
                     port = port.name,
-                    "no address on this machine is free for a service; it is unreachable from this node"
+                    "no loopback address is free for a Service; it is unreachable from this node"
                 );
             }
         }
@@ -242,9 +242,9 @@ impl Proxy {
 
 /// Retries `listen` until no process has a copy of the address's previous socket.
 async fn when_free<T>(listen: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    for _ in 0..PASSING_TRIES {
+    for _ in 0..REBIND_TRIES {
         match listen() {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => tokio::time::sleep(PASSING_PAUSE).await,
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => tokio::time::sleep(REBIND_PAUSE).await,
             result => return result,
         }
     }

@@ -24,15 +24,15 @@ pub async fn accept(listener: Arc<TcpListener>, via: Via, balancer: Arc<Balancer
         let (client, from) = match crate::sockets::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "a connection to a service could not be accepted");
+                tracing::debug!(%error, "cannot accept a connection to a Service");
                 tokio::time::sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
                 continue;
             }
         };
-        let Ok(place) = shared.connections.clone().acquire_owned().await else { return };
+        let Ok(permit) = shared.connections.clone().acquire_owned().await else { return };
         let (balancer, end, pods) = (balancer.clone(), shared.end.clone(), shared.pods.clone());
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             tokio::select! {
                 () = serve(client, from, via, &balancer, &pods) => {}
                 () = end.cancelled() => {}

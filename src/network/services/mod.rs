@@ -157,12 +157,12 @@ impl ServiceFilter {
         }
         let filter = self.clone();
         tokio::spawn(async move {
-            while filter.tables.lock().goes_on_looking() {
+            while filter.tables.lock().continue_clearing() {
                 tokio::time::sleep(Duration::from_millis(ANSWERS_MS_MAX)).await;
                 let filter = filter.clone();
                 let forgotten = tokio::task::spawn_blocking(move || {
                     let places = filter.tables.lock().places();
-                    let astray = |connection: &Connection| places.leads_astray(connection);
+                    let astray = |connection: &Connection| places.is_stale(connection);
                     filter.connections.lock().forget_unanswered(number(Protocol::Tcp), astray)
                 });
                 if let Ok(Err(error)) = forgotten.await {
@@ -179,7 +179,9 @@ impl ServiceFilter {
         let tables = Arc::clone(&self.tables);
         let done = tokio::task::spawn_blocking(move || work(&mut tables.lock())).await;
         let done = done.map_or_else(|_| Err("the agent is stopping".into()), |done| done.map_err(Into::into));
-        done.map_err(|error: Cause| ServiceTableError(format!("services cannot be changed: {}", in_one_line(&*error))))
+        done.map_err(|error: Cause| {
+            ServiceTableError(format!("cannot update the Service rules: {}", in_one_line(&*error)))
+        })
     }
 }
 
@@ -530,8 +532,7 @@ impl Tables {
             return Ok(());
         }
         // Keep flows to the node's own DNS server, or a reply in flight would be lost.
-        let stale =
-            |connection: &Connection| !(answered_here && connection.to == dns) && places.leads_astray(connection);
+        let stale = |connection: &Connection| !(answered_here && connection.to == dns) && places.is_stale(connection);
         self.socket.forget_connections(number(Protocol::Udp), stale)
     }
 
@@ -549,7 +550,8 @@ impl Tables {
         }
     }
 
-    fn goes_on_looking(&mut self) -> bool {
+    /// Whether more endpoints were removed since the last call, so that conntrack must be cleared again.
+    fn continue_clearing(&mut self) -> bool {
         self.is_clearing = std::mem::take(&mut self.has_lost);
         self.is_clearing
     }
@@ -602,7 +604,7 @@ impl Places {
     }
 
     /// Whether a connection leads to something that is not an endpoint of its destination.
-    fn leads_astray(&self, connection: &Connection) -> bool {
+    fn is_stale(&self, connection: &Connection) -> bool {
         if let Some(endpoints) = self.addresses.get(&connection.to) {
             return !endpoints.contains(&connection.answers);
         }

@@ -92,5 +92,5 @@ fn batch_fails_only_on_its_own_replies() {
     assert!(Socket::to_made_up(std::slice::from_ref(&late)).0.commit(batch.clone()).is_ok());
     let (mut socket, _kernel) = Socket::to_made_up(&[late, refusal(table, Errno::ENOENT)]);
     let refused = socket.commit(batch).unwrap_err();
-    assert!(refused.is_missing() && refused.to_string().contains("to make the table t"), "{refused}");
+    assert!(refused.is_missing() && refused.to_string().contains("to create the table t"), "{refused}");
 }

@@ -217,8 +217,8 @@ fn rejected_batch_changes_nothing_and_reports_the_error() {
     assert!(error.is_missing());
     assert_eq!(
         error.to_string(),
-        "the kernel's packet filter refused a rule (payload, lookup) of the chain a in table mine: it, or something it names, is not \
-         there (or this kernel lacks the nftables module for it)"
+        "the kernel's packet filter refused a rule (payload, lookup) of the chain a in table mine: it or an object that it refers to \
+         does not exist (or this kernel lacks the nftables module for it)"
     );
     assert_eq!(socket.tables().unwrap(), []);
     assert!(socket.elements(&table, "x").unwrap_err().is_missing());
