@@ -318,6 +318,13 @@ impl LeaseEndpoint {
         self.0.state.lock().renewal.need(is_needed);
     }
 
+    /// See [`Renewal::await_leader`].
+    #[deprecated(note = "no longer needed: agents reach the leader through any server")]
+    #[allow(deprecated)]
+    pub fn await_leader(&self, awaits: bool) {
+        self.0.state.lock().renewal.await_leader(awaits);
+    }
+
     /// Whether this node has lost contact with the leader, or has pods that cannot run because its lease has lapsed.
     pub fn is_cut_off(&self) -> bool {
         self.0.state.lock().renewal.is_cut_off(self.0.lease_time())

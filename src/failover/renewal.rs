@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use crate::lease::{EARLY_MS, LeaseTimes, Millis};
+use crate::lease::{EARLY_MS, LeaseTimes, Millis, VOUCHED_MS};
 use crate::promise::BRIDGE_MS;
 
 /// The number of unanswered requests to remember. Covers 1.3 s at one request every [`EAGER_MS`], and otherwise more
@@ -143,6 +143,10 @@ pub struct Renewal {
     answered: Option<Millis>,
     /// The newest grant was relayed by another server.
     is_passed: bool,
+    /// Set only by the deprecated [`Renewal::await_leader`].
+    awaits_leader: bool,
+    /// Until then, renewals go only to the leader, even if it is silent. Zero unless `awaits_leader` has been set.
+    leader_alone_until: Millis,
 }
 
 impl Renewal {
@@ -167,12 +171,21 @@ impl Renewal {
             promised_until: 0,
             answered: None,
             is_passed: false,
+            awaits_leader: false,
+            leader_alone_until: 0,
         }
     }
 
     /// Sets whether exclusive pods are assigned to this node. Takes effect at the next tick.
     pub fn need(&mut self, is_needed: bool) {
         self.is_needed = is_needed;
+    }
+
+    /// Sets whether pods on this node wait for a session with the leader. While they do, the node ignores relayed
+    /// grants, and after each one renews only with the leader until the lease would be over.
+    #[deprecated(note = "no longer needed: agents reach the leader through any server")]
+    pub fn await_leader(&mut self, awaits: bool) {
+        self.awaits_leader = awaits;
     }
 
     /// Whether promises from the servers are needed now, and would be valid.
@@ -266,6 +279,11 @@ impl Renewal {
                 }
             }
             RenewalEvent::Granted { term, .. } | RenewalEvent::Passed { term, .. } if term < self.term => {}
+            RenewalEvent::Passed { leader, term, .. } if self.awaits_leader => {
+                self.follow(leader, term, &mut out);
+                // Until peers can no longer vouch for the node, and the last lease that they obtained has expired.
+                self.leader_alone_until = now.saturating_add(VOUCHED_MS + 2 * self.times.ttl_ms);
+            }
             RenewalEvent::Passed { leader, term, seq } => {
                 // Unless the leader's direct answer, or another server's, arrived first.
                 let is_passed = self.is_passed || self.sent.iter().any(|(sent, _)| *sent == seq);
@@ -275,6 +293,7 @@ impl Renewal {
             RenewalEvent::Granted { leader, term, seq, heard } => {
                 self.follow(leader, term, &mut out);
                 (self.granted_term, self.answered, self.is_passed) = (term, Some(now), false);
+                self.leader_alone_until = 0;
                 if let Some(at) = self.sent.iter().find(|(s, _)| *s == seq).map(|(_, at)| *at) {
                     self.granted = self.granted.max(heard.map_or(at, |heard| heard.min(at)));
                     self.sent.retain(|(s, _)| *s > seq);
@@ -342,7 +361,7 @@ impl Renewal {
         if term < self.term || (term == self.term && self.leader.is_some()) {
             return false;
         }
-        self.term = term;
+        (self.term, self.leader_alone_until) = (term, 0);
         self.leader = Some(leader.clone());
         out.push(RenewalAction::Follow { leader, term });
         true
@@ -361,7 +380,9 @@ impl Renewal {
         // would end the lease.
         let silent = self.is_passed || now.saturating_sub(self.granted) >= self.times.renew_ms * 2;
         match &self.leader {
-            Some(leader) if !silent => out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq }),
+            Some(leader) if !silent || now < self.leader_alone_until => {
+                out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq })
+            }
             _ => out.push(RenewalAction::RenewAll { seq: self.seq }),
         }
     }
@@ -495,6 +516,19 @@ mod tests {
         r.on_event(passed(seq), 552);
         assert!(!ask(&mut r, 700).1);
         assert!(!passed_at(1_000).fenced(), "also after a lapse");
+    }
+
+    #[test]
+    #[allow(deprecated)]
+    fn a_node_that_awaits_the_leader_ignores_relayed_grants() {
+        let mut r = Renewal::new(LeaseTimes::default(), 0);
+        settle(&mut r, 0);
+        r.await_leader(true);
+        let (seq, _) = ask(&mut r, 1_000);
+        r.on_event(passed(seq), 1_000);
+        assert!(r.fenced());
+        let lost_by = 1_000 + VOUCHED_MS + LeaseTimes::default().ttl_ms;
+        assert_eq!([1_150, lost_by, lost_by + 1_000].map(|now| ask(&mut r, now).1), [false, false, true]);
     }
 
     #[test]

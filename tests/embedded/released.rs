@@ -693,3 +693,14 @@ const _: () = { use phalanx_actors::docs::{compile_errors, runtime_semantics}; }
 const _: () = { use phalanx_actors::testkit::{EXPECT_MS, Failure, JOURNAL_LINES, Journal, PROBE_SEEN, Probe, Recorder, SEED_VARIABLE, SIMULATED_LIMIT_S, Seen, Sim, Simulation, expect_exit, explore, first_failure, simulate}; };
 #[rustfmt::skip]
 const _: () = { use phalanx_transport::{ALPN, AskError, AsyncUdpSocket, AttachError, Direction, Down, Exit, Faults, Fingerprint, Identity, IdentityError, IdentityEvent, Limits, LossReason, MAX_FRAME_BYTES, Monitor, Network, NoFingerprint, NodeName, PROTOCOL_VERSION, Peer, PeerEvent, PeerInfo, PeerState, Protocol, RecvStream, Refusal, Rejected, Remote, RemoteActor, RemoteAddress, RemoteNamed, RemoteRef, Revoked, SendError, SendStream, SpreadError, StartError, Target, TimeProvider, Timings, Transport, TransportConfig, UdpNetwork, UdpPoller, server_name, udp}; };
+
+// An import checks neither methods nor signatures.
+const _: () = {
+    use phalanx::control::endpoint::LeaseEndpoint;
+    use phalanx::control::renewal::Renewal;
+    use phalanx::k8s_openapi::api::core::v1::Pod;
+
+    let _: fn(&LeaseEndpoint, bool) = LeaseEndpoint::await_leader;
+    let _: fn(&mut Renewal, bool) = Renewal::await_leader;
+    let _: fn(&Pod, bool, jiff::Timestamp) -> Option<Pod> = phalanx::controllers::nodes::core::judged;
+};

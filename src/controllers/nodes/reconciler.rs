@@ -131,7 +131,7 @@ impl Nodes {
                         let claim = || self.outages.lock().claim_surge(&name, settings.surge_interval, now);
                         displaced = self.may_run_twice(pod).await && claim().map_err(|at| deadlines.push(at)).is_ok();
                     }
-                    marked.extend(core::judged(pod, verdict.doubt, displaced, time));
+                    marked.extend(phalanx_failover::taints::judged(pod, verdict.doubt, displaced, time));
                 }
             }
         }
