@@ -42,18 +42,24 @@ pub enum Fencing {
     Lease(Duration),
 }
 
+/// Why a text is not a value of the annotation `phalanx.dev/exclusive`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FencingError {
+    #[error(r#"must be "true", "false", or a lease length of at least one second, such as "10s""#)]
+    Invalid,
+}
+
 impl Fencing {
     /// Parses a value of the annotation.
     ///
     /// # Errors
     /// A description of the valid values.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, FencingError> {
         match text.trim() {
             "false" => Ok(Self::Off),
             "true" => Ok(Self::NodeLease),
-            length => duration(length, LEASE_MIN).map(Self::Lease).map_err(|_| {
-                r#"must be "true", "false", or a lease length of at least one second, such as "10s""#.into()
-            }),
+            length => duration(length, LEASE_MIN).map(Self::Lease).map_err(|_| FencingError::Invalid),
         }
     }
 
@@ -138,7 +144,7 @@ impl Settings {
             "keepEndpointsFor" => self.keep_endpoints_for = duration(value, Duration::ZERO)?,
             "evictAfter" => self.evict_after = duration(value, Duration::ZERO)?,
             "surgeInterval" => self.surge_interval = duration(value, Duration::ZERO)?,
-            "exclusive" => self.exclusive = Fencing::parse(value)?,
+            "exclusive" => self.exclusive = Fencing::parse(value).map_err(|error| error.to_string())?,
             "brakePercent" => {
                 let percent = value.trim().parse().ok().filter(|percent| (1..=100).contains(percent));
                 self.brake_percent = percent.ok_or("must be a whole number from 1 to 100")?;
@@ -199,7 +205,7 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
             causes.invalid(format_args!("{}[{key}]", pointer[1..].replace('/', ".")), &written, &why);
         }
     };
-    let exclusive = |text: &str| Fencing::parse(text).map(drop);
+    let exclusive = |text: &str| Fencing::parse(text).map(drop).map_err(|error| error.to_string());
     match (kind.group.as_str(), kind.kind.as_str()) {
         ("", "ConfigMap") if meta::name(new) == SETTINGS_NAME && meta::namespace(new) == SETTINGS_NAMESPACE => {
             for key in new.get("data").and_then(Value::as_object).into_iter().flat_map(|data| data.keys()) {

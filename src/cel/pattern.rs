@@ -9,16 +9,29 @@ use regex::{Regex, RegexBuilder};
 /// The maximum nesting depth of groups.
 const NESTING_MAX: u32 = 100;
 
+/// Why a pattern does not compile.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PatternError {
+    #[error("expression is too large")]
+    TooLarge,
+    /// The parser's description of the error, in one line.
+    #[error("{0}")]
+    Syntax(String),
+}
+
 /// Compiles a pattern. `size_max` limits its compiled size in bytes, where Go limits repetitions to 1,000 instead.
 ///
 /// # Errors
 /// A one-line description of why the pattern is invalid.
-pub fn pattern(text: &str, size_max: usize) -> Result<Regex, String> {
+pub fn pattern(text: &str, size_max: usize) -> Result<Regex, PatternError> {
     let read = RegexBuilder::new(&translate(text)).size_limit(size_max).nest_limit(NESTING_MAX).build();
     read.map_err(|error| match error {
-        regex::Error::CompiledTooBig(_) => "expression is too large".to_owned(),
+        regex::Error::CompiledTooBig(_) => PatternError::TooLarge,
         // The last line has the error, and the earlier ones show its position.
-        other => other.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned(),
+        other => PatternError::Syntax(
+            other.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned(),
+        ),
     })
 }
 

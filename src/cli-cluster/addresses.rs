@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpid};
 use phalanx_cli_base::CliError;
-use phalanx_cluster::addresses::{API_PORT, Advertised, ApiEndpoint, TRANSPORT_PORT, parse_san};
+use phalanx_cluster::addresses::{API_PORT, AddressError, Advertised, ApiEndpoint, TRANSPORT_PORT, parse_san};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_runtime::proc;
 
@@ -22,17 +22,17 @@ const REAP_EVERY: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrNone<T>(Option<T>);
 
-fn or_none<T>(text: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<OrNone<T>, String> {
+fn or_none<T, E>(text: &str, parse: impl Fn(&str) -> Result<T, E>) -> Result<OrNone<T>, E> {
     (text != NONE).then(|| parse(text)).transpose().map(OrNone)
 }
 
 /// Parses `--listen`.
-pub fn listen(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn listen(text: &str) -> Result<SocketAddr, String> {
     with_port(text, TRANSPORT_PORT)
 }
 
 /// Parses `--api`.
-pub fn api(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn api(text: &str) -> Result<SocketAddr, String> {
     with_port(text, API_PORT)
 }
 
@@ -42,18 +42,18 @@ fn with_port(text: &str, port: u16) -> Result<SocketAddr, String> {
 }
 
 /// Parses `--advertise-address`.
-pub fn advertise_address(text: &str) -> Result<OrNone<IpAddr>, String> {
+pub(crate) fn advertise_address(text: &str) -> Result<OrNone<IpAddr>, String> {
     let invalid = || "expected the IP address of a host, without a port; a server takes a DNS name in --advertise-api";
     or_none(text, |text| parse_san(text).ok().and_then(|ip| ip.parse().ok()).ok_or_else(|| invalid().to_owned()))
 }
 
 /// Parses `--advertise-api`.
-pub fn advertise_api(text: &str) -> Result<OrNone<ApiEndpoint>, String> {
+pub(crate) fn advertise_api(text: &str) -> Result<OrNone<ApiEndpoint>, AddressError> {
     or_none(text, str::parse)
 }
 
 /// Parses `--tls-san`.
-pub fn tls_san(text: &str) -> Result<OrNone<String>, String> {
+pub(crate) fn tls_san(text: &str) -> Result<OrNone<String>, AddressError> {
     or_none(text, parse_san)
 }
 

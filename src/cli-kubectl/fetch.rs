@@ -63,9 +63,9 @@ fn is_here(url: &Url) -> bool {
 
 /// Checks a redirect. A remote server must not redirect to a local address, and a local request must stay local, since
 /// a plain HTTP client loads no CA certificates.
-fn may_follow(first: &Url, next: &Url) -> Result<(), String> {
+fn may_follow(first: &Url, next: &Url) -> Result<(), SendError> {
     if !is_secure(next) || is_here(next) != is_here(first) {
-        Err(format!("refusing to follow the redirect to {next}"))
+        Err(SendError::Redirect(format!("refusing to follow the redirect to {next}")))
     } else {
         Ok(())
     }

@@ -81,11 +81,25 @@ impl ApiEndpoint {
     }
 }
 
-impl std::str::FromStr for ApiEndpoint {
-    type Err = String;
+/// Why a text is not a valid name or address for a server.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum AddressError {
+    #[error("expected HOST or HOST:PORT, such as api.example.org:443")]
+    InvalidEndpoint,
+    #[error("{0} is not the address of a host")]
+    NotAHost(IpAddr),
+    #[error("names that end in .phalanx are reserved for nodes")]
+    Reserved,
+    #[error("expected an IP address or a DNS name, without a port")]
+    InvalidName,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || "expected HOST or HOST:PORT, such as api.example.org:443".to_owned();
+impl std::str::FromStr for ApiEndpoint {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        let invalid = || AddressError::InvalidEndpoint;
         let (host, port) = match text.rsplit_once(':').filter(|_| text.parse::<IpAddr>().is_err()) {
             Some((host, port)) => (host, Some(port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)?)),
             None => (text, None),
@@ -99,15 +113,15 @@ impl std::str::FromStr for ApiEndpoint {
 ///
 /// # Errors
 /// Fails if `text` is neither a host address nor a DNS name, or if the name is reserved.
-pub fn parse_san(text: &str) -> Result<String, String> {
+pub fn parse_san(text: &str) -> Result<String, AddressError> {
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     match name.parse::<IpAddr>() {
-        Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Err(format!("{ip} is not the address of a host")),
+        Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Err(AddressError::NotAHost(ip)),
         Ok(ip) => Ok(ip.to_string()),
         // The transport derives a node's identity from such a name.
-        Err(_) if name.ends_with(".phalanx") => Err("names that end in .phalanx are reserved for nodes".to_owned()),
+        Err(_) if name.ends_with(".phalanx") => Err(AddressError::Reserved),
         Err(_) if DnsName::try_from(name.strip_prefix("*.").unwrap_or(&name)).is_ok() => Ok(name),
-        Err(_) => Err("expected an IP address or a DNS name, without a port".to_owned()),
+        Err(_) => Err(AddressError::InvalidName),
     }
 }
 

@@ -173,10 +173,10 @@ impl Access {
         };
         // An identity token is in the body, which a redirect would repeat.
         let allow = |first: &Url, next: &Url| match by_token && next.origin() != first.origin() {
-            true => Err(format!(
+            true => Err(SendError::Redirect(format!(
                 "it redirects to {}, which must not receive the token",
                 next.origin().ascii_serialization()
-            )),
+            ))),
             false => Ok(()),
         };
         let answer = redirects::send(request, allow).await.map_err(|error| match error {

@@ -98,7 +98,7 @@ impl Policy {
 
     fn parse(what: &str, text: &str) -> Result<Self, ImageError> {
         let wrong = |why: String| ImageError::Setting { what: what.into(), why };
-        let file: File = phalanx_yaml::read(text).map_err(wrong)?;
+        let file: File = phalanx_yaml::read(text).map_err(|error| wrong(error.to_string()))?;
         let rules = file.rules.into_iter().enumerate().map(|(at, rule)| {
             let keys = rule.signed_by.iter().enumerate();
             let keys = keys

@@ -26,7 +26,7 @@ pub enum SendError {
 /// A request fails, `allow` rejects a redirect, or there are too many.
 pub async fn send(
     request: RequestBuilder,
-    allow: impl Fn(&Url, &Url) -> Result<(), String>,
+    allow: impl Fn(&Url, &Url) -> Result<(), SendError>,
 ) -> Result<Response, SendError> {
     let (client, request) = request.build_split();
     let mut request = request?;
@@ -36,7 +36,7 @@ pub async fn send(
         let again = request.try_clone();
         let response = client.execute(request).await?;
         let (Some(mut next), Some(url)) = (again, location(&response)) else { return Ok(response) };
-        allow(&first, &url).map_err(SendError::Redirect)?;
+        allow(&first, &url)?;
         if url.origin() != first.origin() {
             next.headers_mut().remove(AUTHORIZATION);
         }
@@ -52,7 +52,7 @@ pub async fn send(
 }
 
 /// For [`send`]: allows every redirect.
-pub fn anywhere(_first: &Url, _next: &Url) -> Result<(), String> {
+pub fn anywhere(_first: &Url, _next: &Url) -> Result<(), SendError> {
     Ok(())
 }
 

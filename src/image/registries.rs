@@ -125,7 +125,7 @@ impl Registries {
 
     fn parse(file: &str, text: &str) -> Result<Self, ImageError> {
         let wrong = |why: String| ImageError::Setting { what: file.into(), why };
-        let parsed: Self = phalanx_yaml::read(text).map_err(wrong)?;
+        let parsed: Self = phalanx_yaml::read(text).map_err(|error| wrong(error.to_string()))?;
         for url in parsed.mirrors.values().flat_map(|mirror| &mirror.endpoint) {
             address(url).map_err(wrong)?;
         }

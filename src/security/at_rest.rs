@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     fn file(text: &str) -> Result<EncryptionFile, String> {
-        phalanx_yaml::read(text)
+        phalanx_yaml::read(text).map_err(|error| error.to_string())
     }
 
     async fn keys(file: &EncryptionFile) -> Result<Vec<[u8; KEY_BYTES]>, KeyError> {

@@ -64,7 +64,8 @@ pub fn renewed_by(text: &str, new: &str, beside: &[String]) -> Result<String, St
     if text.trim().is_empty() {
         return Ok(new.to_owned());
     }
-    let (mut config, new): (Value, Value) = (phalanx_yaml::read(text)?, phalanx_yaml::read(new)?);
+    let read = |text: &str| phalanx_yaml::read::<Value>(text).map_err(|error| error.to_string());
+    let (mut config, new) = (read(text)?, read(new)?);
     if !config.is_object() {
         return Err("it is not a kubeconfig".to_owned());
     }

@@ -9,12 +9,23 @@ const NO_BREAK_SPACE: char = '\u{a0}';
 /// The text before and after the key's name in the message for a duplicate key.
 pub const REPEATED: [&str; 2] = ["the key ", " is defined twice"];
 
+/// Why a configuration file cannot be deserialized. `message` is the result of [`describe`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReadError {
+    #[error("line {line}, column {column}: {message}")]
+    At { line: u64, column: u64, message: String },
+    /// The parser reported no position.
+    #[error("{message}")]
+    Unlocated { message: String },
+}
+
 /// [`describe`], preceded by the line and column.
-pub fn describe_with_position(error: &Error, text: &str) -> String {
+pub fn describe_with_position(error: &Error, text: &str) -> ReadError {
     let message = describe(error, text);
     match error.location() {
-        Some(at) => format!("line {}, column {}: {message}", at.line(), at.column()),
-        None => message,
+        Some(at) => ReadError::At { line: at.line(), column: at.column(), message },
+        None => ReadError::Unlocated { message },
     }
 }
 

@@ -15,14 +15,14 @@ use serde_json::Value;
 use serde_saphyr::{Error, Options};
 
 pub use encoding::{NotText, file, plain, text};
-pub use errors::{REPEATED, cause, describe};
+pub use errors::{REPEATED, ReadError, cause, describe};
 use null_as_empty::NullAsEmpty;
 
 /// Deserializes the text of a configuration file.
 ///
 /// # Errors
 /// The problem and its position. The surrounding lines are omitted, because they may contain a password.
-pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, ReadError> {
     let text = plain(text);
     read_with(&text, Options::default()).map_err(|error| errors::describe_with_position(&error, &text))
 }
@@ -174,21 +174,21 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
             ("any:\n\ta: b\n", "tabs are not allowed here; indent with spaces"),
             ("any: {{ .Values.any }}\n", "{{ }} is template syntax"),
         ] {
-            let why = read::<Setting>(text).expect_err(text);
+            let why = read::<Setting>(text).expect_err(text).to_string();
             assert!(why.starts_with("line ") && why.contains(expected) && !why.contains('\n'), "{why:?} for {text:?}");
             // Terms that only Rust programmers or YAML experts know.
             for word in ["Option", "from_", "Policy", "struct", "scalar", "mapping", "sequence", "expected", "u32"] {
                 assert!(!why.contains(word), "{why:?} for {text:?}");
             }
         }
-        assert!(read::<Part>("# nothing\n").expect_err("empty").ends_with("the document is empty"));
+        assert!(read::<Part>("# nothing\n").expect_err("empty").to_string().ends_with("the document is empty"));
     }
 
     #[test]
     fn blank_section_is_treated_as_empty() {
         let text = "parts:\nothers: null\nany: ~\nnothing:\n";
         assert_eq!(read::<Setting>(text), Ok(Setting::default()));
-        let others = read::<Setting>("others:\n  x:\n").expect_err("a part has a field");
+        let others = read::<Setting>("others:\n  x:\n").expect_err("a part has a field").to_string();
         assert!(others.ends_with("the field \"must\" is missing"), "{others}");
         assert_eq!(read::<BTreeMap<String, Vec<u32>>>("a:\n"), Ok(BTreeMap::from([("a".to_owned(), Vec::new())])));
         assert!(of_value::<Vec<u32>>(Value::Null).expect("empty").is_empty());

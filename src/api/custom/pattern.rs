@@ -32,7 +32,7 @@ impl Pattern {
 /// # Errors
 /// A one-line description of why it is invalid.
 pub fn compile(text: &str) -> Result<Regex, String> {
-    phalanx_cel::pattern(text, SIZE_MAX_BYTES)
+    phalanx_cel::pattern(text, SIZE_MAX_BYTES).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

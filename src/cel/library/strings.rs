@@ -19,7 +19,7 @@ const PRECISION_MAX: usize = 100;
 
 /// Compiles a pattern in RE2 syntax.
 pub(crate) fn regex(pattern: &str) -> Result<Regex, String> {
-    super::super::pattern(pattern, PATTERN_BYTES_MAX)
+    super::super::pattern(pattern, PATTERN_BYTES_MAX).map_err(|error| error.to_string())
 }
 
 /// The cost of a search, given the lengths of the text and the pattern in characters.

@@ -93,7 +93,7 @@ fn week() -> usize {
 
 impl Schedule {
     fn parse(text: &str) -> Result<Self, String> {
-        let schedule: Self = phalanx_yaml::read(text)?;
+        let schedule: Self = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
         schedule.every_s()?;
         if schedule.keep == 0 {
             return Err("keep: must be at least 1".to_owned());

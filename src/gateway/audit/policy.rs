@@ -108,7 +108,7 @@ impl Policy {
     /// # Errors
     /// A message that describes the problem.
     pub fn parse(text: &str) -> Result<Policy, String> {
-        let file: File = phalanx_yaml::read(text)?;
+        let file: File = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
         if (file.api_version.as_str(), file.kind.as_str()) != ("audit.k8s.io/v1", "Policy") {
             return Err("it must begin with `apiVersion: audit.k8s.io/v1` and `kind: Policy`".to_owned());
         }

@@ -133,7 +133,7 @@ pub enum Mapping {
 /// # Errors
 /// A message that describes the problem.
 pub fn parse(text: &str) -> Result<Vec<Issuer>, String> {
-    let file: File = phalanx_yaml::read(text)?;
+    let file: File = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
     if !VERSIONS.contains(&file.api_version.as_str()) || file.kind != "AuthenticationConfiguration" {
         return Err(format!(
             "it must begin with `apiVersion: {}` and `kind: AuthenticationConfiguration`",
