@@ -84,7 +84,7 @@ impl Browser {
             return None;
         }
         let profile = tempfile::tempdir().expect("tempdir");
-        let complaints = File::create(profile.path().join("complaints")).expect("a file");
+        let stderr = File::create(profile.path().join("stderr")).expect("a file");
         let mut command = Command::new("sh");
         command.args(["-c", START, CHROMIUM]).args(FLAGS).arg(format!("--user-data-dir={}", profile.path().display()));
         if geteuid().is_root() {
@@ -95,20 +95,20 @@ impl Browser {
         for name in ["XDG_CONFIG_HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME"] {
             command.env_remove(name);
         }
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(complaints).process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr).process_group(0);
         let mut process = command.spawn().expect("run");
         let (to, from) = (process.stdin.take().expect("piped"), process.stdout.take().expect("piped"));
-        let (heard, hears) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             for message in BufReader::new(from).split(0).map_while(Result::ok) {
                 let Ok(message) = serde_json::from_slice(&message) else { return };
-                if heard.send(message).is_err() {
+                if sender.send(message).is_err() {
                     return;
                 }
             }
         });
         let (documents, addresses, lost) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
-        Some(Self { process, to, from: hears, profile, session: None, calls: 0, documents, addresses, lost })
+        Some(Self { process, to, from: receiver, profile, session: None, calls: 0, documents, addresses, lost })
     }
 
     /// Opens `url` in a fresh page.
@@ -132,12 +132,12 @@ impl Browser {
         }
         let document = text(&self.call("Page.navigate", json!({"url": url}))["loaderId"]);
         while !self.documents.contains(&document) {
-            self.hear();
+            self.receive();
         }
     }
 
     /// Sets the viewport width and the preferred color scheme, `light` or `dark`.
-    pub fn look(&mut self, width: u32, colours: &str) {
+    pub fn set_screen(&mut self, width: u32, colours: &str) {
         self.call("Emulation.setDeviceMetricsOverride", screen(width));
         let wanted = json!([{"name": "prefers-color-scheme", "value": colours}]);
         self.call("Emulation.setEmulatedMedia", json!({"features": wanted}));
@@ -151,7 +151,7 @@ impl Browser {
             .filter(|node| node["ignored"] != true)
             .filter(|node| node["role"]["value"].as_str().is_some_and(|role| CONTROLS.contains(&role)))
             .peekable();
-        assert!(used.peek().is_some(), "there is nothing to use");
+        assert!(used.peek().is_some(), "the page has no controls");
         used.filter(|node| node["name"]["value"].as_str().is_none_or(|name| name.trim().is_empty())).cloned().collect()
     }
 
@@ -226,18 +226,18 @@ impl Browser {
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Value {
-        let id = self.tell(method, parameters);
+        let id = self.send(method, parameters);
         loop {
-            let mut said = self.hear();
-            if said["id"] == id {
-                assert!(said["error"].is_null(), "{method}: {}", said["error"]);
-                return said["result"].take();
+            let mut message = self.receive();
+            if message["id"] == id {
+                assert!(message["error"].is_null(), "{method}: {}", message["error"]);
+                return message["result"].take();
             }
         }
     }
 
     /// Sends a command and returns its id.
-    fn tell(&mut self, method: &str, parameters: Value) -> u64 {
+    fn send(&mut self, method: &str, parameters: Value) -> u64 {
         self.calls += 1;
         let mut message = json!({"id": self.calls, "method": method, "params": parameters});
         if let Some(session) = &self.session {
@@ -248,32 +248,32 @@ impl Browser {
         self.calls
     }
 
-    fn hear(&mut self) -> Value {
-        let said = self.from.recv_timeout(SILENCE_MAX).unwrap_or_else(|_| {
-            let complaints = std::fs::read_to_string(self.profile.path().join("complaints"));
-            panic!("the browser says nothing more, but complained: {}", complaints.unwrap_or_default());
+    fn receive(&mut self) -> Value {
+        let message = self.from.recv_timeout(SILENCE_MAX).unwrap_or_else(|_| {
+            let stderr = std::fs::read_to_string(self.profile.path().join("stderr"));
+            panic!("the browser stopped responding; its error output: {}", stderr.unwrap_or_default());
         });
-        let told = &said["params"];
-        match said["method"].as_str().unwrap_or_default() {
-            "Page.javascriptDialogOpening" => panic!("a page opened a dialog: {}", told["message"]),
-            "Page.lifecycleEvent" if told["name"] == "DOMContentLoaded" => {
-                self.documents.insert(text(&told["loaderId"]));
+        let parameters = &message["params"];
+        match message["method"].as_str().unwrap_or_default() {
+            "Page.javascriptDialogOpening" => panic!("a page opened a dialog: {}", parameters["message"]),
+            "Page.lifecycleEvent" if parameters["name"] == "DOMContentLoaded" => {
+                self.documents.insert(text(&parameters["loaderId"]));
             }
-            "Network.requestWillBeSent" => self.addresses.push(text(&told["request"]["url"])),
-            "Network.webSocketCreated" => self.addresses.push(text(&told["url"])),
+            "Network.requestWillBeSent" => self.addresses.push(text(&parameters["request"]["url"])),
+            "Network.webSocketCreated" => self.addresses.push(text(&parameters["url"])),
             "Fetch.requestPaused" => {
-                let mut answer = json!({"requestId": told["requestId"]});
-                let address = text(&told["request"]["url"]);
+                let mut answer = json!({"requestId": parameters["requestId"]});
+                let address = text(&parameters["request"]["url"]);
                 if self.lost.insert(address.split('?').next().unwrap_or_default().to_owned()) {
                     answer["errorReason"] = "ConnectionAborted".into();
-                    self.tell("Fetch.failRequest", answer);
+                    self.send("Fetch.failRequest", answer);
                 } else {
-                    self.tell("Fetch.continueRequest", answer);
+                    self.send("Fetch.continueRequest", answer);
                 }
             }
             _ => {}
         }
-        said
+        message
     }
 }
 

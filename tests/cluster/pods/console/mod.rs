@@ -1,5 +1,5 @@
 //! Tests the console in a real browser on a real cluster. Cheaper tests that need no browser are in
-//! `src/console/pages_test.mjs`.
+//! `src/console/pages_test.mjs`. Each test has its own browser, and the smallest cluster that it needs.
 //!
 //! `PHALANX_PICTURES=1` regenerates the screenshots in the manual. `PHALANX_FRAMES=1` with `--nocapture` prints the
 //! load time of a wall of 1,000 machines and its frame rate with 50,000 pods.
@@ -17,6 +17,8 @@ use crate::support::{Cluster, PHALANX, text};
 /// Markup that a user could put into any text field.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 const MACHINES: u32 = 5;
+/// The Deployments in the manual's screenshots: twelve pods in all.
+const WORKLOADS: [(&str, u32); 3] = [("web", 5), ("shop", 4), ("api", 3)];
 /// Enough machines for small panels (48 or more, see `MANY` in `wall.js`) and for most rows to be off screen.
 /// `pages_test.mjs` tests paginated lists.
 const SIMULATED: u32 = 200;
@@ -30,15 +32,15 @@ struct Console(Child);
 
 impl Console {
     /// Starts the console and returns it with its URL.
-    fn of(cluster: &Cluster) -> (Self, String) {
+    fn start(cluster: &Cluster) -> (Self, String) {
         let mut command = Command::new(PHALANX);
         command.args(["console", "-o", "json", "--dir"]).arg(cluster.dir());
         let mut console = Console(command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("run"));
         let mut line = String::new();
-        let said = console.0.stdout.take().expect("piped");
-        BufReader::new(said).read_line(&mut line).expect("its address");
-        let said: Value = serde_json::from_str(&line).expect("its address");
-        (console, text(&said["url"]))
+        let stdout = console.0.stdout.take().expect("piped");
+        BufReader::new(stdout).read_line(&mut line).expect("its address");
+        let printed: Value = serde_json::from_str(&line).expect("its address");
+        (console, text(&printed["url"]))
     }
 }
 
@@ -49,43 +51,79 @@ impl Drop for Console {
     }
 }
 
-#[test]
-fn console_shows_live_cluster_state_and_escapes_user_text() {
-    let Some(mut browser) = Browser::start() else { return };
-    let cluster = Cluster::with_nodes(MACHINES, 1);
-    let workloads = [("web", 5), ("shop", 4), ("api", 3)];
-    cluster.apply(&workloads.map(|(name, pods)| super::deployment(pods).replace("web", name)).join("\n---\n"));
-    let (console, address) = Console::of(&cluster);
-    browser.open(&address);
-    a_machine_dies_by_a_click(&mut browser);
-    assert_eq!(browser.lost.len(), LOST.len(), "it came in spite of these: {:?}", browser.lost);
-    a_container_dies_by_a_click(&mut browser);
-    faults_are_told_by_the_machines_themselves(&mut browser, &cluster);
-    a_log_is_followed_and_markup_stays_text(&mut browser, &cluster);
-    a_terminal_answers_what_is_typed(&mut browser);
-    an_edit_is_refused_in_clear_words(&mut browser);
-    a_phone_shows_all_by_day_and_by_night(&mut browser);
-    many_machines_are_drawn(&mut browser);
+/// A cluster, its console, and a browser that is signed in to it.
+struct Session {
+    console: Console,
+    cluster: Cluster,
+    browser: Browser,
+    /// The console's URL.
+    address: String,
+}
 
-    let (origin, _) = address.split_once("/console/").expect("its address");
-    let (_, host) = origin.split_once("://").expect("its address");
-    let own = [format!("http://{host}/"), format!("ws://{host}/")];
-    let elsewhere = browser.addresses.iter().filter(|asked| !own.iter().any(|own| asked.starts_with(own)));
-    assert_eq!(elsewhere.collect::<Vec<_>>(), Vec::<&String>::new(), "asked of others");
-    assert!(browser.addresses.iter().any(|asked| asked.starts_with(&own[1])), "the pages follow nothing");
-    assert_eq!(browser.evaluate("forbidden"), json!([]));
-    // Check that a violation would have been detected.
-    assert_eq!(browser.evaluate("trespass().then(() => forbidden.length)"), 1);
-    if std::env::var_os("PHALANX_FRAMES").is_some_and(|asked| asked == "1") {
-        // Stop the console to free the CPU. The page has already loaded everything it needs.
-        drop(console);
-        drop(cluster);
-        browser.evaluate(include_str!("smoothness.js"));
-        println!("{}", text(&browser.evaluate("smoothness(1_000, 50_000, 500, 5)")));
+impl Session {
+    /// Starts a cluster with a Deployment for each of `workloads` (name and replicas), and opens the wall once their
+    /// pods are Ready. Returns `None` if the test is skipped for lack of a browser.
+    fn start(nodes: u32, workloads: &[(&str, u32)]) -> Option<Self> {
+        let mut browser = Browser::start()?;
+        let cluster = Cluster::with_nodes(nodes, 1);
+        for (name, replicas) in workloads {
+            cluster.apply(&super::deployment(*replicas).replace("web", name));
+        }
+        cluster.settled(workloads.iter().map(|(_, replicas)| *replicas as usize).sum());
+        let (console, address) = Console::start(&cluster);
+        browser.open(&address);
+        browser.until("the wall", "Boolean(machine('n1'))");
+        Some(Self { console, cluster, browser, address })
+    }
+
+    /// Asserts that the pages contacted only the console, and never violated their content security policy. Every test
+    /// ends with this.
+    fn assert_same_origin(&mut self) {
+        let browser = &mut self.browser;
+        let (origin, _) = self.address.split_once("/console/").expect("a console URL");
+        let (_, host) = origin.split_once("://").expect("a console URL");
+        let own = [format!("http://{host}/"), format!("ws://{host}/")];
+        let foreign = browser.addresses.iter().filter(|url| !own.iter().any(|own| url.starts_with(own)));
+        assert_eq!(foreign.collect::<Vec<_>>(), Vec::<&String>::new(), "requests to other origins");
+        assert!(browser.addresses.iter().any(|url| url.starts_with(&own[1])), "the pages opened no WebSocket");
+        assert_eq!(browser.evaluate("forbidden"), json!([]));
+        // Check that a violation would have been detected.
+        assert_eq!(browser.evaluate("trespass().then(() => forbidden.length)"), 1);
     }
 }
 
-fn a_machine_dies_by_a_click(browser: &mut Browser) {
+/// Returns the pod `markup`, which has [`MARKUP`] in an annotation and in its first log line, and then logs the time.
+fn markup_pod() -> String {
+    let script = "echo \"$LINE\"; while sleep 0.1; do date +%s%N; done";
+    let container =
+        json!({"name": "c", "image": "x", "env": [{"name": "LINE", "value": MARKUP}], "command": ["sh", "-c", script]});
+    let pod = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "markup", "annotations": {"note": MARKUP}},
+        "spec": {"runtimeClassName": "process", "terminationGracePeriodSeconds": 1, "containers": [container]},
+    });
+    pod.to_string()
+}
+
+/// Waits until the wall shows that the pods of [`WORKLOADS`] have recovered from the failure of `n4`.
+fn wait_for_recovery(browser: &mut Browser) {
+    browser.until(
+        "the pods of n4 on other nodes",
+        "shows('All pods are Ready again.') && shows('12/12pods Ready') && !machine('n4').querySelector('.cell')",
+    );
+}
+
+/// Leaves the wall, so that the next visit renders it from scratch.
+fn leave_wall(browser: &mut Browser) {
+    browser.go("#/pods");
+    browser.until("another page", "!machine('n1')");
+}
+
+#[test]
+fn console_kills_a_node_and_times_the_recovery() {
+    let Some(mut session) = Session::start(MACHINES, &WORKLOADS) else { return };
+    let browser = &mut session.browser;
     browser.shows("12/12pods Ready");
     browser.press("Break things");
     browser.until("its links", "machine('n1').textContent.includes('4 of 4 links')");
@@ -94,52 +132,55 @@ fn a_machine_dies_by_a_click(browser: &mut Browser) {
     browser.click("Kill n4");
     browser.shows("n4 was killed with");
     browser.picture("wall-broken");
-    browser.until(
-        "its pods on others",
-        "shows('All pods are Ready again.') && shows('12/12pods Ready') && !machine('n4').querySelector('.cell')",
-    );
-    let death = browser.evaluate("death()");
-    let death: Vec<String> = serde_json::from_value(death).expect("words");
-    let [clock, machine, how, lost, times @ .., _requests, _when] = &death[..] else { panic!("{death:?}") };
+    wait_for_recovery(browser);
+    let failure = browser.evaluate("failure()");
+    let failure: Vec<String> = serde_json::from_value(failure).expect("strings");
+    let [clock, machine, how, lost, times @ .., _requests, _when] = &failure[..] else { panic!("{failure:?}") };
     assert_eq!((machine.as_str(), how.as_str(), lost), ("n4", "killed", &pods.to_string()));
-    assert!(times.len() == 3 && times.iter().all(|time| time.ends_with(" ms") || time.ends_with(" s")), "{death:?}");
+    assert!(times.len() == 3 && times.iter().all(|time| time.ends_with(" ms") || time.ends_with(" s")), "{failure:?}");
     assert_eq!(
         (Some(clock), browser.evaluate("Boolean(document.querySelector('.clock.runs'))")),
         (times.last(), json!(false))
     );
-    let heard = text(&browser.evaluate("document.querySelector('#page [role=status]').textContent"));
-    assert!(heard.starts_with("n4 was killed with") && heard.contains(clock), "{heard}");
+    let announced = text(&browser.evaluate("document.querySelector('#page [role=status]').textContent"));
+    assert!(announced.starts_with("n4 was killed with") && announced.contains(clock), "{announced}");
     // Keyboard focus moves to the next action.
-    browser.until("the way back", "document.activeElement.getAttribute('aria-label') === 'Start n4'");
+    browser.until("focus on the start button", "document.activeElement.getAttribute('aria-label') === 'Start n4'");
     browser.picture("wall-healed");
+    assert_eq!(browser.lost.len(), LOST.len(), "the console loads despite aborted responses: {:?}", browser.lost);
+    session.assert_same_origin();
 }
 
-fn a_container_dies_by_a_click(browser: &mut Browser) {
+#[test]
+fn console_kills_a_container_and_reports_its_restart() {
+    let Some(mut session) = Session::start(1, &[("web", 1)]) else { return };
+    let browser = &mut session.browser;
+    browser.shows("1/1pods Ready");
+    browser.press("Break things");
     browser.click("Kill a container on n1");
     browser.until(
-        "its way back",
+        "the restart notice",
         "/was Ready again .* after its container was killed/.test(document.getElementById('said').textContent)",
     );
+    session.assert_same_origin();
 }
 
-fn faults_are_told_by_the_machines_themselves(browser: &mut Browser, cluster: &Cluster) {
-    cluster.must(&["chaos", "delay", "n2", "--ms", "20"]);
+#[test]
+fn console_shows_a_delay_injected_from_the_command_line() {
+    let Some(mut session) = Session::start(2, &[]) else { return };
+    let browser = &mut session.browser;
+    session.cluster.must(&["chaos", "delay", "n2", "--ms", "20"]);
     browser.until("slowed", "machine('n2').textContent.includes('slowed by 20 ms')");
-    cluster.must(&["chaos", "heal", "n2"]);
+    session.cluster.must(&["chaos", "heal", "n2"]);
     browser.until("healed", "!machine('n2').textContent.includes('slowed')");
+    session.assert_same_origin();
 }
 
-fn a_log_is_followed_and_markup_stays_text(browser: &mut Browser, cluster: &Cluster) {
-    let says = "echo \"$SAID\"; while sleep 0.1; do date +%s%N; done";
-    let container =
-        json!({"name": "c", "image": "x", "env": [{"name": "SAID", "value": MARKUP}], "command": ["sh", "-c", says]});
-    let pod = json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": "markup", "annotations": {"note": MARKUP}},
-        "spec": {"runtimeClassName": "process", "terminationGracePeriodSeconds": 1, "containers": [container]},
-    });
-    cluster.apply(&pod.to_string());
+#[test]
+fn console_follows_a_log_and_shows_markup_as_text() {
+    let Some(mut session) = Session::start(1, &[]) else { return };
+    let browser = &mut session.browser;
+    session.cluster.apply(&markup_pod());
     browser.go("#/object/core/pods/default/markup");
     let markup = json!(MARKUP);
     browser.until("its first line", &format!("logs()?.textContent.includes({markup})"));
@@ -151,13 +192,19 @@ fn a_log_is_followed_and_markup_stays_text(browser: &mut Browser, cluster: &Clus
 
     browser.evaluate(&format!("location.hash = '#/object/core/pods/default/' + encodeURIComponent({markup})"));
     browser.until(
-        "what there is not",
+        "the not-found error",
         &format!("document.querySelector('#page .trouble')?.textContent.includes({markup})"),
     );
     assert_eq!(browser.evaluate("document.querySelectorAll('main img, [onerror]').length"), 0);
+    session.assert_same_origin();
 }
 
-fn a_terminal_answers_what_is_typed(browser: &mut Browser) {
+#[test]
+fn console_terminal_runs_a_shell_at_the_displayed_size() {
+    let Some(mut session) = Session::start(1, &[]) else { return };
+    let browser = &mut session.browser;
+    session.cluster.apply(&markup_pod());
+    session.cluster.settled(1);
     browser.go("#/object/core/pods/default/markup");
     browser.press("Open a terminal");
     browser.until("a prompt", "terminal().trim()");
@@ -169,25 +216,41 @@ fn a_terminal_answers_what_is_typed(browser: &mut Browser) {
         "its end",
         "[...document.querySelectorAll('#page [role=status]')].some((said) => said.textContent === 'Done.')",
     );
+    session.assert_same_origin();
 }
 
-fn an_edit_is_refused_in_clear_words(browser: &mut Browser) {
+#[test]
+fn console_editor_rejects_an_invalid_change_and_saves_a_valid_one() {
+    let Some(mut session) = Session::start(1, &[("web", 5)]) else { return };
+    let browser = &mut session.browser;
     browser.go("#/object/apps/deployments/default/web");
     browser.press("YAML");
     browser.press("Edit");
     browser.write("replicas: 5", "replicas: -5");
     browser.press("Check");
     browser.shows("spec.replicas: Invalid value: -5: must be greater than or equal to 0");
-    assert_eq!(browser.evaluate("Boolean(control('Save'))"), false, "what is refused cannot be saved");
+    assert_eq!(browser.evaluate("Boolean(control('Save'))"), false, "a rejected change cannot be saved");
     browser.write("replicas: -5", "replicas: 6");
     browser.press("Check");
     browser.shows("+   replicas: 6");
     browser.press("Save");
     browser.until("saved", "document.getElementById('said').textContent === 'Saved.'");
+    session.assert_same_origin();
 }
 
-fn a_phone_shows_all_by_day_and_by_night(browser: &mut Browser) {
-    browser.look(PHONE_WIDTH, "dark");
+#[test]
+fn console_is_accessible_on_a_phone_in_both_themes() {
+    let Some(mut session) = Session::start(MACHINES, &WORKLOADS) else { return };
+    let browser = &mut session.browser;
+    // The failure list must fit the screen too.
+    browser.shows("12/12pods Ready");
+    browser.press("Break things");
+    browser.click("Kill n4");
+    wait_for_recovery(browser);
+    leave_wall(browser);
+    session.cluster.apply(&markup_pod());
+
+    browser.set_screen(PHONE_WIDTH, "dark");
     for (page, is_there) in [
         ("#/wall", "control('Kill n1')"),
         ("#/pods", "document.querySelector('#page tbody th a')"),
@@ -200,25 +263,41 @@ fn a_phone_shows_all_by_day_and_by_night(browser: &mut Browser) {
         browser.go(page);
         if page == "#/wall" {
             browser.press("Break things");
-            browser.until("who died before this page was opened", "death()[1] === 'n4'");
+            browser.until("the failure from before this page was opened", "failure()[1] === 'n4'");
         }
         browser.until(page, &format!("Boolean({is_there})"));
         assert_eq!(browser.evaluate("beside()"), json!([]), "{page} is wider than a phone");
-        assert_eq!(browser.evaluate("unreachable()"), json!([]), "{page} has what nobody can click");
-        assert_eq!(browser.nameless(), Vec::<Value>::new(), "{page} has what a screen reader cannot name");
+        assert_eq!(browser.evaluate("unreachable()"), json!([]), "{page} has controls that cannot be clicked");
+        assert_eq!(browser.nameless(), Vec::<Value>::new(), "{page} has controls without an accessible name");
     }
-    let by_night = browser.evaluate("contrast()").as_f64().expect("a number");
-    assert!(by_night >= CONTRAST_MIN, "light text on dark ground: {by_night}");
-    browser.look(WIDTH, "light");
-    let by_day = browser.evaluate("contrast()").as_f64().expect("a number");
-    assert!(by_day <= 1.0 / CONTRAST_MIN, "dark text on light ground: {by_day}");
+    let dark = browser.evaluate("contrast()").as_f64().expect("a number");
+    assert!(dark >= CONTRAST_MIN, "light text on a dark background: {dark}");
+    browser.set_screen(WIDTH, "light");
+    let light = browser.evaluate("contrast()").as_f64().expect("a number");
+    assert!(light <= 1.0 / CONTRAST_MIN, "dark text on a light background: {light}");
+    session.assert_same_origin();
 }
 
-fn many_machines_are_drawn(browser: &mut Browser) {
+#[test]
+fn console_draws_many_nodes_as_small_panels() {
+    let Some(mut session) = Session::start(MACHINES, &[]) else { return };
+    let browser = &mut session.browser;
+    leave_wall(browser);
+    session.cluster.must(&["chaos", "kill", "n4"]);
     browser.evaluate(&format!("simulate({SIMULATED})"));
     let drawn = browser.evaluate(&format!("drawn({SIMULATED} + {MACHINES})"));
-    let told = browser.evaluate("told('newcomer')");
-    println!("a wall of {SIMULATED} machines: there after {drawn} ms, one more after {told} ms");
+    let added = browser.evaluate("timeToAdd('newcomer')");
+    println!("a wall of {SIMULATED} machines: drawn after {drawn} ms, one more after {added} ms");
     // Small panels show only problems.
     browser.until("a link that is missing", "machine('n1').textContent.includes('none to n4')");
+    session.assert_same_origin();
+
+    if std::env::var_os("PHALANX_FRAMES").is_some_and(|value| value == "1") {
+        let Session { console, cluster, mut browser, .. } = session;
+        // Stop the console to free the CPU. The page has already loaded everything it needs.
+        drop(console);
+        drop(cluster);
+        browser.evaluate(include_str!("smoothness.js"));
+        println!("{}", text(&browser.evaluate("smoothness(1_000, 50_000, 500, 5)")));
+    }
 }

@@ -1,26 +1,26 @@
-// What tests ask of a page. It is there before the page's own scripts.
+// Helpers for the browser tests. They are loaded before the page's own scripts.
 
 const TIMEOUT_MS = 60_000;
 
-/** What the page's policy has kept from it. */
+/** The violations of the content security policy. */
 const forbidden = [];
 addEventListener('securitypolicyviolation', (event) => forbidden.push(`${event.violatedDirective}: ${event.blockedURI}`));
 
-/** Looks at each change of the page until something is so, and gives what it is. Fails with what people see instead. */
+/** Evaluates `is` after each DOM change, and resolves to its first truthy value. A timeout reports the page's text. */
 function until(what, is) {
   return new Promise((done, fail) => {
-    const observer = new MutationObserver(look);
+    const observer = new MutationObserver(check);
     let trouble = '';
     const timer = setTimeout(() => {
       observer.disconnect();
-      fail(new Error(`never: ${what}; there is ${trouble}\n${document.body.innerText}`));
+      fail(new Error(`timed out waiting for ${what}; last error: ${trouble}\n${document.body.innerText}`));
     }, TIMEOUT_MS);
-    function look() {
+    function check() {
       let found = null;
       try {
         found = is();
       } catch (error) {
-        // What it looks at is not there yet.
+        // The element does not exist yet.
         trouble = error.message;
       }
       if (!found) return;
@@ -29,7 +29,7 @@ function until(what, is) {
       done(found);
     }
     observer.observe(document, { subtree: true, childList: true, characterData: true, attributes: true });
-    look();
+    check();
   });
 }
 
@@ -37,23 +37,23 @@ const shows = (words) => Boolean(document.getElementById('page')?.textContent.in
 const machine = (name) => [...document.querySelectorAll('.machine')].find((panel) => panel.querySelector('a').textContent === name);
 const logs = () => document.querySelector('[aria-label="Logs"]');
 const terminal = () => [...document.querySelectorAll('.terminal > div')].map((part) => part.textContent).join('');
-/** The rows of its screen, without those that have left it. */
+/** The number of rows on the terminal's screen, without the scrollback. */
 const terminalRows = () => document.querySelectorAll('.terminal > div:nth-of-type(2) > div').length;
 
-/** What people see under this name, and can use. */
+/** The visible control with this name. */
 function control(name) {
   return [...document.querySelectorAll('a, button, input, label, summary')].find((element) =>
     [element.textContent.trim(), element.getAttribute('aria-label')].includes(name) && element.checkVisibility());
 }
 
-/** Gives it the keyboard. */
+/** Focuses a control. */
 function hold(name) {
   const element = control(name);
   (element?.control ?? element)?.focus();
   return Boolean(element);
 }
 
-/** Where to click it; null while something lies above it. */
+/** The center of a control, or null while it is covered. */
 function middle(name) {
   const element = control(name);
   if (!element) return null;
@@ -63,7 +63,7 @@ function middle(name) {
   return element.contains(document.elementFromPoint(at.x, at.y)) ? at : null;
 }
 
-/** Where to click it, as soon as it stands still: while the page grows, a click there would hit something else. */
+/** The center of a control once it has stopped moving. While the page grows, a click could hit another element. */
 async function place(name) {
   for (let before = null; ;) {
     const at = await until(name, () => middle(name));
@@ -73,7 +73,7 @@ async function place(name) {
   }
 }
 
-/** What makes people scroll sideways; empty where nothing does. */
+/** The elements that cause horizontal scrolling. */
 function beside() {
   const { clientWidth, scrollWidth } = document.documentElement;
   if (scrollWidth <= clientWidth) return [];
@@ -81,19 +81,19 @@ function beside() {
     .map((element) => `${element.tagName} ${element.getAttribute('class')}: ${element.textContent.slice(0, 40)}`);
 }
 
-/** What people see and cannot click, wherever they scroll to. */
+/** The visible controls that stay covered even when scrolled into view. */
 function unreachable() {
   return [...document.querySelectorAll('button, select, summary')].filter((element) => {
     if (!element.checkVisibility()) return false;
     element.scrollIntoView({ block: 'center', inline: 'center' });
     const { x, y, width, height } = element.getBoundingClientRect();
     const there = document.elementFromPoint(x + width / 2, y + height / 2);
-    // What is said above it goes away by itself.
+    // A status message covers a control only for a few seconds.
     return !element.contains(there) && there?.id !== 'said';
   }).map((element) => element.getAttribute('aria-label') ?? element.textContent);
 }
 
-/** How much lighter the page's text is than its ground; below 1 where it is darker (WCAG 2.2, contrast ratio). */
+/** The contrast ratio of the text to its background (WCAG 2.2). It is below 1 if the text is darker. */
 function contrast() {
   const { backgroundColor, color } = getComputedStyle(document.body);
   const [ground, ink] = [backgroundColor, color].map((colour) => {
@@ -106,7 +106,7 @@ function contrast() {
   return ink / ground;
 }
 
-/** Selects the first such words in what is being edited. */
+/** Selects the first occurrence of `words` in the editor. */
 function select(words) {
   const area = document.querySelector('textarea');
   const at = area ? area.value.indexOf(words) : -1;
@@ -116,19 +116,19 @@ function select(words) {
   return true;
 }
 
-/** The last death on the wall: the stopwatch, and the row of its figures. */
-function death() {
+/** The last failure on the wall: the stopwatch, and the cells of its row. */
+function failure() {
   const row = document.querySelector('#page tbody tr');
   return [document.querySelector('.clock'), ...row.children].map((element) => element.textContent);
 }
 
-/** A machine that is an object alone, and takes no pods. */
+/** A Node object with no machine behind it. Its taint keeps pods away. */
 const simulated = (name) => ({
   apiVersion: 'v1', kind: 'Node', metadata: { name }, spec: { taints: [{ key: 'simulated', effect: 'NoSchedule' }] },
-  status: { conditions: [{ type: 'Ready', status: 'True', reason: 'Simulated', message: 'it is an object alone' }] },
+  status: { conditions: [{ type: 'Ready', status: 'True', reason: 'Simulated', message: 'no machine runs this node' }] },
 });
 
-/** The page's own way to the API. */
+/** The console's API module. */
 const api = () => import(new URL('/console/api.js', location.href));
 
 async function simulate(count) {
@@ -144,7 +144,7 @@ async function simulate(count) {
   await Promise.all(Array.from({ length: 5 }, some));
 }
 
-/** How long it takes from the choice of the wall until so many machines are on the screen, in ms. */
+/** The time from opening the wall until `count` machines are drawn, in ms. */
 async function drawn(count) {
   const begun = performance.now();
   location.hash = '#/wall';
@@ -153,8 +153,8 @@ async function drawn(count) {
   return performance.now() - begun;
 }
 
-/** How long it takes from the moment when a machine is asked for until it is in the page, in ms. */
-async function told(name) {
+/** The time from creating a node until it appears on the page, in ms. */
+async function timeToAdd(name) {
   const { post } = await api();
   const begun = performance.now();
   const seen = until(name, () => machine(name)).then(() => performance.now() - begun);
@@ -162,7 +162,7 @@ async function told(name) {
   return seen;
 }
 
-/** Does what the policy forbids, and asks nobody for it. */
+/** Violates the content security policy without sending a request. */
 function trespass() {
   return new Promise((done) => {
     addEventListener('securitypolicyviolation', () => done(true), { once: true });

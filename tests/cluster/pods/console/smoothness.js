@@ -1,7 +1,7 @@
-// How smoothly the wall moves with more machines and pods than a computer for tests can run. The page is given answers as a server writes them, so
-// that reading them counts, too; nobody else is asked.
+// Measures the wall's frame rate with more machines and pods than a test machine can run. The mock responses are
+// serialized as a server would send them, so that parsing is measured too. No request leaves the page.
 
-/** Says it for so many machines and pods, of which `changes` change a second, measured for so many seconds. */
+/** Returns a report for a cluster in which `changes` pods change each second. Each measurement lasts `seconds`. */
 async function smoothness(machines, pods, changes, seconds) {
   const [streams, encoder] = [new Map(), new TextEncoder()];
   const columns = (...names) => names.map((name) => ({ name, type: 'string', format: '', description: '', priority: 0 }));
@@ -41,43 +41,43 @@ async function smoothness(machines, pods, changes, seconds) {
     constructor(url) {
       super();
       streams.set(new URL(url).pathname, this);
-      setTimeout(() => this.tell('open'));
+      setTimeout(() => this.emit('open'));
     }
 
-    tell(name, data) {
+    emit(name, data) {
       const event = new MessageEvent(name, { data });
       this[`on${name}`]?.(event);
       this.dispatchEvent(event);
     }
 
     close() {
-      setTimeout(() => this.tell('close'));
+      setTimeout(() => this.emit('close'));
     }
   };
 
-  const tell = (type, pod) =>
-    streams.get('/api/v1/pods').tell('message', encoder.encode(`${JSON.stringify({ type, object: table([rowOf(pod)]) })}\n`).buffer);
-  let [told, next] = [0, 0];
+  const emit = (type, pod) =>
+    streams.get('/api/v1/pods').emit('message', encoder.encode(`${JSON.stringify({ type, object: table([rowOf(pod)]) })}\n`).buffer);
+  let [sent, next] = [0, 0];
   function change() {
-    // Far from the last one. Those of the first machine are left alone: its words tell when a change is drawn.
+    // Pick a pod far from the last one. Skip the first machine, which `delays` uses to time the drawing of a change.
     do next = (next + 7_919) % pods; while (all[next].machine === 0);
     const pod = all[next];
-    told += 1;
-    if (told % 5 > 0) {
+    sent += 1;
+    if (sent % 5 > 0) {
       pod.isReady = !pod.isReady;
-      tell('MODIFIED', pod);
+      emit('MODIFIED', pod);
       return;
     }
-    tell('DELETED', pod);
+    emit('DELETED', pod);
     pod.life += 1;
     pod.machine = 1 + (pod.machine % (machines - 1));
-    tell('ADDED', pod);
+    emit('ADDED', pod);
   }
 
   const frame = () => new Promise(requestAnimationFrame);
   const pause = (ms) => new Promise((done) => setTimeout(done, ms));
 
-  /** What is drawn until then, while each frame scrolls by so many pixels. */
+  /** Measures the frame rate until `end`, scrolling by `scrolls` pixels in each frame. */
   async function frames(end, scrolls) {
     const gaps = [];
     for (let last = await frame(); last < end;) {
@@ -99,7 +99,7 @@ async function smoothness(machines, pods, changes, seconds) {
       pod.isReady = !pod.isReady;
       const words = `${pod.isReady ? own : own - 1} of ${own} pods Ready`;
       const begun = performance.now();
-      const said = new Promise((done) => {
+      const shown = new Promise((done) => {
         const observer = new MutationObserver(() => {
           if (!facts.textContent.startsWith(words)) return;
           observer.disconnect();
@@ -107,8 +107,8 @@ async function smoothness(machines, pods, changes, seconds) {
         });
         observer.observe(facts, { subtree: true, childList: true, characterData: true });
       });
-      tell('MODIFIED', pod);
-      await said;
+      emit('MODIFIED', pod);
+      await shown;
       // The browser lays out and paints before it does anything else.
       await pause(0);
       found.push(performance.now() - begun);
@@ -132,7 +132,7 @@ async function smoothness(machines, pods, changes, seconds) {
   document.querySelector('.machines').scrollIntoView();
   const from = performance.now();
   const timer = setInterval(() => {
-    while (told < ((performance.now() - from) * changes) / 1_000) change();
+    while (sent < ((performance.now() - from) * changes) / 1_000) change();
   }, 10);
   await pause(1_000);
   const end = performance.now() + 1_000 * seconds;
