@@ -10,7 +10,7 @@ use phalanx_cli_base::error::print;
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
-use phalanx_cluster::launcher::restart::Restarts;
+use phalanx_cluster::launcher::restart::{self, Restarts};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::{CniDirs, Containers, DefaultRuntime};
 use phalanx_cluster::member::pod_paths::PodPathArgs;
@@ -308,7 +308,11 @@ async fn run_named(
     global: &Global,
 ) -> Result<(), CliError> {
     let is_awaited = args.own_session;
-    let ended = run_to_its_end(args, role, server, beginning, global).await;
+    let mut restarts = None;
+    let ended = run_to_its_end(args, role, server, beginning, global, &mut restarts).await;
+    if let Some(restarts) = restarts.filter(|restarts| ended.is_err() && restarts.is_successor()) {
+        restarts.start_successor().await;
+    }
     if is_awaited && let Err(why) = &ended {
         // The log may be on a full disk. After the ready line, the launcher no longer reads this.
         let _ = print(&format!("{}\n", json!({"ready": false, "why": why.to_string()})));
@@ -316,16 +320,20 @@ async fn run_named(
     ended
 }
 
+/// Starts the node and runs it until it stops. For a node of `up`, `restarts` is left set if the start failed and may be
+/// retried.
 async fn run_to_its_end(
     args: MemberArgs,
     role: TokenRole,
     (server, endpoint, tls_sans): NamedServer,
     (cluster, network): (String, Option<ClusterNetwork>),
     global: &Global,
+    restarts: &mut Option<Restarts>,
 ) -> Result<(), CliError> {
-    let mut restarts = None;
+    // Resolve this now: after an upgrade replaces the file, the kernel reports it as deleted.
+    let program = std::env::current_exe()?;
     if args.own_session {
-        restarts = Restarts::wait(&NodeDir(global.directory_of_member())).await;
+        *restarts = Restarts::wait(&NodeDir(global.directory_of_member()), &program).await;
         if restarts.is_none() {
             return Ok(());
         }
@@ -337,8 +345,6 @@ async fn run_to_its_end(
     args.pod_paths.keep(&dir).map_err(CliError::new)?;
     let join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
     let advertised = addresses::advertised(&dir, args.advertise_address, endpoint, tls_sans)?;
-    // Resolve this now: after an upgrade replaces the file, the kernel reports it as deleted.
-    let program = std::env::current_exe()?;
     let config = MemberConfig {
         name,
         dir,
@@ -369,14 +375,23 @@ async fn run_to_its_end(
     }
     let reaping = addresses::reap_earlier_children();
     let mut interrupts = Interrupts::listen()?;
-    let member = tokio::select! {
-        member = Member::start_with(config, advertised, system_clock()) => member.map_err(|error| CliError::new(in_one_line(&error)))?,
-        code = interrupts.next_exit_code() => return Err(CliError::interrupted(code)),
+    let started = tokio::select! {
+        started = Member::start_with(config, advertised, system_clock()) => started,
+        code = interrupts.next_exit_code() => {
+            *restarts = None;
+            return Err(CliError::interrupted(code));
+        }
     };
+    if started.as_ref().is_err_and(restart::is_permanent) {
+        *restarts = None;
+    }
+    let member = started.map_err(|error| CliError::new(in_one_line(&error)))?;
     if role == TokenRole::Server {
         // As `up` does for its cluster.
         member.shared().write_kubeconfig().map_err(CliError::new)?;
     }
+    // The start has succeeded, so later errors are not retried as failed starts.
+    let restarts = restarts.take();
     let record = member.record();
     print_ready(record)?;
     tracing::info!(name = record.name, transport = record.transport, api = ?record.api, "ready");
@@ -396,8 +411,8 @@ async fn run_to_its_end(
     tracing::info!(pods, "stopping");
     let why = crashed.or_else(|| member.removed());
     member.stop(pods).await;
-    if let Some((restarts, why)) = restarts.zip(why.as_ref()) {
-        restarts.after(why, &program);
+    if let Some(restarts) = restarts.filter(|_| why.as_ref().is_some_and(restart::needs_restart)) {
+        restarts.start_successor().await;
     }
     finish(why, moved, &mut interrupts, &program)
 }

@@ -252,6 +252,22 @@ fn a_node_of_up_that_gives_up_is_restarted_and_keeps_its_containers() {
 }
 
 #[test]
+fn a_failed_restart_of_a_node_of_up_is_retried() {
+    let cluster = Cluster::with_nodes(1, 1);
+    cluster.all_ready();
+    let dir = node_dir(&cluster, "n1");
+    // The node cannot start while this file is invalid.
+    let identity = std::fs::read(dir.node_file()).expect("readable");
+    std::fs::write(dir.node_file(), "{").expect("written");
+    ask(&dir, &AdminRequest::CrashActor { path: "member".into() }).expect("crashed");
+    // The first restart is immediate, so only a retry has this delay.
+    cluster.wait_for("a retry", || std::fs::read_to_string(dir.log()).is_ok_and(|log| log.contains("delay=1s")));
+    std::fs::write(dir.node_file(), identity).expect("written");
+    cluster.wait_for("its restart", || actors(&cluster, "n1").contains_key("infra/admin"));
+    cluster.all_ready();
+}
+
+#[test]
 fn the_exit_of_a_container_that_is_never_restarted_is_noticed_after_its_actor_crashed() {
     let cluster = Cluster::with_nodes(1, 1);
     cluster.apply(
