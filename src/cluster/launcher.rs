@@ -50,7 +50,7 @@ const OWN_TOKEN_TTL_S: u64 = 300;
 /// The number of log lines shown for a failed node.
 const LOG_TAIL_LINES: usize = 5;
 /// With less free space than this, a log may be missing its last lines.
-const LOG_ROOM_BYTES: u64 = 64 * 1024;
+const LOG_SPACE_MIN_BYTES: u64 = 64 * 1024;
 
 /// Options for [`LocalCluster::up`].
 #[derive(Clone, Debug)]
@@ -182,7 +182,7 @@ pub enum LocalError {
 
 impl LocalError {
     /// Adds advice on starting nodes individually, because `up` stops all nodes if one fails to start.
-    fn of_several(self, several: bool) -> Self {
+    fn with_start_advice(self, several: bool) -> Self {
         match self {
             Self::Start { node, why, log } if several => {
                 let why = format!(
@@ -212,7 +212,7 @@ impl LocalCluster {
         let dir = ClusterDir(options.dir.clone());
         let binary = match options.binary.clone() {
             Some(binary) => binary,
-            None => own_binary()?,
+            None => current_binary()?,
         };
         // Validate the options before anything is created.
         if dir.load()?.is_none() {
@@ -224,7 +224,7 @@ impl LocalCluster {
             return Err(LocalError::Other(format!("another process is starting or running the cluster in {dir}")));
         };
         if let Some(left) = turn.left.clone() {
-            Self { dir: dir.clone(), file: left, binary: binary.clone(), load_balancer: None }.vanish().await;
+            Self { dir: dir.clone(), file: left, binary: binary.clone(), load_balancer: None }.tear_down().await;
             turn.clear()?;
         }
         let resumed = turn.resumed.take();
@@ -238,7 +238,7 @@ impl LocalCluster {
         }
         let running = file.nodes.iter().any(|n| running(&dir.node(&n.name)).is_some());
         // Hold the port until the servers listen on it, so that no other process gets it.
-        let _held = if running { None } else { Some(hold_api(&mut file)?) };
+        let _reserved = if running { None } else { Some(reserve_api_address(&mut file)?) };
         let cluster = Self { dir, file, binary, load_balancer: options.load_balancer };
         if let Some(node) = cluster.nodes().into_iter().find(|n| n.pid.is_some()) {
             let pid = node.pid.unwrap_or_default();
@@ -264,8 +264,8 @@ impl LocalCluster {
         }
         let started = cluster.start_all(resumed.is_none(), &progress).await;
         if let Err(error) = started {
-            cluster.vanish().await;
-            return Err(error.of_several(resumed.is_some() && cluster.file.nodes.len() > 1));
+            cluster.tear_down().await;
+            return Err(error.with_start_advice(resumed.is_some() && cluster.file.nodes.len() > 1));
         }
         cluster.dir.save(&cluster.file)?;
         cluster.settle().await;
@@ -283,12 +283,12 @@ impl LocalCluster {
             processes::kill_node(running(&dir), &dir.0);
         }
         if let Some(cluster) = Self::open(dir).ok().or_else(|| Self::unfinished(dir)) {
-            cluster.vanish().await;
+            cluster.tear_down().await;
         }
     }
 
     /// Kills all nodes and removes their network state.
-    async fn vanish(&self) {
+    async fn tear_down(&self) {
         for node in &self.file.nodes {
             self.kill_processes(&node.name);
             // The next agent cleans up whatever fails here.
@@ -300,7 +300,7 @@ impl LocalCluster {
     pub fn unfinished(dir: &Path) -> Option<Self> {
         let dir = ClusterDir(dir.into());
         let file = dir.begun().ok()??;
-        Some(Self { dir, file, binary: own_binary().ok()?, load_balancer: None })
+        Some(Self { dir, file, binary: current_binary().ok()?, load_balancer: None })
     }
 
     /// Opens the cluster that `up` created in `dir`.
@@ -314,7 +314,7 @@ impl LocalCluster {
                 dir.0.display()
             )));
         };
-        Ok(Self { dir, file, binary: own_binary()?, load_balancer: None })
+        Ok(Self { dir, file, binary: current_binary()?, load_balancer: None })
     }
 
     /// Returns the cluster's name.
@@ -378,7 +378,7 @@ impl LocalCluster {
         if (self.file.runtime != DefaultRuntime::Process || has_isolated(&dir.agent()))
             && let Some(known) = dir.load(name)?
         {
-            return leftovers::take_back(&dir, &known, &self.dir.0).await;
+            return leftovers::clean_up(&dir, &known, &self.dir.0).await;
         }
         Ok(())
     }
@@ -387,7 +387,7 @@ impl LocalCluster {
     pub async fn restart(&self, name: &str) -> Result<(), LocalError> {
         let node = self.node(name)?;
         if let Some(pid) = node.pid {
-            return Err(self.in_the_way(name, pid).await);
+            return Err(self.already_running(name, pid).await);
         }
         self.start(name, node.server, None).await
     }
@@ -397,14 +397,14 @@ impl LocalCluster {
     pub async fn remove(mut self, name: &str, force: bool) -> Result<(), LocalError> {
         let servers = self.nodes().into_iter().filter(|node| node.server);
         let (own, others): (Vec<LocalNode>, Vec<LocalNode>) = servers.partition(|node| node.name == name);
-        // If it is the only server, ask it, so that it explains why it cannot be removed.
+        // If the node is the only server, send it the request, so that its error explains why it cannot be removed.
         let asked = if others.is_empty() { own } else { others };
         let request = AdminRequest::RemoveMember { name: name.to_owned(), force };
         admin::call_any(asked.into_iter().map(|node| NodeDir(node.dir)).collect(), &request).await?;
         // The node may be on another machine.
         if self.file.nodes.iter().any(|node| node.name == name) {
             let ended = self.stop(name).await;
-            return self.strike_out(name, ended);
+            return self.remove_from_file(name, ended);
         }
         Ok(())
     }
@@ -569,13 +569,13 @@ impl LocalCluster {
             line
         };
         let line = tokio::time::timeout(READY_DEADLINE, first_line).await;
-        let word: Value = line.as_ref().ok().and_then(|line| serde_json::from_str(line).ok()).unwrap_or_default();
-        if word["ready"] == true {
+        let report: Value = line.as_ref().ok().and_then(|line| serde_json::from_str(line).ok()).unwrap_or_default();
+        if report["ready"] == true {
             // Reap the node if it exits while this process is alive; otherwise init does.
             tokio::spawn(async move { child.wait().await });
             return Ok(());
         }
-        let why = word["why"].as_str().map(str::to_owned);
+        let why = report["why"].as_str().map(str::to_owned);
         if why.is_some() {
             // The node exits on its own. Wait, so that the error reaches its log too.
             let _ = tokio::time::timeout(KILL_DEADLINE, child.wait()).await;
@@ -583,11 +583,11 @@ impl LocalCluster {
         let _ = child.start_kill();
         // A process that is blocked on a disk may take a while to die.
         let _ = tokio::time::timeout(KILL_DEADLINE, child.wait()).await;
-        let said = why.or_else(|| log_tail(&log, log_start));
+        let logged = why.or_else(|| log_tail(&log, log_start));
         Err(failed(match line {
-            Ok(_) => said.unwrap_or_else(|| silent_exit(free_bytes(&dir.0))),
+            Ok(_) => logged.unwrap_or_else(|| silent_exit(free_bytes(&dir.0))),
             Err(_) => {
-                let last = said.map_or("its log is empty".into(), |said| format!("its log ends with: {said}"));
+                let last = logged.map_or("its log is empty".into(), |logged| format!("its log ends with: {logged}"));
                 format!("it was not ready after {} s, and was killed; {last}", READY_DEADLINE.as_secs())
             }
         }))
@@ -595,9 +595,9 @@ impl LocalCluster {
 }
 
 /// Reserves the shared API address: a new one, or the recorded one if it is free.
-fn hold_api(file: &mut ClusterFile) -> Result<TcpSocket, LocalError> {
+fn reserve_api_address(file: &mut ClusterFile) -> Result<TcpSocket, LocalError> {
     let wanted = file.api.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
-    let held = || {
+    let reserve = || {
         if wanted.port() != 0 {
             // Probe without `SO_REUSEPORT`, which would silently share the port with its current user.
             drop(std::net::TcpListener::bind(wanted)?);
@@ -608,12 +608,12 @@ fn hold_api(file: &mut ClusterFile) -> Result<TcpSocket, LocalError> {
         socket.bind(wanted)?;
         Ok::<_, std::io::Error>((socket.local_addr()?, socket))
     };
-    let (api, socket) = held().map_err(|source| LocalError::Listen { addr: wanted, source })?;
+    let (api, socket) = reserve().map_err(|source| LocalError::Listen { addr: wanted, source })?;
     file.api = Some(api);
     Ok(socket)
 }
 
-fn own_binary() -> Result<PathBuf, LocalError> {
+fn current_binary() -> Result<PathBuf, LocalError> {
     std::env::current_exe().map_err(LocalError::Binary)
 }
 
@@ -623,8 +623,8 @@ fn running(dir: &NodeDir) -> Option<(i32, u64)> {
 
 fn plan(options: &UpOptions) -> Result<ClusterFile, LocalError> {
     let (nodes, servers) = (options.nodes, options.servers);
-    let nodes = node_set::plan(nodes, servers).map_err(|cannot_be| {
-        LocalError::Other(match cannot_be {
+    let nodes = node_set::plan(nodes, servers).map_err(|invalid| {
+        LocalError::Other(match invalid {
             Impossible::Nodes => format!("--nodes must be 1 to {NODES_MAX}, not {nodes}"),
             Impossible::Servers { most } => format!("--servers must be 1 to {most}, not {servers}"),
         })
@@ -633,7 +633,7 @@ fn plan(options: &UpOptions) -> Result<ClusterFile, LocalError> {
     let (ingress, kubelet_port) = (options.ingress, options.kubelet_port);
     let highest = u32::from(u16::MAX) + 1 - options.nodes;
     if kubelet_port.is_some_and(|port| u32::from(port) > highest) {
-        let why = format!("--kubelet-port must be at most {highest}: each further node has the next port");
+        let why = format!("--kubelet-port must be at most {highest}: the nodes use consecutive ports");
         return Err(LocalError::Other(why));
     }
     let (format, api, traces) = (FORMAT, None, None);
@@ -643,7 +643,7 @@ fn plan(options: &UpOptions) -> Result<ClusterFile, LocalError> {
 /// Explains a node that exited without output. A full disk may have kept it from logging.
 fn silent_exit(free_bytes: Option<u64>) -> String {
     match free_bytes {
-        Some(free) if free < LOG_ROOM_BYTES => {
+        Some(free) if free < LOG_SPACE_MIN_BYTES => {
             "it exited, and its disk is too full to log the reason; free up space there".into()
         }
         _ => "it exited without a message".into(),
@@ -717,7 +717,7 @@ mod tests {
         let place = tempfile::tempdir().expect("tempdir");
         let binary = Some(node_program(place.path(), "echo error: no luck >&2"));
         let failed = LocalCluster::up(UpOptions { dir: place.path().join("c"), binary, ..options(1, 1) }, |_| ()).await;
-        assert!(failed.expect_err("ends").to_string().starts_with("node n1 did not start: no luck (its log: "));
+        assert!(failed.expect_err("exits").to_string().starts_with("node n1 did not start: no luck (its log: "));
     }
 
     #[tokio::test]
@@ -726,16 +726,16 @@ mod tests {
         let script = "echo INFO begins >&2; echo '{\"ready\": false, \"why\": \"no room\"}'";
         let binary = Some(node_program(place.path(), script));
         let failed = LocalCluster::up(UpOptions { dir: place.path().join("c"), binary, ..options(1, 1) }, |_| ()).await;
-        assert!(failed.expect_err("ends").to_string().starts_with("node n1 did not start: no room (its log: "));
+        assert!(failed.expect_err("exits").to_string().starts_with("node n1 did not start: no room (its log: "));
     }
 
     #[test]
     fn a_silent_startup_failure_on_a_full_disk_is_explained() {
-        for free in [0, LOG_ROOM_BYTES - 1] {
+        for free in [0, LOG_SPACE_MIN_BYTES - 1] {
             let why = silent_exit(Some(free));
             assert!(why.ends_with("too full to log the reason; free up space there"), "{why}");
         }
-        assert_eq!([Some(LOG_ROOM_BYTES), None].map(silent_exit), ["it exited without a message"; 2]);
+        assert_eq!([Some(LOG_SPACE_MIN_BYTES), None].map(silent_exit), ["it exited without a message"; 2]);
     }
 
     #[tokio::test]
@@ -744,9 +744,9 @@ mod tests {
         let (dir, traces) = (place.path().join("c"), Some("http://127.0.0.1:4318".to_owned()));
         let binary = node_program(place.path(), "echo \"error: called with $*\" >&2");
         let wanted = UpOptions { dir: dir.clone(), binary: Some(binary.clone()), traces, ..options(1, 1) };
-        let first = LocalCluster::up(wanted, |_| ()).await.expect_err("ends");
-        let left = LocalCluster::unfinished(&dir).expect("what was begun");
-        let again = LocalCluster { binary, ..left }.restart("n1").await.expect_err("ends");
+        let first = LocalCluster::up(wanted, |_| ()).await.expect_err("exits");
+        let left = LocalCluster::unfinished(&dir).expect("an unfinished cluster");
+        let again = LocalCluster { binary, ..left }.restart("n1").await.expect_err("exits");
         for why in [first, again].map(|why| why.to_string()) {
             assert!(why.contains(" --traces http://127.0.0.1:4318 "), "{why}");
         }
@@ -764,20 +764,20 @@ mod tests {
         let (cluster_id, cluster, network) = ("a".to_owned(), "c".to_owned(), ClusterNetwork::default());
         dir.node("n1").save(&NodeFile { format: FORMAT, cluster_id, cluster, network, member }).expect("saved");
         for (named, has) in [(DefaultRuntime::Auto, "oci"), (DefaultRuntime::Process, "process")] {
-            let why = LocalCluster::up(with(named), |_| ()).await.expect_err("ends").to_string();
+            let why = LocalCluster::up(with(named), |_| ()).await.expect_err("exits").to_string();
             assert!(why.contains(&format!(" --runtime {has} ")), "{why}");
         }
     }
 
     #[test]
     fn an_invalid_cluster_config_is_rejected_with_the_flag_to_change() {
-        for (nodes, servers, says) in [
+        for (nodes, servers, message) in [
             (0, 1, "--nodes must be 1 to 64, not 0"),
             (65, 1, "--nodes must be 1 to 64, not 65"),
             (2, 3, "--servers must be 1 to 2, not 3"),
             (9, 0, "--servers must be 1 to 7, not 0"),
         ] {
-            assert_eq!(plan(&options(nodes, servers)).expect_err("refused").to_string(), says);
+            assert_eq!(plan(&options(nodes, servers)).expect_err("refused").to_string(), message);
         }
         let file = plan(&options(5, 3)).expect("planned");
         assert_eq!(file.nodes.iter().filter(|n| n.server).count(), 3);

@@ -2,6 +2,7 @@
 //! period, then agents, then servers.
 //!
 //! Permissions are checked up front: if the user may not signal one of the nodes, nothing is stopped.
+
 use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::time::Duration;
@@ -26,7 +27,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time allowed beyond a pod's grace period. SIGTERM waits until traffic has drained, and SIGKILL comes shortly
 /// after the period.
-const BEYOND_GRACE: Duration = Duration::from_secs(10);
+const GRACE_MARGIN: Duration = Duration::from_secs(10);
 /// After this many consecutive one-second timeouts, a node counts as hung and its pods are no longer waited for.
 const TIMEOUTS_MAX: u32 = 5;
 
@@ -44,14 +45,18 @@ impl LocalCluster {
         self.down_with(pending(), |_| ()).await
     }
 
-    /// Like [`down`](Self::down), with progress reporting. `tell` is called repeatedly with the pods that are still
+    /// Like [`down`](Self::down), with progress reporting. `report` is called repeatedly with the pods that are still
     /// terminating. Once `hurry` resolves, they are killed at once.
-    pub async fn down_with(&self, hurry: impl Future<Output = ()>, tell: impl Fn(&[Ending])) -> Result<(), LocalError> {
+    pub async fn down_with(
+        &self,
+        hurry: impl Future<Output = ()>,
+        report: impl Fn(&[Ending]),
+    ) -> Result<(), LocalError> {
         self.may_stop()?;
         let nodes = self.nodes();
         let running: Vec<String> =
             nodes.iter().filter(|node| node.pid.is_some()).map(|node| node.name.clone()).collect();
-        self.end_pods(&running, hurry, tell).await;
+        self.end_pods(&running, hurry, report).await;
         let mut outcome = Ok(());
         for group in stops(nodes, |node| node.server) {
             let stops = group.iter().map(|node| self.stop_node(&node.name, true));
@@ -79,17 +84,17 @@ impl LocalCluster {
     }
 
     /// Terminates the pods of these nodes.
-    async fn end_pods(&self, nodes: &[String], hurry: impl Future<Output = ()>, tell: impl Fn(&[Ending])) {
+    async fn end_pods(&self, nodes: &[String], hurry: impl Future<Output = ()>, report: impl Fn(&[Ending])) {
         let (at_once, hurried) = watch::channel(false);
         let left: Mutex<BTreeMap<&str, Vec<Ending>>> = Mutex::default();
-        let told = |node, ending: Vec<Ending>| {
+        let report_node = |node, ending: Vec<Ending>| {
             let mut left = left.lock();
             left.insert(node, ending);
             let mut all: Vec<Ending> = left.values().flatten().cloned().collect();
             all.sort();
-            tell(&all);
+            report(&all);
         };
-        let ends = nodes.iter().map(|node| self.end_pods_of(node, hurried.clone(), &told));
+        let ends = nodes.iter().map(|node| self.end_pods_of(node, hurried.clone(), &report_node));
         let hurry = async {
             hurry.await;
             at_once.send_replace(true);
@@ -106,10 +111,10 @@ impl LocalCluster {
         &self,
         node: &'a str,
         mut hurried: watch::Receiver<bool>,
-        tell: &impl Fn(&'a str, Vec<Ending>),
+        report: &impl Fn(&'a str, Vec<Ending>),
     ) {
         let dir = self.dir.node(node);
-        let (mut give_up, mut timeouts) = (None, 0);
+        let (mut deadline, mut timeouts) = (None, 0);
         loop {
             let at_once = *hurried.borrow_and_update();
             let ending: Vec<Ending> = match admin::call(&dir, &AdminRequest::Halt { at_once }).await {
@@ -117,7 +122,7 @@ impl LocalCluster {
                 // The node is probably busy, and its pods keep terminating. If it is frozen, resume it.
                 Err(AdminError::NoAnswer { .. }) if timeouts < TIMEOUTS_MAX => {
                     timeouts += 1;
-                    self.wake(node);
+                    self.resume(node);
                     continue;
                 }
                 // The node has exited, or runs an older version without this request.
@@ -125,10 +130,10 @@ impl LocalCluster {
             };
             timeouts = 0;
             let longest = ending.iter().map(|pod| pod.grace_seconds).max();
-            tell(node, ending);
+            report(node, ending);
             let Some(longest) = longest else { return };
             let now = Instant::now();
-            if now >= *give_up.get_or_insert(now + seconds(longest) + BEYOND_GRACE) {
+            if now >= *deadline.get_or_insert(now + seconds(longest) + GRACE_MARGIN) {
                 return;
             }
             let _ = timeout(POLL_INTERVAL, hurried.changed()).await;
@@ -136,7 +141,7 @@ impl LocalCluster {
     }
 
     /// Resumes a frozen node with SIGCONT, which has no effect on a running one.
-    fn wake(&self, name: &str) {
+    fn resume(&self, name: &str) {
         if let Some((pid, _)) = running(&self.dir.node(name)) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGCONT);
         }
@@ -151,10 +156,10 @@ impl LocalCluster {
             return self.forget(name).await;
         };
         let (dir, stop) = (self.dir.node(name), AdminRequest::Stop { pods: true, returns });
-        let still_there = || running(&dir).is_some_and(|(now, _)| now == pid);
-        if admin::call(&dir, &stop).await.is_err() && still_there() {
-            self.wake(name);
-            if admin::call(&dir, &stop).await.is_err() && still_there() {
+        let is_running = || running(&dir).is_some_and(|(now, _)| now == pid);
+        if admin::call(&dir, &stop).await.is_err() && is_running() {
+            self.resume(name);
+            if admin::call(&dir, &stop).await.is_err() && is_running() {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
             }
         }
@@ -202,26 +207,26 @@ mod tests {
         let start_ticks = processes::process(pid).expect("alive").start_ticks;
         server.save_running(&RunFile { pid, start_ticks, inode: server.inode(), boot: None }).expect("saved");
 
-        let told = LocalCluster::open(place.path()).expect("a cluster").down().await;
+        let result = LocalCluster::open(place.path()).expect("a cluster").down().await;
         let _ = process.kill();
         assert_eq!(process.wait().expect("reaped").signal(), Some(Signal::SIGTERM as i32));
-        assert!(told.is_err_and(|why| why.to_string().contains("node.json is damaged")));
+        assert!(result.is_err_and(|why| why.to_string().contains("node.json is damaged")));
     }
 
     #[tokio::test]
-    async fn a_node_is_told_whether_it_stops_alone_or_with_all_others() {
+    async fn a_stop_request_distinguishes_one_node_from_the_whole_cluster() {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = ClusterDir(place.path().into());
         dir.save(&plan(&UpOptions::of_processes(dir.0.clone(), "c", 1, 1)).expect("planned")).expect("saved");
         let node = dir.node("n1");
         std::fs::create_dir_all(&node.0).expect("made");
-        let (tell, mut told) = mpsc::unbounded_channel();
+        let (sender, mut received) = mpsc::unbounded_channel();
         let run_file = node.run_file();
         let served = admin::serve(admin::listen(&node).expect("listens"), move |request| {
             if let AdminRequest::Stop { returns, .. } = request {
                 // Simulates the node's exit.
                 std::fs::remove_file(&run_file).expect("removed");
-                tell.send(returns).expect("somebody listens");
+                sender.send(returns).expect("the receiver is open");
             }
             std::future::ready(AdminResponse::Ok(json!([])))
         });
@@ -229,14 +234,14 @@ mod tests {
         let stops = async {
             identity::record_running(&node).expect("written");
             cluster.down().await.expect("stopped");
-            assert_eq!(told.try_recv(), Ok(true), "`up` brings it back");
+            assert_eq!(received.try_recv(), Ok(true), "`up` brings it back");
             identity::record_running(&node).expect("written");
             cluster.stop("n1").await.expect("stopped");
-            assert_eq!(told.try_recv(), Ok(false), "others are to run its pods");
+            assert_eq!(received.try_recv(), Ok(false), "its pods move to other nodes");
         };
         tokio::select! {
             () = stops => {}
-            () = served => panic!("it serves no more"),
+            () = served => panic!("the admin server stopped"),
         }
     }
 }

@@ -26,9 +26,9 @@ impl Ended {
     pub fn find(dir: &Path) -> Option<Self> {
         let dir = NodeDir(dir.into());
         let node = dir.known().ok()??;
-        let is_single = !dir.is_in_cluster() && matches!(ClusterDir(dir.0.clone()).load(), Ok(None));
+        let is_standalone = !dir.is_in_cluster() && matches!(ClusterDir(dir.0.clone()).load(), Ok(None));
         let has_ended = matches!(identity::running(&dir), Ok(None));
-        (is_single && has_ended).then_some(Self { dir, node })
+        (is_standalone && has_ended).then_some(Self { dir, node })
     }
 
     /// Returns the member's name.
@@ -46,7 +46,7 @@ impl Ended {
         }
         processes::kill_node(None, &self.dir.0);
         match has_isolated(&agent) {
-            true => take_back(&self.dir, &self.node, &self.dir.0).await,
+            true => clean_up(&self.dir, &self.node, &self.dir.0).await,
             false => Ok(()),
         }
     }
@@ -55,8 +55,8 @@ impl Ended {
 impl LocalCluster {
     /// Removes a former member from `cluster.json`, even if its cleanup (`ended`) was incomplete. Otherwise the next
     /// `up` would fail on a node that the cluster rejects.
-    pub(super) fn strike_out(&mut self, name: &str, ended: Result<(), LocalError>) -> Result<(), LocalError> {
-        let stays = match ended {
+    pub(super) fn remove_from_file(&mut self, name: &str, ended: Result<(), LocalError>) -> Result<(), LocalError> {
+        let remains = match ended {
             Err(LocalError::Left { why, .. }) => Some(why),
             ended => {
                 ended?;
@@ -65,7 +65,7 @@ impl LocalCluster {
         };
         self.file.nodes.retain(|node| node.name != name);
         self.dir.save(&self.file)?;
-        let Some(why) = stays else { return Ok(()) };
+        let Some(why) = remains else { return Ok(()) };
         Err(LocalError::Other(format!(
             "{name} has left the cluster, but its cleanup on this machine is incomplete: {why}; a reboot removes the rest"
         )))
@@ -86,13 +86,13 @@ impl LocalCluster {
 
 /// Removes a node's network state and pod mounts. `place` is the directory to pass to `phalanx down`, for the error
 /// message.
-pub(super) async fn take_back(dir: &NodeDir, node: &NodeFile, place: &Path) -> Result<(), LocalError> {
-    let mut taken = containers::forget(&dir.0, node).await;
-    if taken.is_err() {
+pub(super) async fn clean_up(dir: &NodeDir, node: &NodeFile, place: &Path) -> Result<(), LocalError> {
+    let mut result = containers::forget(&dir.0, node).await;
+    if result.is_err() {
         // Retry once: nodes that stop concurrently race to remove shared state.
-        taken = containers::forget(&dir.0, node).await;
+        result = containers::forget(&dir.0, node).await;
     }
-    let Err(why) = taken else { return Ok(()) };
+    let Err(why) = result else { return Ok(()) };
     let (name, why) = (node.member.name.clone(), in_one_line(&*why));
     if !has_isolated(&dir.agent()) {
         // Without privileges, the node cannot have changed the network either.
@@ -123,11 +123,11 @@ mod tests {
         ClusterDir(dir.clone()).save(&planned).expect("saved");
         let known = || LocalCluster::open(&dir).expect("a cluster");
         let left = LocalError::Left { node: "n2".into(), why: "it is in use".into(), dir: dir.clone() };
-        let told = known().strike_out("n2", Err(left)).expect_err("something stays").to_string();
-        assert!(told.contains(": it is in use; "), "{told}");
+        let error = known().remove_from_file("n2", Err(left)).expect_err("the cleanup is incomplete").to_string();
+        assert!(error.contains(": it is in use; "), "{error}");
         assert_eq!(known().nodes().into_iter().map(|node| node.name).collect::<Vec<_>>(), ["n1"]);
-        assert!(known().strike_out("n1", Err(LocalError::Other("it runs".into()))).is_err());
-        assert_eq!(known().nodes().len(), 1, "who may not end it has not removed it");
+        assert!(known().remove_from_file("n1", Err(LocalError::Other("it runs".into()))).is_err());
+        assert_eq!(known().nodes().len(), 1, "a node that could not be stopped stays in the file");
     }
 
     #[tokio::test]
@@ -135,7 +135,7 @@ mod tests {
         let place = tempfile::tempdir().expect("tempdir");
         let dir = NodeDir(place.path().join("node"));
         std::fs::create_dir_all(dir.agent()).expect("made");
-        assert!(Ended::find(&dir.0).is_none(), "nobody was there");
+        assert!(Ended::find(&dir.0).is_none(), "the directory has no node");
         let member = MemberRecord { name: "w1".into(), index: 1, agent: true, ..MemberRecord::default() };
         let (cluster_id, cluster, network) = ("a".to_owned(), "c".to_owned(), ClusterNetwork::default());
         dir.save(&NodeFile { format: FORMAT, cluster_id, cluster, network, member }).expect("saved");
@@ -149,7 +149,7 @@ mod tests {
         let mut shim = Command::new("tail");
         shim.args(["shim", "-f"]).arg(&held).current_dir(place.path()).stdout(Stdio::null());
         let mut shim = shim.spawn().expect("it runs");
-        let ended = Ended::find(&dir.0).expect("a node that runs no more");
+        let ended = Ended::find(&dir.0).expect("a stopped node");
         assert_eq!(ended.name(), "w1");
         let cleared = ended.clear().await;
         let died = shim.try_wait().expect("a child");

@@ -42,14 +42,14 @@ mod tests {
     fn a_standalone_server_in_the_up_directory_is_selected_while_only_it_runs() {
         let place = tempfile::tempdir().expect("tempdir");
         let (dir, alone) = (ClusterDir(place.path().into()), NodeDir(place.path().into()));
-        let is_ups = || LocalCluster::asked(place.path()).expect("readable").is_some();
+        let selects_up = || LocalCluster::asked(place.path()).expect("readable").is_some();
         let save = |dir: &NodeDir, cluster_id: &str, server_id: Option<u64>| {
             let member = MemberRecord { name: "n1".into(), server_id, ..MemberRecord::default() };
             let (cluster_id, cluster, network) = (cluster_id.to_owned(), "c".to_owned(), ClusterNetwork::default());
             dir.save(&NodeFile { format: FORMAT, cluster_id, cluster, network, member }).expect("saved");
         };
         save(&alone, "b", Some(1));
-        assert!(!is_ups(), "there is none");
+        assert!(!selects_up(), "there is none");
 
         let file = ClusterFile {
             format: FORMAT,
@@ -64,15 +64,16 @@ mod tests {
         };
         dir.save(&file).expect("saved");
         save(&dir.node("n1"), "a", Some(1));
-        assert!(is_ups(), "nothing runs");
+        assert!(selects_up(), "nothing runs");
         record_running(&alone).expect("written");
-        assert!(!is_ups());
-        for (cluster_id, server_id, why) in [("a", Some(2), "it has joined that of `up`"), ("b", None, "an agent")] {
+        assert!(!selects_up());
+        for (cluster_id, server_id, why) in [("a", Some(2), "it has joined the `up` cluster"), ("b", None, "an agent")]
+        {
             save(&alone, cluster_id, server_id);
-            assert!(is_ups(), "{why}");
+            assert!(selects_up(), "{why}");
         }
         save(&alone, "b", Some(1));
         record_running(&dir.node("n1")).expect("written");
-        assert!(is_ups(), "both run");
+        assert!(selects_up(), "both run");
     }
 }

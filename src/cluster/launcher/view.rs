@@ -14,13 +14,13 @@ impl LocalCluster {
     /// Nodes that the current user may not query are marked `hidden`. If no node is running, `start` holds the command
     /// that starts them.
     pub async fn status(&self) -> Value {
-        let asked = self.nodes().into_iter().map(|node| async move {
+        let queries = self.nodes().into_iter().map(|node| async move {
             let dir = self.dir.node(&node.name);
             let (mut pid, mut answer, mut is_hidden) = (node.pid, None, false);
             if pid.is_some() {
-                let asked = admin::call(&dir, &AdminRequest::Status).await;
-                is_hidden = matches!(asked, Err(AdminError::Refused(_)));
-                answer = asked.ok();
+                let response = admin::call(&dir, &AdminRequest::Status).await;
+                is_hidden = matches!(response, Err(AdminError::Refused(_)));
+                answer = response.ok();
             }
             if answer.is_none() {
                 // The node may have exited in the meantime.
@@ -35,8 +35,8 @@ impl LocalCluster {
             };
             (node, is_hidden)
         });
-        let (mut nodes, hidden): (Vec<_>, Vec<_>) = futures::future::join_all(asked).await.into_iter().unzip();
-        let leader = self.leader_from_elsewhere(&nodes).await;
+        let (mut nodes, hidden): (Vec<_>, Vec<_>) = futures::future::join_all(queries).await.into_iter().unzip();
+        let leader = self.remote_leader(&nodes).await;
         nodes.extend(leader);
         // Use `cluster.json`, not the directories: a removed node's directory remains, and its name may be reused.
         let is_elsewhere = |name: &str| self.file.nodes.iter().all(|node| node.name != name);
@@ -54,9 +54,9 @@ impl LocalCluster {
 
     /// Returns the error for starting a node whose process is already running. A frozen or hung one must be killed
     /// first.
-    pub(super) async fn in_the_way(&self, name: &str, pid: i32) -> LocalError {
-        let asked = admin::call(&self.dir.node(name), &AdminRequest::Status).await;
-        LocalError::Other(match asked {
+    pub(super) async fn already_running(&self, name: &str, pid: i32) -> LocalError {
+        let response = admin::call(&self.dir.node(name), &AdminRequest::Status).await;
+        LocalError::Other(match response {
             Err(AdminError::NoAnswer { .. }) => {
                 format!(
                     "{name} does not answer: its process {pid} is frozen or hung; kill it with `kill -9 {pid}` first"
@@ -67,9 +67,9 @@ impl LocalCluster {
     }
 
     /// Queries a leader on another machine through a local node. Returns `None` if there is no such leader.
-    async fn leader_from_elsewhere(&self, nodes: &[NodeAnswer]) -> Option<NodeAnswer> {
-        let asks = self.dir.node(led_from_elsewhere(nodes)?);
-        let answer = admin::call(&asks, &AdminRequest::Leader).await.ok()?;
+    async fn remote_leader(&self, nodes: &[NodeAnswer]) -> Option<NodeAnswer> {
+        let relay = self.dir.node(led_from_elsewhere(nodes)?);
+        let answer = admin::call(&relay, &AdminRequest::Leader).await.ok()?;
         // A local node may have become the leader in the meantime.
         let name = answer["name"].as_str().filter(|name| nodes.iter().all(|node| node.name != *name))?.to_owned();
         Some(NodeAnswer { name, server: true, running: None, pid: None, answer: Some(answer) })
@@ -87,7 +87,7 @@ mod tests {
     use crate::member::identity::record_running;
 
     /// Creates a cluster directory with `n1` and the remains of a removed `n3`.
-    fn made(place: &Path) -> ClusterDir {
+    fn cluster_dir(place: &Path) -> ClusterDir {
         let dir = ClusterDir(place.into());
         for node in ["n1", "n3"] {
             std::fs::create_dir_all(dir.node(node).0).expect("made");
@@ -97,16 +97,16 @@ mod tests {
     }
 
     /// Returns the cluster status when `n1` responds with `answer`.
-    async fn shown(answer: impl Fn(AdminRequest) -> Value + Send + Sync + 'static) -> Value {
+    async fn status_with(answer: impl Fn(AdminRequest) -> Value + Send + Sync + 'static) -> Value {
         let place = tempfile::tempdir().expect("tempdir");
-        let dir = made(place.path());
+        let dir = cluster_dir(place.path());
         let listener = admin::listen(&dir.node("n1")).expect("listens");
         let served = admin::serve(listener, move |request| std::future::ready(AdminResponse::Ok(answer(request))));
         record_running(&dir.node("n1")).expect("written");
         let cluster = LocalCluster::open(place.path()).expect("a cluster");
         tokio::select! {
             status = cluster.status() => status,
-            () = served => panic!("it serves no more"),
+            () = served => panic!("the admin server stopped"),
         }
     }
 
@@ -114,7 +114,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn starting_a_frozen_node_suggests_killing_it_first() {
         let place = tempfile::tempdir().expect("tempdir");
-        let node = made(place.path()).node("n1");
+        let node = cluster_dir(place.path()).node("n1");
         // The socket accepts requests but never responds.
         let _frozen = admin::listen(&node).expect("listens");
         record_running(&node).expect("written");
@@ -126,14 +126,14 @@ mod tests {
     #[tokio::test]
     async fn a_stopped_cluster_gets_a_start_hint() {
         let place = tempfile::tempdir().expect("tempdir");
-        made(place.path());
+        cluster_dir(place.path());
         let status = LocalCluster::open(place.path()).expect("a cluster").status().await;
         let line = format!(
             "no node of this cluster is running here: `phalanx up --dir {}` starts it again",
             place.path().display()
         );
         assert_eq!((&status["nodes"][0]["state"], &status["advice"]), (&json!("Stopped"), &json!([line])));
-        let status = shown(|_| json!({"name": "n1"})).await;
+        let status = status_with(|_| json!({"name": "n1"})).await;
         assert_eq!((&status["start"], &status["advice"]), (&Value::Null, &json!([])), "it runs");
     }
 
@@ -141,7 +141,7 @@ mod tests {
     async fn a_machine_that_has_the_name_of_a_removed_node_is_shown() {
         let members = json!([{"name": "n1", "serverId": 1}, {"name": "n3", "serverId": 4}]);
         let leases = json!([{"node": "n1", "state": "Ready"}, {"node": "n3", "state": "Lost"}]);
-        let status = shown(move |_| json!({"name": "n1", "members": members, "leases": leases})).await;
+        let status = status_with(move |_| json!({"name": "n1", "members": members, "leases": leases})).await;
         let [n1, n3] = [&status["nodes"], &status["elsewhere"]].map(|rows| &rows[0]);
         assert_eq!((&n1["name"], &n1["state"]), (&json!("n1"), &json!("Ready")), "{status:#}");
         assert_eq!((&n3["name"], &n3["state"]), (&json!("n3"), &json!("Lost")), "{status:#}");
@@ -154,7 +154,7 @@ mod tests {
             AdminRequest::Leader => json!({"name": "far", "leases": leases}),
             _ => json!({"name": "n1", "fenced": false, "leader": "far", "leases": []}),
         };
-        let status = shown(answer).await;
+        let status = status_with(answer).await;
         assert_eq!((&status["leader"], &status["nodes"][0]["state"]), (&json!("far"), &json!("Ready")), "{status:#}");
         assert_eq!(status["elsewhere"][0]["leader"], true, "{status:#}");
     }
