@@ -320,8 +320,8 @@ async fn run_named(
     ended
 }
 
-/// Starts the node and runs it until it stops. For a node of `up`, `restarts` is left set if the start failed and may be
-/// retried.
+/// Starts the node and runs it until it stops. For a node of `up`, `restarts` is left set if the start failed and may
+/// be retried.
 async fn run_to_its_end(
     args: MemberArgs,
     role: TokenRole,

@@ -11,7 +11,7 @@ const TABS = 'phalanx-console';
 const LEND_MS = 300;
 
 /** An error response: a `metav1.Status`, or any other failed response. */
-export class Refused extends Error {
+export class ApiError extends Error {
   constructor(code, status) {
     super(status?.message || `the server returned status ${code}`);
     this.code = code;
@@ -22,11 +22,11 @@ export class Refused extends Error {
 
 export const accept = { json: 'application/json', table: TABLE, yaml: 'application/yaml' };
 
-let unknown = () => {};
+let unauthorized = () => {};
 
 /** Registers a listener that is called when the server rejects the token. */
-export function onUnknown(listener) {
-  unknown = listener;
+export function onUnauthorized(listener) {
+  unauthorized = listener;
 }
 
 /** The maximum number of attempts, and the amount by which the delay grows after each. */
@@ -41,7 +41,7 @@ const server = () => (location.protocol === 'http:' ? 'phalanx console' : 'the s
  * network interface appears or disappears, which happens for every pod on a machine that runs a cluster. Use this only
  * for idempotent requests.
  */
-export async function reach(path, options, read) {
+export async function fetchWithRetry(path, options, read) {
   for (let tries = 1; ; tries += 1) {
     try {
       return await read(await fetch(path, options));
@@ -59,7 +59,7 @@ export async function begin() {
   const key = /^#key=([0-9a-f]+)$/.exec(location.hash)?.[1];
   if (key) {
     const request = { method: 'POST', body: JSON.stringify({ key, visitor: visitor() }) };
-    const session = await reach('/console/session', request, (answer) => (answer.ok ? answer.json() : null));
+    const session = await fetchWithRetry('/console/session', request, (answer) => (answer.ok ? answer.json() : null));
     if (session) take(session);
     // Keep the key out of the history and bookmarks. Up to this point a reload still needs it.
     history.replaceState(null, '', '#/wall');
@@ -138,7 +138,7 @@ async function ask(method, path, { body, type, as = accept.json, signal } = {}, 
   const headers = { Accept: as, ...credentials() };
   if (body !== undefined) headers['Content-Type'] = type ?? accept.json;
   const request = { method, headers, body, signal, credentials: 'same-origin', cache: 'no-store' };
-  const told = async (answer) => {
+  const handle = async (answer) => {
     if (answer.ok) return read(answer);
     let status = null;
     try {
@@ -146,12 +146,12 @@ async function ask(method, path, { body, type, as = accept.json, signal } = {}, 
     } catch {
       // The body is not a Status, so report the status code alone.
     }
-    if (answer.status === 401) unknown();
-    throw new Refused(answer.status, status);
+    if (answer.status === 401) unauthorized();
+    throw new ApiError(answer.status, status);
   };
-  if (method === 'GET') return reach(path, request, told);
+  if (method === 'GET') return fetchWithRetry(path, request, handle);
   try {
-    return await told(await fetch(path, request));
+    return await handle(await fetch(path, request));
   } catch (error) {
     if (!(error instanceof TypeError)) throw error;
     throw new Error('The connection was lost, and the request was not retried. Check whether it took effect.', { cause: error });
@@ -223,7 +223,7 @@ async function* messages(path, { signal }) {
     for (;;) {
       while (waiting.length > 0) yield waiting.shift();
       signal.throwIfAborted();
-      if (refused) throw new Refused(refused.code, refused);
+      if (refused) throw new ApiError(refused.code, refused);
       if (ended && !opened) throw new Error(`${server()} is not responding`);
       if (ended) return;
       await new Promise((resolve) => { wake = resolve; });

@@ -1,6 +1,6 @@
 // The page that applies manifests. The server parses them, and a dry run previews the result.
 
-import { accept, credentials, kindOf, namespace, pageOf, pathOf, reach, Refused } from "./api.js";
+import { accept, ApiError, credentials, fetchWithRetry, kindOf, namespace, pageOf, pathOf } from "./api.js";
 import { act, fill, h } from "./dom.js";
 import { documents } from "./yaml.js";
 
@@ -8,17 +8,17 @@ const TYPE = 'application/apply-patch+yaml';
 const PARAMETERS = 'fieldManager=console&fieldValidation=Strict';
 
 /** Applies a manifest and returns whether the object was created. Applying is idempotent, so retries are safe. */
-function send(path, body, isTrial) {
+function send(path, body, isDryRun) {
   const headers = { Accept: accept.json, 'Content-Type': TYPE, ...credentials() };
   const request = { method: 'PATCH', headers, body, cache: 'no-store' };
-  return reach(`${path}?${PARAMETERS}${isTrial ? '&dryRun=All' : ''}`, request, async (answer) => {
+  return fetchWithRetry(`${path}?${PARAMETERS}${isDryRun ? '&dryRun=All' : ''}`, request, async (answer) => {
     if (answer.ok) return answer.status === 201;
-    throw new Refused(answer.status, await answer.json().catch(() => null));
+    throw new ApiError(answer.status, await answer.json().catch(() => null));
   });
 }
 
 /** Applies one document and returns a list item with the result. */
-async function one({ text, apiVersion, kind: name, name: called, namespace: space }, isTrial) {
+async function one({ text, apiVersion, kind: name, name: called, namespace: space }, isDryRun) {
   const about = `${name || 'An object without a kind'} ${called}`;
   try {
     const [version, group = ''] = apiVersion.split('/').reverse();
@@ -27,9 +27,9 @@ async function one({ text, apiVersion, kind: name, name: called, namespace: spac
     if (!called) throw new Error('metadata.name is missing');
     const place = known.namespaced ? space || namespace() || 'default' : '';
     // Use the manifest's API version, not the preferred one.
-    const isNew = await send(pathOf({ ...known, version }, place, called), text, isTrial);
-    const done = isTrial ? (isNew ? 'would be created' : 'would be configured') : (isNew ? 'was created' : 'was configured');
-    return h('li', null, isTrial && isNew ? about : h('a', { href: pageOf(known, place, called) }, about), ` ${done}.`);
+    const isNew = await send(pathOf({ ...known, version }, place, called), text, isDryRun);
+    const done = isDryRun ? (isNew ? 'would be created' : 'would be configured') : (isNew ? 'was created' : 'was configured');
+    return h('li', null, isDryRun && isNew ? about : h('a', { href: pageOf(known, place, called) }, about), ` ${done}.`);
   } catch (error) {
     return h('li', { class: 'trouble' }, `${about}: ${error.message}`);
   }
@@ -39,12 +39,12 @@ export async function apply(place) {
   const result = h('ul', { 'aria-live': 'polite' });
   const area = h('textarea', { class: 'yaml', 'aria-label': 'Manifests', spellcheck: 'false', rows: 24,
     placeholder: 'apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\n---\n…', oninput: () => fill(result) });
-  const each = (isTrial) => async () => {
+  const each = (isDryRun) => async () => {
     const all = documents(area.value);
     if (all.length === 0) throw new Error('There is nothing to apply yet.');
     fill(result);
     // Apply in order, because later objects may depend on earlier ones.
-    for (const document of all) result.append(await one(document, isTrial));
+    for (const document of all) result.append(await one(document, isDryRun));
   };
   place.append(h('div', { class: 'row' }, h('h1', null, 'Apply'), act('Check', each(true)), act('Apply', each(false), { class: 'main' })),
     h('p', { class: 'hint' }, 'Manifests as YAML, separated by ---. Existing objects are updated to match.'), area, result);

@@ -30,7 +30,7 @@ export function secondsOf(text) {
 const HASH = /-[bcdfghjklmnpqrstvwxz2456789]{6,10}$/;
 
 /** A pod's display name: that of its workload, if it has one. */
-export function callOf({ name, owner }) {
+export function displayName({ name, owner }) {
   if (!owner || owner.kind === 'Node') return name;
   return owner.kind === 'ReplicaSet' ? owner.name.replace(HASH, '') : owner.name;
 }

@@ -1,17 +1,17 @@
 // Tests of the pure modules. Run with `node core_test.mjs`. `cargo test` runs them if node is installed.
 import assert from 'node:assert/strict';
 
-import { callOf, columnAt, compare, firstOf, markOf, podOf, rowOf, secondsOf, selectorText } from './cells.js';
-import { pathsOf, pitchOf, shapeOf } from './crowd.js';
+import { displayName, columnAt, compare, firstOf, markOf, podOf, rowOf, secondsOf, selectorText } from './cells.js';
+import { pathsOf, pitchOf, shapeOf } from './pod_grid.js';
 import { diff, hunks } from './diff.js';
 import { Frames } from './frames.js';
-import { between, inWords } from './mesh.js';
-import { keep, newest, others, recall, remembered } from './past.js';
+import { between, summarizeLinks } from './mesh.js';
+import { fromEvents, loadFailures, newest, others, storeFailures } from './failure_history.js';
 import { Stopwatch } from './stopwatch.js';
 import { documents, sameButStatus, withoutManagedFields, withVersionOf } from './yaml.js';
 
 const tests = {
-  'a row keeps its cells and what its metadata says'() {
+  'a row keeps its cells and metadata'() {
     const columns = ['Name', 'Ready', 'Status', 'Node'].map((name) => ({ name }));
     const row = (status, ready = '1/1', more = {}) => rowOf(columns, {
       cells: ['web-1', ready, status, 'n1'],
@@ -30,20 +30,20 @@ const tests = {
     assert.deepEqual(['pod-10', 'pod-9'].sort(compare), ['pod-9', 'pod-10']);
   },
 
-  'documents say where they belong'() {
+  'documents are split, each with its kind, name and namespace'() {
     const text = '# first\n---\napiVersion: "v1" # old\nkind: \'Pod\'\nmetadata:\n    labels:\n        name: no\n    name: a#b\n'
       + 'spec:\n    name: no\n--- # next\nkind: Node\nmetadata:\n  namespace: # none\n  name: n1\n---\n\n';
     assert.deepEqual(documents(text).map(({ text, ...head }) => head), [
       { apiVersion: 'v1', kind: 'Pod', name: 'a#b', namespace: '' }, { apiVersion: '', kind: 'Node', name: 'n1', namespace: '' }]);
   },
 
-  'a selector is said as lists take it'() {
+  'a label selector is formatted as a query parameter'() {
     const matchExpressions = [{ key: 'tier', operator: 'In', values: ['a', 'b'] }, { key: 'old', operator: 'DoesNotExist' }];
     assert.equal(selectorText({ matchLabels: { app: 'web' }, matchExpressions }), 'app=web,tier in (a,b),!old');
     assert.deepEqual([selectorText({ app: 'web' }), selectorText(undefined)], [null, null]);
   },
 
-  'the first of many are those of the sorted whole'() {
+  'a partial sort matches the start of a full sort'() {
     const all = Array.from({ length: 2_000 }, (_, at) => ({ at, key: (at * 7919) % 500 }));
     const order = (a, b) => compare(a.key, b.key);
     for (const given of [all, [...all].sort(order), [...all].sort(order).reverse(), all.slice(0, 5), []]) {
@@ -51,7 +51,7 @@ const tests = {
     }
   },
 
-  'a frame draws each thing once, what is seen first, and leaves the rest to the next'() {
+  'a frame draws each item once, visible items first, and defers the rest'() {
     const asked = [];
     globalThis.requestAnimationFrame = (paint) => asked.push(paint);
     const [drawn, signal] = [[], { aborted: false }];
@@ -71,7 +71,7 @@ const tests = {
     assert.equal(asked.length, 0);
   },
 
-  'cells of a picture shrink until all have room, and are told apart by their shape'() {
+  'cells shrink until all fit, and states differ in shape'() {
     assert.deepEqual([0, 80, 100, 1_000, 90_000].map((count) => pitchOf(120, 52, count)), [8, 8, 7, 2, 2]);
     const shapes = ['ready', 'waiting', 'ending', 'failed'].map((state) => shapeOf(state, 7));
     assert.equal(new Set(shapes.map(String)).size, 4);
@@ -96,25 +96,25 @@ const tests = {
     assert.equal(run.ready, null, 'the cluster does not know yet');
     watch.machine('n2', false, 600);
     watch.pod(pod('e', 'n1', 'waiting'), false);
-    watch.look(620);
+    watch.check(620);
     watch.pod(pod('f', '', 'waiting'), false);
-    watch.look(630);
+    watch.check(630);
     assert.equal(run.replaced, null, 'f has no machine');
     watch.pod(pod('f', 'n3', 'waiting'), false);
-    watch.look(640);
+    watch.check(640);
     watch.pod(pod('b', 'n2'), true);
-    watch.look(650);
+    watch.check(650);
     watch.pod(pod('e', 'n1'), false);
-    watch.look(800);
+    watch.check(800);
     assert.equal(watch.open().length, 1);
     watch.pod(pod('f', 'n3'), false);
-    watch.look(900);
+    watch.check(900);
     assert.deepEqual([run.noticed, run.replaced, run.ready], [500, 540, 800]);
     watch.machine('n2', true, 2000);
     assert.equal(watch.dead.size, 0, 'it is back');
   },
 
-  'a machine that is found dead, one without pods, and one that lives after all'() {
+  'the stopwatch handles an observed failure, a machine without pods, and a false alarm'() {
     const watch = new Stopwatch();
     watch.machine('n1', false, 50);
     assert.deepEqual([watch.runs[0].how, watch.runs[0].noticed, watch.runs[0].ready], ['lost', 0, 0]);
@@ -123,7 +123,7 @@ const tests = {
     assert.equal(watch.runs.length, 1);
     watch.reset([{ uid: 'a', node: 'n3', state: 'ready', owner: { kind: 'ReplicaSet', uid: 'rs' } }], 70);
     watch.died('n3', 'kill', 100);
-    watch.look(400_000);
+    watch.check(400_000);
     assert.ok(watch.runs[0].gaveUp && watch.open().length === 0);
   },
 
@@ -138,14 +138,14 @@ const tests = {
     const [run] = watch.runs;
     assert.deepEqual([run.how, run.at, run.lost, run.noticed, run.ready], ['lost', 500, 2, 20, null]);
     watch.pod(pod('c', 'n3'), false, 1_500);
-    watch.look(1_500);
+    watch.check(1_500);
     assert.deepEqual([run.replaced, run.ready], [1_000, 1_000]);
     watch.pod(pod('c', 'n3'), true, 2_000);
     watch.machine('n3', false, 9_000);
     assert.equal(watch.runs[0].lost, 0, 'somebody deleted that one');
   },
 
-  async 'who opens the wall later sees what died before, as measured here or as the cluster remembers it'() {
+  async 'earlier failures are loaded from local storage and from events'() {
     const kept = new Map();
     const storage = { getItem: (name) => kept.get(name) ?? null, setItem: (name, value) => kept.set(name, value) };
     const event = (name, lost, firstTimestamp, lastTimestamp = firstTimestamp) => ({ reason: 'NodeLost', firstTimestamp, lastTimestamp,
@@ -153,37 +153,37 @@ const tests = {
     const at = (time) => Date.parse(`2026-01-01T00:${time}Z`);
     const events = [event('n1', '3 pods', '2026-01-01T00:00:00Z', '2026-01-01T00:20:02Z'), event('n2', 'its pods', '2026-01-01T00:10:00Z'),
       { reason: 'Started', message: 'with 3 pods' }, event('n3', '1 pod', 'never')];
-    assert.deepEqual(newest(remembered(events)).map(({ machine, lost, when }) => [machine, lost, when]),
+    assert.deepEqual(newest(fromEvents(events)).map(({ machine, lost, when }) => [machine, lost, when]),
       [['n1', 3, at('20:02')], ['n2', null, at('10:00')], ['n1', 3, at('00:00')]]);
 
-    const death = (machine, when, more) => ({ machine, how: 'kill', lost: 3, when, noticed: 500, replaced: 600, ready: 900, gaveUp: false,
+    const failure = (machine, when, more) => ({ machine, how: 'kill', lost: 3, when, noticed: 500, replaced: 600, ready: 900, gaveUp: false,
       all: 9, failed: 1, ...more });
-    const measured = death('n1', at('20:00'));
+    const measured = failure('n1', at('20:00'));
     Object.assign(globalThis, { localStorage: storage, sessionStorage: storage, fetch: async (path) => new Response(JSON.stringify(
       path.includes('/events') ? { items: events } : { metadata: { uid: 'this' } })) });
-    keep('this', [{ ...measured, wanted: new Map() }, death('n9', at('30:00'), { noticed: null })]);
-    keep('', [measured]);
-    const found = (await recall()).deaths;
+    storeFailures('this', [{ ...measured, wanted: new Map() }, failure('n9', at('30:00'), { noticed: null })]);
+    storeFailures('', [measured]);
+    const found = (await loadFailures()).failures;
     assert.deepEqual(found[0], measured);
     assert.deepEqual(found.slice(1).map(({ machine, when }) => [machine, when]), [['n1', at('00:00')], ['n2', at('10:00')]]);
-    assert.deepEqual(others([measured], [death('n1', at('20:20'))]), [measured], 'it died once more');
+    assert.deepEqual(others([measured], [failure('n1', at('20:20'))]), [measured], 'it died once more');
 
-    // Another page measures another death; then there are too many, of too many clusters.
-    keep('this', [death('n2', at('40:00'))]);
-    assert.deepEqual((await recall()).deaths.slice(0, 2).map(({ machine }) => machine), ['n2', 'n1']);
+    // Another page measures another failure; then there are too many, of too many clusters.
+    storeFailures('this', [failure('n2', at('40:00'))]);
+    assert.deepEqual((await loadFailures()).failures.slice(0, 2).map(({ machine }) => machine), ['n2', 'n1']);
     for (let count = 0; count < 30; count += 1) {
-      keep('this', [death('n2', at('40:00') + count * 60_000)]);
-      keep(`other-${count}`, [measured]);
+      storeFailures('this', [failure('n2', at('40:00') + count * 60_000)]);
+      storeFailures(`other-${count}`, [measured]);
     }
     const all = JSON.parse(kept.get('phalanx-deaths'));
     assert.deepEqual([all.length, all.at(-2)[0], all.at(-2)[1].length], [8, 'this', 20]);
     for (const strange of ['no JSON', '{}', '[["this", [null, {"machine": 7, "when": "x"}, {"machine": {}, "when": 1, "lost": "<b>"}]]]']) {
       kept.set('phalanx-deaths', strange);
-      assert.ok((await recall()).deaths.every(({ machine, lost }) => typeof machine === 'string' && (lost === null || lost >= 0)), strange);
+      assert.ok((await loadFailures()).failures.every(({ machine, lost }) => typeof machine === 'string' && (lost === null || lost >= 0)), strange);
     }
   },
 
-  'pods are counted as they come and go, and nobody has to look at all of them'() {
+  'pods are counted incrementally'() {
     const watch = new Stopwatch();
     let seed = 7;
     const any = (of) => of[(seed = (seed * 48_271) % 2_147_483_647) % of.length];
@@ -200,15 +200,15 @@ const tests = {
     assert.equal(watch.owned.get('x').all, wanted.filter(({ owner }) => owner).length);
   },
 
-  'a link is up when both of its machines say so'() {
+  'a link is up when both of its machines report it'() {
     const machine = (name, rttMs, lives = true) => ({ name, lives, links: rttMs && { rttMs } });
     const links = between([machine('a', { b: 0.4, c: 30 }), machine('b', { a: 0.5 }), machine('c', { a: 29 }), machine('d', null, false)]);
     assert.deepEqual(links.map(([a, b, state]) => `${a}${b} ${state}`), ['01 up', '02 slow', '03 gone', '12 down', '13 gone', '23 gone']);
-    assert.equal(inWords(links), '1 of 3 links down');
-    assert.equal(inWords(links.slice(0, 1)), '1 link, 0.5 ms');
+    assert.equal(summarizeLinks(links), '1 of 3 links down');
+    assert.equal(summarizeLinks(links.slice(0, 1)), '1 link, 0.5 ms');
   },
 
-  'a diff says each line once, and leaves out what is far from changes'() {
+  'a diff has each line once, and omits lines far from changes'() {
     const before = 'a\nb\nc\nd\ne\nf\ng\nh';
     assert.deepEqual(hunks(diff(before, before)), []);
     const after = before.replace('b', 'B\nnew').replace('h', '');
@@ -218,7 +218,7 @@ const tests = {
     assert.deepEqual(hunks(diff('1\n2\n3\n4\n5\n6', '1\n2\n3\n4\n5\nsix')), [null, [' ', '3'], [' ', '4'], [' ', '5'], ['-', '6'], ['+', 'six']]);
   },
 
-  'a status that changes while somebody writes is no conflict'() {
+  'a status change during an edit is no conflict'() {
     const text = (version, replicas, ready) => ['data:', '  resourceVersion: mine', 'metadata:', '  name: a', `  resourceVersion: "${version}"`,
       'spec:', `  replicas: ${replicas}`, 'status:', '  conditions:', `  - ready: ${ready}`, ''].join('\n');
     assert.ok(sameButStatus(text(7, 1, 0), text(9, 1, 1)));
@@ -227,27 +227,27 @@ const tests = {
     assert.equal(withVersionOf('kind: X\n', text(9, 1, 1)), 'kind: X\n');
   },
 
-  'pods are called by their workload'() {
-    const pod = (kind, name) => callOf({ name: 'web-1', owner: kind && { kind, name } });
+  'pods are labeled with their workload'() {
+    const pod = (kind, name) => displayName({ name: 'web-1', owner: kind && { kind, name } });
     assert.equal(pod('ReplicaSet', 'web-front-5bd94647b6'), 'web-front');
     assert.equal(pod('ReplicaSet', 'web-backend'), 'web-backend');
     assert.equal(pod('StatefulSet', 'db'), 'db');
     assert.deepEqual([pod('Node', 'n1'), pod(null)], ['web-1', 'web-1']);
   },
 
-  'cells that tell of trouble are marked'() {
+  'cells that show a problem are highlighted'() {
     assert.equal(markOf('Status', 'CrashLoopBackOff'), 'trouble');
     assert.equal(markOf('Status', 'Running'), '');
     assert.deepEqual([markOf('Ready', '1/2', 'Running'), markOf('Ready', '2/2'), markOf('Ready', '0/1', 'Completed')], ['behind', '', '']);
     assert.equal(markOf('Type', 'Warning'), 'trouble');
   },
 
-  'durations of the server are read'() {
+  'durations are parsed'() {
     assert.deepEqual(['108s', '6m59s', '2d3h', '1y'].map(secondsOf), [108, 419, 183_600, 31_536_000]);
     assert.ok(['', '<unknown>', '5', 'web'].every((text) => Number.isNaN(secondsOf(text))));
   },
 
-  'managed fields are cut out, and nothing else that looks like them'() {
+  'managedFields is removed, and similar text is kept'() {
     const text = ['apiVersion: v1', 'data:', '  managedFields: mine', 'metadata:', '  managedFields:', '  - apiVersion: v1',
       '    fieldsV1:', '      f:data: {}', '  name: a', 'spec:', '  a: 1', ''].join('\n');
     const cut = ['apiVersion: v1', 'data:', '  managedFields: mine', 'metadata:', '  name: a', 'spec:', '  a: 1', ''].join('\n');

@@ -59,12 +59,12 @@ export function text(element, value) {
 }
 
 /** Shows a status message and announces it to screen readers. */
-export function say(message, isTrouble = false) {
-  const said = document.getElementById('said');
-  said.className = isTrouble ? 'trouble' : '';
-  text(said, message);
-  clearTimeout(say.timer);
-  say.timer = setTimeout(() => text(said, ''), isTrouble ? 12_000 : 5_000);
+export function notify(message, isError = false) {
+  const notice = document.getElementById('notice');
+  notice.className = isError ? 'trouble' : '';
+  text(notice, message);
+  clearTimeout(notify.timer);
+  notify.timer = setTimeout(() => text(notice, ''), isError ? 12_000 : 5_000);
 }
 
 /** Creates a button that runs `work`, ignores clicks while it runs, and shows the result. */
@@ -80,9 +80,9 @@ export function act(label, work, attributes) {
     busy(true);
     try {
       const done = await work();
-      if (done) say(done);
+      if (done) notify(done);
     } catch (error) {
-      say(error.message, true);
+      notify(error.message, true);
     } finally {
       busy(false);
     }
@@ -91,7 +91,7 @@ export function act(label, work, attributes) {
 }
 
 /** Asks the user to confirm an irreversible action. */
-export function sure(question, yes) {
+export function askToConfirm(question, yes) {
   return new Promise((resolve) => {
     const dialog = h('dialog', { 'aria-label': question, onclose: () => {
       dialog.remove();

@@ -2,7 +2,7 @@
 
 import { accept, getText, put } from "./api.js";
 import { diff, hunks } from "./diff.js";
-import { act, fill, h, say } from "./dom.js";
+import { act, fill, h, notify } from "./dom.js";
 import { sameButStatus, withoutManagedFields, withVersionOf } from "./yaml.js";
 
 const CHECKED = 'fieldValidation=Strict';
@@ -75,7 +75,7 @@ export function yaml(path, editable, apart) {
     }, { class: 'main', hidden: true });
     fill(shown, h('div', { class: 'row' }, check, save, h('button', { type: 'button', onclick: read }, 'Cancel')), result, area);
     area.focus();
-    say('Press Check to preview your changes as the server would store them.');
+    notify('Press Check to preview your changes as the server would store them.');
   }
 
   return place;

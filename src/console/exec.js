@@ -43,8 +43,8 @@ async function obstacle(path) {
   return 'The connection failed. Does the container have a shell?';
 }
 
-/** Opens the stream. `heard` receives a channel number and bytes, and `ended` receives a final message. */
-function connect(path, parameters, { opened = () => {}, heard, ended }) {
+/** Opens the stream. `received` is called with a channel number and bytes, and `ended` with a final message. */
+function connect(path, parameters, { opened = () => {}, received, ended }) {
   const address = `${path}?${new URLSearchParams(parameters)}`;
   const link = socket(address);
   let [isOpen, end] = [false, 'The connection was closed.'];
@@ -56,14 +56,14 @@ function connect(path, parameters, { opened = () => {}, heard, ended }) {
   link.onmessage = ({ data }) => {
     const bytes = new Uint8Array(data);
     if (bytes[0] === STATUS) end = endOf(bytes.subarray(1));
-    else heard(bytes[0], bytes.subarray(1));
+    else received(bytes[0], bytes.subarray(1));
   };
   link.onclose = async () => ended(isOpen ? end : await obstacle(address));
   return link;
 }
 
 /** Sends text on a channel, if the connection is still open. */
-function tell(link, channel, words) {
+function sendText(link, channel, words) {
   if (link.readyState !== WebSocket.OPEN) return;
   const bytes = new TextEncoder().encode(words);
   for (let from = 0; from < bytes.length; from += MESSAGE_BYTES_MAX - 1) {
@@ -144,7 +144,7 @@ export function exec(pod, signal) {
     const decoders = { 1: new TextDecoder(), 2: new TextDecoder() };
     let size = 0;
     const link = connect(`${path}/exec`, parameters, {
-      heard(channel, content) {
+      received(channel, content) {
         if (!(channel in STREAMS) || size >= KEPT) return;
         size += content.length;
         output.append(h('span', { class: STREAMS[channel] }, decoders[channel].decode(content, { stream: true })));
@@ -167,8 +167,8 @@ export function exec(pod, signal) {
     const streams = tty ? ['tty', 'stdout', stdin && 'stdin'].filter(Boolean) : ['stdout', 'stderr'];
     const parameters = [['container', container.value], ...streams.map((name) => [name, 'true']), ...command.map((word) => ['command', word])];
     const talk = new AbortController();
-    const resize = ({ columns, rows }) => tty && tell(link, RESIZE, JSON.stringify({ Width: columns, Height: rows }));
-    const shown = screen((words) => tty && stdin && tell(link, STDIN, words), resize, signal);
+    const resize = ({ columns, rows }) => tty && sendText(link, RESIZE, JSON.stringify({ Width: columns, Height: rows }));
+    const shown = screen((words) => tty && stdin && sendText(link, STDIN, words), resize, signal);
     const state = h('p', { class: 'hint', role: 'status' }, isAttached && tty && 'If you do not see a prompt, press Enter.');
     fill(output);
     fill(place, shown.element, state);
@@ -178,7 +178,7 @@ export function exec(pod, signal) {
     const link = connect(`${path}/${isAttached ? 'attach' : 'exec'}`, parameters, {
       // Send the size at once, so that the program starts with the right one.
       opened: () => resize(shown.size),
-      heard: (channel, content) => channel in STREAMS && shown.write(content),
+      received: (channel, content) => channel in STREAMS && shown.write(content),
       ended(end) {
         talk.abort();
         finish(link);

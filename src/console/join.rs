@@ -41,7 +41,7 @@ fn add(dir: &Path, name: &str, known: &mut Vec<String>, all: &mut String) -> io:
     for line in module.lines() {
         if let Some((names, from)) = imported(line) {
             add(dir, from, known, all)?;
-            text += &format!("const {{{names}}} = {};\n", called(from));
+            text += &format!("const {{{names}}} = {};\n", variable_for(from));
             continue;
         }
         let declared = line.strip_prefix("export ");
@@ -49,7 +49,7 @@ fn add(dir: &Path, name: &str, known: &mut Vec<String>, all: &mut String) -> io:
         text += declared.unwrap_or(line);
         text.push('\n');
     }
-    let (own, exported) = (called(name), exported.join(", "));
+    let (own, exported) = (variable_for(name), exported.join(", "));
     *all += &format!("// {name}\nconst {own} = await (async () => {{\n{text}return {{ {exported} }};\n}})();\n");
     Ok(())
 }
@@ -67,6 +67,6 @@ fn name_of(declared: &str) -> Option<&str> {
 }
 
 /// The variable that holds a module's exports in the bundle. The `$` prefix avoids collisions.
-fn called(name: &str) -> String {
+fn variable_for(name: &str) -> String {
     format!("${}", name.trim_end_matches(".js"))
 }

@@ -16,7 +16,7 @@ const CONTROL_CODES = /[\u0000-\u0008\u000b\u000c\u000e-\u001f\u007f-\u009f]/g;
  * The sequence for a keydown event. Returns null if the browser should handle it: text input, copy and paste.
  * `modes.applicationKeys` is set by the program. `types` means that Alt types characters, as on a Mac.
  */
-export function saidBy({ key, ctrlKey, altKey, shiftKey, metaKey, isComposing }, modes = {}, types = false) {
+export function sequenceOf({ key, ctrlKey, altKey, shiftKey, metaKey, isComposing }, modes = {}, types = false) {
   if (metaKey || isComposing || key === 'Process') return null;
   const held = 1 + (shiftKey ? 1 : 0) + (altKey ? 2 : 0) + (ctrlKey ? 4 : 0);
   if (key in LETTERS) {
@@ -39,7 +39,7 @@ export function saidBy({ key, ctrlKey, altKey, shiftKey, metaKey, isComposing },
 }
 
 /** Encodes pasted text, as a bracketed paste if the program has enabled that mode. */
-export function pasted(text, isTold) {
+export function pasted(text, isBracketed) {
   const clean = text.replace(/\r?\n/g, '\r').replace(CONTROL_CODES, '');
-  return isTold ? `\u001b[200~${clean}\u001b[201~` : clean;
+  return isBracketed ? `\u001b[200~${clean}\u001b[201~` : clean;
 }

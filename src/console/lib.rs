@@ -6,8 +6,8 @@
 //!   load.js        bootstrap: loads `all.js`, with retries
 //!   main.js        entry point: routing, sign-in, the menu
 //!     ├── wall.js         machines, their pods, and fault injection
-//!     │                   crowd.js: one machine's pods; deaths.js: the stopwatch and failure list;
-//!     │                   past.js: earlier failures; mesh.js: links; probe.js: requests to a Service;
+//!     │                   pod_grid.js: one machine's pods; failures.js: the stopwatch and failure list;
+//!     │                   failure_history.js: earlier failures; mesh.js: links; probe.js: requests to a Service;
 //!     │                   rows.js: layout for many machines; frames.js: draws changes once a frame
 //!     ├── lists.js        kinds, and the objects of one kind
 //!     ├── object.js       one object; uses rollout.js, logs.js, exec.js, edit.js, versions.js and tasks.js
@@ -75,7 +75,7 @@ impl Page {
     /// The decompressed content, for clients that do not accept gzip.
     pub fn text(&self) -> String {
         let mut text = String::new();
-        GzDecoder::new(self.packed).read_to_string(&mut text).expect("invariant: the build has packed it");
+        GzDecoder::new(self.packed).read_to_string(&mut text).expect("invariant: `build.rs` wrote valid gzip");
         text
     }
 
@@ -142,7 +142,7 @@ mod tests {
             assert_eq!(all.matches(&format!("// {name}\nconst $")).count(), 1, "{name}");
         }
         let unread = all.lines().find(|line| line.starts_with("import ") || line.starts_with("export "));
-        assert_eq!(unread, None, "`join.rs` knows no such lines");
+        assert_eq!(unread, None, "`join.rs` cannot bundle this line");
     }
 
     #[test]
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn the_javascript_module_tests_pass() {
         let all = Path::new(env!("OUT_DIR")).join("all.mjs");
-        fs::write(&all, page("/console/all.js").expect("the page").text()).expect("room for it");
+        fs::write(&all, page("/console/all.js").expect("the page").text()).expect("written");
         for test in ["core_test.mjs", "terminal_test.mjs", "pages_test.mjs"] {
             let mut node = Command::new("node");
             node.arg(test).arg(&all).current_dir(env!("CARGO_MANIFEST_DIR"));

@@ -79,12 +79,12 @@ export async function table(place, signal, kind, {
       const seconds = at === seenAt ? secondsOf(row.cells[at]) : NaN;
       return Number.isNaN(seconds) ? null : row.read - 1_000 * seconds;
     };
-    const said = (row, at) => {
+    const cellText = (row, at) => {
       const time = timeOf(row, at);
       return time === null ? value(row, at) : age(time);
     };
     const cell = (row, name, at) => {
-      const words = said(row, at);
+      const words = cellText(row, at);
       const marks = [String(words).length <= SHORT && 'short', !row.ending && markOf(name, words, row.cells[statusAt])].filter(Boolean).join(' ');
       if (words === NONE) return h('td', null, '–');
       const href = linkTo(name, words, row);
@@ -112,7 +112,7 @@ export async function table(place, signal, kind, {
     const lineOf = (row) => h('tr', { class: row.ending && 'ending' }, titles.map(({ name, at }) => {
       if (at === 0) {
         return h('th', { scope: 'row' }, isSpaced && isNarrow && h('small', null, `${row.namespace}/`),
-          h('a', { href: pageOf(kind, row.namespace, row.name) }, said(row, 0)));
+          h('a', { href: pageOf(kind, row.namespace, row.name) }, cellText(row, 0)));
       }
       return cell(row, name, at);
     }));

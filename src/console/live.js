@@ -1,6 +1,6 @@
 // A live list: lists all rows, then watches for changes. Watches pause while the page is hidden.
 
-import { accept, lines, get, query, Refused } from "./api.js";
+import { accept, ApiError, get, lines, query } from "./api.js";
 import { rowOf } from "./cells.js";
 
 /** The page size. A larger page would take more than one frame to parse. */
@@ -68,7 +68,7 @@ export async function follow(path, { selector = {}, signal, watches = true, of =
       for (const line of batch) {
         if (!line) continue;
         const { type, object } = JSON.parse(line);
-        if (type === 'ERROR') throw new Refused(object.code ?? 500, object);
+        if (type === 'ERROR') throw new ApiError(object.code ?? 500, object);
         version = object.metadata?.resourceVersion || version;
         for (const given of type === 'BOOKMARK' ? [] : object.rows ?? []) {
           const row = of(columns, given);
@@ -88,12 +88,12 @@ export async function follow(path, { selector = {}, signal, watches = true, of =
     const rest = new AbortController();
     const stop = () => rest.abort();
     let hidden = null;
-    const look = () => {
+    const onVisibilityChange = () => {
       clearTimeout(hidden);
       if (document.hidden) hidden = setTimeout(stop, HIDDEN_MS);
     };
     signal.addEventListener('abort', stop);
-    document.addEventListener('visibilitychange', look);
+    document.addEventListener('visibilitychange', onVisibilityChange);
     try {
       if (!version) await list();
       failed(null);
@@ -114,7 +114,7 @@ export async function follow(path, { selector = {}, signal, watches = true, of =
     } finally {
       clearTimeout(hidden);
       signal.removeEventListener('abort', stop);
-      document.removeEventListener('visibilitychange', look);
+      document.removeEventListener('visibilitychange', onVisibilityChange);
     }
     await seen();
   }

@@ -41,26 +41,26 @@ function paper(label) {
 }
 
 /**
- * Follows a log, across container restarts, until the signal is aborted. `tell` receives the reason why no lines
- * arrive, or '' when they do.
+ * Follows a log, across container restarts, until the signal is aborted. `setStatus` receives the reason why no
+ * lines arrive, or '' when they do.
  */
-async function hear(path, { tail = TAIL_LINES, ...parameters }, signal, add, tell) {
+async function followLog(path, { tail = TAIL_LINES, ...parameters }, signal, add, setStatus) {
   let since = null;
   let hasBegun = false;
   while (!signal.aborted) {
     const from = since ? { sinceTime: since } : { tailLines: tail };
     try {
       for await (const batch of lines(path + query({ ...parameters, ...from }), { as: '*/*', signal })) {
-        tell('');
+        setStatus('');
         hasBegun = true;
         add(batch);
       }
       if (signal.aborted) return;
-      tell(parameters.previous ? 'End of the log.' : 'The container has stopped or its node is unreachable. New lines will appear when they arrive.');
+      setStatus(parameters.previous ? 'End of the log.' : 'The container has stopped or its node is unreachable. New lines will appear when they arrive.');
       if (parameters.previous) return;
     } catch (error) {
       if (signal.aborted) return;
-      tell(error.message);
+      setStatus(error.message);
       if (error.code === 403 || error.code === 404 || (error.code === 400 && parameters.previous)) return;
     }
     // If no line has arrived yet, the next attempt must fetch the tail again.
@@ -87,7 +87,7 @@ export function logs(pod, signal) {
     fill(output);
     text(state, '');
     const wanted = { container: container.value, previous: previous.checked, timestamps: times.checked, follow: !previous.checked };
-    return hear(`${pathOf(POD, namespace, name)}/log`, wanted, round.signal, add, (why) => text(state, why));
+    return followLog(`${pathOf(POD, namespace, name)}/log`, wanted, round.signal, add, (why) => text(state, why));
   }
 
   begin();
@@ -114,22 +114,22 @@ export function allLogs(namespace, labelSelector, signal) {
     if (!place.open) return;
     round = new AbortController();
     const { signal: ended } = round;
-    const heard = new Set();
+    const followed = new Set();
     fill(output);
     poll(POLL_MS, ended, async () => {
       const { items } = await get(pathOf(POD, namespace) + query({ labelSelector }), { signal: ended });
       const all = items.filter(({ status }) => status?.phase !== 'Pending').flatMap(({ metadata: { name, uid }, spec }) =>
         spec.containers.map((container, _, { length }) => ({ key: `${uid}/${container.name}`, name, container: container.name, length })));
       // The streams of deleted pods have already ended.
-      for (const key of heard) if (!all.some((one) => one.key === key)) heard.delete(key);
+      for (const key of followed) if (!all.some((one) => one.key === key)) followed.delete(key);
       for (const { key, name, container, length } of all) {
-        if (heard.has(key) || heard.size >= STREAMS_MAX) continue;
-        heard.add(key);
+        if (followed.has(key) || followed.size >= STREAMS_MAX) continue;
+        followed.add(key);
         const who = length > 1 ? `${name}/${container}` : name;
-        const say = (batch) => add(batch.map((line) => `${who}  ${line}`));
-        hear(`${pathOf(POD, namespace, name)}/log`, { container, follow: true, tail: TAIL_OF_MANY }, ended, say, () => {});
+        const addPrefixed = (batch) => add(batch.map((line) => `${who}  ${line}`));
+        followLog(`${pathOf(POD, namespace, name)}/log`, { container, follow: true, tail: TAIL_OF_MANY }, ended, addPrefixed, () => {});
       }
-      text(state, all.some(({ key }) => !heard.has(key)) ? `Showing logs from only ${STREAMS_MAX} containers.` : '');
+      text(state, all.some(({ key }) => !followed.has(key)) ? `Showing logs from only ${STREAMS_MAX} containers.` : '');
     });
   }
 

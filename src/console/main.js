@@ -1,8 +1,8 @@
 // The application shell: routing, sign-in, and the parts that all pages share.
 
 import { apply } from "./apply.js";
-import { begin, chooseNamespace, credentials, get, hasToken, namespace, onUnknown, reach, settle, sign } from "./api.js";
-import { fill, h, say, text } from "./dom.js";
+import { begin, chooseNamespace, credentials, fetchWithRetry, get, hasToken, namespace, onUnauthorized, settle, sign } from "./api.js";
+import { fill, h, notify, text } from "./dom.js";
 import { poll } from "./live.js";
 import { events, kinds, list, nodes, pods, services, workloads } from "./lists.js";
 import { object } from "./object.js";
@@ -114,7 +114,7 @@ async function heartbeat(signal) {
     let trouble = '';
     try {
       const options = { cache: 'no-store', signal: AbortSignal.timeout(15_000), headers: credentials() };
-      const answer = await reach('/readyz', options, (answer) => answer);
+      const answer = await fetchWithRetry('/readyz', options, (answer) => answer);
       if (!answer.ok && answer.status !== 401) trouble = 'The cluster has no leader. The data shown may be stale, and changes are not possible.';
     } catch {
       trouble = location.protocol === 'http:'
@@ -141,7 +141,7 @@ async function start() {
       askForToken();
       return;
     }
-    say(error.message, true);
+    notify(error.message, true);
   }
   tools();
   heartbeat(signal);
@@ -162,10 +162,10 @@ async function arrive() {
   }
 }
 
-onUnknown(() => {
+onUnauthorized(() => {
   if (!hasToken()) return;
   sign('');
-  say('The token is invalid or has expired.', true);
+  notify('The token is invalid or has expired.', true);
   running?.abort();
   askForToken();
 });

@@ -18,10 +18,10 @@ export function between(machines) {
   machines.forEach((one, a) => {
     for (let b = a + 1; b < machines.length; b += 1) {
       const other = machines[b];
-      const told = [[one, other], [other, one]].filter(([from]) => from.links?.rttMs).map(([from, to]) => from.links.rttMs[to.name]);
-      if (told.length === 0 && one.lives && other.lives) continue;
-      const ms = Math.max(0, ...told.filter(Number.isFinite));
-      const state = !one.lives || !other.lives ? 'gone' : told.includes(undefined) ? 'down' : ms >= SLOW_MS ? 'slow' : 'up';
+      const reported = [[one, other], [other, one]].filter(([from]) => from.links?.rttMs).map(([from, to]) => from.links.rttMs[to.name]);
+      if (reported.length === 0 && one.lives && other.lives) continue;
+      const ms = Math.max(0, ...reported.filter(Number.isFinite));
+      const state = !one.lives || !other.lives ? 'gone' : reported.includes(undefined) ? 'down' : ms >= SLOW_MS ? 'slow' : 'up';
       found.push([a, b, state, ms]);
     }
   });
@@ -29,7 +29,7 @@ export function between(machines) {
 }
 
 /** Summarizes the links as text. */
-export function inWords(links) {
+export function summarizeLinks(links) {
   const live = links.filter(([, , state]) => state !== 'gone');
   const down = live.filter(([, , state]) => state === 'down').length;
   if (down > 0) return `${down} of ${live.length} links down`;

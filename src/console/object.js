@@ -2,7 +2,7 @@
 
 import { get, kindOf, NODE, pageOf, patch, pathOf, POD, query, remove } from "./api.js";
 import { selectorText } from "./cells.js";
-import { act, age, fill, h, sure } from "./dom.js";
+import { act, age, askToConfirm, fill, h } from "./dom.js";
 import { yaml } from "./edit.js";
 import { exec } from "./exec.js";
 import { table } from "./lists.js";
@@ -54,17 +54,17 @@ export async function object(place, signal, group, plural, space, name) {
     fill(facts, ...summary(kind, known));
     fill(states, known.status?.conditions?.length > 0 && conditions(known.status.conditions));
     try {
-      const told = await get(`/phalanx/v1/why${path}`, { signal });
-      obstacle.hidden = told.obstacles.length === 0;
-      fill(answer, told.obstacles.map(({ says, evidence }) => [h('p', null, says), lines(evidence)]), told.well && h('p', null, told.well),
-        lines(told.past.slice(-PAST_SHOWN).map(({ at, message }) => `${age(at)} ago: ${message}`)));
+      const diagnosis = await get(`/phalanx/v1/why${path}`, { signal });
+      obstacle.hidden = diagnosis.obstacles.length === 0;
+      fill(answer, diagnosis.obstacles.map(({ says, evidence }) => [h('p', null, says), lines(evidence)]), diagnosis.well && h('p', null, diagnosis.well),
+        lines(diagnosis.past.slice(-PAST_SHOWN).map(({ at, message }) => `${age(at)} ago: ${message}`)));
       why.hidden = false;
     } catch {
       why.hidden = true;
     }
   };
   draw();
-  const look = poll(REFRESH_MS, signal, async () => {
+  const refreshing = poll(REFRESH_MS, signal, async () => {
     try {
       known = await get(path, { signal });
       gone.hidden = true;
@@ -75,7 +75,7 @@ export async function object(place, signal, group, plural, space, name) {
     draw();
     fill(happened, await eventsOf(kind, known, signal));
   });
-  await Promise.all([more, look]);
+  await Promise.all([more, refreshing]);
 }
 
 const lines = (all) => all.length > 0 && h('ul', { class: 'evidence' }, all.map((line) => h('li', null, line)));
@@ -126,7 +126,7 @@ function actions(kind, path, known) {
   }
   if (kind.verbs.includes('delete')) {
     found.push(act('Delete', async () => {
-      if (!await sure(`Delete ${kind.kind} ${known().metadata.name}? Its dependents will be deleted too.`, 'Delete')) return null;
+      if (!await askToConfirm(`Delete ${kind.kind} ${known().metadata.name}? Its dependents will be deleted too.`, 'Delete')) return null;
       await remove(`${path}?propagationPolicy=Background`);
       return 'Deletion started.';
     }, { class: 'danger' }));

@@ -212,7 +212,7 @@ function cluster(method, url, body, headers) {
   return new Response(JSON.stringify({ message: `${path} not found` }), { status: 404 });
 }
 
-const { ids: { page, said, menu }, go } = browser('#key=abc123', cluster);
+const { ids: { page, notice, menu }, go } = browser('#key=abc123', cluster);
 const has = (words) => until(words, () => page.textContent.includes(words), () => page.textContent);
 const button = (name) => page.querySelectorAll('button').find((element) => [element.textContent, element.getAttribute('aria-label')].includes(name));
 const press = async (name) => {
@@ -221,19 +221,19 @@ const press = async (name) => {
 };
 
 const tests = {
-  async 'the key opens the console once, also when answers break off, and leaves the address'() {
+  async 'the one-time key signs in despite aborted responses, and is removed from the URL'() {
     await import(process.argv[2] ?? './main.js');
     assert.equal(location.hash, '#/wall');
-    assert.deepEqual([lost, visitors.length, said.textContent], [['/console/session', '/version'], 2, '']);
+    assert.deepEqual([lost, visitors.length, notice.textContent], [['/console/session', '/version'], 2, '']);
     assert.ok(menu.textContent.startsWith('WallWorkloads'));
   },
 
   async 'a new tab gets the token from one that has it'() {
     const { begin, hasToken, sign } = await import('./api.js');
     const other = new BroadcastChannel('phalanx-console');
-    const said = new Promise((resolve) => { other.onmessage = ({ data }) => resolve(data); });
+    const received = new Promise((resolve) => { other.onmessage = ({ data }) => resolve(data); });
     other.postMessage('token?');
-    const session = await said;
+    const session = await received;
     assert.deepEqual(session, { token: 'secret', namespace: 'default' });
     sign('');
     other.onmessage = () => other.postMessage(session);
@@ -242,72 +242,72 @@ const tests = {
     other.close();
   },
 
-  async 'pods that wait for a machine are named apart'() {
+  async 'unscheduled pods are listed separately'() {
     await has('2/2pods Ready');
     await until('a watch', () => streams['/api/v1/pods']);
-    const tell = (type, ...given) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [podRow('web-9', ...given)]) });
+    const emit = (type, ...given) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [podRow('web-9', ...given)]) });
     const queue = page.all().find((element) => element.textContent.startsWith('Waiting for a node'));
-    tell('ADDED', '<none>', '0/1', 'Pending');
+    emit('ADDED', '<none>', '0/1', 'Pending');
     await has('2/3pods Ready');
     await until('its name', () => !queue.hidden && queue.textContent === 'Waiting for a node 1 podweb-9', () => queue.textContent);
-    tell('MODIFIED', 'n1', '0/1', 'ContainerCreating');
+    emit('MODIFIED', 'n1', '0/1', 'ContainerCreating');
     await until('a machine for it', () => queue.hidden && page.all().filter((element) => element.cell).length === 3);
-    tell('DELETED', 'n1');
+    emit('DELETED', 'n1');
     await has('2/2pods Ready');
   },
 
   async 'a machine that is killed by a click runs the stopwatch until its pods are Ready elsewhere'() {
     await has('2/2pods Ready');
     await has('shop/web:80');
-    await has('lease 9 ms · slowed by 20 ms\n1 of 1 links, 0.4 ms');
+    await has('lease 9 ms · delayed by 20 ms\n1 of 1 links, 0.4 ms');
     await until('a watch', () => streams['/api/v1/pods'] && streams['/api/v1/nodes']);
     assert.equal(page.all().filter((element) => element.cell).length, 2);
     await has('1 link, 0.4 ms');
     await press('Kill a container on n1');
-    assert.deepEqual([crashed, said.textContent], ['/console/pods/shop/web-1/crash', 'killed']);
+    assert.deepEqual([crashed, notice.textContent], ['/console/pods/shop/web-1/crash', 'killed']);
     const again = podRow('web-1', 'n1');
     again[4] = '1 (2s ago)';
     streams['/api/v1/pods'].push({ type: 'MODIFIED', object: table(POD_COLUMNS, [again]) });
-    await until('its way back', () => /^web-1 was Ready again .* after its container was killed/.test(said.textContent), () => said.textContent);
+    await until('its way back', () => /^web-1 was Ready again .* after its container was killed/.test(notice.textContent), () => notice.textContent);
     const service = page.querySelectorAll('select').find((element) => element.textContent.includes('shop/web:80'));
     service.value = '/api/v1/namespaces/shop/services/web:80/proxy/';
     await service.dispatch('change');
     await press('Kill n2');
-    assert.equal(said.textContent, 'n2 killed');
+    assert.equal(notice.textContent, 'n2 killed');
     assert.ok(atKill.includes('1/2pods Ready') && atKill.includes('killed, not detected yet'), atKill);
     await has('n2 was killed with 1 pod.');
     await has('0 of 1 links, none to n2');
     await has('start n2 again');
-    const heard = page.all().find((element) => element.getAttribute('role') === 'status');
-    assert.equal(heard.textContent, 'n2 was killed with 1 pod.');
-    const tell = (type, row) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [row]) });
+    const liveRegion = page.all().find((element) => element.getAttribute('role') === 'status');
+    assert.equal(liveRegion.textContent, 'n2 was killed with 1 pod.');
+    const emit = (type, row) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [row]) });
     streams['/api/v1/nodes'].push({ type: 'MODIFIED', object: table(NODE_COLUMNS, [nodeRow('n2', 'NotReady')]) });
-    tell('ADDED', podRow('web-3', 'n1', '0/1', 'ContainerCreating'));
-    tell('DELETED', podRow(EVIL, 'n2'));
+    emit('ADDED', podRow('web-3', 'n1', '0/1', 'ContainerCreating'));
+    emit('DELETED', podRow(EVIL, 'n2'));
     await has('1/2pods Ready');
-    tell('MODIFIED', podRow('web-3', 'n1'));
+    emit('MODIFIED', podRow('web-3', 'n1'));
     await has('All pods are Ready again.');
     await has('n2killed1');
     await until('its requests', () => /n2killed1.*[1-9] of [1-9]/.test(page.textContent), () => page.textContent);
-    assert.match(heard.textContent, /^n2 was killed with 1 pod\. All pods were Ready again after \d/);
+    assert.match(liveRegion.textContent, /^n2 was killed with 1 pod\. All pods were Ready again after \d/);
     await press('Start n2');
   },
 
-  async 'who opens the wall later sees what has died before'() {
+  async 'a reopened wall lists earlier failures'() {
     go('#/pods');
     go('#/wall');
     const both = /n2killed1\d.*[1-9] of [1-9].*<img src=x onerror=alert\(1\)>lost7–––/;
-    await until('both deaths', () => both.test(page.textContent), () => page.textContent);
+    await until('both failures', () => both.test(page.textContent), () => page.textContent);
     assert.deepEqual(page.querySelectorAll('img'), []);
     dead = false;
     await has('Choose “Break things”');
-    assert.ok(!page.textContent.includes('No machine has failed'), 'the list tells of two deaths');
+    assert.ok(!page.textContent.includes('No machine has failed'), 'the list shows two failures');
     // That page makes no requests, so it does not observe the failure again.
     go('#/apply');
     dead = true;
   },
 
-  async 'arrows lead from machine to machine, and no further'() {
+  async 'arrow keys move between machines, and stop at the edges'() {
     const { neighbour } = await import('./wall.js');
     const to = (...keys) => keys.map((key) => neighbour(key, 4, 7, () => 3));
     assert.deepEqual(to('ArrowLeft', 'ArrowRight', 'ArrowUp', 'Home', 'End'), [3, 5, 1, 0, 6]);
@@ -315,7 +315,7 @@ const tests = {
     assert.equal(neighbour('ArrowRight', -1, 7, () => 3), null);
   },
 
-  async 'where pods are many, a change paints the cells that it touches, and where machines are many, their drawings'() {
+  async 'a change redraws only its cells with many pods, and only its panel with many machines'() {
     const watches = (...kinds) => kinds.every((kind) => Object.hasOwn(streams[`/api/v1/${kind}`] ?? {}, 'push'));
     for (const path of Object.keys(streams)) delete streams[path];
     go('#/pods');
@@ -324,20 +324,20 @@ const tests = {
     for (const path of Object.keys(streams)) delete streams[path];
     go('#/wall');
     await until('a watch', () => watches('pods', 'nodes'));
-    const tell = (type, ...rows) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, rows) });
+    const emit = (type, ...rows) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, rows) });
     const start = (from, to) => {
       const machines = Array.from({ length: to - from }, (_, at) => `m${from + at}`);
       streams['/api/v1/nodes'].push({ type: 'ADDED', object: table(NODE_COLUMNS, machines.map((name) => nodeRow(name, 'Ready'))) });
-      tell('ADDED', ...machines.flatMap((name) => Array.from({ length: 20 }, (_, at) => podRow(`${name}-${at}`, name))));
+      emit('ADDED', ...machines.flatMap((name) => Array.from({ length: 20 }, (_, at) => podRow(`${name}-${at}`, name))));
     };
-    const crowds = () => page.all().filter(({ crowd }) => crowd);
+    const grids = () => page.all().filter(({ grid }) => grid);
     const drawn = (words, count) => until(`${words} and ${count} cells`, () => page.textContent.includes(words)
-      && crowds().every(({ crowd }) => crowd.changed.size === 0)
-      && crowds().reduce((sum, { crowd }) => sum + crowd.drawn, 0) === count, () => page.textContent.slice(0, 200));
+      && grids().every(({ grid }) => grid.changed.size === 0)
+      && grids().reduce((sum, { grid }) => sum + grid.drawn, 0) === count, () => page.textContent.slice(0, 200));
     const [board] = page.all().filter((element) => element.className.startsWith('machines'));
     const click = async (name) => {
       // The fourth cell.
-      await board.dispatch('click', { target: crowds().find(({ crowd }) => crowd.all[3].pod.name === name), offsetX: 3.5 * 8, offsetY: 4 });
+      await board.dispatch('click', { target: grids().find(({ grid }) => grid.all[3].pod.name === name), offsetX: 3.5 * 8, offsetY: 4 });
       assert.equal(location.hash, `#/object/core/pods/shop/${name}`);
     };
 
@@ -346,21 +346,21 @@ const tests = {
     await drawn('801/802pods Ready', 802);
     assert.equal(page.all().filter((element) => element.cell).length, 0);
     let before = painted();
-    tell('MODIFIED', podRow('m7-3', 'm7', '0/1', 'ContainerCreating'));
+    emit('MODIFIED', podRow('m7-3', 'm7', '0/1', 'ContainerCreating'));
     await drawn('800/802pods Ready', 802);
     assert.equal(painted() - before, 4, 'the four sides of a cell that waits');
     before = painted();
-    tell('DELETED', podRow('m7-3', 'm7'));
+    emit('DELETED', podRow('m7-3', 'm7'));
     await drawn('800/801pods Ready', 801);
     assert.equal(painted() - before, 1, 'the last one takes its place');
     await click('m7-19');
 
     start(40, 60);
     await drawn('1200/1201pods Ready', 1_201);
-    tell('MODIFIED', podRow('m7-4', 'm7', '0/1', 'ContainerCreating'));
+    emit('MODIFIED', podRow('m7-4', 'm7', '0/1', 'ContainerCreating'));
     await drawn('1199/1201pods Ready', 1_201);
     await until('drawings alone', () => page.querySelectorAll('canvas').length === 0);
-    const [picture] = crowds().find(({ crowd }) => crowd.all[4].pod.name === 'm7-4').children;
+    const [picture] = grids().find(({ grid }) => grid.all[4].pod.name === 'm7-4').children;
     const cells = (path) => path.getAttribute('d').match(/M/g).length;
     assert.deepEqual(picture.children.map((path) => [path.dataset.state, cells(path)]), [['ready', 18], ['waiting', 4]]);
     await click('m7-19');
@@ -382,7 +382,7 @@ const tests = {
     }
   },
 
-  async 'a terminal says what is typed, and shows the answer as text'() {
+  async 'a terminal sends its input, and shows the output as text'() {
     go('#/object/core/pods/shop/web-1');
     await press('Open a terminal');
     await until('its size', () => typed.length > 0);
@@ -395,12 +395,12 @@ const tests = {
     keyboard.value = EVIL;
     await keyboard.dispatch('input');
     await until('an answer', () => terminal.textContent.includes(EVIL), () => terminal.textContent);
-    const heard = page.all().find((element) => element.getAttribute('role') === 'log');
+    const liveRegion = page.all().find((element) => element.getAttribute('role') === 'log');
     await terminal.dispatch('keydown', { target: keyboard, key: 'c', ctrlKey: true });
     assert.deepEqual([typed.at(-1), page.querySelectorAll('img')], [[0, '\u0003'], []]);
     await keyboard.dispatch('paste', { clipboardData: { getData: () => 'exit\n' } });
     await has('The command exited with code 7.');
-    await until('words for who listens', () => heard.textContent.includes('exit'), () => heard.textContent);
+    await until('words for who listens', () => liveRegion.textContent.includes('exit'), () => liveRegion.textContent);
     assert.ok(!button('Open a terminal').disabled);
   },
 
@@ -412,7 +412,7 @@ const tests = {
     await until('its terminal', () => asked.some((line) => line.endsWith(attached)), () => asked.join('\n'));
   },
 
-  async 'each page shows what it is for'() {
+  async 'each page renders its content'() {
     for (const [hash, words] of [
       ['#/workloads', 'thing'], ['#/nodes', 'n2'], ['#/services', 'thing'], ['#/kinds', 'ConfigMap'],
         ['#/list/apps/replicasets', 'thing'],
@@ -436,16 +436,16 @@ const tests = {
     const names = () => lines().map((line) => line.querySelectorAll('a')[0]?.textContent).join();
     const [evil, web] = lines();
     assert.equal(names(), `${EVIL},web-1`);
-    const tell = (type, row) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [row]) });
-    tell('MODIFIED', podRow('web-1', 'n1', '0/1', 'CrashLoopBackOff'));
-    tell('ADDED', podRow('api-1', 'n1'));
+    const emit = (type, row) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [row]) });
+    emit('MODIFIED', podRow('web-1', 'n1', '0/1', 'CrashLoopBackOff'));
+    emit('ADDED', podRow('api-1', 'n1'));
     await until('three pods', () => names() === `${EVIL},api-1,web-1`, names);
     assert.ok(lines()[0] === evil && lines()[2] !== web && lines()[2].textContent.includes('CrashLoopBackOff'));
-    tell('DELETED', podRow(EVIL, 'n2'));
+    emit('DELETED', podRow(EVIL, 'n2'));
     await until('two pods', () => names() === 'api-1,web-1', names);
   },
 
-  async 'events are shown newest first, and lead to what they are about'() {
+  async 'events are shown newest first, and link to their objects'() {
     go('#/events');
     await has('pod/web-1');
     assert.match(page.textContent, /shop\d+ sWarningpod\/web-1shop2m \d+sNormalnode\/n1/);
@@ -453,7 +453,7 @@ const tests = {
     assert.ok(['#/object/core/pods/shop/web-1', '#/object/core/nodes/-/n1'].every((link) => links.includes(link)), links.join());
   },
 
-  async 'a list that breaks off in the middle is read again whole'() {
+  async 'an interrupted list restarts from the beginning'() {
     go('#/list/core/configmaps');
     await has('second');
     assert.ok(broken && page.textContent.includes('shopfirst'), page.textContent);
@@ -462,11 +462,11 @@ const tests = {
   async 'a rollout is undone to the revision before the last'() {
     go('#/object/apps/deployments/shop/web');
     await press('Undo rollout');
-    assert.equal(said.textContent, 'Rolled back to revision 2.');
+    assert.equal(notice.textContent, 'Rolled back to revision 2.');
     go('#/object/apps/statefulsets/shop/db');
     await has('StatefulSet');
     await press('Undo rollout');
-    assert.equal(said.textContent, 'Rolled back to revision 1.');
+    assert.equal(notice.textContent, 'Rolled back to revision 1.');
     assert.deepEqual(patched, [{ op: 'test', path: '/metadata/generation', value: 4 },
       { op: 'replace', path: '/spec/template', value: { spec: { containers: [{ name: 'c', image: 'db:1' }] } } }]);
   },
@@ -478,11 +478,11 @@ const tests = {
     details.open = true;
     await details.dispatch('toggle');
     await press('Roll back to 1');
-    assert.equal(said.textContent, 'Rolled back to revision 1.');
+    assert.equal(notice.textContent, 'Rolled back to revision 1.');
     assert.equal(patched[1].value.spec.containers[0].image, 'web:1');
   },
 
-  async 'what people have changed is told with the way back'() {
+  async 'earlier versions are listed with a rollback command'() {
     go('#/object/core/configmaps/shop/a');
     await until('its parts', () => page.querySelectorAll('details').length > 1);
     const details = page.querySelectorAll('details').at(-1);
@@ -493,7 +493,7 @@ const tests = {
       ['added: +     "a": "2"']);
   },
 
-  async 'all pods of a workload are heard together'() {
+  async 'the logs of all pods of a workload are combined'() {
     go('#/object/apps/deployments/shop/web');
     await until('its parts', () => page.querySelectorAll('details').length > 2);
     const details = page.querySelectorAll('details').at(-1);
@@ -505,7 +505,7 @@ const tests = {
     await details.dispatch('toggle');
   },
 
-  async 'manifests are applied one by one, and each says what became of it'() {
+  async 'manifests are applied in order, each with its result'() {
     go('#/apply');
     await has('Manifests as YAML');
     const [area] = page.querySelectorAll('textarea');
@@ -518,7 +518,7 @@ const tests = {
     assert.deepEqual(applied, ['/api/v1/namespaces/default/configmaps/a true', '/api/v1/namespaces/default/configmaps/a false']);
   },
 
-  async 'a node is emptied of all that can go'() {
+  async 'a drain evicts all evictable pods'() {
     go('#/object/core/nodes/-/n1');
     await until('a way to do that', () => button('Drain'), () => page.textContent);
     const done = button('Drain').click();
@@ -526,10 +526,10 @@ const tests = {
     await until('a question', yes);
     await yes().click();
     await done;
-    assert.deepEqual([said.textContent, evicted], ['All pods have left n1.', '/api/v1/namespaces/shop/pods/web-1/eviction']);
+    assert.deepEqual([notice.textContent, evicted], ['All pods have left n1.', '/api/v1/namespaces/shop/pods/web-1/eviction']);
   },
 
-  async 'what the cluster writes meanwhile is no obstacle to an edit'() {
+  async 'a concurrent status update does not block an edit'() {
     go('#/object/apps/deployments/shop/web');
     await until('YAML', () => page.querySelectorAll('details').length > 0);
     const [details] = page.querySelectorAll('details');
@@ -544,7 +544,7 @@ const tests = {
     assert.ok(!button('Save').hidden);
   },
 
-  async 'an edit is refused in clear words, shown as the server would store it, and saved'() {
+  async 'an invalid edit shows the error, and a valid one is previewed and saved'() {
     go('#/object/core/configmaps/shop/a');
     await until('YAML', () => page.querySelectorAll('details').length > 0);
     const [details] = page.querySelectorAll('details');

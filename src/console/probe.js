@@ -1,6 +1,6 @@
 // Sends ten requests a second to the selected Service, to show how many fail during a machine failure.
 
-import { credentials, discover, get, namespace, pathOf, reach } from "./api.js";
+import { credentials, discover, fetchWithRetry, get, namespace, pathOf } from "./api.js";
 import { fill, h, text } from "./dom.js";
 
 const PERIOD_MS = 100;
@@ -77,7 +77,7 @@ export function probe(signal) {
       try {
         const options = { headers: credentials(), cache: 'no-store', signal: AbortSignal.timeout(DEADLINE_MS) };
         // Retry requests that the browser aborted: they are not failures of the Service.
-        const status = await reach(path, options, async (answer) => {
+        const status = await fetchWithRetry(path, options, async (answer) => {
           await answer.arrayBuffer();
           return answer.status;
         });

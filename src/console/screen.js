@@ -2,7 +2,7 @@
 // markup.
 
 import { act, fill, h } from "./dom.js";
-import { pasted, saidBy } from "./keys.js";
+import { pasted, sequenceOf } from "./keys.js";
 import { news, piecesOf, Terminal } from "./terminal.js";
 
 /** The size until the available space has been measured. */
@@ -11,7 +11,7 @@ const ROWS = 24;
 /** Sample text for measuring the character width. */
 const RULER = '0'.repeat(20);
 /** Screen readers get the last lines once the program has been quiet for QUIET_MS. */
-const HEARD_LINES = 12;
+const SPOKEN_LINES = 12;
 const QUIET_MS = 400;
 /** The number of lines that one wheel step scrolls in a pager. */
 const WHEEL_LINES = 3;
@@ -30,12 +30,12 @@ export function colourOf(colour) {
 
 function drawn({ text, style, isWide, isCursor }) {
   const { fg, bg, inverse, hidden } = style;
-  const looks = ['bold', 'dim', 'italic', 'underline', 'strike'].filter((look) => style[look]);
-  if (isWide) looks.push('wide');
-  if (isCursor) looks.push('cursor');
+  const classes = ['bold', 'dim', 'italic', 'underline', 'strike'].filter((name) => style[name]);
+  if (isWide) classes.push('wide');
+  if (isCursor) classes.push('cursor');
   const isTurned = inverse !== isCursor;
-  if (looks.length === 0 && fg === null && bg === null && !isTurned && !hidden) return text;
-  const span = h('span', { class: looks.length > 0 && looks.join(' ') }, text);
+  if (classes.length === 0 && fg === null && bg === null && !isTurned && !hidden) return text;
+  const span = h('span', { class: classes.length > 0 && classes.join(' ') }, text);
   const [ink, ground] = isTurned ? [bg ?? GROUND, fg ?? INK] : [fg, bg];
   // The content security policy forbids the `style` attribute, but not this property.
   if (ink !== null) span.style.color = colourOf(ink);
@@ -53,14 +53,14 @@ export function screen(send, sized, signal) {
   const past = h('div');
   const now = h('div');
   const ruler = h('span', { class: 'ruler', 'aria-hidden': 'true' }, RULER);
-  const heard = h('div', { class: 'unseen', role: 'log', 'aria-live': 'polite' });
+  const liveRegion = h('div', { class: 'unseen', role: 'log', 'aria-live': 'polite' });
   // Input goes through a textarea, which input methods, phone keyboards and screen readers require.
   const keyboard = h('textarea', { class: 'keyboard', 'aria-label': 'Terminal', 'aria-description': LEAVES, autocapitalize: 'off',
     autocomplete: 'off', autocorrect: 'off', spellcheck: 'false', oninput: type, oncompositionend: type, onpaste: paste });
   const view = h('div', { class: 'terminal', tabindex: -1, role: 'group', 'aria-label': 'Terminal screen', onkeydown: press,
     onmouseup: () => isSelected() || focus(), oncopy: () => setTimeout(focus), onwheel: wheel }, past, now, ruler, keyboard);
   const typesByAlt = /Mac|iP/.test(globalThis.navigator?.platform ?? '');
-  let [frame, quiet, isLeaving, told, typed, first] = [0, 0, false, [], '', 0];
+  let [frame, quiet, isLeaving, announced, typed, first] = [0, 0, false, [], '', 0];
 
   const isSelected = () => String(document.getSelection() ?? '') !== '';
   const focus = () => {
@@ -88,7 +88,7 @@ export function screen(send, sized, signal) {
     }
     // After a selection, typing goes to the program again.
     if (event.target !== keyboard) focus();
-    const words = saidBy(event, terminal, typesByAlt);
+    const words = sequenceOf(event, terminal, typesByAlt);
     if (words === null) return;
     event.preventDefault();
     enter(words);
@@ -111,7 +111,7 @@ export function screen(send, sized, signal) {
     if (!terminal.isAlternate || event.deltaY === 0) return;
     event.preventDefault();
     const key = event.deltaY < 0 ? 'ArrowUp' : 'ArrowDown';
-    send(saidBy({ key }, terminal).repeat(WHEEL_LINES));
+    send(sequenceOf({ key }, terminal).repeat(WHEEL_LINES));
   }
 
   /** Draws the changes, at most once a frame. */
@@ -138,12 +138,12 @@ export function screen(send, sized, signal) {
     });
   }
 
-  function tell() {
-    const lines = terminal.heard(HEARD_LINES);
+  function announce() {
+    const lines = terminal.spokenLines(SPOKEN_LINES);
     // Do not announce the echo of what the user typed.
-    const fresh = news(told, lines).filter((line) => line.trim() !== typed.trim());
-    [told, typed] = [lines, ''];
-    if (fresh.length > 0) fill(heard, fresh.map((line) => h('div', null, line)));
+    const fresh = news(announced, lines).filter((line) => line.trim() !== typed.trim());
+    [announced, typed] = [lines, ''];
+    if (fresh.length > 0) fill(liveRegion, fresh.map((line) => h('div', null, line)));
   }
 
   function measure() {
@@ -168,13 +168,13 @@ export function screen(send, sized, signal) {
     return 'Copied.';
   });
   return {
-    element: h('div', null, view, heard, h('p', { class: 'row hint' }, LEAVES, copy)),
+    element: h('div', null, view, liveRegion, h('p', { class: 'row hint' }, LEAVES, copy)),
     size: terminal,
     focus,
     write(bytes) {
       terminal.write(bytes);
       clearTimeout(quiet);
-      quiet = setTimeout(tell, QUIET_MS);
+      quiet = setTimeout(announce, QUIET_MS);
       draw();
     },
   };

@@ -56,7 +56,7 @@ export class Stopwatch {
     this.runs = [];
   }
 
-  /** Records a pod's current state. Call `look` after each batch of changes. */
+  /** Records a pod's current state. Call `check` after each batch of changes. */
   pod(pod, gone = false, at = 0) {
     const old = this.pods.get(pod.uid);
     if (old && gone) this.vanishes(old, at);
@@ -90,11 +90,11 @@ export class Stopwatch {
   }
 
   /** Counts a pod as lost, and records its owner's counts from before the failure. */
-  lose(pod, death) {
-    death.lost += 1;
-    if (!pod.owner || BOUND.includes(pod.owner.kind) || death.wanted.has(pod.owner.uid)) return;
+  lose(pod, failure) {
+    failure.lost += 1;
+    if (!pod.owner || BOUND.includes(pod.owner.kind) || failure.wanted.has(pod.owner.uid)) return;
     const { all, ready } = this.owned.get(pod.owner.uid);
-    death.wanted.set(pod.owner.uid, { all, ready });
+    failure.wanted.set(pod.owner.uid, { all, ready });
   }
 
   /** Replaces all pods after a full list. */
@@ -103,7 +103,7 @@ export class Stopwatch {
     this.owned.clear();
     this.tally = new Tally();
     for (const pod of pods) this.pod(pod);
-    this.look(at);
+    this.check(at);
   }
 
   /** Starts a run, because the user killed a machine or its failure was observed. */
@@ -112,9 +112,9 @@ export class Stopwatch {
     this.dead.add(machine);
     const fall = this.falls.get(machine);
     this.falls.delete(machine);
-    const death = fall && how === 'lost' && at - fall.at <= SEEN_LATE_MS ? fall : { at, lost: 0, wanted: new Map() };
-    for (const pod of this.pods.values()) if (pod.node === machine && isWanted(pod)) this.lose(pod, death);
-    const run = { machine, how, ...death, noticed: null, replaced: null, ready: null, gaveUp: false };
+    const failure = fall && how === 'lost' && at - fall.at <= SEEN_LATE_MS ? fall : { at, lost: 0, wanted: new Map() };
+    for (const pod of this.pods.values()) if (pod.node === machine && isWanted(pod)) this.lose(pod, failure);
+    const run = { machine, how, ...failure, noticed: null, replaced: null, ready: null, gaveUp: false };
     this.runs.unshift(run);
     this.runs.length = Math.min(this.runs.length, KEPT);
     return run;
@@ -130,7 +130,7 @@ export class Stopwatch {
       // While a failure is still undetected, the cluster's "alive" is stale and is ignored.
       this.dead.delete(name);
     }
-    this.look(at);
+    this.check(at);
   }
 
   /** Cancels the run of a machine that was not killed after all. */
@@ -144,7 +144,7 @@ export class Stopwatch {
     return this.runs.filter((run) => run.ready === null && !run.gaveUp);
   }
 
-  look(at) {
+  check(at) {
     for (const run of this.open()) {
       const whole = (what) => [...run.wanted].every(([owner, wanted]) =>
         (this.owned.get(owner)?.alive(what, this.dead) ?? 0) >= wanted[what]);

@@ -1,7 +1,7 @@
 // Actions that take more than a simple request: draining a node, and running a CronJob manually.
 
 import { get, NODE, patch, pathOf, POD, post, query } from "./api.js";
-import { say, sure } from "./dom.js";
+import { askToConfirm, notify } from "./dom.js";
 
 /** How long a drain waits for pods that cannot be evicted yet or do not terminate. */
 const DRAIN_TIMEOUT_MS = 300_000;
@@ -18,7 +18,7 @@ export async function drain(node) {
   const pods = async () => (await get(pathOf(POD, '') + query({ fieldSelector: `spec.nodeName=${node}` }))).items.filter(isToLeave);
   const lost = (await pods()).filter((pod) => !controller(pod)).map(({ metadata }) => metadata.name);
   const warning = lost.length > 0 ? ` These pods have no controller and will not be replaced: ${lost.join(', ')}.` : '';
-  if (!await sure(`Evict all pods from ${node}?${warning}`, 'Drain')) return null;
+  if (!await askToConfirm(`Evict all pods from ${node}?${warning}`, 'Drain')) return null;
   await patch(pathOf(NODE, '', node), { spec: { unschedulable: true } });
   const begun = performance.now();
   for (;;) {
@@ -36,7 +36,7 @@ export async function drain(node) {
       }
     }
     if (performance.now() - begun > DRAIN_TIMEOUT_MS) throw new Error(`${left.length} pods are still on ${node}.${held}`);
-    say(`${left.length} pods are leaving ${node}.${held}`);
+    notify(`${left.length} pods are leaving ${node}.${held}`);
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }

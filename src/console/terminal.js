@@ -140,7 +140,7 @@ export class Terminal {
   }
 
   /** The lines for screen readers: the last ones, or the cursor's line on the alternate screen. */
-  heard(count) {
+  spokenLines(count) {
     return this.below ? [textOf(this.lines[this.y])] : this.read().slice(-count);
   }
 
@@ -407,7 +407,7 @@ export class Terminal {
       case 'g': return first === 3 ? this.tabs.clear() : this.tabs.delete(x);
       case 'h': case 'l': return this.modes(numbers, end === 'h');
       case '?h': case '?l': return numbers.forEach((mode) => this.mode(mode, end === 'h'));
-      case 'm': return this.look(given);
+      case 'm': return this.setAttributes(given);
       case 'n': return this.report(first);
       case '!p': return this.soften();
       case 'r': return this.region(count - 1, Math.min(second || this.rows, this.rows) - 1);
@@ -472,7 +472,7 @@ export class Terminal {
     }
   }
 
-  look(given) {
+  setAttributes(given) {
     const parts = given.split(';');
     let style = this.style;
     while (parts.length > 0) {

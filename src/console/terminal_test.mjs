@@ -1,48 +1,48 @@
 // Tests of the terminal's pure modules. Run with `node terminal_test.mjs`. `cargo test` runs them if node is installed.
 import assert from 'node:assert/strict';
 
-import { pasted, saidBy } from './keys.js';
+import { pasted, sequenceOf } from './keys.js';
 import { colourOf } from './screen.js';
 import { news, PAST_LINES_MAX, piecesOf, PLAIN, Terminal, textOf } from './terminal.js';
 
 const bytes = (text) => new TextEncoder().encode(text);
 /** A 10 by 4 terminal that has received this output. ^ stands for Escape. */
-function told(...texts) {
-  const said = [];
-  const terminal = new Terminal(10, 4, (words) => said.push(words));
+function terminalWith(...texts) {
+  const replies = [];
+  const terminal = new Terminal(10, 4, (words) => replies.push(words));
   for (const text of texts) terminal.write(bytes(text.replaceAll('^', '\u001b')));
-  return Object.assign(terminal, { said, cursor: [terminal.x, terminal.y] });
+  return Object.assign(terminal, { replies, cursor: [terminal.x, terminal.y] });
 }
 const seen = (terminal) => terminal.lines.map(textOf).join('|');
 const shows = (text, expected, cursor) => {
-  const terminal = told(text);
+  const terminal = terminalWith(text);
   assert.equal(seen(terminal), expected, JSON.stringify(text));
   if (cursor) assert.deepEqual(terminal.cursor, cursor, JSON.stringify(text));
 };
 
 const tests = {
-  'text runs to the edge, goes on below, and leaves at the top'() {
+  'text wraps and scrolls'() {
     shows('ab\r\ncd', 'ab|cd||', [2, 1]);
     shows('0123456789', '0123456789|||', [9, 0]);
     shows('0123456789x', '0123456789|x||', [1, 1]);
     shows('0123456789\r\nx', '0123456789|x||', [1, 1]);
     shows('^[?7l0123456789x', '012345678x|||', [9, 0]);
     shows('a\tb\b\bc', 'a      cb|||', [8, 0]);
-    const terminal = told('1\r\n2\r\n3\r\n4\r\n5\r\n6');
+    const terminal = terminalWith('1\r\n2\r\n3\r\n4\r\n5\r\n6');
     assert.equal(seen(terminal), '3|4|5|6');
     assert.deepEqual(terminal.past.map(textOf), ['1', '2']);
     assert.deepEqual(terminal.read(), ['1', '2', '3', '4', '5', '6']);
     shows('a\nb^[20h\nc', 'a| b|c|', [1, 2]);
   },
 
-  'the past has a bound'() {
-    const terminal = told('x\r\n'.repeat(PAST_LINES_MAX + 10));
+  'the scrollback is bounded'() {
+    const terminal = terminalWith('x\r\n'.repeat(PAST_LINES_MAX + 10));
     assert.deepEqual([terminal.past.length, terminal.forgotten], [PAST_LINES_MAX, 7]);
     terminal.write(bytes('\u001b[3J'));
     assert.deepEqual([terminal.past.length, terminal.forgotten], [0, PAST_LINES_MAX + 7]);
   },
 
-  'letters arrive in pieces, and some are wide or join others'() {
+  'split, wide and combining characters are decoded'() {
     const terminal = new Terminal(10, 2);
     for (const byte of bytes('é日本e\u0301!')) terminal.write(Uint8Array.of(byte));
     assert.equal(seen(terminal), 'é日本e\u0301!|');
@@ -50,7 +50,7 @@ const tests = {
     shows('日本\b\bx', '日x|||');
     shows('日本^[1;2Hx', ' x本|||');
     shows('012345678日', '012345678|日||', [2, 1]);
-    assert.deepEqual(piecesOf(told('a日b').lines[0]).map(({ text, isWide }) => [text, isWide]), [['a', false], ['日', true], ['b', false]]);
+    assert.deepEqual(piecesOf(terminalWith('a日b').lines[0]).map(({ text, isWide }) => [text, isWide]), [['a', false], ['日', true], ['b', false]]);
   },
 
   'the cursor goes where it is sent, and stays on the screen'() {
@@ -62,7 +62,7 @@ const tests = {
     shows('a^[H^[I^[Ib^[Zc', 'a       cb|||');
   },
 
-  'parts are erased, taken out and put in'() {
+  'characters and lines are erased, deleted and inserted'() {
     const full = 'abc\r\ndef\r\nghi\r\njkl^[2;2H';
     shows(`${full}^[K`, 'abc|d|ghi|jkl');
     shows(`${full}^[1K`, 'abc|  f|ghi|jkl');
@@ -77,10 +77,10 @@ const tests = {
     shows(`${full}^[X`, 'abc|d f|ghi|jkl');
     shows(`${full}^[4hx^[4ly`, 'abc|dxyf|ghi|jkl');
     shows('-^[5b', '------|||');
-    assert.deepEqual(told(`${full}^[H^[M`).past, [], 'nobody has read past what was taken out');
+    assert.deepEqual(terminalWith(`${full}^[H^[M`).past, [], 'nobody has read past what was taken out');
   },
 
-  'a region moves alone'() {
+  'only the scroll region scrolls'() {
     const full = 'a\r\nb\r\nc\r\nd^[2;3r';
     shows(full, 'a|b|c|d', [0, 0]);
     shows(`${full}^[3;1H\nx`, 'a|c|x|d');
@@ -91,17 +91,17 @@ const tests = {
     shows(`${full}^[?6hx^[9;1Hy`, 'a|x|y|d');
   },
 
-  'an editor has a screen of its own, and gives the other one back'() {
-    const terminal = told('$ vi^[?1049h^[?1h^[H~^[4;1H:q');
+  'leaving the alternate screen restores the normal one'() {
+    const terminal = terminalWith('$ vi^[?1049h^[?1h^[H~^[4;1H:q');
     assert.equal(seen(terminal), '~|||:q');
     assert.ok(terminal.isAlternate && terminal.applicationKeys);
-    assert.deepEqual(terminal.heard(9), [':q']);
+    assert.deepEqual(terminal.spokenLines(9), [':q']);
     terminal.write(bytes('\n\n\n\u001b[?1049l'));
     assert.deepEqual([seen(terminal), terminal.x, terminal.past], ['$ vi|||', 4, []]);
   },
 
-  'looks are kept by cell'() {
-    const looks = (text) => piecesOf(told(text).lines[0]).map(({ text: words, style }) => {
+  'each cell keeps its style'() {
+    const looks = (text) => piecesOf(terminalWith(text).lines[0]).map(({ text: words, style }) => {
       const set = Object.entries(style).filter(([name, value]) => value !== PLAIN[name]);
       return [words, Object.fromEntries(set)];
     });
@@ -115,19 +115,19 @@ const tests = {
       ['var(--colour-7)', 'rgb(0,0,0)', 'rgb(255,0,0)', 'rgb(255,255,255)', 'rgb(8,8,8)', '#010203']);
   },
 
-  'lines are drawn with letters'() {
+  'the line-drawing character set is supported'() {
     shows('^(0lqk^(Bq', '┌─┐q|||');
     shows('^)0\u000eq\u000fq', '─q|||');
   },
 
-  'questions are answered, and never with what was written'() {
-    assert.deepEqual(told('ab^[6n^[5n^[c').said, ['\u001b[1;3R', '\u001b[0n', '\u001b[?1;2c']);
-    assert.deepEqual(told('^]2;rm -rf\u0007^[21t^P$q"p^\\^]10;?^\\').said, []);
+  'replies to queries never echo program output'() {
+    assert.deepEqual(terminalWith('ab^[6n^[5n^[c').replies, ['\u001b[1;3R', '\u001b[0n', '\u001b[?1;2c']);
+    assert.deepEqual(terminalWith('^]2;rm -rf\u0007^[21t^P$q"p^\\^]10;?^\\').replies, []);
     shows('^]0;a title\u0007x^]0;another^\\y^[>4;2mz^[?2026h', 'xyz|||');
   },
 
-  'another size keeps what is near the cursor'() {
-    const terminal = told('a\r\nb\r\nc\r\nd');
+  'a resize keeps the lines near the cursor'() {
+    const terminal = terminalWith('a\r\nb\r\nc\r\nd');
     terminal.resize(5, 2);
     assert.deepEqual([seen(terminal), terminal.past.map(textOf), terminal.y], ['c|d', ['a', 'b'], 1]);
     terminal.resize(20, 3);
@@ -139,7 +139,7 @@ const tests = {
     assert.equal(seen(terminal), 'c|dx||');
   },
 
-  'whatever comes, the screen stays whole'() {
+  'arbitrary output leaves the screen consistent'() {
     let seed = 11;
     const any = (of) => of[(seed = (seed * 48_271) % 2_147_483_647) % of.length];
     const words = [...'0123456789;;;[[]()?>!:#^^^^^^^^ABCDHJKLMPSTXZ@bdfghlmrsu', '日', 'é', '\u0301', '\n', '\r', '\b', '\t', '\u0007',
@@ -155,7 +155,7 @@ const tests = {
     }
   },
 
-  'who listens hears what is new'() {
+  'screen readers get only new lines'() {
     assert.deepEqual(news(['$'], ['$ ls', 'a  b', '$']), [' ls', 'a  b', '$']);
     assert.deepEqual(news(['1', '2', '3'], ['2', '3', '4']), ['4']);
     assert.deepEqual(news([], ['$']), ['$']);
@@ -163,19 +163,19 @@ const tests = {
     assert.deepEqual(news(['old'], ['other', 'words']), ['other', 'words']);
   },
 
-  'keys say what they say in xterm, and some are the browser\'s'() {
-    const said = (key, held = {}, modes = {}) => saidBy({ key, ...held }, modes);
+  'keys send the sequences of xterm, except for browser shortcuts'() {
+    const sequence = (key, held = {}, modes = {}) => sequenceOf({ key, ...held }, modes);
     const [ctrlKey, altKey, shiftKey, metaKey] = [true, true, true, true];
-    assert.deepEqual([said('ArrowUp'), said('ArrowUp', {}, { applicationKeys: true }), said('ArrowLeft', { ctrlKey })],
+    assert.deepEqual([sequence('ArrowUp'), sequence('ArrowUp', {}, { applicationKeys: true }), sequence('ArrowLeft', { ctrlKey })],
       ['\u001b[A', '\u001bOA', '\u001b[1;5D']);
-    assert.deepEqual(['Enter', 'Backspace', 'Tab', 'Delete', 'F1', 'F5'].map((key) => said(key)),
+    assert.deepEqual(['Enter', 'Backspace', 'Tab', 'Delete', 'F1', 'F5'].map((key) => sequence(key)),
       ['\r', '\u007f', '\t', '\u001b[3~', '\u001bOP', '\u001b[15~']);
-    assert.deepEqual([said('Tab', { shiftKey }), said('c', { ctrlKey }), said(' ', { ctrlKey }), said('[', { ctrlKey }), said('b', { altKey })],
+    assert.deepEqual([sequence('Tab', { shiftKey }), sequence('c', { ctrlKey }), sequence(' ', { ctrlKey }), sequence('[', { ctrlKey }), sequence('b', { altKey })],
       ['\u001b[Z', '\u0003', '\0', '\u001b', '\u001bb']);
-    assert.equal(saidBy({ key: '@', altKey }, {}, true), null, 'a Mac writes it so');
+    assert.equal(sequenceOf({ key: '@', altKey }, {}, true), null, 'a Mac writes it so');
     for (const [key, held] of [['a', {}], ['v', { ctrlKey }], ['C', { ctrlKey, shiftKey }], ['c', { metaKey }], ['@', { ctrlKey, altKey }],
       ['F12', {}], ['Dead', {}], ['a', { isComposing: true }], ['Insert', { shiftKey }]]) {
-      assert.equal(said(key, held), null, key);
+      assert.equal(sequence(key, held), null, key);
     }
   },
 

@@ -235,7 +235,7 @@ const socketsOf = (answer) => class {
  * string, a `Response`, or an empty array for a stream, whose `push` then sends a line.
  */
 export function browser(hash, answer) {
-  const ids = Object.fromEntries(['menu', 'tools', 'banner', 'page', 'said'].map((id) => [id, new Element(id)]));
+  const ids = Object.fromEntries(['menu', 'tools', 'banner', 'page', 'notice'].map((id) => [id, new Element(id)]));
   const listeners = {};
   const location = { hash, protocol: 'http:', href: 'http://127.0.0.1:1/console/' };
   Object.assign(globalThis, {

@@ -3,12 +3,12 @@
 
 import { get, namespace, NODE, pageOf, pathOf, POD, post } from "./api.js";
 import { columnAt, podOf, rowOf } from "./cells.js";
-import { Crowd, Look } from "./crowd.js";
-import { deaths, HOW } from "./deaths.js";
-import { act, duration, fill, h, refill, say, sure, text } from "./dom.js";
+import { PodGrid, RenderMode } from "./pod_grid.js";
+import { CAUSES, failures } from "./failures.js";
+import { act, askToConfirm, duration, fill, h, notify, refill, text } from "./dom.js";
 import { Frames } from "./frames.js";
 import { follow, poll } from "./live.js";
-import { between, inWords, mesh } from "./mesh.js";
+import { between, summarizeLinks, mesh } from "./mesh.js";
 import { probe } from "./probe.js";
 import { Rows } from "./rows.js";
 import { isWanted, Stopwatch } from "./stopwatch.js";
@@ -41,7 +41,7 @@ const FAULTS = {
   crash: ['Kill a container', 'Simulates a crash in one of its pods'],
 };
 /** Labels for a machine that is not Ready. */
-const WORDS = { lost: 'lost', stopped: 'stopped', unknown: 'unknown' };
+const STATE_LABELS = { lost: 'lost', stopped: 'stopped', unknown: 'unknown' };
 const STATES = { ready: 'Ready', waiting: 'starting', ending: 'terminating', failed: 'failing', done: 'done' };
 
 /** The index that a key moves to in a grid `columns()` wide, or null if it does not move. */
@@ -76,7 +76,7 @@ export async function wall(place, signal) {
   /** The panels, sorted by name. */
   const order = [];
   const names = new Intl.Collator('en', { numeric: true });
-  /** Each pod's cell, by UID: {pod, panel}, plus the fields that `Crowd` adds. */
+  /** Each pod's cell, by UID: {pod, panel}, plus the fields that `PodGrid` adds. */
   const cells = new Map();
   /** Unscheduled pods, by UID: {pod, link}. */
   const queued = new Map();
@@ -101,7 +101,7 @@ export async function wall(place, signal) {
   const advice = h('p', { class: 'trouble advice', role: 'status', hidden: true });
   const links = mesh();
   const requests = probe(signal);
-  const ends = deaths(watch, requests, signal);
+  const failureView = failures(watch, requests, signal);
   const queue = { count: h('span', { class: 'count' }), names: h('p', { class: 'names' }), rest: h('span', { class: 'hint' }) };
   queue.element = h('section', { class: 'card', hidden: true }, h('h2', null, 'Waiting for a node ', queue.count), queue.names);
   const killLeader = act('Kill the leader', () => injectFault(leader, 'kill'), { class: 'danger', hidden: true });
@@ -109,12 +109,12 @@ export async function wall(place, signal) {
   const samples = Object.keys(STATES).map((state) => h('i', { class: 'cell', 'data-state': state }));
   fill(place,
     h('h1', { class: 'unseen' }, 'The wall'),
-    h('section', { class: 'figures', 'aria-label': 'The cluster' },
+    h('section', { class: 'stats', 'aria-label': 'The cluster' },
       h('div', null, stats.ready, h('span', null, 'pods Ready')),
       h('div', null, stats.machines, h('span', null, 'machines up')),
       h('div', null, stats.leader, h('span', null, 'leader')),
       ring,
-      ends.figure),
+      failureView.stopwatch),
     // Nothing in this row may wrap when its text grows, or a click could hit the wrong control.
     h('div', { class: 'row' }, arm, killLeader, requests.element, aim),
     board,
@@ -123,46 +123,46 @@ export async function wall(place, signal) {
     advice,
     h('p', { class: 'legend', 'aria-hidden': 'true' },
       Object.values(STATES).map((title, at) => [samples[at], title])),
-    ends.list);
+    failureView.list);
 
   // ---- drawing ----
 
-  let look = new Look(false, false, samples);
+  let mode = new RenderMode(false, false, samples);
   let nextSummary = 0;
   // Incoming changes only update the model. The DOM is updated once a frame.
   const frames = new Frames(signal, {
     isSeen: (panel) => panel.row?.isNear,
     draw(panel) {
-      panel.crowd.draw(look, panel.row?.isNear);
+      panel.grid.draw(mode, panel.row?.isNear);
       paintMachine(panel);
     },
     end() {
       if (performance.now() < nextSummary) frames.soon();
       else paintSummary();
-      ends.paint();
+      failureView.paint();
       fly();
     },
   });
   const rows = new Rows(board, (panels) => frames.soon(...panels));
   /** False if machines were added or removed since the rows were laid out. */
-  let areLaid = true;
+  let isLaidOut = true;
   let width = board.clientWidth;
-  const breadth = new ResizeObserver(([{ contentRect }]) => {
+  const resizeObserver = new ResizeObserver(([{ contentRect }]) => {
     if (contentRect.width === width) return;
     width = contentRect.width;
-    areLaid = false;
+    isLaidOut = false;
     arrange();
     redraw();
   });
-  breadth.observe(board);
+  resizeObserver.observe(board);
   addEventListener('colours', redraw, { signal });
   signal.addEventListener('abort', () => {
     rows.end();
-    breadth.disconnect();
+    resizeObserver.disconnect();
   });
 
   function redraw() {
-    look = new Look(look.isDense, look.isSmall, samples);
+    mode = new RenderMode(mode.isDense, mode.isSmall, samples);
     frames.soon(...order);
   }
 
@@ -170,14 +170,14 @@ export async function wall(place, signal) {
   function arrange() {
     const isMany = machines.size >= MANY;
     // Hysteresis: do not switch back to elements when only a few pods go away.
-    const isDense = isMany || cells.size > (look.isDense ? ELEMENTS_MAX / 2 : ELEMENTS_MAX);
+    const isDense = isMany || cells.size > (mode.isDense ? ELEMENTS_MAX / 2 : ELEMENTS_MAX);
     board.classList.toggle('many', isMany);
     board.classList.toggle('dense', isDense);
     board.classList.toggle('named', !isDense && cells.size <= NAMED_MAX);
-    if (!areLaid || isMany !== look.isSmall) rows.lay(order, isMany, width);
-    areLaid = true;
-    if (isMany === look.isSmall && isDense === look.isDense) return;
-    look = new Look(isDense, isMany, samples);
+    if (!isLaidOut || isMany !== mode.isSmall) rows.lay(order, isMany, width);
+    isLaidOut = true;
+    if (isMany === mode.isSmall && isDense === mode.isDense) return;
+    mode = new RenderMode(isDense, isMany, samples);
     frames.soon(...order);
   }
 
@@ -189,7 +189,7 @@ export async function wall(place, signal) {
     panel.badge = h('span', { class: 'badge', hidden: true }, 'leader');
     panel.facts = h('p', { class: 'facts' });
     panel.cells = h('div', { class: 'cells', 'aria-hidden': 'true' });
-    panel.crowd = new Crowd(panel.cells);
+    panel.grid = new PodGrid(panel.cells);
     panel.buttons = h('div', { class: 'faults' });
     panel.link = h('a', { href: pageOf(NODE, '', name) }, name);
     panel.element = h('div', { class: 'machine', role: 'listitem', 'data-state': 'unknown' },
@@ -202,7 +202,7 @@ export async function wall(place, signal) {
       else to = middle;
     }
     order.splice(from, 0, panel);
-    areLaid = false;
+    isLaidOut = false;
     frames.soon(panel);
     return panel;
   }
@@ -210,16 +210,16 @@ export async function wall(place, signal) {
   function paintMachine(panel) {
     // Show a machine that the user killed as failed before the cluster detects it.
     const isHit = panel.state === 'ready' && watch.dead.has(panel.name);
-    const [count, isReady] = [panel.crowd.all.length, panel.state === 'ready' && !isHit];
+    const [count, isReady] = [panel.grid.all.length, panel.state === 'ready' && !isHit];
     const how = isHit && watch.runs.find((run) => run.machine === panel.name)?.how;
-    const parts = [isHit ? `${HOW[how] ?? HOW.lost}, not detected yet` : WORDS[panel.state]];
+    const parts = [isHit ? `${CAUSES[how] ?? CAUSES.lost}, not detected yet` : STATE_LABELS[panel.state]];
     if (isReady && Number.isFinite(panel.lease)) parts.push(`lease ${panel.lease} ms`);
     if (!isHit) parts.push(panel.note);
-    if (panel.slowed) parts.push(`slowed by ${panel.slowed} ms`);
+    if (panel.delayMs) parts.push(`delayed by ${panel.delayMs} ms`);
     const shown = isHit ? 'lost' : panel.state;
     if (panel.element.dataset.state !== shown) panel.element.dataset.state = shown;
     const lost = `${count} ${count === 1 ? 'pod' : 'pods'} unreachable`;
-    const pods = count === 0 ? 'no pods' : isReady ? `${panel.crowd.ready} of ${count} pods Ready` : lost;
+    const pods = count === 0 ? 'no pods' : isReady ? `${panel.grid.ready} of ${count} pods Ready` : lost;
     const state = parts.filter(Boolean).join(' · ');
     // Small panels show links only if some are down. Large panels always do, so that their height is stable.
     const links = machines.size < MANY || panel.links?.down > 0 ? linksOf(panel.links) : '';
@@ -247,9 +247,9 @@ export async function wall(place, signal) {
 
   async function injectFault(name, fault) {
     if (!name) throw new Error('there is no leader at the moment');
-    if (fault === 'stop' && !await sure(`Stop ${name} and everything that runs on it?`, 'Stop it')) return null;
+    if (fault === 'stop' && !await askToConfirm(`Stop ${name} and everything that runs on it?`, 'Stop it')) return null;
     // If the machine was already dead, `run` is null and an error below does not revive it.
-    const run = fault in HOW && watch.died(name, fault, performance.now());
+    const run = fault in CAUSES && watch.died(name, fault, performance.now());
     const paint = () => {
       if (machines.has(name)) frames.soon(machines.get(name));
       nextSummary = 0;
@@ -271,7 +271,7 @@ export async function wall(place, signal) {
 
   /** A random Ready pod on the machine. */
   function anyOf(panel) {
-    const ready = panel.crowd.all.filter(({ pod }) => pod.state === 'ready');
+    const ready = panel.grid.all.filter(({ pod }) => pod.state === 'ready');
     return ready[Math.floor(Math.random() * ready.length)]?.pod;
   }
 
@@ -293,13 +293,13 @@ export async function wall(place, signal) {
     const before = hit.get(pod.uid);
     if (!before || pod.state !== 'ready' || pod.restarts <= before.restarts) return;
     hit.delete(pod.uid);
-    say(`${pod.name} was Ready again ${duration(performance.now() - before.at)} after its container was killed.`);
+    notify(`${pod.name} was Ready again ${duration(performance.now() - before.at)} after its container was killed.`);
   }
 
   /** The status comes from `phalanx console` for local machines, else from a server that collects it. */
   let source = '/console/machines';
   let next = 0;
-  async function ask() {
+  async function pollStatus() {
     if (performance.now() < next) return;
     let status;
     try {
@@ -315,15 +315,15 @@ export async function wall(place, signal) {
     hasLeases = true;
     faults = status.faults ?? [];
     arm.hidden = faults.length === 0;
-    const told = status.advice ?? [];
-    text(advice, told.join('\n'));
-    advice.hidden = told.length === 0;
+    const lines = status.advice ?? [];
+    text(advice, lines.join('\n'));
+    advice.hidden = lines.length === 0;
     const away = status.elsewhere ?? [];
     // List them here, because without a leader nothing marks them as lost.
     const gone = [...(status.nodes ?? []), ...away].filter(({ state }) => state === 'Lost' || state === 'Stopped');
-    if (gone.length > 0) ends.hint(`Not up: ${gone.map(({ name }) => name).join(', ')}.`);
-    else if (faults.length > 0) ends.hint(`${ends.areKnown() ? '' : 'No machine has failed yet. '}Choose “Break things”, and kill a machine.`);
-    else ends.hint('No machine has failed since this page was opened.');
+    if (gone.length > 0) failureView.hint(`Not up: ${gone.map(({ name }) => name).join(', ')}.`);
+    else if (faults.length > 0) failureView.hint(`${failureView.areKnown() ? '' : 'No machine has failed yet. '}Choose “Break things”, and kill a machine.`);
+    else failureView.hint('No machine has failed since this page was opened.');
     leader = status.leader ?? '';
     text(stats.leader, leader || 'none');
     for (const node of [...(status.nodes ?? []), ...away]) {
@@ -332,7 +332,7 @@ export async function wall(place, signal) {
       panel.lease = node.state === 'Ready' && !node.fenced ? node.leaseAgeMs : null;
       panel.runs = node.state === 'Stopped' || (source === '/console/machines' && node.pid === null) ? false : undefined;
       panel.note = noteOf(node);
-      [panel.slowed, panel.links] = [node.delayMs, node.links];
+      [panel.delayMs, panel.links] = [node.delayMs, node.links];
       // One response that was in flight when the node was lost must not revive it.
       panel.times = node.state === 'Ready' ? (panel.times ?? 0) + 1 : 0;
       if (node.state === 'Lost' || (node.state === 'Ready' && (panel.lives !== false || panel.times > 1))) alive(panel, node.state === 'Ready');
@@ -343,7 +343,7 @@ export async function wall(place, signal) {
     arrange();
     paintLinks();
     // Requests can fail some time after they were sent, so refresh the counts.
-    ends.paintList();
+    failureView.paintList();
   }
 
   function alive(panel, lives) {
@@ -352,7 +352,7 @@ export async function wall(place, signal) {
     // Do not time a failure that happened before this page was opened.
     if (panel.lives !== null || lives) watch.machine(panel.name, lives, performance.now());
     else watch.dead.add(panel.name);
-    if (panel.lives === false) ends.tell(`${panel.name} is up again.`);
+    if (panel.lives === false) failureView.announce(`${panel.name} is up again.`);
     panel.lives = lives;
   }
 
@@ -366,19 +366,19 @@ export async function wall(place, signal) {
     const panel = gone || !pod.node ? null : machine(pod.node);
     if (old && old.panel === panel) {
       if (old.pod.state !== pod.state) frames.soon(panel);
-      panel.crowd.change(old, pod);
+      panel.grid.change(old, pod);
     } else {
       if (old) {
         cells.delete(pod.uid);
-        old.panel.crowd.remove(old);
+        old.panel.grid.remove(old);
         frames.soon(old.panel);
       }
       if (panel) {
         const cell = { pod, panel };
         cells.set(pod.uid, cell);
-        panel.crowd.add(cell);
+        panel.grid.add(cell);
         frames.soon(panel);
-        if (flies && !look.isDense && flying.length < FLYING_MAX) flying.push(cell);
+        if (flies && !mode.isDense && flying.length < FLYING_MAX) flying.push(cell);
       }
     }
     if (gone || pod.node || !isWanted(pod)) queued.delete(pod.uid);
@@ -392,7 +392,7 @@ export async function wall(place, signal) {
     const come = flying;
     flying = [];
     const runs = come.length > 0 ? watch.open() : [];
-    if (runs.length === 0 || look.isDense || matchMedia('(prefers-reduced-motion: reduce)').matches) return;
+    if (runs.length === 0 || mode.isDense || matchMedia('(prefers-reduced-motion: reduce)').matches) return;
     // Read all positions before animating, to avoid one layout for each cell.
     const flights = come.map(({ pod, element }) => {
       const from = machines.get(runs.find((run) => run.wanted.has(pod.owner?.uid))?.machine);
@@ -415,7 +415,7 @@ export async function wall(place, signal) {
         put(pod, gone, true);
         watch.pod(pod, gone, now);
       }
-      watch.look(now);
+      watch.check(now);
     }
     arrange();
     frames.soon();
@@ -430,14 +430,13 @@ export async function wall(place, signal) {
         if (!panel) continue;
         order.splice(order.indexOf(panel), 1);
         machines.delete(row.name);
-        areLaid = false;
+        isLaidOut = false;
         continue;
       }
       const panel = machine(row.name);
       frames.soon(panel);
       const lives = /^Ready\b/.test(String(row.cells[status]));
-      // A lost node's status is written in several steps, and its lease shows a recovery first, so prefer the lease for
-      // that.
+      // Detect a recovery from the lease if possible: it changes first, and the status is written in several steps.
       if (!lives || !hasLeases || panel.lives === null) alive(panel, lives);
     }
     arrange();
@@ -475,7 +474,7 @@ export async function wall(place, signal) {
     const all = order.map((panel) => ({ name: panel.name, lives: isUp(panel), links: panel.links }));
     const known = between(all);
     links.paint(all, known, leader);
-    text(stats.links, inWords(known));
+    text(stats.links, summarizeLinks(known));
   }
 
   // Arrow keys move between machines, because tabbing through a thousand is impractical.
@@ -484,16 +483,16 @@ export async function wall(place, signal) {
     if (event.altKey || event.ctrlKey || event.metaKey || event.shiftKey) return;
     const at = order.findIndex((panel) => panel.element.contains(event.target));
     const next = neighbour(event.key, at, order.length, () =>
-      (look.isSmall ? rows.columns : getComputedStyle(board).gridTemplateColumns.split(' ').length));
+      (mode.isSmall ? rows.columns : getComputedStyle(board).gridTemplateColumns.split(' ').length));
     if (next === null) return;
     event.preventDefault();
     order[next].link.focus();
   });
-  const podAt = ({ target, offsetX, offsetY }) => (target.cell ?? target.crowd?.cellAt(offsetX, offsetY))?.pod;
+  const podAt = ({ target, offsetX, offsetY }) => (target.cell ?? target.grid?.cellAt(offsetX, offsetY))?.pod;
   board.addEventListener('pointermove', (event) => {
     const [{ target }, pod] = [event, podAt(event)];
     // Small panels truncate long text, so show it in a tooltip.
-    if (!pod && !target.crowd && !target.matches('.many .facts, .many h2 a')) return;
+    if (!pod && !target.grid && !target.matches('.many .facts, .many h2 a')) return;
     const title = pod ? `${pod.namespace}/${pod.name}` : target.textContent;
     if (target.title !== title) target.title = title;
   });
@@ -504,11 +503,11 @@ export async function wall(place, signal) {
       location.hash = pageOf(POD, pod.namespace, pod.name);
       return;
     }
-    crash(pod).then((done) => done && say(done), (error) => say(error.message, true));
+    crash(pod).then((done) => done && notify(done), (error) => notify(error.message, true));
   });
 
-  const failed = (error) => error && say(error.message, true);
-  poll(STATUS_MS, signal, ask);
+  const failed = (error) => error && notify(error.message, true);
+  poll(STATUS_MS, signal, pollStatus);
   await Promise.all([
     follow(pathOf(NODE), { signal, changed: changedNodes, failed }),
     follow(pathOf(POD, namespace()), { signal, of: (columns, row) => podOf(columns, rowOf(columns, row)), changed: changedPods, failed }),

@@ -80,7 +80,7 @@ pub fn of_probe(pod: &Pod, message: &str) -> String {
     format!("{}: {message}", of(pod))
 }
 
-/// The entry for a lost node with this many pods. The console (`past.js`) and `phalanx watch` parse it.
+/// The entry for a lost node with this many pods. The console (`failure_history.js`) and `phalanx watch` parse it.
 pub fn of_node(pods: usize) -> String {
     let named = if pods == 1 { "pod" } else { "pods" };
     format!("It was lost with {pods} {named}: it stopped renewing its lease")

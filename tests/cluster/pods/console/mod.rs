@@ -160,7 +160,7 @@ fn console_kills_a_container_and_reports_its_restart() {
     browser.click("Kill a container on n1");
     browser.until(
         "the restart notice",
-        "/was Ready again .* after its container was killed/.test(document.getElementById('said').textContent)",
+        "/was Ready again .* after its container was killed/.test(document.getElementById('notice').textContent)",
     );
     session.assert_same_origin();
 }
@@ -170,9 +170,9 @@ fn console_shows_a_delay_injected_from_the_command_line() {
     let Some(mut session) = Session::start(2, &[]) else { return };
     let browser = &mut session.browser;
     session.cluster.must(&["chaos", "delay", "n2", "--ms", "20"]);
-    browser.until("slowed", "machine('n2').textContent.includes('slowed by 20 ms')");
+    browser.until("delayed", "machine('n2').textContent.includes('delayed by 20 ms')");
     session.cluster.must(&["chaos", "heal", "n2"]);
-    browser.until("healed", "!machine('n2').textContent.includes('slowed')");
+    browser.until("healed", "!machine('n2').textContent.includes('delayed')");
     session.assert_same_origin();
 }
 
@@ -214,7 +214,7 @@ fn console_terminal_runs_a_shell_at_the_displayed_size() {
     browser.write("", "exit\n");
     browser.until(
         "its end",
-        "[...document.querySelectorAll('#page [role=status]')].some((said) => said.textContent === 'Done.')",
+        "[...document.querySelectorAll('#page [role=status]')].some((notice) => notice.textContent === 'Done.')",
     );
     session.assert_same_origin();
 }
@@ -234,7 +234,7 @@ fn console_editor_rejects_an_invalid_change_and_saves_a_valid_one() {
     browser.press("Check");
     browser.shows("+   replicas: 6");
     browser.press("Save");
-    browser.until("saved", "document.getElementById('said').textContent === 'Saved.'");
+    browser.until("saved", "document.getElementById('notice').textContent === 'Saved.'");
     session.assert_same_origin();
 }
 

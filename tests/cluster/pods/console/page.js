@@ -89,7 +89,7 @@ function unreachable() {
     const { x, y, width, height } = element.getBoundingClientRect();
     const there = document.elementFromPoint(x + width / 2, y + height / 2);
     // A status message covers a control only for a few seconds.
-    return !element.contains(there) && there?.id !== 'said';
+    return !element.contains(there) && there?.id !== 'notice';
   }).map((element) => element.getAttribute('aria-label') ?? element.textContent);
 }
 

@@ -124,7 +124,7 @@ async function smoothness(machines, pods, changes, seconds) {
   await frame();
   await pause(0);
   const first = Math.round(performance.now() - begun);
-  await until('all pods', () => document.querySelector('.figures strong').textContent === `${pods}/${pods}`);
+  await until('all pods', () => document.querySelector('.stats strong').textContent === `${pods}/${pods}`);
   await frame();
   await pause(0);
   const drawn = Math.round(performance.now() - begun);

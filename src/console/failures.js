@@ -2,10 +2,10 @@
 // was opened.
 
 import { duration, fill, h, text } from "./dom.js";
-import { keep, newest, others, recall } from "./past.js";
+import { loadFailures, newest, others, storeFailures } from "./failure_history.js";
 
 /** The label for each kind of failure. */
-export const HOW = { kill: 'killed', stop: 'stopped', partition: 'partitioned', lost: 'lost' };
+export const CAUSES = { kill: 'killed', stop: 'stopped', partition: 'partitioned', lost: 'lost' };
 /** How often the stopwatch is updated when no changes arrive. */
 const POLL_MS = 1_000;
 const COLUMNS = ['Machine', 'Cause', 'Pods lost', 'Detected after', 'Replaced after', 'All Ready after', 'Requests failed', 'When'];
@@ -13,14 +13,14 @@ const COLUMNS = ['Machine', 'Cause', 'Pods lost', 'Detected after', 'Replaced af
 /**
  * Creates the stopwatch and the failure list. `requests` is the probe of the selected Service.
  *
- * In the result, `figure` and `list` are elements. `paint()` draws all changes, and `paintList()` only the list.
- * `hint(words)` sets the text shown until a machine fails. `tell(words)` announces text to screen readers. `areKnown()`
+ * In the result, `stopwatch` and `list` are elements. `paint()` draws all changes, and `paintList()` only the list.
+ * `hint(words)` sets the text shown until a machine fails. `announce(words)` sends text to screen readers. `areKnown()`
  * returns whether the list has entries.
  */
-export function deaths(watch, requests, signal) {
+export function failures(watch, requests, signal) {
   const clock = h('strong', { class: 'clock' }, '0.00 s');
-  const story = h('span', null, 'No machine has failed since this page was opened.');
-  const heard = h('span', { class: 'unseen', role: 'status' });
+  const caption = h('span', null, 'No machine has failed since this page was opened.');
+  const liveRegion = h('span', { class: 'unseen', role: 'status' });
   const past = h('tbody');
   const list = h('section', { class: 'card', hidden: true }, h('h2', null, 'Machine failures'),
     h('div', { class: 'scroll' }, h('table', null,
@@ -29,8 +29,8 @@ export function deaths(watch, requests, signal) {
   let painted = '';
   let listed = '';
   let ticking = false;
-  let looked = 0;
-  let before = { cluster: '', deaths: [] };
+  let checkedAt = 0;
+  let before = { cluster: '', failures: [] };
 
   /** Draws the list. Each failure counts the requests that started before all pods were Ready again. */
   function paintList() {
@@ -39,15 +39,15 @@ export function deaths(watch, requests, signal) {
       run.when ??= Date.now() - Math.round(performance.now() - run.at);
       return { ...run, ...requests.between(run.at, run.at + (run.ready ?? Infinity)), isOpen: run.ready === null && !run.gaveUp };
     });
-    const rows = newest([...now, ...others(before.deaths, now)]).map((death) => {
-      const time = (ms) => (ms !== null ? duration(ms) : death.isOpen ? '…' : '–');
-      return [death.machine, HOW[death.how] ?? HOW.lost, death.lost ?? '–', time(death.noticed), time(death.replaced),
-        death.gaveUp ? 'not within 5 minutes' : time(death.ready), !death.all || death.gaveUp ? '–' : `${death.failed} of ${death.all}`,
-        new Date(death.when).toLocaleString()];
+    const rows = newest([...now, ...others(before.failures, now)]).map((failure) => {
+      const time = (ms) => (ms !== null ? duration(ms) : failure.isOpen ? '…' : '–');
+      return [failure.machine, CAUSES[failure.how] ?? CAUSES.lost, failure.lost ?? '–', time(failure.noticed), time(failure.replaced),
+        failure.gaveUp ? 'not within 5 minutes' : time(failure.ready), !failure.all || failure.gaveUp ? '–' : `${failure.failed} of ${failure.all}`,
+        new Date(failure.when).toLocaleString()];
     });
     if (rows.join() === listed) return;
     listed = rows.join();
-    keep(before.cluster, now);
+    storeFailures(before.cluster, now);
     list.hidden = rows.length === 0;
     fill(past, rows.map((row) => h('tr', null, row.map((cell) => h('td', null, cell)))));
   }
@@ -66,17 +66,17 @@ export function deaths(watch, requests, signal) {
     painted = state;
     paintList();
     const pods = `${last.lost || 'no'} ${last.lost === 1 ? 'pod' : 'pods'}`;
-    const what = `${last.machine} was ${HOW[last.how]} with ${pods}`;
+    const what = `${last.machine} was ${CAUSES[last.how]} with ${pods}`;
     clock.classList.toggle('runs', last.ready === null && !last.gaveUp);
     if (last.ready === null) {
-      text(story, `${what}.`);
-      text(heard, last.gaveUp ? `${what}. Not all pods were Ready again within 5 minutes.` : `${what}.`);
+      text(caption, `${what}.`);
+      text(liveRegion, last.gaveUp ? `${what}. Not all pods were Ready again within 5 minutes.` : `${what}.`);
       if (!ticking) tick();
       return;
     }
     text(clock, duration(last.ready));
-    text(story, `${what}. All pods are Ready again.`);
-    text(heard, `${what}. All pods were Ready again after ${duration(last.ready)}.`);
+    text(caption, `${what}. All pods are Ready again.`);
+    text(liveRegion, `${what}. All pods were Ready again after ${duration(last.ready)}.`);
   }
 
   function tick() {
@@ -85,16 +85,16 @@ export function deaths(watch, requests, signal) {
     if (!ticking) return;
     const now = performance.now();
     // Every change already updates the stopwatch. This only detects the timeout, so it can run rarely.
-    if (now - looked > POLL_MS) {
-      looked = now;
-      watch.look(now);
+    if (now - checkedAt > POLL_MS) {
+      checkedAt = now;
+      watch.check(now);
     }
     text(clock, duration(now - run.at));
     if (run.ready !== null || run.gaveUp) paint();
     requestAnimationFrame(tick);
   }
 
-  recall(signal).then((found) => {
+  loadFailures(signal).then((found) => {
     before = found;
     // Also store the failures that happened during the request.
     listed = '';
@@ -102,14 +102,14 @@ export function deaths(watch, requests, signal) {
   });
 
   return {
-    figure: h('div', { class: 'wide' }, clock, story, heard),
+    stopwatch: h('div', { class: 'wide' }, clock, caption, liveRegion),
     list,
     paint,
     paintList,
     hint(words) {
-      if (watch.runs.length === 0) text(story, words);
+      if (watch.runs.length === 0) text(caption, words);
     },
-    tell: (words) => text(heard, words),
+    announce: (words) => text(liveRegion, words),
     areKnown: () => !list.hidden,
   };
 }

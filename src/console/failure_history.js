@@ -22,36 +22,36 @@ const numberOf = (value) => (Number.isFinite(value) && value >= 0 ? value : null
  * Sanitizes a stored record. `when` is in ms since 1970, the other times are in ms since `when`, and unknown values are
  * null.
  */
-function deathOf(given) {
+function failureOf(given) {
   const stats = ['when', 'lost', 'noticed', 'replaced', 'ready', 'all', 'failed'].map((name) => [name, numberOf(given?.[name])]);
   return { machine: String(given?.machine ?? '').slice(0, NAME_CHARS_MAX), how: String(given?.how ?? '').slice(0, NAME_CHARS_MAX),
     gaveUp: given?.gaveUp === true, ...Object.fromEntries(stats) };
 }
 
 /** The failures that are not in `known`. Each known failure matches at most one. */
-export function others(deaths, known) {
+export function others(failures, known) {
   const left = [...known];
-  return deaths.filter(({ machine, when, noticed }) => {
+  return failures.filter(({ machine, when, noticed }) => {
     // Only records that a browser measured have a detection time.
     const apart = noticed === null ? SAME_THERE_MS : SAME_MS;
-    const at = left.findIndex((death) => death.machine === machine && Math.abs(death.when - when) < apart);
+    const at = left.findIndex((failure) => failure.machine === machine && Math.abs(failure.when - when) < apart);
     if (at >= 0) left.splice(at, 1);
     return at < 0;
   });
 }
 
 /** The most recent failures, newest first. */
-export const newest = (deaths) => [...deaths].sort((a, b) => b.when - a.when).slice(0, KEPT);
+export const newest = (failures) => [...failures].sort((a, b) => b.when - a.when).slice(0, KEPT);
 
 /**
  * Extracts failures from history events. A node that was lost repeatedly has one event, with the first and last time.
  */
-export function remembered(events) {
+export function fromEvents(events) {
   return events.filter(({ involvedObject, reason }) => involvedObject?.kind === 'Node' && reason === 'NodeLost')
     .flatMap(({ involvedObject, message, firstTimestamp, lastTimestamp }) => {
       const lost = /\bwith (\d+) pods?\b/.exec(message)?.[1];
       return [...new Set([lastTimestamp, firstTimestamp])].map((time) =>
-        deathOf({ machine: involvedObject.name, how: 'lost', lost: lost === undefined ? null : Number(lost), when: Date.parse(time) }));
+        failureOf({ machine: involvedObject.name, how: 'lost', lost: lost === undefined ? null : Number(lost), when: Date.parse(time) }));
     })
     .filter(({ when }) => when !== null);
 }
@@ -67,13 +67,13 @@ function stored() {
   }
 }
 
-const storedOf = (cluster) => (stored().find(([name]) => name === cluster)?.[1] ?? []).slice(0, KEPT).map(deathOf)
+const storedOf = (cluster) => (stored().find(([name]) => name === cluster)?.[1] ?? []).slice(0, KEPT).map(failureOf)
   .filter(({ machine, when }) => machine && when !== null);
 
 /** Merges this page's measurements into local storage. Does nothing if the cluster's identity is unknown. */
-export function keep(cluster, deaths) {
+export function storeFailures(cluster, failures) {
   // A failure that has not been detected yet may still be retracted.
-  const noticed = deaths.filter((death) => death.noticed !== null).map(deathOf);
+  const noticed = failures.filter((failure) => failure.noticed !== null).map(failureOf);
   if (!cluster || noticed.length === 0) return;
   const all = newest([...noticed, ...others(storedOf(cluster), noticed)]);
   const rest = stored().filter(([name]) => name !== cluster).slice(1 - CLUSTERS_MAX);
@@ -88,10 +88,10 @@ export function keep(cluster, deaths) {
  * Returns the cluster's UID and its known failures. Without the permissions, returns only this browser's records, or
  * none.
  */
-export async function recall(signal) {
+export async function loadFailures(signal) {
   const asked = ['/api/v1/namespaces/kube-system', `/api/v1/namespaces/default/events${query(LOST)}`];
   const [home, events] = await Promise.all(asked.map((path) => get(path, { signal }).catch(() => null)));
   const cluster = home?.metadata?.uid ?? '';
   const measured = cluster ? storedOf(cluster) : [];
-  return { cluster, deaths: [...measured, ...others(remembered(events?.items ?? []), measured)] };
+  return { cluster, failures: [...measured, ...others(fromEvents(events?.items ?? []), measured)] };
 }

@@ -2,7 +2,7 @@
 // elements would be too slow. Only changes are redrawn. Large panels use a canvas. Small panels, which are numerous,
 // use SVG.
 
-import { callOf } from "./cells.js";
+import { displayName } from "./cells.js";
 import { fill, h, svg } from "./dom.js";
 
 /** The number of rows in a picture with few pods. With more pods, the cells shrink. */
@@ -51,9 +51,9 @@ export function pathsOf(states, pitch, columns) {
  * `isDense`: draw pictures instead of elements. `isSmall`: the panels are small, so use SVG instead of canvases.
  * `samples`: one cell element for each state, from which canvases read their colors.
  */
-export class Look {
+export class RenderMode {
   constructor(isDense, isSmall, samples) {
-    Object.assign(this, { isDense, isSmall, samples, size: null, inks: null });
+    Object.assign(this, { isDense, isSmall, samples, size: null, palette: null });
   }
 
   /**
@@ -67,15 +67,15 @@ export class Look {
   }
 
   colours() {
-    this.inks ??= Object.fromEntries(this.samples.map((sample) => [sample.dataset.state, getComputedStyle(sample).borderTopColor]));
-    return this.inks;
+    this.palette ??= Object.fromEntries(this.samples.map((sample) => [sample.dataset.state, getComputedStyle(sample).borderTopColor]));
+    return this.palette;
   }
 }
 
-export class Crowd {
+export class PodGrid {
   /** `place` is the element to draw into. */
   constructor(place) {
-    Object.assign(this, { place, all: [], ready: 0, changed: new Set(), gone: [], look: null, picture: null, isShown: false, pitch: 0, drawn: 0 });
+    Object.assign(this, { place, all: [], ready: 0, changed: new Set(), gone: [], mode: null, picture: null, isShown: false, pitch: 0, drawn: 0 });
   }
 
   /** Adds a cell (`{pod}`), and sets its index and element. */
@@ -107,24 +107,24 @@ export class Crowd {
     if (cell.element) this.gone.push(cell.element);
   }
 
-  draw(look, isSeen) {
-    if (look !== this.look) this.begin(look);
-    if (!look.isDense) this.drawElements();
-    else if (!isSeen) this.rest();
-    else if (look.isSmall) this.drawPaths();
+  draw(mode, isSeen) {
+    if (mode !== this.mode) this.begin(mode);
+    if (!mode.isDense) this.drawElements();
+    else if (!isSeen) this.release();
+    else if (mode.isSmall) this.drawPaths();
     else this.drawCanvas();
   }
 
-  begin(look) {
-    if (look.isDense !== this.look?.isDense || look.isSmall !== this.look.isSmall) {
+  begin(mode) {
+    if (mode.isDense !== this.mode?.isDense || mode.isSmall !== this.mode.isSmall) {
       for (const cell of this.all) cell.element = null;
       Object.assign(this, { gone: [], changed: new Set(this.all), isShown: false });
-      this.picture = look.isDense ? look.isSmall ? svg('svg') : h('canvas', { width: 0, height: 0 }) : null;
-      this.place.crowd = look.isDense ? this : null;
+      this.picture = mode.isDense ? mode.isSmall ? svg('svg') : h('canvas', { width: 0, height: 0 }) : null;
+      this.place.grid = mode.isDense ? this : null;
       // An SVG is attached only while it is near the viewport, because even a thousand empty ones are slow.
-      fill(this.place, look.isSmall ? null : this.picture);
+      fill(this.place, mode.isSmall ? null : this.picture);
     }
-    this.look = look;
+    this.mode = mode;
     this.pitch = 0;
   }
 
@@ -133,7 +133,7 @@ export class Crowd {
     this.gone = [];
     for (const cell of this.changed) {
       if (!cell.element) {
-        cell.element = h('i', { class: 'cell', 'data-name': callOf(cell.pod) });
+        cell.element = h('i', { class: 'cell', 'data-name': displayName(cell.pod) });
         cell.element.cell = cell;
         this.place.append(cell.element);
       }
@@ -143,7 +143,7 @@ export class Crowd {
   }
 
   drawCanvas() {
-    const { width, height } = this.look.sizeOf(this.place);
+    const { width, height } = this.mode.sizeOf(this.place);
     const pitch = pitchOf(width, height, this.all.length);
     if (pitch !== this.pitch || width !== this.picture.width) {
       // Setting the size also clears the canvas.
@@ -152,7 +152,7 @@ export class Crowd {
     }
     // Prevents GPU acceleration, which would make each canvas a separate layer.
     const context = this.picture.getContext('2d', { willReadFrequently: true });
-    const colours = this.look.colours();
+    const colours = this.mode.colours();
     const columns = Math.max(1, Math.floor(width / pitch));
     const placeOf = (at) => [(at % columns) * pitch, Math.floor(at / columns) * pitch];
     for (let at = this.all.length; at < this.drawn; at += 1) context.clearRect(...placeOf(at), pitch, pitch);
@@ -173,7 +173,7 @@ export class Crowd {
    */
   drawPaths() {
     if (this.pitch > 0 && this.changed.size === 0 && this.drawn === this.all.length) return;
-    const { width, height, scale } = this.look.sizeOf(this.place);
+    const { width, height, scale } = this.mode.sizeOf(this.place);
     if (this.pitch === 0) {
       const size = { width: width / scale, height: height / scale, viewBox: `0 0 ${width} ${height}` };
       for (const [name, value] of Object.entries(size)) this.picture.setAttribute(name, value);
@@ -194,8 +194,8 @@ export class Crowd {
   }
 
   /** Frees the picture's memory while it is off screen. It is redrawn later. */
-  rest() {
-    if (this.isShown && this.look.isSmall) {
+  release() {
+    if (this.isShown && this.mode.isSmall) {
       fill(this.picture);
       fill(this.place);
     } else if (this.isShown) Object.assign(this.picture, { width: 0, height: 0 });
@@ -206,7 +206,7 @@ export class Crowd {
   /** The cell at a point, given in CSS pixels. */
   cellAt(x, y) {
     if (this.pitch === 0) return undefined;
-    const { width, scale } = this.look.sizeOf(this.place);
+    const { width, scale } = this.mode.sizeOf(this.place);
     const columns = Math.max(1, Math.floor(width / this.pitch));
     const column = Math.floor((x * scale) / this.pitch);
     return column < columns ? this.all[Math.floor((y * scale) / this.pitch) * columns + column] : undefined;
