@@ -129,7 +129,7 @@ pub async fn run() -> Result<Vec<String>, Box<dyn std::error::Error>> {
     }
     let open = |info: &ActorInfo| info.state == State::Running && info.type_name.ends_with("Connection");
     let running = system.tree().iter().filter(|info| open(info)).count();
-    lines.push(format!("{running} connections go on"));
+    lines.push(format!("{running} connections are still open"));
     system.shutdown().await;
     Ok(lines)
 }

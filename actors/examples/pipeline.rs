@@ -46,7 +46,7 @@ impl Handler<Item> for Halve {
 /// Stops the stage with an error if the next stage is gone. The supervisor decides what follows.
 fn passed_on<A: Actor>(_: &mut A, sent: Result<(), SendError>, ctx: &mut Ctx<A>) {
     if let Err(error) = sent {
-        ctx.stop(Exit::Error(format!("the next stage: {error}")));
+        ctx.stop(Exit::Error(format!("cannot send to the next stage: {error}")));
     }
 }
 

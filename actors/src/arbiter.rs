@@ -75,7 +75,7 @@ impl Heartbeat {
     }
 
     /// Returns the turn count and the id of the running actor.
-    pub(crate) fn look(&self) -> (u64, Option<u64>) {
+    pub(crate) fn snapshot(&self) -> (u64, Option<u64>) {
         let turn = self.turn.load(Acquire);
         (turn & !ABANDONED, (turn % 2 == 1).then(|| self.pid.load(Relaxed)))
     }

@@ -12,10 +12,10 @@ pub enum SendError {
     #[error("the mailbox is full")]
     Full,
     /// The actor has exited or is exiting.
-    #[error("the actor has ended")]
+    #[error("the actor has exited")]
     Closed,
     /// No actor is currently running at this path.
-    #[error("no actor runs under this name")]
+    #[error("no running actor has this name")]
     NoProc,
 }
 
@@ -26,20 +26,20 @@ pub enum AskError {
     #[error("no such actor")]
     NoProc,
     /// The actor exited before it replied. It may or may not have seen the message.
-    #[error("the actor ended before it answered: {0}")]
+    #[error("the actor exited before it replied: {0}")]
     Exited(Exit),
     /// The actor dropped its [`crate::Replier`].
     #[error("the actor dropped the request without replying")]
     NoReply,
     /// The deadline passed. A handler that has started runs to completion; a request that is still queued is not
     /// handled.
-    #[error("no answer within the deadline")]
+    #[error("no reply before the deadline")]
     Timeout,
     /// The mailbox is full, and its policy is [`crate::Overflow::Fail`].
     #[error("the mailbox is full")]
     Full,
     /// The request was dropped from a full mailbox to admit a newer message. See [`crate::Overflow::DropOldest`].
-    #[error("the request was dropped from a full mailbox for a newer message")]
+    #[error("the request was dropped from a full mailbox to make room for a newer message")]
     Dropped,
 }
 
@@ -85,7 +85,7 @@ pub enum ChildError {
     #[error("the child was stopped before it finished starting")]
     Stopped,
     /// The supervisor has exited or is exiting.
-    #[error("the supervisor has ended")]
+    #[error("the supervisor has exited")]
     SupervisorDown,
 }
 

@@ -90,5 +90,5 @@ fn message(payload: Box<dyn Any + Send>) -> String {
     };
     // A user-defined payload may also panic in its `Drop`.
     drop_guarded(payload);
-    text.unwrap_or_else(|| "a panic whose payload is not text".to_owned())
+    text.unwrap_or_else(|| "a panic with a non-string payload".to_owned())
 }

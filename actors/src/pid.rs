@@ -428,7 +428,7 @@ impl Pid {
             }
             control.exit = Some(Box::new(exit.clone()));
             self.0.flags.fetch_or(DEAD, AcqRel);
-            let told = match &mut control.ties {
+            let to_notify = match &mut control.ties {
                 Some(ties) => {
                     ties.signals = VecDeque::new();
                     let groups = std::mem::take(&mut ties.groups);
@@ -437,7 +437,7 @@ impl Pid {
                 }
                 None => Default::default(),
             };
-            (std::mem::take(&mut control.reporter), control.waker.take(), told)
+            (std::mem::take(&mut control.reporter), control.waker.take(), to_notify)
         };
         self.set_ending();
         // Leave the groups first, so that a watcher never sees an exited member.

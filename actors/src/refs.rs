@@ -237,8 +237,8 @@ impl<A: Actor> Ref<A> {
         if self.0.pid.watched() {
             return Box::pin(self.answered_watched(rx)).await;
         }
-        match told(rx.await) {
-            Some(told) => told,
+        match outcome(rx.await) {
+            Some(result) => result,
             None => Err(ended(self.pid()).await),
         }
     }
@@ -316,8 +316,8 @@ impl<A: Actor> Ref<A> {
         if self.0.pid.watched() {
             return Box::pin(self.answered_watched(answer)).await;
         }
-        match told(answer.await) {
-            Some(told) => told,
+        match outcome(answer.await) {
+            Some(result) => result,
             None => Err(ended(self.pid()).await),
         }
     }
@@ -347,7 +347,7 @@ impl<A: Actor> Ref<A> {
 
 /// Converts the channel's result. `None` means that the channel closed without a reply or an error, so the actor has
 /// exited.
-fn told<R>(answer: Result<Answer<R>, oneshot::error::RecvError>) -> Option<Result<R, AskError>> {
+fn outcome<R>(answer: Result<Answer<R>, oneshot::error::RecvError>) -> Option<Result<R, AskError>> {
     Some(answer.ok()?.map_err(|why| *why))
 }
 

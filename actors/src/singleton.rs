@@ -307,7 +307,7 @@ impl Singleton {
                     let least = singleton.settings.stop.saturating_add(singleton.settings.margin);
                     if ttl <= least {
                         let path = ctx.path();
-                        let text = format!("`{path}`: a lease of {ttl:?} leaves no time beside {least:?} for stopping");
+                        let text = format!("`{path}`: a lease of {ttl:?} is too short: stopping needs {least:?}");
                         return ctx.stop(Exit::Error(text));
                     }
                     Answer::Granted { token, ttl }

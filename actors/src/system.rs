@@ -377,7 +377,7 @@ impl System {
     pub fn tree(&self) -> Vec<ActorInfo> {
         let watchdog = self.inner.watchdog.as_ref();
         let running = self.inner.arbiters().into_iter().enumerate().filter_map(|(slot, arbiter)| {
-            let (turn, running) = arbiter.heartbeat.look();
+            let (turn, running) = arbiter.heartbeat.snapshot();
             Some((running?, watchdog.map_or(0, |watchdog| ms(watchdog.busy(slot, turn)))))
         });
         let mut tree = self.inner.registry.tree(&running.collect::<Vec<_>>());
@@ -392,11 +392,11 @@ impl System {
     /// Returns a snapshot of the arbiters. If two snapshots show the same odd turn count, one actor held that thread
     /// the whole time.
     pub fn arbiters(&self) -> Vec<ArbiterInfo> {
-        let look = |arbiter: &Arc<Arbiter>| {
-            let (turns, running) = arbiter.heartbeat.look();
+        let describe = |arbiter: &Arc<Arbiter>| {
+            let (turns, running) = arbiter.heartbeat.snapshot();
             ArbiterInfo { alive: arbiter.is_alive(), turns, running }
         };
-        self.inner.arbiters().iter().map(look).collect()
+        self.inner.arbiters().iter().map(describe).collect()
     }
 
     pub(crate) fn all_groups(&self) -> &Arc<Groups> {
@@ -706,14 +706,14 @@ mod tests {
     fn a_heartbeat_names_the_actor_running_on_the_thread() {
         let heartbeat = Heartbeat::default();
         let (pid, child) = (Pid::new(7, "a".into(), Mailbox::NONE), Pid::new(8, "a/b".into(), Mailbox::NONE));
-        assert_eq!(heartbeat.look(), (0, None));
+        assert_eq!(heartbeat.snapshot(), (0, None));
         let outer = heartbeat.enter(&pid);
-        assert_eq!(heartbeat.look(), (1, Some(7)));
+        assert_eq!(heartbeat.snapshot(), (1, Some(7)));
         let inner = heartbeat.enter(&child);
-        assert_eq!(heartbeat.look(), (1, Some(8)));
+        assert_eq!(heartbeat.snapshot(), (1, Some(8)));
         heartbeat.leave(inner);
-        assert_eq!(heartbeat.look(), (1, Some(7)));
+        assert_eq!(heartbeat.snapshot(), (1, Some(7)));
         heartbeat.leave(outer);
-        assert_eq!(heartbeat.look(), (2, None));
+        assert_eq!(heartbeat.snapshot(), (2, None));
     }
 }

@@ -48,7 +48,8 @@ pub struct Trace {
 /// A string is not a valid `traceparent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "not a W3C traceparent: expected `00-<32 hex digits>-<16 hex digits>-<2 hex digits>`, in lower case, no id all zero"
+    "not a W3C traceparent: expected `00-<32 hex digits>-<16 hex digits>-<2 hex digits>`, \
+     in lowercase, with non-zero ids"
 )]
 pub struct TraceError;
 

@@ -209,7 +209,7 @@ pub(crate) fn look(inner: &Arc<Inner>, now: Duration) -> Vec<Condemned> {
     let arbiters = inner.arbiters();
     // An even count means idle, which restarts the measurement.
     let is_excused = |arbiter: &Arbiter| inner.tolerates_io_wait && arbiter.heartbeat.is_in_io_wait();
-    let turns = arbiters.iter().map(|arbiter| if is_excused(arbiter) { 0 } else { arbiter.heartbeat.look().0 });
+    let turns = arbiters.iter().map(|arbiter| if is_excused(arbiter) { 0 } else { arbiter.heartbeat.snapshot().0 });
     let overdue = watchdog.watch.lock().check(now, turns);
     overdue.into_iter().filter_map(|overdue| condemn(inner, watchdog, overdue, &arbiters[overdue.arbiter])).collect()
 }
@@ -225,7 +225,7 @@ impl Drop for Sorting<'_> {
 
 fn condemn(inner: &Arc<Inner>, watchdog: &Watchdog, overdue: Overdue, arbiter: &Arc<Arbiter>) -> Option<Condemned> {
     let Overdue { arbiter: slot, turn, busy } = overdue;
-    let running = arbiter.heartbeat.look().1;
+    let running = arbiter.heartbeat.snapshot().1;
     let culprit = inner.registry.live().into_iter().find(|pid| Some(pid.id()) == running);
     let path = culprit.as_ref().map_or("unknown", Pid::path).to_owned();
     let doing = culprit.as_ref().map_or("unknown", Pid::last_doing);

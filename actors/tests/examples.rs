@@ -11,7 +11,7 @@ mod pool;
 async fn a_pool_crash_loses_one_job_but_no_worker() {
     let lines = pool::run().await.expect("runs");
     assert_eq!(lines[..2], ["the root of 16 is 4", "the root of 25 is 5"]);
-    assert!(lines[2].starts_with("no root of -1: the actor ended before it answered: panic"), "{lines:?}");
+    assert!(lines[2].starts_with("no root of -1: the actor exited before it replied: panic"), "{lines:?}");
     assert_eq!(lines[3..5], ["the root of 36 is 6", "the root of 49 is 7"]);
     let mut restarts = lines[5..].to_vec();
     restarts.sort();
@@ -45,5 +45,5 @@ async fn a_connection_crash_affects_only_one_client() {
     ];
     assert_eq!(lines[..9], expected);
     assert!(lines[9].starts_with("one connection crashed: panic at "), "{lines:?}");
-    assert_eq!(lines[10], "2 connections go on");
+    assert_eq!(lines[10], "2 connections are still open");
 }

@@ -306,7 +306,7 @@ fn advance_runs_due_timers_in_order_and_stops_at_the_exact_time() {
 #[test]
 fn a_deadlocked_test_fails_instead_of_hanging() {
     let failure = first_failure(0..1, |_| std::future::pending()).expect("fails");
-    assert!(failure.message.contains("waits for something that never comes"), "{failure}");
+    assert!(failure.message.contains("it is probably deadlocked"), "{failure}");
     let short = || Simulation::new(0).limit(Duration::from_secs(5)).run(|_| tokio::time::sleep(Duration::from_secs(6)));
     assert!(catch_unwind(AssertUnwindSafe(short)).is_err());
     Simulation::new(0).limit(Duration::from_secs(7)).run(|_| tokio::time::sleep(Duration::from_secs(6)));
@@ -394,8 +394,8 @@ fn a_non_reproducible_failure_is_reported_as_nondeterministic() {
     // With a single seed from the environment, `explore` does not compare runs.
     if std::env::var(SEED_VARIABLE).is_err() {
         let text = message(catch_unwind(AssertUnwindSafe(fickle)).expect_err("fails"));
-        assert!(text.contains("fickle") && text.contains("went another way"), "{text}");
+        assert!(text.contains("fickle") && text.contains("had a different result"), "{text}");
         let text = message(catch_unwind(|| explore(0..3, |_| async { panic!("always") })).expect_err("fails"));
-        assert!(text.contains("always") && !text.contains("went another way"), "{text}");
+        assert!(text.contains("always") && !text.contains("had a different result"), "{text}");
     }
 }

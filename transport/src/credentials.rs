@@ -174,7 +174,7 @@ impl Credentials {
     ) -> Result<(), Refusal> {
         self.check_name(node)?;
         if chain.len() > CHAIN_MAX {
-            return Err(Refusal::Tls(format!("a chain of {} certificates, at most {CHAIN_MAX}", chain.len())));
+            return Err(Refusal::Tls(format!("the chain has {} certificates, the limit is {CHAIN_MAX}", chain.len())));
         }
         {
             let revoked = self.revoked.read();
@@ -199,7 +199,7 @@ impl Credentials {
         drop(renew);
     }
 
-    fn say(&self, event: IdentityEvent) {
+    fn emit(&self, event: IdentityEvent) {
         // There may be no subscriber.
         let _ = self.events.send(event);
     }
@@ -243,7 +243,7 @@ impl Node {
                 link.show_identity(&tls.identity);
             }
         }
-        self.credentials.say(IdentityEvent::Changed { expires_secs });
+        self.credentials.emit(IdentityEvent::Changed { expires_secs });
         Ok(())
     }
 
@@ -275,7 +275,7 @@ impl Node {
             Refusal::Revoked(_) => (LossReason::Revoked, refusal.to_string()),
             other => {
                 let text = other.to_string();
-                (LossReason::Untrusted(text.clone()), format!("certificate not trusted any more: {text}"))
+                (LossReason::Untrusted(text.clone()), format!("certificate no longer trusted: {text}"))
             }
         };
         tracing::warn!(node = %slot.name, "closing the connection to {}: {reason}", slot.name);
@@ -339,7 +339,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
             Some(Step::Renew { first }) => begin_renewal(&node, first),
             Some(Step::Expired) => {
                 tracing::error!("this node's certificate has expired: peers refuse it until it gets a new one");
-                node.credentials.say(IdentityEvent::Expired);
+                node.credentials.emit(IdentityEvent::Expired);
             }
             None => {}
         }
@@ -356,7 +356,7 @@ fn begin_renewal(node: &Arc<Node>, first: bool) {
     let expires_secs = credentials.renewal.lock().window().not_after_secs;
     if first {
         tracing::info!(expires_secs, "this node's certificate is due for renewal");
-        credentials.say(IdentityEvent::Due { expires_secs });
+        credentials.emit(IdentityEvent::Due { expires_secs });
     }
     let Some(renew) = credentials.renew.lock().clone() else {
         // Without a callback, an event subscriber must renew. The attempt stays open until a callback or an identity is
@@ -374,7 +374,7 @@ fn begin_renewal(node: &Arc<Node>, first: bool) {
             Ok(_) => Err("the renewal panicked or was dropped".into()),
             Err(_) => {
                 aborted.abort();
-                Err(format!("no answer in {} s", RENEW_TIMEOUT.as_secs()))
+                Err(format!("timed out after {} s", RENEW_TIMEOUT.as_secs()))
             }
         };
         let taken = answer.and_then(|identity| node.set_identity(identity).map_err(|e| e.to_string()));
@@ -382,7 +382,7 @@ fn begin_renewal(node: &Arc<Node>, first: bool) {
             let credentials = &node.credentials;
             let retry_in_secs = credentials.renewal.lock().failed(credentials.now_secs(), node.random.fraction());
             tracing::warn!("this node's certificate was not renewed, next attempt in {retry_in_secs} s: {reason}");
-            credentials.say(IdentityEvent::RenewalFailed { reason, retry_in_secs, expires_secs });
+            credentials.emit(IdentityEvent::RenewalFailed { reason, retry_in_secs, expires_secs });
         }
     });
 }

@@ -23,7 +23,8 @@ pub enum StartError {
     },
     /// A cluster or node name is not valid in a certificate.
     #[error(
-        "invalid {what} name {name:?}: lowercase letters, digits and '-' (node names also '.'), at most 63 characters per label"
+        "invalid {what} name {name:?}: use lowercase letters, digits and '-' (in node names also '.'), \
+         with at most 63 characters per label"
     )]
     InvalidName {
         /// `cluster` or `node`.
@@ -32,7 +33,7 @@ pub enum StartError {
         name: String,
     },
     /// `start` was called outside a tokio runtime, and no runtime for handlers was configured.
-    #[error("no tokio runtime for handlers: call start() on one, or set `handlers`")]
+    #[error("no tokio runtime for handlers: call start() inside a runtime, or set `handlers`")]
     NoRuntime,
     /// The transport's thread or runtime cannot be created.
     #[error("cannot start the transport's thread")]
@@ -76,7 +77,7 @@ impl From<IdentityError> for StartError {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AskError {
     /// The handler cannot decode the message.
-    #[error("{path} cannot read the message: {reason}")]
+    #[error("{path} cannot decode the message: {reason}")]
     BadMessage {
         /// The target path.
         path: String,
@@ -84,7 +85,7 @@ pub enum AskError {
         reason: String,
     },
     /// The reply cannot be read.
-    #[error("cannot read the answer of {path}: {reason}")]
+    #[error("cannot read the reply from {path}: {reason}")]
     BadReply {
         /// The target path.
         path: String,
@@ -117,7 +118,7 @@ pub enum AskError {
         reason: String,
     },
     /// The actor exited before it replied.
-    #[error("{path} on node {node} ended before it answered: {exit}")]
+    #[error("{path} on node {node} exited before it replied: {exit}")]
     Exited {
         /// The target node.
         node: String,
@@ -135,7 +136,7 @@ pub enum AskError {
         path: String,
     },
     /// The actor at the path has a different type than requested.
-    #[error("{path} on node {node} is a {found}")]
+    #[error("{path} on node {node} has a different actor type: {found}")]
     OtherType {
         /// The target node.
         node: String,
@@ -148,7 +149,7 @@ pub enum AskError {
     #[error("{0}")]
     Remote(String),
     /// The deadline passed.
-    #[error("no answer from {path} on node {node} in time")]
+    #[error("timed out waiting for a reply from {path} on node {node}")]
     Timeout {
         /// The target node.
         node: String,
@@ -173,7 +174,7 @@ pub enum AskError {
         node: String,
     },
     /// The path is served, but not for this message or this version of it.
-    #[error("{path} does not know message {name} version {version}")]
+    #[error("{path} does not support message {name} version {version}")]
     UnknownMessage {
         /// The target path.
         path: String,
@@ -199,7 +200,7 @@ pub enum DistributeError {
     #[error("the transport is closed")]
     Closed,
     /// The name is too long.
-    #[error("a group's name of {bytes} bytes is over the limit of {limit}")]
+    #[error("group name of {bytes} bytes is over the limit of {limit}")]
     Name {
         /// The length of the name.
         bytes: usize,
@@ -219,7 +220,7 @@ pub enum DistributeError {
         message: String,
     },
     /// The limit on distributed groups has been reached.
-    #[error("{0} groups are already distributed")]
+    #[error("the limit of {0} distributed groups has been reached")]
     TooMany(usize),
 }
 

@@ -57,7 +57,7 @@ pub enum LossReason {
     #[error("this transport was closed")]
     Closing,
     /// No packet arrived within the idle timeout. The peer was killed, partitioned or stalled.
-    #[error("nothing heard for the idle timeout")]
+    #[error("no packet received within the idle timeout")]
     IdleTimeout,
     /// One side violated the protocol.
     #[error("protocol error: {0}")]
@@ -72,7 +72,7 @@ pub enum LossReason {
     #[error("revoked")]
     Revoked,
     /// The peer's certificate has expired, or its CA is no longer trusted.
-    #[error("its certificate is not trusted any more: {0}")]
+    #[error("the peer's certificate is no longer trusted: {0}")]
     Untrusted(String),
 }
 
@@ -83,7 +83,7 @@ pub enum Refusal {
     #[error("the peer refused: {0}")]
     ByPeer(String),
     /// The certificate is from a trusted CA but does not name a node of this cluster.
-    #[error("certificate names no node of cluster {cluster}: {presented}")]
+    #[error("the certificate is not for a node of cluster {cluster}: {presented}")]
     CertificateName {
         /// This node's cluster.
         cluster: String,
@@ -91,7 +91,7 @@ pub enum Refusal {
         presented: String,
     },
     /// The hello names a different cluster.
-    #[error("belongs to cluster {theirs}, this is {ours}")]
+    #[error("wrong cluster: got {theirs}, expected {ours}")]
     Cluster {
         /// This node's cluster.
         ours: String,
@@ -102,7 +102,7 @@ pub enum Refusal {
     #[error("no valid hello: {0}")]
     Hello(String),
     /// The name in the hello differs from the one in the certificate, or is this node's own.
-    #[error("calls itself {claimed}, expected {expected}")]
+    #[error("wrong node name: got {claimed}, expected {expected}")]
     Name {
         /// The expected name.
         expected: String,
@@ -124,10 +124,10 @@ pub enum Refusal {
     #[error("TLS: {0}")]
     Tls(String),
     /// The limit of `Limits::peers` known nodes has been reached.
-    #[error("more than {0} peers")]
+    #[error("the limit of {0} peers has been reached")]
     TooManyPeers(usize),
     /// No protocol version in common.
-    #[error("speaks protocol versions {their_min} to {their_max}, this node {our_min} to {our_max}")]
+    #[error("no common protocol version: got {their_min} to {their_max}, expected {our_min} to {our_max}")]
     Version {
         /// The oldest version that this node supports.
         our_min: u8,

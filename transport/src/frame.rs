@@ -249,7 +249,7 @@ pub(crate) enum FrameError {
     Version(u8),
     #[error("unknown frame kind {0}")]
     Kind(u8),
-    #[error("a {0:?} frame does not belong here")]
+    #[error("a {0:?} frame is not allowed here")]
     Unexpected(Kind),
     #[error("{kind:?} frame cannot be read: {reason}")]
     Payload { kind: Kind, reason: String },
@@ -259,7 +259,7 @@ pub(crate) enum FrameError {
     NameTooLong(usize),
     #[error("route {0} is unknown, out of sequence, or over the limit")]
     Route(u32),
-    #[error("more than {0} links with actors here")]
+    #[error("more than {0} links to actors on this node")]
     Links(usize),
     #[error("a link from an actor with a path of {bytes} bytes, the limit is {limit}")]
     LinkPath { bytes: usize, limit: usize },

@@ -29,7 +29,7 @@ pub fn frames(data: &[u8]) {
     let (cuts, bytes) = data.split_at(data.len().min(4));
     let whole = decode(bytes, &[]);
     let pieces = decode(bytes, cuts);
-    assert_eq!(whole, pieces, "cutting changed what was read");
+    assert_eq!(whole, pieces, "splitting the input changed the decoded frames");
     for frame in &whole.0 {
         read(frame);
     }
@@ -69,11 +69,11 @@ macro_rules! again {
     ($frame:expr, $($message:ty),+) => {$(
         if let Ok(read) = $frame.read::<$message>() {
             // MessagePack has several encodings of one value, so compare the second encoding with the first.
-            let first = encode($frame.kind, &read, usize::MAX).expect("what was read can be written");
+            let first = encode($frame.kind, &read, usize::MAX).expect("a decoded message can be encoded");
             let copy = whole(&first);
-            let read = copy.read::<$message>().expect("what was written can be read");
-            let second = encode(copy.kind, &read, usize::MAX).expect("what was read can be written");
-            assert_eq!(first, second, "written and read again it is another message");
+            let read = copy.read::<$message>().expect("an encoded message can be decoded");
+            let second = encode(copy.kind, &read, usize::MAX).expect("a decoded message can be encoded");
+            assert_eq!(first, second, "the message changed in a round trip");
         }
     )+};
 }
@@ -95,10 +95,10 @@ fn read(frame: &Frame) {
         let message = Envelope { name: "m", version: 1, version_min: 1 };
         let mut written = vec![];
         put_routed(&mut written, number, &Letter { path: "p", message, pid: None, trace, body }, usize::MAX)
-            .expect("what was read can be written");
+            .expect("a decoded message can be encoded");
         let copy = whole(&written);
         let again = Routed::parse(copy.kind, &copy.payload);
-        assert_eq!(again, Some(Routed { number, trace, body }), "written and read again it is another message");
+        assert_eq!(again, Some(Routed { number, trace, body }), "the message changed in a round trip");
     }
     let _ = crate::decode::from_slice::<News<'_>>(&frame.payload);
     if let Ok(tell) = frame.read::<Tell<'_>>() {
@@ -112,7 +112,7 @@ fn read(frame: &Frame) {
 /// its message. An admitted peer must match its certificate and cluster, share a protocol version, and not be a stale
 /// incarnation.
 pub fn hello(data: &[u8]) {
-    let Some((choice, said)) = data.split_first_chunk::<8>() else {
+    let Some((choice, received)) = data.split_first_chunk::<8>() else {
         return;
     };
     let [certified, sent, newest, up, up_dial, accepted_boot, accepted_dial, side] = *choice;
@@ -125,7 +125,7 @@ pub fn hello(data: &[u8]) {
         accepted: (u64::from(accepted_boot), u64::from(accepted_dial)),
     };
     let mut decoder = Decoder::new(crate::frame::MAX_HELLO_BYTES);
-    decoder.push(said);
+    decoder.push(received);
     let Ok(Some(frame)) = decoder.next() else {
         return;
     };
@@ -135,12 +135,12 @@ pub fn hello(data: &[u8]) {
             let Ok(hello) = frame.read::<Hello>() else {
                 return;
             };
-            let verdict = me.judge_hello(certified, &hello, view);
+            let verdict = me.check_hello(certified, &hello, view);
             if matches!(verdict, Verdict::Refuse(_)) {
                 return;
             }
             assert_eq!((&*hello.cluster, &*hello.node), (CLUSTER, certified));
-            assert_ne!(certified, "m", "let itself in");
+            assert_ne!(certified, "m", "accepted a connection from itself");
             assert!(is_current(hello.incarnation));
             assert!(hello.version_min <= hello.version_max);
             match verdict {
@@ -153,9 +153,11 @@ pub fn hello(data: &[u8]) {
                         incarnation: hello.incarnation,
                         protocol_max: PROTOCOL_VERSION,
                     };
-                    assert_eq!(dialer.judge_welcome("m", &welcome, View::default()), Ok(()));
+                    assert_eq!(dialer.check_welcome("m", &welcome, View::default()), Ok(()));
                 }
-                Verdict::Duplicate => assert!(view.hello_sent || view.up.is_some(), "of what is it a duplicate?"),
+                Verdict::Duplicate => {
+                    assert!(view.hello_sent || view.up.is_some(), "a duplicate without another connection")
+                }
                 Verdict::Refuse(_) => {}
             }
         }
@@ -163,9 +165,9 @@ pub fn hello(data: &[u8]) {
             let Ok(welcome) = frame.read::<Welcome>() else {
                 return;
             };
-            if me.judge_welcome(certified, &welcome, view).is_ok() {
+            if me.check_welcome(certified, &welcome, view).is_ok() {
                 assert_eq!((&*welcome.cluster, &*welcome.node), (CLUSTER, certified));
-                assert_ne!(certified, "m", "let itself in");
+                assert_ne!(certified, "m", "accepted a connection from itself");
                 assert!(is_current(welcome.incarnation));
             }
         }
@@ -185,7 +187,7 @@ pub fn certificate(data: &[u8]) {
     }
     // The name must appear literally in the input.
     let name = format!("{node}.node.test.phalanx");
-    assert!(data.windows(name.len()).any(|window| window == name.as_bytes()), "{node} out of nowhere");
+    assert!(data.windows(name.len()).any(|window| window == name.as_bytes()), "{node} is not in the input");
     let _ = window_of(&CertificateDer::from(data));
 }
 
@@ -197,7 +199,7 @@ pub fn proof(data: &[u8]) {
     {
         assert!(chain.len() <= reauth::CHAIN_MAX);
         let node = node_of(&chain[0], CLUSTER);
-        assert_eq!(node.as_deref(), Ok("n1"), "proven without a key");
+        assert_eq!(node.as_deref(), Ok("n1"), "a forged proof was accepted");
     }
 }
 

@@ -141,7 +141,7 @@ trait MemberSink: Send + Sync {
 struct Partner {
     link: Weak<Link>,
     /// The groups whose local members have been sent to the peer.
-    told: BTreeSet<Key>,
+    announced: BTreeSet<Key>,
     /// The peer's members, for the groups that it has announced.
     heard: BTreeMap<Key, BTreeMap<u64, Membership>>,
     /// The total number of the peer's members.
@@ -168,14 +168,14 @@ impl Groups {
         }
         let partner = Partner {
             link: Arc::downgrade(link),
-            told: BTreeSet::new(),
+            announced: BTreeSet::new(),
             heard: BTreeMap::new(),
             members: 0,
             is_over: false,
             is_other: false,
         };
         for (key, distributed) in &state.distributed {
-            partner.say(self.frame(&distributed.asks(key)).as_deref());
+            partner.send_frame(self.frame(&distributed.asks(key)).as_deref());
         }
         state.partners.insert(link.peer.node.clone(), partner);
     }
@@ -197,12 +197,12 @@ impl Groups {
         let node = &link.peer.node;
         if body.len() > NEWS_BYTES_MAX {
             let bytes = body.len();
-            return tracing::debug!(%node, "dropped an announcement of groups of {bytes} bytes");
+            return tracing::debug!(%node, "dropped an oversized group announcement of {bytes} bytes");
         }
         let news: News<'_> = match decode::from_slice(body) {
             Ok(news) => news,
             // An announcement of an unknown kind is not an error.
-            Err(error) => return tracing::debug!(%node, "dropped an announcement of groups: {error}"),
+            Err(error) => return tracing::debug!(%node, "dropped an invalid group announcement: {error}"),
         };
         let key = news.key();
         let mut state = self.state.lock();
@@ -225,13 +225,17 @@ impl Groups {
             News::Spread { version, .. } | News::Members { version, .. } => {
                 if !std::mem::replace(&mut partner.is_other, true) {
                     let (group, message, ours) = (&key.0, &key.1, distributed.message.version);
-                    tracing::warn!(%node, "group {group} is of {message} version {version} on {node}, here {ours}: neither sees the other's members");
+                    tracing::warn!(
+                        %node,
+                        "group {group} uses {message} version {version} on {node}, but version {ours} on this node: \
+                         the nodes will not see each other's members"
+                    );
                 }
             }
             News::Joined { ids, .. } => partner.enter(link, &key, distributed, ids, self.members_max),
             News::Left { ids, .. } => partner.leave(&key, &ids),
             News::Gone { .. } => {
-                partner.told.remove(&key);
+                partner.announced.remove(&key);
                 partner.forget(&key);
             }
         }
@@ -239,7 +243,7 @@ impl Groups {
 
     /// Sends a peer the local members of a group, unless it already has them.
     fn tell(&self, key: &Key, distributed: &Distributed, partner: &mut Partner) {
-        if !partner.told.insert(key.clone()) {
+        if !partner.announced.insert(key.clone()) {
             return;
         }
         let (group, message) = (&*key.0, &*key.1);
@@ -247,9 +251,9 @@ impl Groups {
         let mut rest = own.chunks(IDS_MAX);
         let Envelope { version, version_min, .. } = distributed.message;
         let ids = rest.next().unwrap_or_default().to_vec();
-        partner.say(self.frame(&News::Members { group, message, version, version_min, ids }).as_deref());
+        partner.send_frame(self.frame(&News::Members { group, message, version, version_min, ids }).as_deref());
         for ids in rest {
-            partner.say(self.frame(&News::Joined { group, message, ids: ids.to_vec() }).as_deref());
+            partner.send_frame(self.frame(&News::Joined { group, message, ids: ids.to_vec() }).as_deref());
         }
     }
 
@@ -267,9 +271,9 @@ impl Groups {
         let (group, message) = (&*key.0, &*key.1);
         let joined = (!joined.is_empty()).then(|| self.frame(&News::Joined { group, message, ids: joined })).flatten();
         let left = (!left.is_empty()).then(|| self.frame(&News::Left { group, message, ids: left })).flatten();
-        for partner in partners.values().filter(|partner| partner.told.contains(key)) {
-            partner.say(joined.as_deref());
-            partner.say(left.as_deref());
+        for partner in partners.values().filter(|partner| partner.announced.contains(key)) {
+            partner.send_frame(joined.as_deref());
+            partner.send_frame(left.as_deref());
         }
         true
     }
@@ -296,7 +300,7 @@ impl Groups {
         let distributed = distributed(state.serial);
         let asks = self.frame(&distributed.asks(key));
         for partner in state.partners.values() {
-            partner.say(asks.as_deref());
+            partner.send_frame(asks.as_deref());
         }
         state.distributed.insert(key.clone(), distributed);
         Ok(true)
@@ -312,9 +316,9 @@ impl Groups {
         let (group, message) = (&*key.0, &*key.1);
         let frame = self.frame(&News::Gone { group, message });
         for partner in partners.values_mut() {
-            partner.told.remove(key);
+            partner.announced.remove(key);
             partner.forget(key);
-            partner.say(frame.as_deref());
+            partner.send_frame(frame.as_deref());
         }
         distributed.remove(key)
     }
@@ -330,7 +334,7 @@ impl Groups {
         let tell = Tell { path: GROUPS_PATH, name: "groups/News", version: 1, body: &body, more: None };
         let frame = encode(Kind::Tell, &tell, self.frame_bytes);
         if frame.is_err() {
-            tracing::warn!("an announcement of groups does not fit a frame of {} bytes", self.frame_bytes);
+            tracing::warn!("a group announcement exceeds the frame limit of {} bytes", self.frame_bytes);
         }
         frame.ok()
     }
@@ -353,7 +357,7 @@ impl Partner {
         self.link.as_ptr() == Arc::as_ptr(link)
     }
 
-    fn say(&self, frame: Option<&[u8]>) {
+    fn send_frame(&self, frame: Option<&[u8]>) {
         let (Some(link), Some(frame)) = (self.link.upgrade(), frame) else {
             return;
         };
@@ -385,7 +389,7 @@ impl Partner {
             if self.members >= max {
                 if !std::mem::replace(&mut self.is_over, true) {
                     let node = &link.peer.node;
-                    tracing::warn!(%node, "node {node} has more than {max} members of groups: further ones are ignored");
+                    tracing::warn!(%node, "node {node} has more than {max} group members: ignoring the rest");
                 }
                 return;
             }

@@ -42,7 +42,7 @@ impl Handshakes {
 
     /// An unvalidated address may use only half of the total and per-address slots, so that spoofed packets cannot lock
     /// out the real owner or anyone else.
-    pub(crate) fn judge(&self, from: IpAddr, is_proven: bool) -> Admission {
+    pub(crate) fn admission(&self, from: IpAddr, is_proven: bool) -> Admission {
         let taken = self.taken.lock();
         let here = taken.by_address.get(&from).copied().unwrap_or(0);
         let is_full =
@@ -87,15 +87,15 @@ mod tests {
     fn handshakes_per_address_are_limited() {
         let handshakes = Handshakes::new(8, 4);
         let mut held: Vec<_> = (0..2).map(|_| handshakes.take(address(1))).collect();
-        assert_eq!(handshakes.judge(address(1), false), Admission::Prove);
+        assert_eq!(handshakes.admission(address(1), false), Admission::Prove);
         held.extend((0..2).map(|_| handshakes.take(address(1))));
-        assert_eq!(handshakes.judge(address(1), true), Admission::Refuse);
+        assert_eq!(handshakes.admission(address(1), true), Admission::Refuse);
         // Another address is unaffected until half of all slots are taken.
-        assert_eq!(handshakes.judge(address(2), true), Admission::Take);
-        assert_eq!(handshakes.judge(address(2), false), Admission::Prove);
+        assert_eq!(handshakes.admission(address(2), true), Admission::Take);
+        assert_eq!(handshakes.admission(address(2), false), Admission::Prove);
         held.pop();
-        assert_eq!(handshakes.judge(address(2), false), Admission::Take);
-        assert_eq!(handshakes.judge(address(1), true), Admission::Take);
+        assert_eq!(handshakes.admission(address(2), false), Admission::Take);
+        assert_eq!(handshakes.admission(address(1), true), Admission::Take);
     }
 
     #[test]
@@ -103,12 +103,12 @@ mod tests {
         let handshakes = Handshakes::new(8, 4);
         let mut held = vec![];
         for n in 0..100 {
-            if handshakes.judge(address(n), false) == Admission::Take {
+            if handshakes.admission(address(n), false) == Admission::Take {
                 held.push(handshakes.take(address(n)));
             }
         }
         assert_eq!(held.len(), 4);
-        assert_eq!(handshakes.judge(address(200), true), Admission::Take);
+        assert_eq!(handshakes.admission(address(200), true), Admission::Take);
         held.clear();
         assert!(handshakes.taken.lock().by_address.is_empty());
     }

@@ -99,7 +99,7 @@ impl Me {
     }
 
     /// The acceptor's decision; `certified` is the name in the dialer's verified certificate.
-    pub(crate) fn judge_hello(&self, certified: &str, hello: &Hello, view: View) -> Verdict {
+    pub(crate) fn check_hello(&self, certified: &str, hello: &Hello, view: View) -> Verdict {
         if let Err(refusal) = self.check(certified, &hello.cluster, &hello.node) {
             return Verdict::Refuse(refusal);
         }
@@ -128,7 +128,7 @@ impl Me {
     }
 
     /// The dialer's decision. `dialed` is the name that it dialed, which TLS has verified.
-    pub(crate) fn judge_welcome(&self, dialed: &str, welcome: &Welcome, view: View) -> Result<(), Refusal> {
+    pub(crate) fn check_welcome(&self, dialed: &str, welcome: &Welcome, view: View) -> Result<(), Refusal> {
         self.check(dialed, &welcome.cluster, &welcome.node)?;
         if !(PROTOCOL_VERSION_MIN..=self.protocol_max).contains(&welcome.version) {
             return Err(Refusal::Version {

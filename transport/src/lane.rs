@@ -132,7 +132,7 @@ impl LaneReader {
                     }
                     Counters::add(&c.link.counters.dropped);
                     let (node, path) = (&c.link.peer.node, tell.path);
-                    tracing::debug!(%node, path, "dropped a tell: {} is not served there", tell.name);
+                    tracing::debug!(%node, path, "dropped a tell: {} is not served at this path", tell.name);
                     return Ok(Some(None));
                 }
                 let route = TellRoute::of_tell(&c.node, &c.link.peer, Some((&c.link, counted)), &tell);

@@ -244,7 +244,7 @@ impl Link {
             && self.control.push_unbounded(&frame) == Err(PushError::Full)
         {
             // A `Down` must never be lost. Closing the connection fires the peer's monitors instead.
-            let text = "the peer is not reading the reports of its monitors";
+            let text = "the peer is not reading its monitor notifications";
             self.close(CloseCode::Protocol, LossReason::Protocol(text.into()), text);
         }
     }

@@ -78,8 +78,8 @@ impl<A: RemoteActor> RemoteNamed<A> {
                 message: rejected.message,
             });
         }
-        let told = current_link(&self.own, &self.node).and_then(|link| tell(&link, &self.path, None, &message));
-        told.map_err(|error| Rejected { error, message })
+        let sent = current_link(&self.own, &self.node).and_then(|link| tell(&link, &self.path, None, &message));
+        sent.map_err(|error| Rejected { error, message })
     }
 
     /// See [`RemoteRef::send`].

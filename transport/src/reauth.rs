@@ -73,7 +73,9 @@ pub(crate) fn prove(
 ) -> Result<OwnProof, rustls::Error> {
     let leaf = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
     let key = provider().key_provider.load_private_key(key.clone_key())?;
-    let signer = key.choose_scheme(SCHEMES).ok_or_else(|| rustls::Error::General("no scheme for this key".into()))?;
+    let signer = key
+        .choose_scheme(SCHEMES)
+        .ok_or_else(|| rustls::Error::General("no supported signature scheme for this key".into()))?;
     let signature = signer.sign(&signed(leaf, binding))?;
     Ok(OwnProof {
         chain: chain.iter().map(|der| ByteBuf::from(der.to_vec())).collect(),
@@ -86,7 +88,7 @@ pub(crate) fn prove(
 /// whether the chain is trusted.
 pub(crate) fn check(proof: &Proof<'_>, binding: &[u8; BINDING_BYTES]) -> Result<Vec<CertificateDer<'static>>, String> {
     if proof.chain.len() > CHAIN_MAX {
-        return Err(format!("a chain of {} certificates", proof.chain.len()));
+        return Err(format!("the chain has too many certificates: {}", proof.chain.len()));
     }
     let chain: Vec<CertificateDer<'static>> =
         proof.chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
@@ -99,7 +101,7 @@ pub(crate) fn check(proof: &Proof<'_>, binding: &[u8; BINDING_BYTES]) -> Result<
         .then(|| provider.signature_verification_algorithms.mapping.iter().find(|(known, _)| *known == scheme))
         .flatten()
         .and_then(|(_, algorithms)| algorithms.first())
-        .ok_or_else(|| format!("signature scheme {scheme:?}"))?;
+        .ok_or_else(|| format!("unsupported signature scheme {scheme:?}"))?;
     webpki::EndEntityCert::try_from(leaf)
         .and_then(|leaf_key| leaf_key.verify_signature(*algorithm, &signed(leaf, binding), proof.signature))
         .map_err(|e| e.to_string())?;

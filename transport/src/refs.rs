@@ -165,9 +165,9 @@ impl<A: Actor> RemoteRef<A> {
                 message: rejected.message,
             }),
             Place::There(there) => {
-                let told = there.known_end().and_then(|()| there.link());
-                let told = told.and_then(|link| tell(&link, &there.address.path, Some(there.address.id), &message));
-                told.map_err(|error| Rejected { error, message })
+                let sent = there.known_end().and_then(|()| there.link());
+                let sent = sent.and_then(|link| tell(&link, &there.address.path, Some(there.address.id), &message));
+                sent.map_err(|error| Rejected { error, message })
             }
         }
     }
@@ -377,7 +377,7 @@ impl<'de, A: Actor> Deserialize<'de> for RemoteRef<A> {
         let node = READING.with_borrow(Clone::clone);
         let node = node.ok_or_else(|| {
             serde::de::Error::custom(
-                "a reference to an actor can only be read in a message; use RemoteAddress elsewhere",
+                "an actor reference can only be deserialized in a message; use RemoteAddress elsewhere",
             )
         })?;
         Ok(Self::resolve(&node, address))

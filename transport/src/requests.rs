@@ -151,8 +151,10 @@ async fn answer(c: Context, frame: Frame, budget: Option<OwnedSemaphorePermit>, 
         let reply = match &budget {
             Some(_) => c.node.encode_reply(status, &body),
             None => {
-                let text =
-                    format!("{limit} bytes of replies to {} wait to be read: ask for less at a time", c.link.peer.node);
+                let text = format!(
+                    "{limit} bytes of replies to {} are unread: send fewer concurrent requests",
+                    c.link.peer.node
+                );
                 c.node.encode_reply(status::FAILED, text.as_bytes())
             }
         };

@@ -59,7 +59,7 @@ impl UdpSocket {
 /// Registers a descriptor with the current runtime.
 #[expect(
     deprecated,
-    reason = "its replacement is unsafe because a type may close its descriptor while registered; these two cannot"
+    reason = "its replacement is unsafe because a type may close its descriptor while registered; ours cannot"
 )]
 fn registered<T: Into<OwnedFd> + AsRawFd>(of: T, interest: Interest) -> io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(of, interest)

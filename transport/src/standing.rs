@@ -133,7 +133,7 @@ impl Link {
             }
             Err(error) => tracing::warn!(
                 node = %self.peer.node,
-                "cannot present the new certificate to {}; the connection will end with the old one: {error}",
+                "cannot present the new certificate to {}; the connection will close when the old one expires: {error}",
                 self.peer.node
             ),
         }
@@ -142,7 +142,9 @@ impl Link {
     /// Handles a new certificate from the peer.
     pub(crate) fn take_identity(&self, node: &Node, slot: &Arc<PeerSlot>, proof: &Proof<'_>) -> Result<(), FrameError> {
         if self.standing.shown.fetch_add(1, Ordering::Relaxed) >= IDENTITIES_SHOWN_MAX {
-            return Err(FrameError::Identity(format!("more than {IDENTITIES_SHOWN_MAX} in one connection")));
+            return Err(FrameError::Identity(format!(
+                "more than {IDENTITIES_SHOWN_MAX} certificates on one connection"
+            )));
         }
         let Some(binding) = self.binding(self.side()) else {
             return Ok(());

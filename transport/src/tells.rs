@@ -123,7 +123,7 @@ impl TellRoute {
         if matches!(failure, Failure::BadMessage(_) | Failure::NoProc | Failure::UnknownMessage) {
             self.count_dropped();
         }
-        tracing::debug!(node = %self.peer.node, path = %self.path, "a tell of {} failed: {failure:?}", self.name);
+        tracing::debug!(node = %self.peer.node, path = %self.path, "failed to handle tell {}: {failure:?}", self.name);
     }
 
     fn count_dropped(&self) {

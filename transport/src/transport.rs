@@ -473,7 +473,7 @@ impl Transport {
             if self.is_own(node) {
                 return self.tell_own(lane, &letter);
             }
-            let told = self.node.with_link(node, |link| {
+            let sent = self.node.with_link(node, |link| {
                 match lane {
                     Lane::Control => {
                         let mut frame = vec![];
@@ -487,7 +487,7 @@ impl Transport {
                 Counters::add(&link.counters.sent);
                 Ok(())
             });
-            told.unwrap_or_else(|| Err(SendError::NoConnection { node: node.into() }))
+            sent.unwrap_or_else(|| Err(SendError::NoConnection { node: node.into() }))
         })
     }
 

@@ -12,11 +12,11 @@ async fn invalid_hello_is_rejected() {
         (&FOUR_GIGABYTES[..], "frame of 4294967295 bytes announced, the limit is 4096"),
         (b"GET / HTTP/1.1\r\n\r\n", "bytes announced"),
         (&frame(1, b"\xc1\xc1\xc1"), "Hello frame cannot be read"),
-        (&frame(6, &[]), "does not belong here"),
+        (&frame(6, &[]), "is not allowed here"),
         (&[0, 0, 0, 2, 77, 1], "frame of version 77"),
-        (&hello(7, 9, CLUSTER, "evil"), "speaks protocol versions 7 to 9, this node 1 to 3"),
-        (&hello(1, 1, "other", "evil"), "belongs to cluster other, this is test"),
-        (&hello(1, 1, CLUSTER, "b"), "calls itself b, expected evil"),
+        (&hello(7, 9, CLUSTER, "evil"), "no common protocol version: got 7 to 9, expected 1 to 3"),
+        (&hello(1, 1, "other", "evil"), "wrong cluster: got other, expected test"),
+        (&hello(1, 1, CLUSTER, "b"), "wrong node name: got b, expected evil"),
     ] {
         let mut events = node.events();
         let evil = Evil::connect(&ca, &node).await;
@@ -60,21 +60,21 @@ async fn garbage_on_any_lane_closes_that_connection_with_a_reason() {
     let bad_tell = frame(6, b"\x94garbage");
     let second_hello = hello(1, 1, CLUSTER, "evil");
     let skipped_route = route(1, "echo");
-    let on_tells = |lane: &Lane, reason| if matches!(lane, Lane::Tells) { reason } else { "not belong" };
+    let on_tells = |lane: &Lane, reason| if matches!(lane, Lane::Tells) { reason } else { "not allowed" };
     for lane in [Lane::Control, Lane::Tells, Lane::Request] {
         for (bytes, reason) in [
             (&FOUR_GIGABYTES[..], "frame of 4294967295 bytes announced, the limit is 4194304"),
             (&[0, 0, 0, 0, 1, 6], "too short"),
             (&[0, 0, 0, 9, 1, 99], "unknown frame kind 99"),
             (&[0xde; 64], "bytes announced"),
-            (truncated, if matches!(lane, Lane::Request) { "not belong" } else { "ended inside a frame" }),
-            (&bad_tell, if matches!(lane, Lane::Request) { "not belong" } else { "cannot be read" }),
-            (&second_hello, "does not belong here"),
+            (truncated, if matches!(lane, Lane::Request) { "not allowed" } else { "ended inside a frame" }),
+            (&bad_tell, if matches!(lane, Lane::Request) { "not allowed" } else { "cannot be read" }),
+            (&second_hello, "is not allowed here"),
             (&frame(13, &[0, 0, 0, 7]), on_tells(&lane, "route 7 is unknown")),
             (&frame(13, &[0, 0]), on_tells(&lane, "too short")),
             (&frame(14, &[0; 30]), on_tells(&lane, "too short")),
             (&skipped_route, on_tells(&lane, "route 1 is unknown, out of sequence")),
-            (&frame(7, b"\x95"), if matches!(lane, Lane::Request) { "cannot be read" } else { "not belong" }),
+            (&frame(7, b"\x95"), if matches!(lane, Lane::Request) { "cannot be read" } else { "not allowed" }),
         ] {
             let mut events = node.events();
             let (evil, mut control, _recv) = Evil::welcomed(&ca, &node).await;
@@ -195,7 +195,7 @@ async fn a_peer_beyond_the_limit_is_refused() {
     let mut events = node.events();
     let evil = Evil::connect(&ca, &node).await;
     let _streams = evil.say(&hello(1, 1, CLUSTER, "evil")).await;
-    assert!(evil.thrown_out().await.contains("more than 1 peers"));
+    assert!(evil.thrown_out().await.contains("the limit of 1 peers has been reached"));
     let refused = event(&mut events, |_| true).await;
     assert!(matches!(refused, PeerEvent::Refused { reason: Refusal::TooManyPeers(1), .. }), "{refused:?}");
     lives_on(&node, &decent).await;

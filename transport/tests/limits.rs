@@ -108,7 +108,7 @@ async fn a_chain_of_many_certificates_is_refused_and_a_longer_one_not_even_read(
     let evil = long(9).dial(&ca, &node).await.expect("signed by the CA");
     let _streams = evil.say(&hello_of_boot(1)).await;
     let told = evil.thrown_out().await;
-    assert!(told.contains("a chain of 9 certificates"), "{told}");
+    assert!(told.contains("the chain has 9 certificates"), "{told}");
     // More than the 64 KiB that TLS reads of one message.
     let error = match long(400).dial(&ca, &node).await {
         Ok(evil) => within(evil.conn.closed()).await,
@@ -248,7 +248,7 @@ async fn queued_requests_and_replies_never_deadlock() {
             match within(asked).await.expect("no panic") {
                 Ok(reply) => assert_eq!(reply.len(), text.len()),
                 // Replies may be discarded, but requests may not.
-                Err(error) => assert!(error.to_string().contains("wait to be read"), "{error}"),
+                Err(error) => assert!(error.to_string().contains("are unread"), "{error}"),
             }
         }
     }
@@ -334,7 +334,7 @@ async fn unread_replies_over_the_byte_limit_are_abandoned() {
     let (mut whole, mut given_up) = (0, 0);
     for mut recv in streams {
         let reply = within(recv.read_to_end(1 << 20)).await.expect("answered");
-        match String::from_utf8_lossy(&reply).contains("wait to be read") {
+        match String::from_utf8_lossy(&reply).contains("are unread") {
             true => given_up += 1,
             false => whole += usize::from(reply.len() > 60 << 10),
         }
@@ -412,7 +412,7 @@ async fn peer_flooding_monitors_without_reading_is_disconnected() {
         }
     };
     within(flood).await;
-    assert!(evil.thrown_out().await.contains("the peer is not reading the reports of its monitors"));
+    assert!(evil.thrown_out().await.contains("the peer is not reading its monitor notifications"));
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
 }
@@ -427,7 +427,7 @@ async fn monitors_per_peer_are_limited() {
     control.write_all(&tell("echo", &Echo("after them".into()))).await.expect("open");
     until(|| of_evil(&node).received_messages == 1).await;
     control.write_all(&monitor(10, "echo")).await.expect("open");
-    assert!(evil.thrown_out().await.contains("Monitor frame does not belong here"));
+    assert!(evil.thrown_out().await.contains("Monitor frame is not allowed here"));
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
 }

@@ -272,7 +272,7 @@ async fn a_peer_of_a_ca_that_is_dropped_is_closed_and_refused() {
     }
     let told = event(&mut at_d, |event| matches!(event, PeerEvent::Down { .. })).await;
     let PeerEvent::Down { reason: LossReason::ClosedByPeer(text), .. } = &told else { panic!("{told:?}") };
-    assert!(text.contains("not trusted any more"), "{text}");
+    assert!(text.contains("no longer trusted"), "{text}");
     let told = event(&mut at_d, refused).await;
     assert!(matches!(&told, PeerEvent::Refused { reason: Refusal::ByPeer(_), .. }), "{told:?}");
     d.set_identity(new.node("d")).expect("signed by a root that d trusts");

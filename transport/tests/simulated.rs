@@ -194,8 +194,8 @@ fn a_partition_is_down_on_both_sides_after_the_idle_timeout_and_heals() {
     stage.pass(ms(200));
     stage.partition("a", "b");
     let cut_at = stage.elapsed();
-    let a = stage.until_noted(from, "a/1: down b/1: nothing heard for the idle timeout");
-    let b = stage.until_noted(from, "b/1: down a/1: nothing heard for the idle timeout");
+    let a = stage.until_noted(from, "a/1: down b/1: no packet received within the idle timeout");
+    let b = stage.until_noted(from, "b/1: down a/1: no packet received within the idle timeout");
     // The idle timeout of 1 s, give or take a keep-alive interval and packet latency.
     assert!((ms(600)..=ms(1_400)).contains(&(stage.elapsed() - cut_at)), "{}", stage.history());
     assert_eq!(monitor.take(), Some(Exit::NoConnection));

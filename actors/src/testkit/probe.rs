@@ -90,7 +90,7 @@ impl<M: Message> Probe<M> {
         let started = system.start(SupervisorSpec::new(name, Strategy::OneForOne).child(child)).await;
         started.unwrap_or_else(|error| panic!("probe `{name}`: {error}"));
         let actor = system.lookup(&format!("{name}/probe"));
-        Probe { actor: actor.unwrap_or_else(|| panic!("probe `{name}` ended at once")), seen, commands }
+        Probe { actor: actor.unwrap_or_else(|| panic!("probe `{name}` exited immediately")), seen, commands }
     }
 
     /// Returns a reference to the probe's actor.
@@ -122,7 +122,7 @@ impl<M: Message> Probe<M> {
     async fn command(&self, command: impl FnOnce(oneshot::Sender<()>) -> Command) {
         let (done, wait) = oneshot::channel();
         let sent = self.commands.send(command(done)).await.is_ok();
-        assert!(sent && wait.await.is_ok(), "the probe at `{}` has ended", self.actor.pid().path());
+        assert!(sent && wait.await.is_ok(), "the probe at `{}` has exited", self.actor.pid().path());
     }
 }
 
@@ -138,7 +138,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
             let path = self.actor.pid();
             match tokio::time::timeout(Duration::from_millis(EXPECT_MS), self.seen.recv()).await {
                 Ok(Some(seen)) => seen,
-                Ok(None) => panic!("{caller}: the probe at `{}` has ended", path.path()),
+                Ok(None) => panic!("{caller}: the probe at `{}` has exited", path.path()),
                 Err(_) => panic!("{caller}: nothing reached the probe at `{}` within {EXPECT_MS} ms", path.path()),
             }
         }
@@ -165,7 +165,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
         async move {
             match next.await {
                 Seen::Down(down) if down.pid == pid => down.reason,
-                other => panic!("{caller}: expected the end of {pid}, got {other:?}"),
+                other => panic!("{caller}: expected the exit of {pid}, got {other:?}"),
             }
         }
     }
@@ -178,7 +178,7 @@ impl<M: Message + fmt::Debug> Probe<M> {
         async move {
             match next.await {
                 Seen::ExitSignal { from, reason } if from == pid => reason,
-                other => panic!("{caller}: expected an exit signal of {pid}, got {other:?}"),
+                other => panic!("{caller}: expected an exit signal from {pid}, got {other:?}"),
             }
         }
     }
@@ -213,7 +213,7 @@ pub fn expect_exit(pid: &Pid) -> impl Future<Output = Exit> + use<'_> {
     let caller = std::panic::Location::caller();
     async move {
         let exited = tokio::time::timeout(Duration::from_millis(EXPECT_MS), pid.exited()).await;
-        exited.unwrap_or_else(|_| panic!("{caller}: {pid} still runs after {EXPECT_MS} ms"))
+        exited.unwrap_or_else(|_| panic!("{caller}: {pid} is still running after {EXPECT_MS} ms"))
     }
 }
 

@@ -39,8 +39,8 @@ const FAILURE_LINES: usize = 40;
 /// How many times the remaining tasks are polled at the end of a simulation before they are dropped.
 const LAST_POLLS: usize = 10_000;
 /// The explanation for a failure that its seed does not reproduce.
-const OUTSIDE: &str = "the test depends on something outside of the simulation, such as a thread, the order of a hash map, or \
-                       `tokio::select!` without `biased`";
+const OUTSIDE: &str = "the test depends on something outside of the simulation, such as a thread, \
+                       the order of a hash map, or `tokio::select!` without `biased`";
 /// The schedule id of the test body, which takes turns like an actor. No actor has this id.
 const BODY: u64 = u64::MAX;
 
@@ -60,12 +60,12 @@ where
     F: Future<Output = ()> + 'static,
 {
     if let Ok(seed) = std::env::var(SEED_VARIABLE) {
-        let seed = seed.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE} is `{seed}`: set it to a seed, a number"));
+        let seed = seed.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE} is `{seed}`: set it to a numeric seed"));
         return simulate(seed, body);
     }
     if let Some(failure) = first_failure(seeds, &body) {
         if first_failure(failure.seed..failure.seed.saturating_add(1), &body).as_ref() != Some(&failure) {
-            panic!("{failure}\nbut it went another way when it was run again: {OUTSIDE}");
+            panic!("{failure}\nbut a second run with the same seed had a different result: {OUTSIDE}");
         }
         panic!("{failure}");
     }
@@ -97,7 +97,7 @@ impl fmt::Display for Failure {
         writeln!(f, "seed {} failed: {}", self.seed, self.message)?;
         let skipped = self.journal.len().saturating_sub(FAILURE_LINES);
         if skipped > 0 {
-            writeln!(f, "  ({skipped} lines before)")?;
+            writeln!(f, "  ({skipped} earlier lines omitted)")?;
         }
         for line in &self.journal[skipped..] {
             writeln!(f, "  {line}")?;
@@ -149,7 +149,7 @@ impl Simulation {
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("invariant: a runtime without I/O needs nothing of the system");
+            .expect("invariant: a runtime without I/O needs no system resources");
         // Enter the runtime to read its clock.
         let _entered = runtime.enter();
         let schedule = Arc::new(Schedule::new(self.seed));
@@ -193,7 +193,7 @@ impl Simulation {
         let panic: Box<dyn std::any::Any + Send> = match outcome {
             Ok(Ok(Ok(result))) => return Ok(result),
             Ok(Ok(Err(_))) => Box::new(format!(
-                "the test has not ended after {limit:?} of simulated time: it waits for something that never comes"
+                "the test did not finish within {limit:?} of simulated time: it is probably deadlocked"
             )),
             Ok(Err(join)) if join.is_panic() => join.into_panic(),
             Ok(Err(join)) => Box::new(join.to_string()),

@@ -216,7 +216,7 @@ impl House {
     fn settle(&self) {
         let began = Instant::now();
         for arbiter in self.system.inner.arbiters() {
-            while let Some(running) = arbiter.heartbeat.look().1 {
+            while let Some(running) = arbiter.heartbeat.snapshot().1 {
                 if self.blocked.iter().any(|pid| pid.id() == running) {
                     break;
                 }
@@ -502,11 +502,11 @@ async fn a_handler_that_returns_just_as_it_is_detected_is_left_alone() {
     let slow = house.live("s/slow");
     let free = house.block("s/slow", false);
     let arbiter = house.system.inner.arbiters().remove(0);
-    let (turn, Some(_)) = arbiter.heartbeat.look() else { panic!("in a turn") };
+    let (turn, Some(_)) = arbiter.heartbeat.snapshot() else { panic!("in a turn") };
     drop(free);
     house.blocked.clear();
     slow.ask(Where).await.expect("it moves on");
-    until(|| arbiter.heartbeat.look().0 != turn).await;
+    until(|| arbiter.heartbeat.snapshot().0 != turn).await;
     let watchdog = house.system.inner.watchdog.as_ref().expect("watched");
     let late = Overdue { arbiter: 0, turn, busy: LIMIT };
     assert!(condemn(&house.system.inner, watchdog, late, &arbiter).is_none());

@@ -203,7 +203,7 @@ fn a_supervisor_that_never_shuts_down_refuses_significant_children() {
         let spec = SupervisorSpec::new("s", Strategy::OneForOne).child(bed.child("p"));
         let error = bed.system.start(spec.clone().child(significant())).await.expect_err("refused");
         assert!(
-            error.to_string().starts_with("start failed: `s/a`: a significant child needs a supervisor"),
+            error.to_string().starts_with("start failed: `s/a`: a significant child requires automatic shutdown"),
             "{error}"
         );
         let sup = bed.start(spec).await;

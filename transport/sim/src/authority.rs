@@ -30,7 +30,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         let key = key();
-        let root = params.self_signed(&key).expect("a certificate signs itself").der().clone();
+        let root = params.self_signed(&key).expect("the CA certificate can be self-signed").der().clone();
         Self(Arc::new(Made { cluster: cluster.into(), root, issuer: Issuer::new(params, key) }))
     }
 
@@ -52,7 +52,7 @@ impl Authority {
         let mut params = params(vec![server_name(&self.0.cluster, node)], 2);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = key();
-        let cert = params.signed_by(&key, &self.0.issuer).expect("the authority signs");
+        let cert = params.signed_by(&key, &self.0.issuer).expect("the CA can sign a certificate");
         let key = PrivateKeyDer::try_from(key.serialize_der()).expect("a key in PKCS#8");
         Identity { cert_chain: vec![cert.der().clone()], key }
     }

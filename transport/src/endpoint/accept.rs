@@ -19,7 +19,7 @@ use crate::{
 pub(crate) async fn accept_loop(node: Arc<Node>) {
     while let Some(incoming) = node.endpoint.accept().await {
         let from = incoming.remote_address().ip();
-        match node.handshakes.judge(from, incoming.remote_address_validated()) {
+        match node.handshakes.admission(from, incoming.remote_address_validated()) {
             Admission::Take if node.is_running() => {
                 let place = node.handshakes.take(from);
                 node.driver.spawn(accept(node.clone(), incoming, place));
@@ -95,7 +95,7 @@ async fn welcome(node: &Arc<Node>, conn: &Connection, identity: u64) -> Result<(
         }
         // Check this first, so that a revoked or untrusted peer gets that reason rather than another.
         node.admit(&slot, conn, Side::Dialer).map_err(|refusal| named(Some(refusal)))?;
-        match node.me.judge_hello(&name, &hello, slot.view(&state)) {
+        match node.me.check_hello(&name, &hello, slot.view(&state)) {
             Verdict::Accept(welcome) => {
                 let origin = Origin { dialed_by_us: false, dial: hello.dial };
                 let link = new_link(node, &slot, hello.incarnation, origin, welcome.version, conn);

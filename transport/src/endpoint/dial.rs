@@ -116,16 +116,16 @@ async fn dial(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr) -> Resul
     node.credentials.check_name(&slot.name).map_err(DialFailure::Refused)?;
     let dial = node.next_dial.fetch_add(1, Ordering::Relaxed);
     let within = Duration::from_millis(node.timings.connect_timeout_ms);
-    let dialed = timeout(within, say_hello(node, slot, addr, dial)).await;
+    let dialed = timeout(within, send_hello(node, slot, addr, dial)).await;
     let mut state = slot.lock();
     if state.hello_sent == Some(dial) {
         state.hello_sent = None;
     }
-    dialed.unwrap_or_else(|_| Err(DialFailure::Unreachable("no answer in time".into())))
+    dialed.unwrap_or_else(|_| Err(DialFailure::Unreachable("the connection attempt timed out".into())))
 }
 
 /// Performs the dialer's side of the hello.
-async fn say_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, dial: u64) -> Result<(), DialFailure> {
+async fn send_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, dial: u64) -> Result<(), DialFailure> {
     let name = server_name(&node.me.cluster, &slot.name);
     let identity = node.credentials.identity_number();
     let connecting = node
@@ -137,7 +137,7 @@ async fn say_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, dia
     admit_acceptor(node, slot, &conn)?;
     let lost = |conn: &Connection| match conn.close_reason() {
         Some(error) => dial_failure(&error),
-        None => DialFailure::Unreachable("the hello's stream was aborted".into()),
+        None => DialFailure::Unreachable("the hello stream was aborted".into()),
     };
     let (mut send, mut recv) = conn.open_bi().await.map_err(|_| lost(&conn))?;
     let hello = {
@@ -149,7 +149,7 @@ async fn say_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, dia
         node.me.hello(dial, slot.view(&state))
     };
     let hello = encode(Kind::Hello, &hello, MAX_HELLO_BYTES)
-        .map_err(|_| DialFailure::Unreachable("the hello does not fit".into()))?;
+        .map_err(|_| DialFailure::Unreachable("the hello message is too large".into()))?;
     send.write_chunk(hello.into()).await.map_err(|_| lost(&conn))?;
     let welcome: Welcome = match read_hello(&mut recv, Kind::Welcome).await {
         Ok(welcome) => welcome,
@@ -163,7 +163,7 @@ async fn say_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, dia
             conn.close(VarInt::from_u32(CloseCode::Duplicate as u32), b"this node gave up the dial");
             return Err(DialFailure::Superseded);
         }
-        if let Err(refusal) = node.me.judge_welcome(&slot.name, &welcome, slot.view(&state)) {
+        if let Err(refusal) = node.me.check_welcome(&slot.name, &welcome, slot.view(&state)) {
             conn.close(VarInt::from_u32(CloseCode::Refused as u32), refusal.to_string().as_bytes());
             return Err(DialFailure::Refused(refusal));
         }

@@ -67,8 +67,8 @@ where
         let Some((_own, link)) = self.connection() else {
             return Err(Rejected { error: LocalSendError::Closed, message });
         };
-        let told = refs::tell(&link, &self.path, None, &message);
-        told.map_err(|error| Rejected { error: local_send_error(error), message })
+        let sent = refs::tell(&link, &self.path, None, &message);
+        sent.map_err(|error| Rejected { error: local_send_error(error), message })
     }
 
     fn send(&self, message: M) -> BoxFuture<'static, Result<(), LocalSendError>> {

@@ -18,7 +18,7 @@ fn hello_of(node: &str) -> Hello {
 }
 
 fn judge(me: &Me, hello: &Hello, view: View) -> Verdict {
-    me.judge_hello(&hello.node, hello, view)
+    me.check_hello(&hello.node, hello, view)
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn an_older_incarnation_is_stale_and_an_equal_or_newer_one_is_not() {
 
 #[test]
 fn a_name_that_is_not_in_the_certificate_is_refused() {
-    let verdict = me("a").judge_hello("b", &hello_of("c"), View::default());
+    let verdict = me("a").check_hello("b", &hello_of("c"), View::default());
     assert!(matches!(verdict, Verdict::Refuse(Refusal::Name { .. })));
 }
 
@@ -93,7 +93,7 @@ fn versions_must_overlap() {
     let verdict = judge(&held_back, &hello(1, 2), View::default());
     assert!(matches!(verdict, Verdict::Accept(Welcome { version: 1, .. })));
     let welcome = Welcome { version: PROTOCOL_VERSION + 1, cluster: "c1".into(), node: "b".into(), incarnation: 5 };
-    assert!(matches!(me("a").judge_welcome("b", &welcome, View::default()), Err(Refusal::Version { .. })));
+    assert!(matches!(me("a").check_welcome("b", &welcome, View::default()), Err(Refusal::Version { .. })));
 }
 
 /// A connection attempt from one node to the other.
@@ -199,7 +199,7 @@ impl Pair {
         match word {
             Word::Hello(hello) => {
                 let side = &mut self.sides[who];
-                match side.me.judge_hello(&other, &hello, side.view) {
+                match side.me.check_hello(&other, &hello, side.view) {
                     Verdict::Accept(_) => {
                         side.view.accepted = (hello.incarnation, hello.dial);
                         self.conns[conn].to_dialer.push_back(Word::Welcome);

@@ -6,9 +6,9 @@ use crate::error::ChildError;
 use crate::spec::{AutoShutdown, Restart, Strategy};
 use std::sync::Arc;
 
-const SIGNIFICANT_NEVER: &str = "a significant child needs a supervisor that shuts down for it: set its auto_shutdown";
+const SIGNIFICANT_NEVER: &str = "a significant child requires automatic shutdown: set the supervisor's auto_shutdown";
 const SIGNIFICANT_PERMANENT: &str =
-    "a permanent child cannot be significant, since it always returns: make it transient";
+    "a permanent child cannot be significant, because it is always restarted: make it transient";
 
 impl<D: Spec> Supervisor<D> {
     /// Rejects a significant child that is permanent, or whose supervisor has no auto-shutdown (OTP `bad_combination`).

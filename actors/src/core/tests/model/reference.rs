@@ -254,9 +254,9 @@ impl Model {
                 let (significant, auto) = (node.policy.significant, self.sups[path].spec.auto_shutdown);
                 if significant && (auto == AutoShutdown::Never || node.policy.restart == Restart::Permanent) {
                     return Err(ChildError::BadCombination(if auto == AutoShutdown::Never {
-                        "a significant child needs a supervisor that shuts down for it: set its auto_shutdown"
+                        "a significant child requires automatic shutdown: set the supervisor's auto_shutdown"
                     } else {
-                        "a permanent child cannot be significant, since it always returns: make it transient"
+                        "a permanent child cannot be significant, because it is always restarted: make it transient"
                     }));
                 }
                 if let Some(at) = find(self, &node.id) {
