@@ -24,13 +24,13 @@ const KEYS: u64 = 4;
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 5..=120;
 /// How long a watcher stays with a server.
 const STAY_MS: std::ops::RangeInclusive<u64> = 50..=1_500;
-const LOOK: Duration = Duration::from_millis(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The additional pause in a calm period, which gives about a dozen requests per minute in total. A storm ends it.
 const CALM_PAUSE_MS: std::ops::RangeInclusive<u64> = 5_000..=60_000;
 const CALM_STAY: Duration = Duration::from_secs(50);
 /// The time for a watcher to receive all earlier writes before it leaves a server in a calm period.
 const CALM_REST: Duration = Duration::from_secs(10);
-const CALM_LOOK: Duration = Duration::from_secs(1);
+const CALM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request in flight.
 struct Request {
@@ -47,7 +47,7 @@ async fn pause(world: &World, chance: &mut Chance) -> Option<u64> {
     if world.pace.is_calm() {
         world.pace.calm(chance.ms(CALM_PAUSE_MS)).await;
         if world.pace.is_calm() {
-            world.count("requests while it was calm");
+            world.count("requests in fault-free periods");
         }
     }
     world.calm()
@@ -133,12 +133,12 @@ fn was_written(
         }
         Err(StoreError::Unknown { .. }) => {
             invariants.linearizable.note(key, Call { began, ended: None, action });
-            world.count("writes without an answer");
+            world.count("writes with an unknown outcome");
             None
         }
         // The store claims that nothing was written. If that is false, a later read fails the check.
         Err(_) => {
-            world.count("refused writes");
+            world.count("rejected writes");
             None
         }
     }
@@ -169,7 +169,7 @@ pub async fn fill_ledger(world: Arc<World>, client: u64, mut chance: Chance) {
             && done.succeeded
         {
             invariants.revisions.wrote(before, done.revision, &key, Some(n));
-            world.count("entries of the ledger");
+            world.count("ledger entries");
         }
         invariants.acknowledged.created(key, &answer);
     }
@@ -190,7 +190,7 @@ pub async fn watch(world: Arc<World>, watcher: u64, mut chance: Chance) {
                 let Ok(listed) = listed else { continue };
                 last = listed.revision;
                 world.invariants.lock().watches.begin(watcher, last);
-                world.count("new lists of watchers");
+                world.count("watcher relists");
                 if listed.count > 0 {
                     return;
                 }
@@ -232,7 +232,7 @@ pub async fn watch(world: Arc<World>, watcher: u64, mut chance: Chance) {
 fn was_delivered(world: &World, watcher: u64, batch: &WatchBatch) -> bool {
     // Skip the pod controller's keys, because it changes several in one revision, unlike the clients.
     let events = batch.events.iter().filter(|event| !event.kv.key.starts_with(objects::KEYS)).map(|event| {
-        world.count("events of watches");
+        world.count("watch events");
         // A deletion has an empty value, which is no number.
         (event.kv.mod_revision, event.kv.key.to_string(), number(&event.kv.value))
     });
@@ -243,8 +243,8 @@ fn was_delivered(world: &World, watcher: u64, batch: &WatchBatch) -> bool {
 /// Polls which servers claim leadership, until the run ends.
 pub async fn observe(world: Arc<World>) {
     while !world.is_over() {
-        sleep(LOOK).await;
-        world.pace.calm(CALM_LOOK).await;
+        sleep(POLL_INTERVAL).await;
+        world.pace.calm(CALM_POLL_INTERVAL).await;
         let leaders = world.servers.running().into_iter().filter(|(_, store)| store.is_heard()).map(|(id, _)| id);
         let leaders: Vec<ServerId> = leaders.collect();
         world.invariants.lock().leader.note(world.elapsed().as_millis(), &leaders);
@@ -272,7 +272,7 @@ mod tests {
         tokio::spawn(watch(world.clone(), 0, Chance::of(1, 5)));
         let noticed = async {
             for what in ["requests", "watches"] {
-                while !world.invariants.lock().judge().0.iter().any(|broken| broken.starts_with(what)) {
+                while !world.invariants.lock().check().0.iter().any(|broken| broken.starts_with(what)) {
                     sleep(Duration::from_secs(1)).await;
                 }
             }

@@ -30,7 +30,7 @@ pub async fn storm(world: &World, chance: &mut Chance, end: Duration) -> Result<
     while world.elapsed() < end {
         for id in world.down() {
             if chance.below(3) == 0 {
-                world.tell(format_args!("{} starts again", called(id)));
+                world.log(format_args!("{} restarts", called(id)));
                 world.start_again(id).await?;
             }
         }
@@ -40,7 +40,7 @@ pub async fn storm(world: &World, chance: &mut Chance, end: Duration) -> Result<
         strike(world, chance).await?;
         sleep(chance.ms(PAUSE_MS)).await;
     }
-    world.tell("the last fault is over");
+    world.log("all faults are healed");
     clear(world);
     for id in world.down() {
         world.start_again(id).await?;
@@ -58,7 +58,7 @@ fn called(id: ServerId) -> String {
 
 fn clear(world: &World) {
     world.servers.weather.clear();
-    world.servers.mend_disks();
+    world.servers.heal_disks();
 }
 
 async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
@@ -72,7 +72,7 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
             world.crash(one).await;
         }
         3 => {
-            world.strike("crashes of all", "all servers crash");
+            world.strike("crashes of all servers", "all servers crash");
             for id in world.servers.voters() {
                 world.servers.crash(id).await;
             }
@@ -91,31 +91,31 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
                     }
                 }
             }
-            world.strike("cuts", format_args!("the network is cut: {}", cuts.join(" ")));
+            world.strike("cuts", format_args!("the network is partitioned: {}", cuts.join(" ")));
         }
         6 => {
-            world.strike("cuts", format_args!("{} hears nobody", called(one)));
+            world.strike("cuts", format_args!("{} receives no messages", called(one)));
             ids.iter().filter(|id| **id != one).for_each(|id| weather.cut(*id, one));
         }
         7 => {
-            world.strike("standstills", format_args!("{} stands still for the others", called(one)));
+            world.strike("stalls", format_args!("the traffic of {} is stalled", called(one)));
             weather.hold(one);
         }
         8 | 9 => {
             let ms = chance.within(2..=60);
-            world.strike("slow ways", format_args!("messages of {} take up to {ms} ms longer", called(one)));
+            world.strike("slow links", format_args!("messages of {} are delayed by up to {ms} ms", called(one)));
             weather.slow(one, ms);
         }
         10 => {
             let percent = chance.within(5..=40);
-            world.strike("losses", format_args!("{percent} % of all messages are lost"));
+            world.strike("losses", format_args!("{percent}% of all messages are lost"));
             weather.lose(percent);
         }
         11 => {
             let write = chance.ms(5..=150);
             // Only servers have simulated disks.
             let id = if is_node(one) { other } else { one };
-            world.strike("slow disks", format_args!("the disk of server {id} takes {write:?}"));
+            world.strike("slow disks", format_args!("disk writes on server {id} take {write:?}"));
             world.servers.slow_disk(id, write);
         }
         12 => {
@@ -124,15 +124,15 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
             }
         }
         15 | 16 => {
-            world.strike("orderly restarts", format_args!("{} stops in order", called(one)));
+            world.strike("graceful restarts", format_args!("{} stops gracefully", called(one)));
             world.stop(one, End::Orderly).await;
         }
         17 | 18 => {
-            world.strike("process crashes", format_args!("{} crashes, and its containers run on", called(one)));
+            world.strike("process crashes", format_args!("{} crashes, and its containers keep running", called(one)));
             world.stop(one, End::Crash).await;
         }
         19 => {
-            world.strike("proven deaths", format_args!("{} dies, with proof", called(one)));
+            world.strike("proven deaths", format_args!("{} is proven dead", called(one)));
             world.stop(one, End::ProvenDeath).await;
         }
         20 => {
@@ -141,7 +141,7 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
         }
         _ => {
             let Some((heir, _)) = chance.pick(&running) else { return Ok(()) };
-            world.strike("handovers", format_args!("server {other} asks for server {heir} to lead"));
+            world.strike("handovers", format_args!("server {other} requests a leadership transfer to {heir}"));
             // The transfer may be rejected, and its result is ignored.
             tokio::spawn(async move { store.transfer_leadership(heir).await });
         }
@@ -171,12 +171,12 @@ pub async fn replace(
 /// Replaces a server with a damaged log, or else the oldest one, by the server `next`.
 pub async fn replace_one(world: &World, chance: &mut Chance, next: ServerId) -> Result<(), String> {
     let Some(old) = world.servers.oldest() else { return Ok(()) };
-    world.tell(format_args!("server {next} takes the place of server {old}"));
+    world.log(format_args!("server {next} replaces server {old}"));
     world.servers.start(next).await?;
     change(world, chance, Change::Add(next)).await?;
     change(world, chance, Change::Remove(old)).await?;
     world.servers.retire(old).await;
-    world.strike("replaced servers", format_args!("server {old} is gone"));
+    world.strike("replaced servers", format_args!("server {old} is removed"));
     Ok(())
 }
 
@@ -190,7 +190,7 @@ enum Change {
 async fn change(world: &World, chance: &mut Chance, change: Change) -> Result<(), String> {
     let (Change::Add(id) | Change::Remove(id)) = change;
     let deadline = Instant::now() + CHANGE_MAX;
-    let mut last = "there was no answer".to_owned();
+    let mut last = "no response".to_owned();
     while Instant::now() < deadline {
         // Do not ask the affected server: a non-member does not learn the result.
         let members: Vec<_> = world.servers.running().into_iter().filter(|(member, _)| *member != id).collect();
@@ -203,7 +203,7 @@ async fn change(world: &World, chance: &mut Chance, change: Change) -> Result<()
         }
         sleep(chance.ms(PAUSE_MS)).await;
     }
-    Err(format!("all converges: {change:?} was not done within {CHANGE_MAX:?}: {last}"))
+    Err(format!("the cluster converges: {change:?} did not complete within {CHANGE_MAX:?}: {last}"))
 }
 
 async fn ask(store: &ReplicatedStore, change: Change) -> Result<(), String> {

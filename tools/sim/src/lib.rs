@@ -119,7 +119,7 @@ const END_MAX: Duration = Duration::from_secs(70);
 /// # Errors
 /// Fails if the servers' files cannot be written.
 pub fn run(plan: Plan) -> io::Result<Report> {
-    watched::run(plan, watched::LOOK, move |watched| run_here(plan, watched))
+    watched::run(plan, watched::POLL_INTERVAL, move |watched| run_here(plan, watched))
 }
 
 fn run_here(plan: Plan, watched: &Watched) -> io::Result<Report> {
@@ -197,7 +197,7 @@ async fn live_through(world: &Arc<World>, plan: Plan, mut next: ServerId, end: D
         let replacing = tokio::spawn(replacing);
         faults::storm(world, &mut chance, until).await?;
         world.storms.lock().add(Storms { count: 1, time: world.elapsed().saturating_sub(begun) });
-        next = ended("a change of members", replacing).await??;
+        next = ended("a membership change", replacing).await??;
         take_writes(world, "calm").await?;
         run_pods(world).await?;
         sleep(CALM).await;
@@ -219,7 +219,7 @@ async fn live_through(world: &Arc<World>, plan: Plan, mut next: ServerId, end: D
 
 /// Creates a control plane with the servers 1 to `count`.
 async fn found(world: &World, count: u64) -> Result<(), String> {
-    let failed = |error: StoreError| format!("the control plane was not founded: {error}");
+    let failed = |error: StoreError| format!("cannot bootstrap the control plane: {error}");
     world.servers.start(1).await?;
     let Some((_, first)) = world.servers.running().pop() else { return Err("there is no server".to_owned()) };
     first.bootstrap().await.map_err(failed)?;
@@ -227,7 +227,7 @@ async fn found(world: &World, count: u64) -> Result<(), String> {
     for id in 2..=count {
         join(world, id).await?;
     }
-    world.tell(format_args!("{count} servers are there"));
+    world.log(format_args!("{count} servers are running"));
     Ok(())
 }
 
@@ -249,10 +249,10 @@ async fn join(world: &World, id: ServerId) -> Result<(), String> {
     let first = world.servers.running().into_iter().next();
     let (_, first) = first.ok_or("there is no server")?;
     let joined = first.add_server(id, &servers::name(id), &packets::addr(id).to_string()).await;
-    joined.map_err(|error| format!("server {id} is not let in: {error}"))
+    joined.map_err(|error| format!("server {id} cannot join: {error}"))
 }
 
 async fn ended<T>(who: &str, task: JoinHandle<T>) -> Result<T, String> {
-    let done = timeout(END_MAX, task).await.map_err(|_| format!("{who} did not come to its end in {END_MAX:?}"))?;
+    let done = timeout(END_MAX, task).await.map_err(|_| format!("{who} did not finish within {END_MAX:?}"))?;
     done.map_err(|error| format!("{who} failed: {error}"))
 }

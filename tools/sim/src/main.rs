@@ -68,7 +68,7 @@ fn main() -> ExitCode {
     // Without a subscriber, tracing would fall back to `log`, which is slower.
     let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
     let Ok(wanted) = Duration::try_from_secs_f64(args.hours * 3_600.0) else {
-        eprintln!("error: --hours must be a number from 0 on");
+        eprintln!("error: --hours must be a non-negative number");
         return ExitCode::from(2);
     };
     let seed = args.seed.unwrap_or_else(phalanx_sim::fresh_seed);
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
         ..Plan::new(seed, Duration::from_secs(seconds))
     };
     let at_once = args.jobs.unwrap_or_else(|| available_parallelism().unwrap_or(NonZeroUsize::MIN));
-    println!("from seed {seed} on");
+    println!("starting at seed {seed}");
     // There is at least one run.
     let mut progress = Progress::begin(wanted.max(plan.faults));
     let tally = phalanx_sim::run_many(plan, wanted, at_once.get(), |report, tally| {
@@ -121,7 +121,7 @@ fn with_processes(args: Args) -> ExitCode {
         return match processes::wait_and_clear(&program, &dir) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                eprintln!("error: something is left in {}: {error}", dir.display());
+                eprintln!("error: cannot clean up {}: {error}", dir.display());
                 ExitCode::FAILURE
             }
         };

@@ -61,11 +61,11 @@ struct Work<T> {
     begun: Duration,
     tally: Tally,
     failed: Option<io::Error>,
-    tell: T,
+    on_report: T,
 }
 
 /// Runs `first`, and then the same plan with consecutive seeds, `at_once` at a time, until `wanted` virtual time is
-/// covered. Calls `tell` with each report and the tally so far.
+/// covered. Calls `on_report` with each report and the tally so far.
 ///
 /// # Errors
 /// Fails if the servers' files cannot be written.
@@ -73,10 +73,10 @@ pub fn run_many(
     first: Plan,
     wanted: Duration,
     at_once: usize,
-    tell: impl FnMut(&Report, &Tally) + Send,
+    on_report: impl FnMut(&Report, &Tally) + Send,
 ) -> io::Result<Tally> {
     let (running, tally) = (BTreeSet::new(), Tally { next: first.seed, ..Tally::default() });
-    let work = Work { next: first, running, begun: Duration::ZERO, tally, failed: None, tell };
+    let work = Work { next: first, running, begun: Duration::ZERO, tally, failed: None, on_report };
     let work = Mutex::new(work);
     let one_after_the_other = || {
         loop {
@@ -114,7 +114,7 @@ impl<T: FnMut(&Report, &Tally)> Work<T> {
                 self.running.remove(&report.plan.seed);
                 self.tally.next = self.running.first().copied().unwrap_or(self.next.seed);
                 self.tally.add(&report);
-                (self.tell)(&report, &self.tally);
+                (self.on_report)(&report, &self.tally);
             }
             Err(error) => self.failed = Some(error),
         }
@@ -129,11 +129,11 @@ mod tests {
     fn each_seed_runs_once_until_time_limit() {
         let (mut seeds, mut last) = (Vec::new(), Tally::default());
         let plan = Plan::new(5, Duration::from_millis(20));
-        let told = |report: &Report, tally: &Tally| {
+        let on_report = |report: &Report, tally: &Tally| {
             seeds.push(report.plan.seed);
             last = tally.clone();
         };
-        let tally = run_many(plan, Duration::from_millis(60), 2, told).unwrap();
+        let tally = run_many(plan, Duration::from_millis(60), 2, on_report).unwrap();
         seeds.sort_unstable();
         assert_eq!((seeds, tally.runs, tally.next), (vec![5, 6, 7], 3, 8));
         assert!(

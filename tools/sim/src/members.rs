@@ -32,7 +32,7 @@ use crate::nodes::is_node;
 use crate::notes::Notes;
 use crate::packets::addr;
 use crate::pods::agent;
-use crate::pods::leader::{self, Desk, Term};
+use crate::pods::leader::{self, LeaderState, Term};
 use crate::pods::machine::Machine;
 use crate::pods::objects::{Objects, name_of};
 use crate::pods::workloads::{Times, Workload, workload_of};
@@ -161,7 +161,7 @@ impl Cluster {
             }
             let (bound, running) = (objects.on(&node).map(|pod| name_of(pod).to_owned()), machine.report().running);
             if bound.collect::<BTreeSet<_>>() != running {
-                return Some(format!("{node} runs other pods than its own: {running:?}"));
+                return Some(format!("{node} does not run exactly its assigned pods; it runs {running:?}"));
             }
         }
         if let Some(pod) = objects.pods.values().find(|pod| !is_active(pod) || !is_ready(pod) || is_displaced(pod)) {
@@ -255,7 +255,7 @@ impl Boot {
 
     /// Runs the lease table while this server is the leader, and otherwise follows the leader.
     async fn hold_office(self, store: ReplicatedStore) {
-        let (desk, mut offices) = (leader::serve(&self.transport), store.leadership());
+        let (state, mut offices) = (leader::serve(&self.transport), store.leadership());
         // The term in which this server leads, and its controllers if they are running.
         let (mut leading, mut control) = (None, None::<JoinSet<()>>);
         let mut isolated_since = None;
@@ -268,9 +268,9 @@ impl Boot {
             if leading != now || office.is_self && control.is_none() {
                 leading = now;
                 self.leases.step_down();
-                desk.send_replace(Desk::default());
+                state.send_replace(LeaderState::default());
                 control = now.map(|number| {
-                    let term = Term { number, store: store.in_term(number), desk: desk.clone(), boot: self.clone() };
+                    let term = Term { number, store: store.in_term(number), state: state.clone(), boot: self.clone() };
                     JoinSet::from_iter([term.lead()])
                 });
             }
@@ -292,7 +292,7 @@ impl Boot {
                 },
                 () = given_up => {
                     control = None;
-                    desk.send_replace(Desk::default());
+                    state.send_replace(LeaderState::default());
                 }
             }
         }

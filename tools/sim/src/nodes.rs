@@ -47,7 +47,7 @@ impl Nodes {
         }
         node.boots += 1;
         let transport = self.wires.start(id, node.boots);
-        let transport = transport.map_err(|error| format!("{} does not start: {error}", name(id)))?;
+        let transport = transport.map_err(|error| format!("{} failed to start: {error}", name(id)))?;
         self.cluster.enter(id);
         node.member = Some(Member::start(&self.cluster, id, transport, None));
         Ok(())

@@ -55,7 +55,7 @@ impl Notes {
     }
 
     /// Adds a line to the event log.
-    pub fn tell(&self, what: impl Display) {
+    pub fn log(&self, what: impl Display) {
         self.story.lock().push(format!("{:>7} ms  {what}", self.elapsed().as_millis()));
     }
 
@@ -65,7 +65,7 @@ impl Notes {
 
     /// Counts and logs a fault.
     pub fn strike(&self, kind: &'static str, what: impl Display) {
-        self.tell(what);
+        self.log(what);
         *self.faults.lock().entry(kind).or_default() += 1;
     }
 

@@ -40,7 +40,7 @@ pub enum Outage {
     ZoneCut,
     /// A majority of servers crashes. Their containers run on.
     QuorumLoss,
-    /// The process dies, and its containers run on.
+    /// The process dies, and its containers keep running.
     Crash,
     PowerLoss,
     ProvenDeath,
@@ -73,15 +73,15 @@ impl Outage {
             Outage::Deaf | Outage::Mute => "one-way cuts",
             Outage::Flapping => "flapping links",
             Outage::SlowLink => "slow links",
-            Outage::Standstill => "standstills",
+            Outage::Standstill => "stalls",
             Outage::ZoneCut => "zone cuts",
             Outage::QuorumLoss => "quorum losses",
             Outage::Crash => "process crashes",
             Outage::PowerLoss => "power losses",
             Outage::ProvenDeath => "proven deaths",
-            Outage::OrderlyRestart => "orderly restarts",
+            Outage::OrderlyRestart => "graceful restarts",
             Outage::Handover => "handovers",
-            Outage::Election => "deaths of the leader",
+            Outage::Election => "leader deaths",
         }
     }
 

@@ -17,22 +17,22 @@ const PAUSE: Duration = Duration::from_secs(10);
 pub struct Progress {
     wanted: Duration,
     begun: Instant,
-    told: Instant,
+    printed: Instant,
 }
 
 impl Progress {
     /// Starts tracking a batch that covers `wanted` virtual time.
     pub fn begin(wanted: Duration) -> Progress {
         let begun = Instant::now();
-        Progress { wanted, begun, told: begun }
+        Progress { wanted, begun, printed: begun }
     }
 
     /// Returns a progress line if one is due.
     pub fn line(&mut self, tally: &Tally) -> Option<String> {
-        if self.told.elapsed() < PAUSE {
+        if self.printed.elapsed() < PAUSE {
             return None;
         }
-        self.told = Instant::now();
+        self.printed = Instant::now();
         Some(line(tally, self.wanted, self.begun.elapsed()))
     }
 
@@ -49,7 +49,8 @@ fn line(tally: &Tally, wanted: Duration, taken: Duration) -> String {
     let faults: u64 = tally.faults.values().sum();
     let broken = Broken(&tally.broken);
     format!(
-        "{done:.1} of {all:.1} simulated hours after {}, {} to go: {faults} faults, {broken}; go on with --seed {}",
+        "{done:.1} of {all:.1} simulated hours after {}, {} to go: {faults} faults, {broken}; \
+         continue with --seed {}",
         Span(taken),
         Span(left),
         tally.next
@@ -61,12 +62,12 @@ fn summary(tally: &Tally, taken: Duration, cpu: Duration) -> String {
     let per_second = cpu.as_secs_f64() * 1_000.0 / elapsed.as_secs_f64().max(1.0);
     let undecided = match undecided {
         0 => String::new(),
-        some => format!("\n  not decided: the histories of {some} keys take too much work"),
+        some => format!("\n  undecided: the histories of {some} keys exceeded the search budget"),
     };
     format!(
-        "{runs} runs, one seed each, {:.2} simulated hours, {:.2} of them with servers far from each other: {}\n  {}\n  \
+        "{runs} runs, one seed each, {:.2} simulated hours, {:.2} of them with distant servers: {}\n  {}\n  \
          {} faults: {}\n  clients: {}\n  {messages} messages between servers\n  \
-         {} of CPU time in {}: {per_second:.2} ms for each simulated second{undecided}\n  go on with --seed {next}",
+         {} of CPU time in {}: {per_second:.2} ms per simulated second{undecided}\n  continue with --seed {next}",
         hours(*elapsed),
         hours(*far),
         Broken(broken),
@@ -86,7 +87,7 @@ fn hour(tally: &Tally) -> String {
     let long = storms.time.as_secs_f64() / storms.count.max(1) as f64;
     let calm = 1.0 - (storms.time.as_secs_f64() / all).min(1.0);
     format!(
-        "an hour on average: {:.1} storms of {long:.1} s with {:.1} faults in all, {:.1} min without any",
+        "average per hour: {:.1} storms of {long:.1} s with {:.1} faults in total, {:.1} min without faults",
         each(storms.count),
         each(tally.faults.values().sum()),
         60.0 * calm
@@ -117,8 +118,8 @@ struct Broken<'a>(&'a [u64]);
 impl fmt::Display for Broken<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            [] => f.write_str("nothing was broken"),
-            seeds => write!(f, "broken with the seeds {seeds:?}"),
+            [] => f.write_str("no violations"),
+            seeds => write!(f, "violations with seeds {seeds:?}"),
         }
     }
 }
@@ -155,22 +156,22 @@ mod tests {
             messages: 1_000,
             ..Tally::default()
         };
-        let told = line(&tally, Duration::from_secs(36_000), Duration::from_secs(90));
-        let wanted = "2.0 of 10.0 simulated hours after 1 min 30 s, 6 min 0 s to go: 8 faults, nothing was broken; \
-                      go on with --seed 9";
-        assert_eq!(told, wanted);
+        let text = line(&tally, Duration::from_secs(36_000), Duration::from_secs(90));
+        let wanted = "2.0 of 10.0 simulated hours after 1 min 30 s, 6 min 0 s to go: 8 faults, no violations; \
+                      continue with --seed 9";
+        assert_eq!(text, wanted);
         // Before the first run has ended.
         assert!(line(&Tally::default(), Duration::MAX, Duration::MAX).contains("0 faults"));
 
         tally.broken = vec![7];
         tally.undecided = 1;
-        let told = summary(&tally, Duration::from_secs(4_000), Duration::from_secs(72));
-        let wanted = "2 runs, one seed each, 2.00 simulated hours, 1.00 of them with servers far from each other: \
-                      broken with the seeds [7]\n  \
-                      an hour on average: 1.0 storms of 360.0 s with 4.0 faults in all, 54.0 min without any\n  \
+        let text = summary(&tally, Duration::from_secs(4_000), Duration::from_secs(72));
+        let wanted = "2 runs, one seed each, 2.00 simulated hours, 1.00 of them with distant servers: \
+                      violations with seeds [7]\n  \
+                      average per hour: 1.0 storms of 360.0 s with 4.0 faults in total, 54.0 min without faults\n  \
                       8 faults: 5 cuts, 3 crashes\n  clients: 900 writes\n  1000 messages between servers\n  \
-                      1 min 12 s of CPU time in 1 h 6 min: 10.00 ms for each simulated second\n  \
-                      not decided: the histories of 1 keys take too much work\n  go on with --seed 9";
-        assert_eq!(told, wanted);
+                      1 min 12 s of CPU time in 1 h 6 min: 10.00 ms per simulated second\n  \
+                      undecided: the histories of 1 keys exceeded the search budget\n  continue with --seed 9";
+        assert_eq!(text, wanted);
     }
 }

@@ -9,7 +9,7 @@ use crate::plan::Plan;
 use crate::world::World;
 
 /// The maximum number of violations to print. Further ones are only counted.
-const TOLD_MAX: usize = 10;
+const PRINTED_MAX: usize = 10;
 
 /// The results of one run.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ impl Report {
     /// `failed` is the error that aborted the run, if any.
     pub(crate) fn of(world: &World, plan: Plan, failed: Option<String>) -> Report {
         let invariants = world.invariants.lock();
-        let (broken, undecided) = invariants.judge();
+        let (broken, undecided) = invariants.check();
         Report {
             plan,
             elapsed: world.elapsed(),
@@ -78,11 +78,11 @@ impl fmt::Display for Report {
         let (seconds, faults, counts) = (elapsed.as_secs_f64(), listed(&self.faults), listed(&self.counts));
         write!(f, "seed {}: {seconds:.1} s, {faults}; {counts}; {messages} messages between servers, ", plan.seed)?;
         write!(f, "fingerprint {fingerprint:016x}")?;
-        tell_broken(f, self.undecided, &self.story, &self.broken)?;
+        write_violations(f, self.undecided, &self.story, &self.broken)?;
         if self.broken.is_empty() {
             return Ok(());
         }
-        write!(f, "\n  the same again: {} {plan}", command())
+        write!(f, "\n  to reproduce: {} {plan}", command())
     }
 }
 
@@ -98,14 +98,14 @@ pub(crate) fn listed(counts: &BTreeMap<&'static str, u64>) -> String {
 }
 
 /// Writes the number of undecided histories and, for a failed run, the fault log and the violations.
-pub(crate) fn tell_broken(
+pub(crate) fn write_violations(
     f: &mut fmt::Formatter<'_>,
     undecided: u64,
     story: &[String],
     broken: &[String],
 ) -> fmt::Result {
     if undecided > 0 {
-        write!(f, "\n  not decided: the histories of {undecided} keys take too much work")?;
+        write!(f, "\n  undecided: the histories of {undecided} keys exceeded the search budget")?;
     }
     if broken.is_empty() {
         return Ok(());
@@ -113,11 +113,11 @@ pub(crate) fn tell_broken(
     for line in story {
         write!(f, "\n  {line}")?;
     }
-    for what in broken.iter().take(TOLD_MAX) {
-        write!(f, "\n  BROKEN {what}")?;
+    for what in broken.iter().take(PRINTED_MAX) {
+        write!(f, "\n  VIOLATED {what}")?;
     }
-    if broken.len() > TOLD_MAX {
-        write!(f, "\n  and {} more", broken.len() - TOLD_MAX)?;
+    if broken.len() > PRINTED_MAX {
+        write!(f, "\n  and {} more", broken.len() - PRINTED_MAX)?;
     }
     Ok(())
 }

@@ -115,7 +115,7 @@ impl Servers {
         let _hands = self.hands.lock().await;
         let found = self.all.lock().get(&id).map(|server| (server.store.is_some(), server.boots, server.disk.clone()));
         let Some((false, boots, disk)) = found else { return Ok(()) };
-        let failed = |error: &dyn Display| format!("server {id} does not start: {error}");
+        let failed = |error: &dyn Display| format!("server {id} failed to start: {error}");
         let (raft, transport) = self.wire(id, boots + 1).map_err(|error| failed(&error))?;
         let store = self.config(id, boots > 0, disk, raft).start().await;
         let store = store.map_err(|error| failed(&error))?;
@@ -249,7 +249,7 @@ impl Servers {
     }
 
     /// Restores the normal latency of all disks.
-    pub fn mend_disks(&self) {
+    pub fn heal_disks(&self) {
         self.all.lock().values().for_each(|server| server.disk.slow_disk(DISK));
     }
 

@@ -16,10 +16,10 @@ use tokio::time::sleep;
 use crate::{Plan, Report};
 
 /// The poll interval. Polls are counted instead of elapsed time, because the machine may be suspended.
-pub const LOOK: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A run is abandoned after this many polls without a virtual second passing. On a busy machine, one second may take
 /// several polls.
-const STILL_LOOKS_MAX: u32 = 300;
+const STALLED_POLLS_MAX: u32 = 300;
 /// A run must have finished this long after its last fault.
 const REST_MAX: Duration = Duration::from_secs(3_600);
 
@@ -51,10 +51,10 @@ impl Watched {
     /// Returns why the run must be abandoned, if it hangs. `still` is the number of polls without progress.
     fn hangs(&self, plan: &Plan, still: u32) -> Option<String> {
         let (at, last) = (self.seconds.load(Ordering::Relaxed), (plan.faults + REST_MAX).as_secs());
-        if still >= STILL_LOOKS_MAX {
-            return Some(format!("all converges: virtual time stands still at {at} s, as a task goes round and round"));
+        if still >= STALLED_POLLS_MAX {
+            return Some(format!("the cluster converges: virtual time is stuck at {at} s: a task is busy-looping"));
         }
-        (at > last).then(|| format!("all converges: after {at} s it still has not come to its end"))
+        (at > last).then(|| format!("the cluster converges: the run has not finished after {at} s"))
     }
 }
 
@@ -62,14 +62,14 @@ impl Watched {
 fn note_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let told = panic::take_hook();
+        let previous = panic::take_hook();
         panic::set_hook(Box::new(move |what| {
             // The thread-local is unavailable while the thread exits.
             let run = RUN.try_with(|run| run.borrow().clone()).ok().flatten();
             if let Some(run) = run {
                 run.panics.lock().push(what.to_string().replace('\n', " "));
             }
-            told(what);
+            previous(what);
         }));
     });
 }
@@ -105,7 +105,7 @@ pub fn run(
         break (Report::cut_short(plan, Duration::from_secs(last)), why);
     };
     let panics = watched.panics.lock();
-    report.broken.extend(panics.iter().map(|what| format!("nobody panics: {what}")).chain(hangs));
+    report.broken.extend(panics.iter().map(|what| format!("no task panics: {what}")).chain(hangs));
     Ok(report)
 }
 
@@ -116,14 +116,14 @@ mod tests {
     #[test]
     fn run_with_unnoticed_panic_fails() {
         let plan = Plan::new(1, Duration::ZERO);
-        let report = run(plan, LOOK, move |_| {
+        let report = run(plan, POLL_INTERVAL, move |_| {
             let _ = thread::spawn(|| panic!("of somebody else")).join();
             let _ = panic::catch_unwind(|| panic!("a task is gone"));
             Ok(Report::cut_short(plan, Duration::ZERO))
         });
         let broken = report.unwrap().broken;
         assert!(broken.len() == 1 && broken[0].ends_with("a task is gone"), "{broken:?}");
-        let report = run(plan, LOOK, |_| panic!("all of it is gone"));
+        let report = run(plan, POLL_INTERVAL, |_| panic!("all of it is gone"));
         assert_eq!(report.unwrap().broken.len(), 1);
     }
 
@@ -140,7 +140,7 @@ mod tests {
             drop(end);
             report.unwrap().broken.join("; ")
         };
-        assert!(hangs(2).contains("stands still at 2 s"));
-        assert!(hangs(5_000).contains("after 5000 s it still"));
+        assert!(hangs(2).contains("is stuck at 2 s"));
+        assert!(hangs(5_000).contains("has not finished after 5000 s"));
     }
 }

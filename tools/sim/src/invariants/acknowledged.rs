@@ -18,7 +18,7 @@ impl Acknowledged {
             Ok(done) if done.succeeded => {
                 self.kept.insert(key);
             }
-            Ok(_) => self.broken.push(format!("{key} was there before it was created: it was written twice")),
+            Ok(_) => self.broken.push(format!("{key} already existed at its creation: it was written twice")),
             // The outcome is unknown.
             Err(StoreError::Unknown { .. }) => {}
             Err(_) => {
@@ -33,12 +33,12 @@ impl Acknowledged {
         for key in &self.kept {
             match versions.get(key.as_str()) {
                 Some(1) => {}
-                Some(version) => self.broken.push(format!("{key} was written {version} times, says server {server}")),
-                None => self.broken.push(format!("{key} was acknowledged, and server {server} does not have it")),
+                Some(version) => self.broken.push(format!("{key} was written {version} times on server {server}")),
+                None => self.broken.push(format!("{key} was acknowledged, but is missing on server {server}")),
             }
         }
         for key in self.refused.iter().filter(|key| versions.contains_key(key.as_str())) {
-            self.broken.push(format!("{key} was refused, and server {server} has it"));
+            self.broken.push(format!("{key} was rejected, but exists on server {server}"));
         }
     }
 }

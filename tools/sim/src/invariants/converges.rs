@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub async fn take_writes(world: &World, key: &str) -> Result<(), String> {
     let deadline = Instant::now() + CALM_MAX;
     for (id, store) in world.servers.running() {
-        let mut last = "there was no answer".to_owned();
+        let mut last = "no response".to_owned();
         while let Ok(answer) = timeout_at(deadline, store.txn(Txn::put(key, id.to_string()))).await {
             let Err(error) = answer else {
                 last.clear();
@@ -29,7 +29,7 @@ pub async fn take_writes(world: &World, key: &str) -> Result<(), String> {
         }
         if !last.is_empty() {
             return Err(format!(
-                "all converges: server {id} takes no writes {CALM_MAX:?} after the last fault: {last}"
+                "the cluster converges: server {id} accepts no writes {CALM_MAX:?} after the last fault: {last}"
             ));
         }
     }
@@ -43,7 +43,7 @@ pub async fn lose_leader(world: &World) -> Result<(), String> {
         return Ok(());
     }
     if let Some((id, _)) = world.servers.running().into_iter().find(|(_, store)| store.is_heard()) {
-        world.tell(format_args!("server {id} ends, and the others are to go on"));
+        world.log(format_args!("server {id} crashes; the others must keep accepting writes"));
         world.crash(id).await;
     }
     take_writes(world, "without the leader").await
@@ -57,7 +57,7 @@ pub async fn run_pods(world: &World) -> Result<(), String> {
         match nodes.cluster.unsettled() {
             None => return Ok(()),
             Some(what) if Instant::now() >= deadline => {
-                return Err(format!("all converges: after {CALM_MAX:?} without faults {what}"));
+                return Err(format!("the cluster converges: after {CALM_MAX:?} without faults, {what}"));
             }
             Some(_) => sleep(PAUSE).await,
         }
@@ -71,7 +71,7 @@ pub async fn agree(world: &World) -> Result<Vec<(ServerId, Vec<KeyValue>)>, Stri
         let (mut revisions, mut found) = (Vec::new(), Vec::new());
         for (id, store) in world.servers.running() {
             let all = store.range(RangeRequest::prefix(""), Consistency::Local).await;
-            let all = all.map_err(|error| format!("all converges: server {id} cannot be read: {error}"))?;
+            let all = all.map_err(|error| format!("the cluster converges: server {id} cannot be read: {error}"))?;
             revisions.push((id, all.revision));
             found.push((id, all.kvs));
         }
@@ -81,7 +81,9 @@ pub async fn agree(world: &World) -> Result<Vec<(ServerId, Vec<KeyValue>)>, Stri
         }
         if Instant::now() >= deadline {
             let what = if is_same { "differ at the same revision" } else { "are at different revisions" };
-            return Err(format!("all converges: {CALM_MAX:?} after the last write servers {what}: {revisions:?}"));
+            return Err(format!(
+                "the cluster converges: {CALM_MAX:?} after the last write, servers {what}: {revisions:?}"
+            ));
         }
         sleep(PAUSE).await;
     }

@@ -11,7 +11,7 @@ impl Leader {
     /// Records the servers that claim, at one instant, to be a leader acknowledged by a quorum.
     pub fn note(&mut self, at_ms: u128, leaders: &[ServerId]) {
         if leaders.len() > 1 {
-            self.broken.push(format!("after {at_ms} ms the servers {leaders:?} all did"));
+            self.broken.push(format!("after {at_ms} ms the servers {leaders:?} all acted as the leader"));
         }
     }
 }

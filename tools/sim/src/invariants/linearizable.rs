@@ -28,9 +28,7 @@ impl Linearizable {
                         other.began <= call.ended.unwrap_or(u64::MAX) && other.ended.is_none_or(|end| end >= call.began)
                     };
                     let near: Vec<&Call> = calls.iter().filter(near).collect();
-                    broken.push(format!(
-                        "no order has a place for {call:?} of key {key}; at the same time were {near:?}"
-                    ));
+                    broken.push(format!("cannot linearize {call:?} on key {key}; concurrent calls: {near:?}"));
                 }
             }
         }

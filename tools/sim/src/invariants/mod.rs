@@ -35,17 +35,17 @@ pub struct Invariants {
 
 impl Invariants {
     /// Returns all violations of a finished run, and the number of histories that exceeded the search budget.
-    pub fn judge(&self) -> (Vec<String>, u64) {
+    pub fn check(&self) -> (Vec<String>, u64) {
         let of =
             |name: &'static str, broken: Vec<String>| broken.into_iter().map(move |what| format!("{name}: {what}"));
         let (unordered, undecided) = self.linearizable.check();
         let broken = of("acknowledged writes survive", self.acknowledged.broken.clone())
-            .chain(of("requests are answered while nothing is wrong", self.answered.broken.clone()))
+            .chain(of("requests succeed in fault-free periods", self.answered.broken.clone()))
             .chain(of("exclusive pods run at most once", self.exclusive.broken.clone()))
             .chain(of("no container is stopped that Kubernetes would leave running", self.harm.broken.clone()))
-            .chain(of("one server leads", self.leader.broken.clone()))
+            .chain(of("at most one server leads", self.leader.broken.clone()))
             .chain(of("histories are linearizable", unordered))
-            .chain(of("revisions grow and are never given twice", self.revisions.broken.clone()))
+            .chain(of("revisions increase and are unique", self.revisions.broken.clone()))
             .chain(of("watches deliver everything once and in order", self.watches.check(&self.revisions.changes)))
             .collect();
         (broken, undecided)

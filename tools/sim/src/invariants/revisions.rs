@@ -32,7 +32,7 @@ impl Revisions {
 
     pub fn read(&mut self, before: Revision, revision: Revision) {
         if revision < before {
-            self.broken.push(format!("a read was of revision {revision}, after {before} had been seen"));
+            self.broken.push(format!("a read returned revision {revision}, after {before} had been seen"));
         }
         self.newest = self.newest.max(revision);
     }

@@ -48,7 +48,7 @@ impl Watches {
     pub fn leave(&mut self, watcher: u64, due: Revision) {
         let upto = self.spans.get(&watcher).and_then(|spans| spans.last()).map_or(0, |span| span.upto);
         if upto < due {
-            self.broken.push(format!("watcher {watcher} got nothing behind revision {upto}, and waited for {due}"));
+            self.broken.push(format!("watcher {watcher} stalled at revision {upto} while waiting for {due}"));
         }
     }
 
@@ -61,7 +61,7 @@ impl Watches {
             for (revision, change) in changes.range(span.after + 1..=span.upto.max(span.after + 1)) {
                 let seen = span.seen.get(revision);
                 if *revision <= span.upto && seen != Some(change) {
-                    broken.push(format!("watcher {watcher} got {seen:?} at revision {revision}, and not {change:?}"));
+                    broken.push(format!("watcher {watcher} got {seen:?} at revision {revision}, expected {change:?}"));
                 }
             }
         }

@@ -49,7 +49,7 @@ fn count(world: &World, what: &str) -> u64 {
 /// Ends the run, and returns what was broken.
 async fn broken(world: &World) -> Vec<String> {
     world.end().await;
-    world.invariants.lock().judge().0
+    world.invariants.lock().check().0
 }
 
 /// Whether an invariant was broken by a pod of this kind.

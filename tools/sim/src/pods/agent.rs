@@ -1,4 +1,5 @@
-//! The agent of one boot: keeps a session with the leader, renews the leases of pods that have their own, and has its `machine` run them.
+//! The simulated agent, for one boot of a node. It keeps a session with the leader, renews per-pod leases, and runs the
+//! pods on its `machine`.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -11,17 +12,17 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::members::Boot;
 
-/// The transport's paths of [`Assignments`] and [`Renew`].
+/// The transport paths for [`Assignments`] and [`Renew`].
 pub const PATH: &str = "pods";
 pub const RENEW_PATH: &str = "pod-leases";
-/// How long the leader holds back an answer that has no news.
+/// How long the leader delays a reply while the assignments are unchanged (long polling).
 pub const HOLD_MAX: Duration = Duration::from_millis(500);
-/// How long an agent waits for that answer.
+/// The agent's timeout for that reply.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// The pause after a request that failed, and between two checks of the pods' own leases.
+/// The delay after a failed request, and the interval between checks of per-pod leases.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What a node needs to know of a pod.
+/// A pod that is assigned to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assigned {
     pub name: String,
@@ -41,15 +42,15 @@ impl Assigned {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub running: BTreeSet<String>,
-    /// Terminating pods whose containers have ended.
+    /// Terminating pods whose containers have exited.
     pub terminated: BTreeSet<String>,
 }
 
-/// A node asks the leader of a term for its pods.
+/// A node's request for its pods, sent to the leader of `term`.
 #[derive(Serialize, Deserialize)]
 pub struct Assignments {
     pub term: u64,
-    /// The previous answer; `None` begins a session.
+    /// The previous reply. `None` starts a new session.
     pub known: Option<Vec<Assigned>>,
     pub report: Report,
 }
@@ -59,7 +60,7 @@ impl Remote for Assignments {
     type Reply = Vec<Assigned>;
 }
 
-/// A node asks to renew the leases of these pods. The answer lists those that are renewed.
+/// A node's request to renew the leases of these pods. The reply lists the renewed ones.
 #[derive(Serialize, Deserialize)]
 pub struct Renew {
     pub pods: Vec<String>,
@@ -88,7 +89,8 @@ pub async fn run(boot: Boot) {
     }
 }
 
-/// Begins a new session whenever the lease or the leader changes. Only a session that began with the lease held may start pods that depend on it.
+/// Starts a new session whenever the node's lease or the leader changes. Pods that depend on the lease may start only
+/// if the lease was held when the session started.
 async fn follow(boot: &Boot) {
     let (mut lease, mut lapses) = (boot.leases.status(), 0);
     loop {

@@ -1,6 +1,8 @@
-//! The control plane of one term: records what the leases say, applies the real verdicts, and answers agents.
+//! The simulated control plane of one term. It records lease events, applies the production verdicts, and serves
+//! agents.
 //!
-//! As in the product, a node is told its pods only when its return is committed, and a pod's clocks start only when its node's loss is committed.
+//! As in production, a node receives its pods only after its return is committed, and a pod's timers start only after
+//! the loss of its node is committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -27,36 +29,36 @@ use crate::invariants::harm::Listed;
 use crate::members::{Boot, zone};
 use crate::servers::name;
 
-/// The pause after a read or write that failed.
+/// The delay after a failed read or write.
 const RETRY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum LeaseState {
     Held,
     Away,
     Lost,
 }
 
-/// What a leader shares with the sessions of agents. Empty on a server that does not lead.
+/// The state that the leader shares with agent sessions. Empty on other servers.
 #[derive(Clone, Default)]
-pub struct Desk {
+pub struct LeaderState {
     term: Option<(u64, ReplicatedStore)>,
-    /// What the lease table has said in this term.
-    standings: BTreeMap<String, Standing>,
+    /// Each node's lease state, as reported by the lease table in this term.
+    lease_states: BTreeMap<String, LeaseState>,
     /// The pods of each node that may have a session.
     assigned: BTreeMap<String, Vec<Assigned>>,
     reports: BTreeMap<String, Report>,
 }
 
-/// Answers agents from now on.
-pub fn serve(transport: &Transport) -> watch::Sender<Desk> {
-    let desk = watch::Sender::<Desk>::default();
-    let (assigning, renewing) = (desk.clone(), desk.clone());
+/// Registers the handlers for requests from agents.
+pub fn serve(transport: &Transport) -> watch::Sender<LeaderState> {
+    let state = watch::Sender::<LeaderState>::default();
+    let (assigning, renewing) = (state.clone(), state.clone());
     transport.serve(PATH, move |peer, request: Assignments| assign(assigning.clone(), peer.node.to_string(), request));
     transport.serve(RENEW_PATH, move |peer, Renew { pods }: Renew| {
         let term = renewing.borrow().term.clone();
         async move {
-            let (_, store) = term.ok_or("this server does not lead")?;
+            let (_, store) = term.ok_or("this server is not the leader")?;
             let node = read_node(&store, &peer.node).await.ok_or("the node cannot be read")?;
             let mut renewed = Vec::new();
             for pod in pods {
@@ -67,33 +69,37 @@ pub fn serve(transport: &Transport) -> watch::Sender<Desk> {
             Ok::<_, String>(renewed)
         }
     });
-    desk
+    state
 }
 
-/// Takes a node's report, and answers when its pods differ from those that it knows, or after [`HOLD_MAX`].
-async fn assign(desk: watch::Sender<Desk>, node: String, request: Assignments) -> Result<Vec<Assigned>, String> {
+/// Records a node's report. Replies when the node's pods differ from `known`, or after [`HOLD_MAX`].
+async fn assign(
+    state: watch::Sender<LeaderState>,
+    node: String,
+    request: Assignments,
+) -> Result<Vec<Assigned>, String> {
     let Assignments { term, known, report } = request;
-    let leading = desk.borrow().term.clone().filter(|(number, _)| *number == term);
-    let (_, store) = leading.ok_or("this server does not lead in that term")?;
+    let leading = state.borrow().term.clone().filter(|(number, _)| *number == term);
+    let (_, store) = leading.ok_or("this server is not the leader in that term")?;
     if known.is_none() {
         // A session begins with the node's registration, which needs a quorum.
         read_node(&store, &node).await.ok_or("the node cannot be read")?;
     }
-    desk.send_if_modified(|desk| {
-        desk.assigned.contains_key(&node) && desk.reports.insert(node.clone(), report.clone()) != Some(report)
+    state.send_if_modified(|state| {
+        state.assigned.contains_key(&node) && state.reports.insert(node.clone(), report.clone()) != Some(report)
     });
-    let is_news = |desk: &Desk| desk.assigned.get(&node).is_some_and(|pods| known.as_ref() != Some(pods));
-    let _ = timeout(HOLD_MAX, desk.subscribe().wait_for(is_news)).await;
-    let pods = desk.borrow().assigned.get(&node).cloned();
+    let is_news = |state: &LeaderState| state.assigned.get(&node).is_some_and(|pods| known.as_ref() != Some(pods));
+    let _ = timeout(HOLD_MAX, state.subscribe().wait_for(is_news)).await;
+    let pods = state.borrow().assigned.get(&node).cloned();
     pods.ok_or_else(|| format!("the return of {node} is not committed"))
 }
 
-/// One term of a server that leads.
+/// One term of a leader.
 pub struct Term {
     pub number: u64,
-    /// Writes only in this term.
+    /// A store handle whose writes succeed only in this term.
     pub store: ReplicatedStore,
-    pub desk: watch::Sender<Desk>,
+    pub state: watch::Sender<LeaderState>,
     pub boot: Boot,
 }
 
@@ -109,20 +115,20 @@ impl Term {
             leases.await_away(those(is_away));
         }
         let lost = those(is_lost);
-        self.desk.send_modify(|desk| {
-            desk.term = Some((self.number, self.store.clone()));
-            desk.standings = lost.iter().map(|node| (node.clone(), Standing::Lost)).collect();
+        self.state.send_modify(|state| {
+            state.term = Some((self.number, self.store.clone()));
+            state.lease_states = lost.iter().map(|node| (node.clone(), LeaseState::Lost)).collect();
         });
         let members = self.boot.cluster.members().into_iter().map(|id| (name(id), 0));
         let mut events = leases.lead(self.number, members, &lost);
-        let hear = async {
+        let receive = async {
             while let Some(event) = events.recv().await {
-                self.hear(event);
+                self.on_node_event(event);
             }
         };
         tokio::select! {
             biased;
-            () = hear => {}
+            () = receive => {}
             () = self.control(objects) => {}
         }
     }
@@ -136,40 +142,40 @@ impl Term {
         }
     }
 
-    fn hear(&self, event: NodeEvent) {
+    fn on_node_event(&self, event: NodeEvent) {
         let notes = &self.boot.cluster.notes;
-        let (node, standing) = match event {
-            NodeEvent::Back { node, .. } => (node, Standing::Held),
+        let (node, lease_state) = match event {
+            NodeEvent::Back { node, .. } => (node, LeaseState::Held),
             NodeEvent::Away { node } => {
                 notes.count("suspect nodes");
-                (node, Standing::Away)
+                (node, LeaseState::Away)
             }
             NodeEvent::Lost { node, .. } => {
                 notes.count("lost nodes");
                 notes.invariants.lock().exclusive.lost(notes.elapsed().as_millis(), &node);
-                (node, Standing::Lost)
+                (node, LeaseState::Lost)
             }
             NodeEvent::Leaving { .. } => return,
         };
-        self.desk.send_modify(|desk| {
-            if standing != Standing::Held {
-                desk.assigned.remove(&node);
-                desk.reports.remove(&node);
+        self.state.send_modify(|state| {
+            if lease_state != LeaseState::Held {
+                state.assigned.remove(&node);
+                state.reports.remove(&node);
             }
-            desk.standings.insert(node, standing);
+            state.lease_states.insert(node, lease_state);
         });
     }
 
     async fn control(&self, mut objects: Objects) {
         let mut outages = Outages::new(Instant::now().into_std());
-        let (mut desk, mut outside) = (self.desk.subscribe(), self.boot.cluster.changed.subscribe());
-        // An earlier write may still land, until another one has.
+        let (mut state, mut outside) = (self.state.subscribe(), self.boot.cluster.changed.subscribe());
+        // An earlier write may still be committed, until a later one has succeeded.
         let mut is_unsure = true;
         loop {
-            self.show(&objects);
+            self.report_to_invariants(&objects);
             outside.mark_unchanged();
-            let heard = desk.borrow_and_update().clone();
-            let mut pass = Pass::new(self, &objects, &heard, &mut outages);
+            let snapshot = state.borrow_and_update().clone();
+            let mut pass = Pass::new(self, &objects, &snapshot, &mut outages);
             pass.run();
             let Pass { next, due, counts, .. } = pass;
             if is_unsure || next != objects {
@@ -182,10 +188,10 @@ impl Term {
                 };
                 objects = written;
                 counts.into_iter().for_each(|what| self.boot.cluster.notes.count(what));
-                self.publish(&objects, &heard);
+                self.publish(&objects, &snapshot);
                 continue;
             }
-            self.publish(&objects, &heard);
+            self.publish(&objects, &snapshot);
             let deadline = async {
                 match due {
                     Some(due) => sleep_until(due).await,
@@ -194,15 +200,15 @@ impl Term {
             };
             tokio::select! {
                 biased;
-                _ = desk.changed() => {}
+                _ = state.changed() => {}
                 _ = outside.changed() => {}
                 () = deadline => {}
             }
         }
     }
 
-    /// Shows committed objects to the invariants.
-    fn show(&self, objects: &Objects) {
+    /// Reports committed objects to the invariant checks.
+    fn report_to_invariants(&self, objects: &Objects) {
         let cluster = &self.boot.cluster;
         let mut newest = cluster.objects.lock();
         if objects.revision <= newest.revision {
@@ -219,8 +225,8 @@ impl Term {
         cluster.notes.invariants.lock().harm.list(listed.collect());
     }
 
-    /// Gives their pods to the nodes that held their lease when these objects were decided, and still do.
-    fn publish(&self, objects: &Objects, heard: &Desk) {
+    /// Publishes the assignments of the nodes that held their lease when `objects` was computed, and still hold it.
+    fn publish(&self, objects: &Objects, snapshot: &LeaderState) {
         let assigned = |pod: &Arc<Pod>| Assigned {
             name: name_of(pod).to_owned(),
             workload: workload_of(pod),
@@ -228,36 +234,37 @@ impl Term {
             must_run_once: must_run_once(pod),
             is_terminating: is_terminating(pod),
         };
-        self.desk.send_if_modified(|desk| {
-            let is_held =
-                |node: &&String| [heard, desk].iter().all(|desk| desk.standings.get(*node) == Some(&Standing::Held));
+        self.state.send_if_modified(|state| {
+            let is_held = |node: &&String| {
+                [snapshot, state].iter().all(|state| state.lease_states.get(*node) == Some(&LeaseState::Held))
+            };
             let held = objects.nodes.keys().filter(is_held);
             let all = held.map(|node| (node.clone(), objects.on(node).map(assigned).collect())).collect();
-            std::mem::replace(&mut desk.assigned, all) != desk.assigned
+            std::mem::replace(&mut state.assigned, all) != state.assigned
         });
     }
 }
 
-/// One round of all controllers. Verdicts go by what is committed.
+/// One pass of all controllers. Verdicts are based on the committed objects.
 struct Pass<'a> {
     boot: &'a Boot,
     committed: &'a Objects,
-    heard: &'a Desk,
+    snapshot: &'a LeaderState,
     outages: &'a mut Outages,
     time: Timestamp,
     next: Objects,
-    /// When a verdict changes by itself.
+    /// The earliest time at which a verdict changes without a new event.
     due: Option<Instant>,
-    /// What to count if `next` is committed.
+    /// The counters to increment if `next` is committed.
     counts: Vec<&'static str>,
 }
 
 impl<'a> Pass<'a> {
-    fn new(term: &'a Term, committed: &'a Objects, heard: &'a Desk, outages: &'a mut Outages) -> Self {
+    fn new(term: &'a Term, committed: &'a Objects, snapshot: &'a LeaderState, outages: &'a mut Outages) -> Self {
         // Whole seconds, as the API stores them.
         let time = Timestamp::UNIX_EPOCH + Duration::from_secs(term.boot.cluster.notes.elapsed().as_secs());
         let (boot, next) = (&term.boot, committed.clone());
-        Pass { boot, committed, heard, outages, time, next, due: None, counts: Vec::new() }
+        Pass { boot, committed, snapshot, outages, time, next, due: None, counts: Vec::new() }
     }
 
     fn run(&mut self) {
@@ -277,7 +284,7 @@ impl<'a> Pass<'a> {
         for id in members {
             self.mark(id);
             for pod in committed.on(&name(id)) {
-                self.judge(pod, &name(id));
+                self.apply_verdict(pod, &name(id));
             }
         }
         for number in 0..cluster.workloads() {
@@ -286,22 +293,22 @@ impl<'a> Pass<'a> {
         schedule(&mut self.next);
     }
 
-    /// Records a node's standing, and the proof of its death.
+    /// Records a node's lease state, and any proof of its death, in its Node object.
     fn mark(&mut self, id: ServerId) {
         let name = name(id);
-        let Some(standing) = self.heard.standings.get(&name) else { return };
+        let Some(lease_state) = self.snapshot.lease_states.get(&name) else { return };
         let node = self.next.nodes.entry(name.clone()).or_insert_with(|| {
             let mut node = Node::default();
             node.metadata.name = Some(name.clone());
             node.metadata.labels = Some([("topology.kubernetes.io/zone".to_owned(), zone(id).to_string())].into());
             Arc::new(node)
         });
-        let mut marked = match standing {
-            Standing::Held => marked_back(node, self.time),
-            Standing::Away => marked_away(node, self.time),
-            Standing::Lost => marked_lost(node, self.time),
+        let mut marked = match lease_state {
+            LeaseState::Held => marked_back(node, self.time),
+            LeaseState::Away => marked_away(node, self.time),
+            LeaseState::Lost => marked_lost(node, self.time),
         };
-        if *standing != Standing::Held && self.boot.cluster.is_proven_dead(id) {
+        if *lease_state != LeaseState::Held && self.boot.cluster.is_proven_dead(id) {
             self.boot.leases.proven_dead(&name);
             marked = marked.or_else(|| marked_dead(node, self.time));
         }
@@ -310,11 +317,11 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn judge(&mut self, pod: &Pod, node: &str) {
+    fn apply_verdict(&mut self, pod: &Pod, node: &str) {
         let (name, now, settings) = (name_of(pod), Instant::now().into_std(), *self.boot.cluster.settings.lock());
         let contact = self.outages.contact(node, now);
         let verdict = verdict(pod, &contact, &settings, now);
-        self.look_again(verdict.until);
+        self.recheck_at(verdict.until);
         match verdict.action {
             Action::Remove => {
                 self.counts.push(if contact.is_dead { "pods removed on proof" } else { "pods removed after fencing" });
@@ -329,13 +336,13 @@ impl<'a> Pass<'a> {
                 if displaced && !is_displaced(pod) {
                     let is_replica = matches!(Workload::numbered(workload_of(pod)).owner, Owner::ReplicaSet(_));
                     let claim = is_replica.then(|| self.outages.claim_surge(node, settings.surge_interval, now));
-                    self.look_again(claim.and_then(Result::err));
+                    self.recheck_at(claim.and_then(Result::err));
                     displaced = claim == Some(Ok(()));
                     self.counts.extend(displaced.then_some("displaced replicas"));
                 }
                 if let Some(judged) = judged(pod, verdict.doubt, displaced, self.time) {
                     self.next.change(name, |pod| *pod = judged);
-                } else if let Some(report) = self.heard.reports.get(node) {
+                } else if let Some(report) = self.snapshot.reports.get(node) {
                     self.take_report(pod, report);
                 }
             }
@@ -353,7 +360,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn look_again(&mut self, at: Option<std::time::Instant>) {
+    fn recheck_at(&mut self, at: Option<std::time::Instant>) {
         self.due = self.due.into_iter().chain(at.map(Instant::from_std)).min();
     }
 }

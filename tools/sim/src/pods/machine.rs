@@ -1,6 +1,8 @@
-//! What outlives an agent: the assignments on disk, the containers, and the lease files by which shims end fenced ones.
+//! The machine state that outlives an agent: the assignments on disk, the containers, and the lease files that shims
+//! use to stop fenced containers.
 //!
-//! Containers start at once and ignore SIGTERM, so each runs for as long as it possibly can. Every start, signal and end is reported to the invariants.
+//! Containers start immediately and ignore SIGTERM, so each runs as long as possible. Every start, signal and exit is
+//! reported to the invariant checks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,9 +19,9 @@ use crate::notes::Notes;
 
 /// `terminationGracePeriodSeconds` of all pods.
 const GRACE: Duration = Duration::from_secs(1);
-/// The shortest and the longest time between two checks of a shim.
-const LOOK_MIN: Duration = Duration::from_millis(5);
-const LOOK_MAX: Duration = Duration::from_millis(50);
+/// The minimum and maximum interval between a shim's checks.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 pub struct Machine {
     name: String,
@@ -33,18 +35,18 @@ struct State {
     containers: BTreeMap<String, Container>,
     node_lease: Option<Instant>,
     own_leases: BTreeMap<String, Instant>,
-    /// Its agent holds the node's lease and has heard from the leader since.
+    /// Whether the agent holds the node's lease and has received assignments since it acquired the lease.
     has_session: bool,
 }
 
 struct Container {
     fencing: Fencing,
-    /// When SIGKILL follows, if it was signalled.
+    /// When SIGKILL is due, if the container has received SIGTERM.
     killed_at: Option<Instant>,
 }
 
 impl State {
-    /// How much is left of the lease that a pod depends on, if any.
+    /// Returns the remaining time of the lease that a pod depends on, if any.
     fn lease_left(&self, pod: &str, fencing: Fencing) -> Option<Duration> {
         match fencing {
             Fencing::Off => None,
@@ -59,19 +61,19 @@ fn left(until: Option<Instant>) -> Duration {
 }
 
 impl Machine {
-    /// Its shims run until it is dropped.
+    /// Creates a machine. Its shims run until it is dropped.
     pub fn new(name: String, notes: Arc<Notes>) -> Arc<Machine> {
         let machine = Arc::new(Machine { name, notes, state: Mutex::default() });
         let weak = Arc::downgrade(&machine);
         tokio::spawn(async move {
-            while let Some(pause) = Weak::upgrade(&weak).map(|machine| machine.look()) {
+            while let Some(pause) = Weak::upgrade(&weak).map(|machine| machine.run_shims()) {
                 sleep(pause).await;
             }
         });
         machine
     }
 
-    /// Only the disk survives.
+    /// Simulates a power loss, which only the disk survives.
     pub fn lose_power(&self) {
         let mut state = self.state.lock();
         state.containers.keys().for_each(|pod| self.notes.invariants.lock().exclusive.end(pod));
@@ -106,7 +108,7 @@ impl Machine {
         }
     }
 
-    /// Makes these the machine's pods. `holds_lease`: the node has held its lease since the session began.
+    /// Replaces the machine's pods. `holds_lease` is whether the node has held its lease since the session started.
     pub fn assign(&self, pods: &[Assigned], holds_lease: bool) {
         let mut state = self.state.lock();
         for gone in std::mem::replace(&mut state.disk, pods.to_vec()) {
@@ -134,7 +136,7 @@ impl Machine {
         }
     }
 
-    /// The pods that have a lease of their own.
+    /// Returns the per-pod leases.
     pub fn own_leases(&self) -> BTreeMap<String, PodLease> {
         let own = |pod: &Assigned| match pod.fencing() {
             Fencing::Lease(length) => Some((pod.name.clone(), PodLease(length))),
@@ -147,7 +149,7 @@ impl Machine {
         self.state.lock().own_leases.insert(pod.to_owned(), until);
     }
 
-    /// Starts or stops those pods, as their leases require.
+    /// Starts or stops the pods that have per-pod leases, depending on the remaining time.
     pub fn check_own_leases(&self) {
         let mut state = self.state.lock();
         for pod in state.disk.clone() {
@@ -170,8 +172,9 @@ impl Machine {
         }
     }
 
-    /// Does what the shims do, and returns when to do it again.
-    fn look(&self) -> Duration {
+    /// Kills the containers whose lease or grace period has expired, as shims do. Returns the delay until the next
+    /// check.
+    fn run_shims(&self) -> Duration {
         let mut state = self.state.lock();
         let time_left = |(pod, container): (&String, &Container)| {
             let grace = container.killed_at.map(|at| left(Some(at)));
@@ -182,7 +185,7 @@ impl Machine {
             self.stop(&mut state, pod, Duration::ZERO);
         }
         let next = limited.iter().map(|(_, left)| *left + Duration::from_millis(1)).min();
-        next.map_or(LOOK_MAX, |next| next.clamp(LOOK_MIN, LOOK_MAX))
+        next.map_or(CHECK_INTERVAL_MAX, |next| next.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX))
     }
 
     fn start(&self, state: &mut State, pod: &Assigned) {

@@ -15,16 +15,17 @@ use serde::de::DeserializeOwned;
 pub const KEYS: &str = "cluster/";
 const NODES: &str = "cluster/nodes/";
 const PODS: &str = "cluster/pods/";
-/// Holds [`Objects::created`]. Every write compares and replaces it, so a write that got no answer cannot land after a later one.
+/// Holds [`Objects::created`]. Every write compares and replaces it, so a write with an unknown outcome cannot be
+/// committed after a later one.
 const CREATED: &str = "cluster/created";
 
 #[derive(Clone, Default, PartialEq)]
 pub struct Objects {
     pub nodes: BTreeMap<String, Arc<Node>>,
     pub pods: BTreeMap<String, Arc<Pod>>,
-    /// How many pods there have been.
+    /// The number of pods created so far.
     pub created: u64,
-    /// Of the last write.
+    /// The revision of the last write.
     pub revision: Revision,
 }
 
@@ -44,7 +45,7 @@ impl Objects {
         Some(objects)
     }
 
-    /// Writes what differs from `old`. `None` if that failed, or if the outcome is unknown.
+    /// Writes the changes since `old`. Returns `None` if the write failed or its outcome is unknown.
     pub async fn write(self, old: &Objects, store: &ReplicatedStore) -> Option<Objects> {
         let mut txn = Txn::put(CREATED, self.created.to_string());
         txn.compares.push(Compare::ModRevision { key: CREATED.to_owned(), equals: old.revision });
@@ -65,7 +66,7 @@ impl Objects {
         }
     }
 
-    /// The object stays until its node confirms, if it has one.
+    /// Marks a bound pod as terminating; it stays until its node confirms. An unbound pod is removed immediately.
     pub fn delete_gracefully(&mut self, pod: &str, now: Timestamp) {
         self.pods.retain(|name, found| name != pod || node_name(found).is_some());
         self.change(pod, |pod| pod.metadata.deletion_timestamp = Some(Time(now)));
@@ -78,7 +79,7 @@ pub async fn read_node(store: &ReplicatedStore, name: &str) -> Option<Node> {
     Some(decode(&found?.value))
 }
 
-/// Whether this server's replica has a pod.
+/// Returns whether the pod exists in this server's replica.
 pub async fn has_pod(store: &ReplicatedStore, name: &str) -> bool {
     store.get(&format!("{PODS}{name}"), Consistency::Local).await.is_ok_and(|(found, _)| found.is_some())
 }

@@ -1,6 +1,6 @@
-//! The workloads of a simulated cluster, their times, and the controllers and the scheduler that keep their pods there.
+//! The workloads of a simulated cluster, their timeouts, and the controllers and the scheduler that manage their pods.
 //!
-//! A workload is known by its number. The kinds repeat, so that a larger cluster has several of each.
+//! A workload is identified by its number. The kinds repeat, so that a larger cluster has several of each.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,21 +21,21 @@ use super::objects::{Objects, name_of};
 /// The label with the number of a pod's workload.
 const LABEL: &str = "workload";
 
-/// The times of one run.
+/// The tolerations and the lease duration of one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
     /// Kubernetes' `--default-unreachable-toleration-seconds`.
     pub toleration: Duration,
-    /// `tolerationSeconds` of the pods that have their own.
+    /// `tolerationSeconds` of the pods that set it explicitly.
     pub own_toleration: Duration,
-    /// The lease of the pods that have their own.
+    /// The duration of per-pod leases.
     pub own_lease: Duration,
 }
 
 impl Times {
-    /// With the default that Kubernetes documents.
+    /// Uses Kubernetes' default toleration.
     pub const DEFAULT: Times = Times::seconds(300, 20, 10);
-    /// Short enough that most outages come near one of them.
+    /// Short enough that most outages last about as long as one of these times.
     pub const SHORT: Times = Times::seconds(9, 5, 7);
 
     const fn seconds(toleration: u64, own_toleration: u64, own_lease: u64) -> Times {
@@ -46,7 +46,7 @@ impl Times {
         }
     }
 
-    /// The settings of a cluster that is to behave like that Kubernetes. For its defaults nothing is set.
+    /// Returns the settings that match Kubernetes with this toleration. The default times need no settings.
     pub fn settings(self) -> Settings {
         match self == Times::DEFAULT {
             true => Settings::default(),
@@ -55,18 +55,19 @@ impl Times {
     }
 }
 
-/// Who replaces a pod, and when.
+/// The controller that replaces a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// With this many replicas.
+    /// Keeps this many replicas.
     ReplicaSet(usize),
-    /// When the object is gone.
+    /// Replaces a pod once its object is deleted.
     StatefulSet,
-    /// As soon as the pod is terminating. A bare pod is the same to a node, so this stands for its user too.
+    /// Replaces a pod as soon as it is terminating. This also models a user who recreates a bare pod, because a node
+    /// treats both alike.
     Job,
 }
 
-/// What a pod's annotation asks for.
+/// The fencing that a pod's annotation requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
     None,
@@ -74,7 +75,7 @@ pub enum Fence {
     OwnLease,
 }
 
-/// What the user has written.
+/// A workload as the user specified it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workload {
     pub name: &'static str,
@@ -118,13 +119,13 @@ impl Workload {
     }
 }
 
-/// The number of a pod's workload.
+/// Returns the number of a pod's workload.
 pub fn workload_of(pod: &Pod) -> usize {
     let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(LABEL));
     label.and_then(|number| number.parse().ok()).unwrap_or_default()
 }
 
-/// A workload as a ReplicaSet. Of the other owners only the template is used.
+/// Builds a workload's ReplicaSet. For other owners, only its template is used.
 fn set_of(number: usize, times: Times) -> ReplicaSet {
     let workload = Workload::numbered(number);
     let (key, value) = match workload.fence {
@@ -182,7 +183,8 @@ pub fn reconcile(objects: &mut Objects, number: usize, times: Times, now: Timest
     }
 }
 
-/// Binds each waiting pod to the node with the fewest pods of its kind, among those that are not tainted and that it does not avoid.
+/// Binds each pending pod to the node with the fewest pods of its kind. Skips tainted nodes, and nodes that the pod's
+/// affinity excludes.
 pub fn schedule(objects: &mut Objects) {
     let waiting: Vec<Arc<Pod>> = objects.pods.values().filter(|pod| node_name(pod).is_none()).cloned().collect();
     for pod in waiting {
@@ -194,7 +196,7 @@ pub fn schedule(objects: &mut Objects) {
     }
 }
 
-/// The only node affinity here is that of extra replicas.
+/// Returns whether the pod's node affinity excludes `node`. In the simulation, only extra replicas have an affinity.
 fn avoids(pod: &Pod, node: &str) -> bool {
     let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
     let required = affinity.and_then(|of| of.required_during_scheduling_ignored_during_execution.as_ref());

@@ -171,17 +171,17 @@ fn was_written(
         // A write to a missing object is a read of its absence.
         Answer::Absent => {
             invariants.linearizable.note(request.key, Call { began, ended, action: Action::Read(None) });
-            scene.count("writes of what was not there");
+            scene.count("writes to missing objects");
             None
         }
         Answer::Unknown => {
             invariants.linearizable.note(request.key, Call { began, ended: None, action });
-            scene.count("writes without an answer");
+            scene.count("writes with an unknown outcome");
             None
         }
         // If the write took effect anyway, a later read fails the check.
         Answer::Exists | Answer::Refused => {
-            scene.count("refused writes");
+            scene.count("rejected writes");
             None
         }
     }
@@ -219,7 +219,7 @@ pub async fn fill_ledger(scene: Arc<Scene>, client: u64, mut chance: Chance) {
             Answer::Done(map) => {
                 let revision = number(map.metadata.resource_version.as_deref()).unwrap_or_default();
                 invariants.revisions.wrote(before, revision, &name, Some(n));
-                scene.count("entries of the ledger");
+                scene.count("ledger entries");
                 done(true, revision)
             }
             Answer::Exists => done(false, 0),
@@ -268,7 +268,7 @@ pub async fn watch(scene: Arc<Scene>, watcher: u64, mut chance: Chance) {
             let Answer::Done(list) = ask(maps.list(&only)).await else { continue };
             let Some(revision) = number(list.metadata.resource_version.as_deref()) else { continue };
             scene.invariants.lock().watches.begin(watcher, revision);
-            scene.count("lists of watchers");
+            scene.count("watcher lists");
             last = Some(revision);
             if !list.items.is_empty() {
                 return;
@@ -305,7 +305,7 @@ pub async fn watch(scene: Arc<Scene>, watcher: u64, mut chance: Chance) {
             let name = map.metadata.name.unwrap_or_default();
             let is_end = name == END;
             scene.invariants.lock().watches.note(watcher, revision, vec![(revision, name, now)]);
-            scene.count("events of watches");
+            scene.count("watch events");
             last = last.max(Some(revision));
             if is_end {
                 return;
@@ -328,7 +328,9 @@ pub async fn take_writes(scene: &Scene, last: bool) -> Result<(), String> {
         ) {
             if Instant::now() >= deadline {
                 let server = &server.name;
-                return Err(format!("all converges: {server} takes no writes {CALM_MAX:?} after the last fault"));
+                return Err(format!(
+                    "the cluster converges: {server} accepts no writes {CALM_MAX:?} after the last fault"
+                ));
             }
             sleep(Duration::from_millis(20)).await;
         }
@@ -344,7 +346,7 @@ pub async fn check_ledger(scene: &Scene) -> Result<(), String> {
             let mut params = ListParams::default().limit(PART);
             params.continue_token = rest;
             let Answer::Done(part) = ask(maps.list(&params)).await else {
-                return Err(format!("all converges: {} does not say what it has", server.name));
+                return Err(format!("the cluster converges: cannot list the ledger on {}", server.name));
             };
             found.extend(part.items.into_iter().map(|map| stored(scene, map)));
             rest = part.metadata.continue_.filter(|token| !token.is_empty());

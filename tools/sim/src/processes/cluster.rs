@@ -57,15 +57,15 @@ impl Cluster {
         let status = cluster.status().await?;
         for (id, node) in (1..).zip(status["nodes"].as_array().into_iter().flatten()) {
             let (Some(name), Some(api)) = (node["name"].as_str(), node["api"].as_str()) else {
-                return Err(format!("a server does not say where it is: {node}"));
+                return Err(format!("a server's status has no name or API address: {node}"));
             };
-            let failed = |why: String| format!("no client of {name}: {why}");
+            let failed = |why: String| format!("cannot create a client for {name}: {why}");
             let options = KubeConfigOptions::default();
             let mut config = Config::from_custom_kubeconfig(config.clone(), &options)
                 .await
                 .map_err(|error| failed(error.to_string()))?;
             config.cluster_url =
-                format!("https://{api}").parse().map_err(|_| failed(format!("{api} is no address")))?;
+                format!("https://{api}").parse().map_err(|_| failed(format!("{api} is not a valid address")))?;
             // A retry would hide the outcome of the first attempt.
             config.default_retry = false;
             let client = Client::try_from(config).map_err(|error| failed(error.to_string()))?;
@@ -85,7 +85,7 @@ impl Cluster {
     async fn status(&self) -> Result<Value, String> {
         let output = self.run(&["status", "-o", "json"]).await?;
         // The command also fails if one node does not respond, but still prints the status.
-        serde_json::from_slice(&output.stdout).map_err(|_| said(&output))
+        serde_json::from_slice(&output.stdout).map_err(|_| error_message(&output))
     }
 
     /// `phalanx chaos` with these arguments.
@@ -101,7 +101,7 @@ impl Cluster {
     }
 
     /// Heals all faults of a server, and restarts it if necessary.
-    pub async fn mend(&self, name: &str) -> Result<(), String> {
+    pub async fn heal(&self, name: &str) -> Result<(), String> {
         let deadline = Instant::now() + WELL_MAX;
         loop {
             let done = match self.signal(name, Signal::SIGCONT) {
@@ -110,7 +110,7 @@ impl Cluster {
             };
             match done {
                 Err(why) if Instant::now() >= deadline => {
-                    return Err(format!("all converges: {name} was not back after {WELL_MAX:?}: {why}"));
+                    return Err(format!("the cluster converges: {name} did not recover within {WELL_MAX:?}: {why}"));
                 }
                 // A process that was just killed may still be listed.
                 Err(_) => sleep(PAUSE).await,
@@ -121,7 +121,7 @@ impl Cluster {
 
     async fn command(&self, args: &[&str]) -> Result<(), String> {
         let output = self.run(args).await?;
-        if output.status.success() { Ok(()) } else { Err(said(&output)) }
+        if output.status.success() { Ok(()) } else { Err(error_message(&output)) }
     }
 
     async fn run(&self, args: &[&str]) -> Result<std::process::Output, String> {
@@ -134,8 +134,8 @@ impl Cluster {
 }
 
 /// Returns the error message of a failed command.
-fn said(output: &std::process::Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr);
-    let error = said.lines().find_map(|line| line.strip_prefix("error: ")).or(said.lines().next_back());
+fn error_message(output: &std::process::Output) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let error = stderr.lines().find_map(|line| line.strip_prefix("error: ")).or(stderr.lines().next_back());
     error.map_or_else(|| output.status.to_string(), str::to_owned)
 }

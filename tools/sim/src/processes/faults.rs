@@ -29,10 +29,10 @@ pub async fn storm(scene: &Scene, mut chance: Chance, end: Duration) -> Result<(
             Some(leader) if hits_leader || fault < 5 => leader.clone(),
             _ => any.name,
         };
-        let role = if leader.as_ref() == Some(&name) { ", which led," } else { "" };
+        let role = if leader.as_ref() == Some(&name) { " (the leader)" } else { "" };
         match fault {
             0..=5 => {
-                scene.tell(format_args!("{name}{role} is killed for {harm:?}"));
+                scene.log(format_args!("{name}{role} is killed for {harm:?}"));
                 scene.count("kills");
                 if !role.is_empty() {
                     scene.pauses.lock().killed(scene.elapsed());
@@ -40,22 +40,22 @@ pub async fn storm(scene: &Scene, mut chance: Chance, end: Duration) -> Result<(
                 cluster.signal(&name, Signal::SIGKILL);
             }
             6..=7 => {
-                scene.tell(format_args!("{name}{role} stands still for {harm:?}"));
+                scene.log(format_args!("{name}{role} is frozen for {harm:?}"));
                 scene.count("freezes");
                 cluster.signal(&name, Signal::SIGSTOP);
             }
             8..=9 => {
-                scene.tell(format_args!("{name}{role} is cut off for {harm:?}"));
+                scene.log(format_args!("{name}{role} is partitioned for {harm:?}"));
                 scene.count("cuts");
-                on_purpose(scene, &["partition", &name]).await;
+                inject(scene, &["partition", &name]).await;
             }
             10 => {
-                scene.tell(format_args!("{name}{role} sends {delay} ms late for {harm:?}"));
+                scene.log(format_args!("{name}{role} is delayed by {delay} ms for {harm:?}"));
                 scene.count("delays");
-                on_purpose(scene, &["delay", &name, "--ms", &delay]).await;
+                inject(scene, &["delay", &name, "--ms", &delay]).await;
             }
             _ => {
-                scene.tell(format_args!("all are killed for {harm:?}"));
+                scene.log(format_args!("all servers are killed for {harm:?}"));
                 scene.count("kills of all servers");
                 for server in &cluster.servers {
                     cluster.signal(&server.name, Signal::SIGKILL);
@@ -63,27 +63,27 @@ pub async fn storm(scene: &Scene, mut chance: Chance, end: Duration) -> Result<(
                 tokio::time::sleep(harm).await;
                 // Time without any running server does not count as a pause.
                 scene.pauses.lock().forget();
-                mend(scene).await?;
+                heal(scene).await?;
                 continue;
             }
         }
         tokio::time::sleep(harm).await;
-        cluster.mend(&name).await?;
+        cluster.heal(&name).await?;
     }
     Ok(())
 }
 
 /// Runs `phalanx chaos`. The fault is skipped if a server that has just restarted is too busy to accept it.
-async fn on_purpose(scene: &Scene, harm: &[&str]) {
+async fn inject(scene: &Scene, harm: &[&str]) {
     if let Err(why) = scene.cluster.chaos(harm).await {
-        scene.tell(format_args!("which was not done: {why}"));
+        scene.log(format_args!("the fault was skipped: {why}"));
     }
 }
 
 /// Heals and restarts all servers.
-pub async fn mend(scene: &Scene) -> Result<(), String> {
+pub async fn heal(scene: &Scene) -> Result<(), String> {
     // Concurrently, because one server alone has no quorum to start with.
-    try_join_all(scene.cluster.servers.iter().map(|server| scene.cluster.mend(&server.name))).await?;
-    scene.tell("all servers run");
+    try_join_all(scene.cluster.servers.iter().map(|server| scene.cluster.heal(&server.name))).await?;
+    scene.log("all servers are running");
     Ok(())
 }

@@ -65,7 +65,8 @@ impl Deref for Scene {
 pub fn run(plan: ProcessPlan) -> Result<ProcessReport, String> {
     let program = plan.program.canonicalize();
     let program = program.map_err(|error| format!("cannot run {}: {error}", plan.program.display()))?;
-    let failed = |error: std::io::Error| format!("cannot prepare a directory and who clears it up: {error}");
+    let failed =
+        |error: std::io::Error| format!("cannot create the temporary directory or start its cleanup process: {error}");
     let place = tempfile::Builder::new().prefix("phalanx-sim-").tempdir().map_err(failed)?;
     let dir = place.path().canonicalize().map_err(failed)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
@@ -98,9 +99,9 @@ async fn play(scene: &Arc<Scene>, plan: &ProcessPlan) -> Result<(), String> {
     tokio::select! {
         done = faults::storm(scene, part(2), Duration::from_secs(plan.minutes * 60)) => done?,
         // The history so far is still checked.
-        _ = tokio::signal::ctrl_c() => scene.tell("the faults were ended by Ctrl-C"),
+        _ = tokio::signal::ctrl_c() => scene.log("fault injection was stopped by Ctrl-C"),
     }
-    faults::mend(scene).await?;
+    faults::heal(scene).await?;
     clients::take_writes(scene, false).await?;
     sleep(CALM).await;
     scene.end_clients();

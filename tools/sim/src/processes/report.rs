@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::pauses::percentile;
 use super::{ProcessPlan, Scene};
-use crate::report::{listed, tell_broken};
+use crate::report::{listed, write_violations};
 
 /// The results of one run.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct ProcessReport {
 impl ProcessReport {
     /// `failed` is the error that aborted the run, if any.
     pub(super) fn of(scene: &Scene, plan: ProcessPlan, failed: Option<String>) -> ProcessReport {
-        let (broken, undecided) = scene.invariants.lock().judge();
+        let (broken, undecided) = scene.invariants.lock().check();
         let pauses = scene.pauses.lock();
         ProcessReport {
             plan,
@@ -57,14 +57,15 @@ impl fmt::Display for ProcessReport {
             let (p50, p99) = (p50.as_millis(), p99.as_millis());
             write!(f, "\n  next write after {} kills of a leader: p50 {p50} ms, p99 {p99} ms", kills.len())?;
         }
-        tell_broken(f, self.undecided, &self.story, &self.broken)?;
+        write_violations(f, self.undecided, &self.story, &self.broken)?;
         if self.broken.is_empty() {
             return Ok(());
         }
         let program = program.display();
         write!(
             f,
-            "\n  the same faults again: cargo run -p phalanx-sim -- --processes {program} --minutes {minutes} --seed {seed}"
+            "\n  to repeat these faults: cargo run -p phalanx-sim -- \
+             --processes {program} --minutes {minutes} --seed {seed}"
         )
     }
 }
@@ -89,8 +90,8 @@ mod tests {
                     next write after 2 kills of a leader: p50 200 ms, p99 400 ms";
         assert_eq!(report.to_string(), said);
         report.broken.push("a write is lost".to_owned());
-        let rest = "\n  n1 is killed\n  BROKEN a write is lost\n  the same faults again: cargo run -p phalanx-sim -- \
-                    --processes target/debug/phalanx --minutes 1 --seed 7";
+        let rest = "\n  n1 is killed\n  VIOLATED a write is lost\n  to repeat these faults: \
+                    cargo run -p phalanx-sim -- --processes target/debug/phalanx --minutes 1 --seed 7";
         assert_eq!(report.to_string(), format!("{said}{rest}"));
     }
 }
