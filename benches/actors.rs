@@ -114,7 +114,7 @@ impl ours::Handler<Sum> for Counter {
 }
 impl ours::Handler<Panic> for Counter {
     fn handle(&mut self, _: Panic, _: &mut ours::Ctx<Self>) -> ours::Reply<()> {
-        panic!("asked to")
+        panic!("deliberate panic")
     }
 }
 
@@ -170,7 +170,7 @@ mod bare {
     impl actix::Handler<Panic> for Counter {
         type Result = ();
         fn handle(&mut self, _: Panic, _: &mut Self::Context) {
-            panic!("asked to")
+            panic!("deliberate panic")
         }
     }
 }
@@ -193,7 +193,7 @@ fn task() -> (mpsc::Sender<Letter>, tokio::task::JoinHandle<()>) {
                 Letter::Sum(asker) => {
                     let _ = asker.send(sum);
                 }
-                Letter::Panic => panic!("asked to"),
+                Letter::Panic => panic!("deliberate panic"),
             }
         }
     });
@@ -213,7 +213,7 @@ async fn sum(task: &mpsc::Sender<Letter>) -> u64 {
 mod tell {
     use super::*;
 
-    fn told<C: Clone, F: Future<Output = u64> + 'static>(
+    fn bench_tells<C: Clone, F: Future<Output = u64> + 'static>(
         bencher: Bencher<'_, '_>,
         here: &Here,
         counter: C,
@@ -229,14 +229,14 @@ mod tell {
 
     async fn supervised_round(counter: ours::Ref<Counter>) -> u64 {
         for _ in 0..OPERATIONS {
-            counter.tell(Add(1)).expect("room");
+            counter.tell(Add(1)).expect("the outbox has capacity");
         }
         counter.ask(Sum).await.expect("answered")
     }
 
     async fn supervised_by_path_round(counter: ours::Named<Counter>) -> u64 {
         for _ in 0..OPERATIONS {
-            counter.tell(Add(1)).expect("room");
+            counter.tell(Add(1)).expect("the outbox has capacity");
         }
         counter.ask(Sum).await.expect("answered")
     }
@@ -263,7 +263,7 @@ mod tell {
             let here = Here::new();
             let (system, _top) = here.run(async { super::supervised(ours::System::builder("n").local()).await });
             let counter = system.lookup::<Counter>("top/counter").expect("runs");
-            told(bencher, &here, counter, supervised_round);
+            bench_tells(bencher, &here, counter, supervised_round);
         }
 
         /// With an observer attached, which times every message.
@@ -273,7 +273,7 @@ mod tell {
             let (system, _top) = here.run(async { super::supervised(ours::System::builder("n").local()).await });
             let counter = system.lookup::<Counter>("top/counter").expect("runs");
             let _observer = system.observe();
-            told(bencher, &here, counter, supervised_round);
+            bench_tells(bencher, &here, counter, supervised_round);
         }
 
         /// After an observer has detached.
@@ -285,7 +285,7 @@ mod tell {
             let observer = system.observe();
             here.run(supervised_round(counter.clone()));
             drop(observer);
-            told(bencher, &here, counter, supervised_round);
+            bench_tells(bencher, &here, counter, supervised_round);
         }
 
         /// With a path lookup for each message, as in most of Phalanx.
@@ -294,21 +294,21 @@ mod tell {
             let here = Here::new();
             let (system, _top) = here.run(async { super::supervised(ours::System::builder("n").local()).await });
             let counter = system.named::<Counter>("top/counter");
-            told(bencher, &here, counter, supervised_by_path_round);
+            bench_tells(bencher, &here, counter, supervised_by_path_round);
         }
 
         #[divan::bench]
         fn actix(bencher: Bencher) {
             let here = Here::new();
             let counter = here.run(async { ::actix::Actor::start(bare::Counter(0)) });
-            told(bencher, &here, counter, actix_round);
+            bench_tells(bencher, &here, counter, actix_round);
         }
 
         #[divan::bench]
         fn tokio_mpsc(bencher: Bencher) {
             let here = Here::new();
             let (counter, _task) = here.run(async { task() });
-            told(bencher, &here, counter, tokio_round);
+            bench_tells(bencher, &here, counter, tokio_round);
         }
     }
 
@@ -320,21 +320,21 @@ mod tell {
             let here = Here::new();
             let (system, _top) = here.run(super::supervised(ours::System::builder("n")));
             let counter = system.lookup::<Counter>("top/counter").expect("runs");
-            told(bencher, &here, counter, supervised_round);
+            bench_tells(bencher, &here, counter, supervised_round);
         }
 
         #[divan::bench]
         fn actix(bencher: Bencher) {
             let here = Here::new();
             let (_there, counter) = There::new(|| ::actix::Actor::start(bare::Counter(0)));
-            told(bencher, &here, counter, actix_round);
+            bench_tells(bencher, &here, counter, actix_round);
         }
 
         #[divan::bench]
         fn tokio_mpsc(bencher: Bencher) {
             let here = Here::new();
             let (_there, counter) = There::new(|| task().0);
-            told(bencher, &here, counter, tokio_round);
+            bench_tells(bencher, &here, counter, tokio_round);
         }
     }
 }
@@ -544,7 +544,7 @@ mod restart {
     }
     impl ours::Handler<Panic> for Announced {
         fn handle(&mut self, _: Panic, _: &mut ours::Ctx<Self>) -> ours::Reply<()> {
-            panic!("asked to")
+            panic!("deliberate panic")
         }
     }
 
@@ -564,18 +564,19 @@ mod restart {
         let mut rounds = 0;
         bencher.counter(items()).bench_local(|| {
             let counter = counter.clone();
-            let mut taken = starts.take().expect("given back");
+            let mut taken = starts.take().expect("the previous sample returned the receiver");
             starts = here.run(async move {
                 for _ in 0..OPERATIONS {
-                    counter.tell(Panic).expect("room");
-                    taken.recv().await.expect("started again");
+                    counter.tell(Panic).expect("the outbox has capacity");
+                    taken.recv().await.expect("the actor restarts");
                     black_box(counter.ask(Sum).await.expect("answered"));
                 }
                 Some(taken)
             });
             rounds += 1;
         });
-        let restarts = system.tree().iter().find(|info| info.path == "top/counter").expect("is there").restarts;
+        let restarts =
+            system.tree().iter().find(|info| info.path == "top/counter").expect("the counter is in the tree").restarts;
         assert_eq!(u64::from(restarts), rounds * OPERATIONS);
     }
 
@@ -615,7 +616,7 @@ mod restart {
     fn caught_panic_alone(bencher: Bencher) {
         bencher.counter(items()).bench_local(|| {
             for _ in 0..OPERATIONS {
-                assert!(std::panic::catch_unwind(|| panic!("asked to")).is_err());
+                assert!(std::panic::catch_unwind(|| panic!("deliberate panic")).is_err());
             }
         });
     }

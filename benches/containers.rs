@@ -7,7 +7,7 @@
 //! build as the shim.
 #[cfg(not(target_os = "linux"))]
 fn main() {
-    println!("containers are Linux's");
+    println!("this benchmark requires Linux");
 }
 
 #[cfg(target_os = "linux")]
@@ -38,7 +38,7 @@ mod linux {
         for path in ["bin", "dev", "etc", "proc", "sys", "tmp"] {
             std::fs::create_dir_all(root.join(path)).expect("made");
         }
-        std::fs::copy(BUSYBOX, root.join("bin/busybox")).expect("busybox-static");
+        std::fs::copy(BUSYBOX, root.join("bin/busybox")).expect("busybox-static is installed");
         std::os::unix::fs::symlink("busybox", root.join("bin/true")).expect("linked");
 
         let profile = dir.path().join("profile.json");
@@ -47,7 +47,7 @@ mod linux {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let peers = ["runc", "crun"].map(|program| Peer::new(program, dir.path(), &root));
         println!("{runs} runs each, in milliseconds                        fastest   median   slowest");
-        for (title, filter) in [("", Seccomp::Unconfined), (", filtered", Seccomp::Localhost(profile))] {
+        for (title, filter) in [("", Seccomp::Unconfined), (", with seccomp", Seccomp::Localhost(profile))] {
             let ours = Ours::new(dir.path(), &root, filter.clone());
             let (mut containers, mut pods) = (Vec::new(), Vec::new());
             let mut theirs = [Vec::new(), Vec::new()];
@@ -62,7 +62,7 @@ mod linux {
                     std::thread::sleep(PAUSE);
                 }
             }
-            print(&format!("phalanx: container in a pod that is there{title}"), containers);
+            print(&format!("phalanx: container in an existing pod{title}"), containers);
             print(&format!("phalanx: pod and container{title}"), pods);
             for (peer, times) in peers.iter().zip(theirs) {
                 print(&format!("{} run{title}", peer.program), times);
@@ -74,7 +74,7 @@ mod linux {
     fn filter() -> Value {
         const REFUSED: [&str; 8] =
             ["mount", "umount2", "reboot", "swapon", "swapoff", "kexec_load", "init_module", "bpf"];
-        let headers = std::fs::read_to_string(CALLS).expect("linux-libc-dev");
+        let headers = std::fs::read_to_string(CALLS).expect("linux-libc-dev is installed");
         let names = headers.lines().filter_map(|line| line.strip_prefix("#define __NR_")?.split_whitespace().next());
         let names: Vec<&str> = names.filter(|name| !REFUSED.contains(name)).collect();
         json!({
@@ -86,7 +86,9 @@ mod linux {
 
     fn print(what: &str, mut times: Vec<Duration>) {
         times.sort_unstable();
-        let Some(last) = times.len().checked_sub(1) else { return println!("{what:<52} does not run here") };
+        let Some(last) = times.len().checked_sub(1) else {
+            return println!("{what:<52} is not installed, or fails on this machine");
+        };
         let of = |at: usize| times[at].as_secs_f64() * 1e3;
         println!("{what:<52} {:>6.1} {:>8.1} {:>9.1}", of(0), of(times.len() / 2), of(last));
     }
@@ -130,7 +132,7 @@ mod linux {
             let whole = Instant::now();
             self.runtime.create_sandbox(self.pod.clone()).await.expect("a sandbox");
             let began = Instant::now();
-            let started = self.runtime.start(self.container.clone()).await.expect("it starts");
+            let started = self.runtime.start(self.container.clone()).await.expect("the container starts");
             assert_eq!(started.wait().await.code, 0);
             started.cleanup().await.expect("removed");
             let container = began.elapsed();
@@ -141,7 +143,7 @@ mod linux {
 
     impl Drop for Ours {
         fn drop(&mut self) {
-            let group = self.pod.cgroup.parent().expect("it has one");
+            let group = self.pod.cgroup.parent().expect("the pod's cgroup has a parent");
             let _ = Cgroup::at(group).destroy(Duration::from_secs(10));
         }
     }

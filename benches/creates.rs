@@ -4,7 +4,6 @@
 //! The Raft log is on tmpfs if available, so that the disk is not measured. For HTTP, replication and controllers, use
 //! `phalanx bench api`. Run with `cargo bench -p phalanx-objects --bench creates` on an idle machine, or under `perf
 //! record -g`.
-//! Run with `cargo bench -p phalanx-objects --bench creates` on a machine that does nothing else, or under `perf record -g`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -36,7 +35,7 @@ async fn run() {
     let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
     registry.ensure_bootstrap().await.expect("a namespace");
 
-    println!("{OBJECTS} objects, {CLIENTS} at a time");
+    println!("{OBJECTS} objects, {CLIENTS} concurrent clients");
     let kinds = [("ConfigMap", config_map as Make), ("Pod", pod)];
     for (name, body) in kinds {
         let kind = registry.kinds().by_kind("", "v1", name).expect("a kind").clone();
@@ -45,7 +44,7 @@ async fn run() {
         for body in &*bodies {
             read(registry.kinds(), &kind, body);
         }
-        before.tell(name, "read and checked");
+        before.tell(name, "decode, validate");
         let before = Meter::start();
         create(&registry, &kind, &bodies).await;
         before.tell(name, "created");
@@ -106,7 +105,7 @@ impl Meter {
         let rate = OBJECTS as f64 / self.began.elapsed().as_secs_f64();
         let each = self.used.zip(used()).map(|(before, now)| (now - before).as_secs_f64() * 1e6 / OBJECTS as f64);
         let each = each.map_or_else(|| "?".to_owned(), |each| format!("{each:.1}"));
-        println!("{name:<10} {what:<17} {rate:>9.0} a second, {each:>6} us of CPU each");
+        println!("{name:<10} {what:<17} {rate:>9.0} per second, {each:>6} us of CPU each");
     }
 }
 

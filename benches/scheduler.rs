@@ -16,11 +16,11 @@ const ROUNDS: usize = 5;
 
 fn main() {
     let nodes: Vec<Node> = (0..NODES).map(node).collect();
-    println!("{PODS} pods on {NODES} nodes: time for each, fastest and median of {ROUNDS} rounds");
+    println!("{PODS} pods on {NODES} nodes: time per pod, fastest and median of {ROUNDS} rounds");
     let asking =
         |cpu: &str| json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu, "memory": "128Mi"}}}]});
-    measure("alike", &nodes, |_| asking("100m"));
-    measure("of all sorts", &nodes, |n| {
+    measure("identical", &nodes, |_| asking("100m"));
+    measure("mixed", &nodes, |n| {
         let mut spec = asking("100m");
         match n / PODS_OF_AN_OWNER % 5 {
             0 => spec["nodeSelector"] = json!({"disk": "ssd"}),
@@ -37,7 +37,7 @@ fn main() {
         spec
     });
     let near = |n: usize| json!({"matchLabels": {"app": format!("app-{}", n / PODS_OF_AN_OWNER)}});
-    measure("apart on nodes", &nodes, |n| {
+    measure("anti-affinity", &nodes, |n| {
         let mut spec = asking("100m");
         let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": near(n)});
         spec["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
@@ -50,12 +50,12 @@ fn main() {
         }]);
         spec
     });
-    measure("each its own", &nodes, |n| {
+    measure("all different", &nodes, |n| {
         let mut spec = asking("100m");
         spec["tolerations"] = json!([{"key": format!("own-{n}"), "operator": "Exists"}]);
         spec
     });
-    measure("that fit nowhere", &nodes, |_| asking("100"));
+    measure("unschedulable", &nodes, |_| asking("100"));
 }
 
 /// Nodes are spread over three zones. Some have taints, and some have SSDs.

@@ -4,7 +4,7 @@
 //! services` on an idle machine.
 #[cfg(not(target_os = "linux"))]
 fn main() {
-    println!("nftables is Linux's");
+    println!("this benchmark requires Linux");
 }
 
 #[cfg(target_os = "linux")]
@@ -33,7 +33,7 @@ mod linux {
 
     pub fn run() {
         // Applies to this thread, and to the threads and processes that it starts.
-        unshare(CloneFlags::CLONE_NEWNET).expect("root, for a network namespace");
+        unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace requires root");
         for args in ["link set lo up", "address add 10.244.1.2/32 dev lo", "route add default dev lo"] {
             assert!(Command::new("ip").args(args.split(' ')).status().expect("ip").success(), "ip {args}");
         }
@@ -43,7 +43,7 @@ mod linux {
         println!("connect without a service: {}", median(connects(ENDPOINT)));
         println!(
             "{:>8}  {:>10}  {:>10}  {:>10}  {:>12}  {:>10}",
-            "services", "load", "same again", "change one", "slowest", "connect"
+            "services", "load", "reload", "update one", "slowest", "connect"
         );
         for count in SERVICES {
             let cluster = ClusterNetwork::default();

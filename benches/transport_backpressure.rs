@@ -89,9 +89,7 @@ async fn run() {
     let unit = "p50 / p99 / max, ms";
     println!("{:<26}{:>9}  {unit:>26}  {unit:>26}  {unit:>26}", "", "MB/s");
     let mut idle = None;
-    for (name, out, back) in
-        [("nothing else", 0, 0), ("1 stream", 1, 0), ("8 streams", 8, 0), ("1 stream each way", 1, 1)]
-    {
+    for (name, out, back) in [("no load", 0, 0), ("1 stream", 1, 0), ("8 streams", 8, 0), ("1 stream each way", 1, 1)] {
         let stop = Arc::new(AtomicBool::new(false));
         let mut writers = vec![];
         for (from, to, streams) in [(&a, "b", out), (&b, "a", back)] {
@@ -141,7 +139,7 @@ async fn run() {
                 };
                 println!(
                     "{:<26}{:>9}  {:>26}  {:>26}  {:>26}",
-                    "  times nothing else",
+                    "  relative to no load",
                     "",
                     times(0),
                     times(1),
@@ -190,7 +188,7 @@ async fn probe(from: &Transport, nanos: impl Fn() -> u64 + Copy + Send + 'static
     while Instant::now() < end {
         ticks.tick().await;
         sent += 1;
-        from.tell_control("b", "probe", &Sent(nanos())).expect("room");
+        from.tell_control("b", "probe", &Sent(nanos())).expect("the outbox has capacity");
         let mut body = BytesMut::new();
         body.put_u64(nanos());
         from.datagram("b", "probe", body.freeze()).expect("connected");

@@ -30,7 +30,7 @@ impl Drop for Up<'_> {
             .stdout(Stdio::null())
             .status();
         if !down.is_ok_and(|status| status.success()) {
-            eprintln!("look whether the cluster in {} has ended", self.dir.display());
+            eprintln!("`phalanx down` failed: check whether the cluster in {} is still running", self.dir.display());
         }
     }
 }
@@ -67,7 +67,8 @@ impl Up<'_> {
         if !done.status.success() {
             return Err(format!("`phalanx bench api` failed: {}", String::from_utf8_lossy(&done.stderr).trim()));
         }
-        serde_json::from_slice(&done.stdout).map_err(|error| format!("`phalanx bench api` is not understood: {error}"))
+        serde_json::from_slice(&done.stdout)
+            .map_err(|error| format!("invalid output from `phalanx bench api`: {error}"))
     }
 }
 
@@ -83,11 +84,11 @@ pub async fn column(
     up.start().await?;
     let mut results = BTreeMap::new();
     let mut note = |name: String, rows: &Value, place: &str| match rows.pointer(place).and_then(Value::as_f64) {
-        Some(figure) => {
-            results.insert(name, figure);
+        Some(value) => {
+            results.insert(name, value);
             Ok(())
         }
-        None => Err(format!("`phalanx bench api` does not say {place}")),
+        None => Err(format!("the output of `phalanx bench api` has no {place}")),
     };
     for clients in clients {
         let objects = (objects as usize).min(OBJECTS_OF_ONE * clients);
@@ -98,5 +99,5 @@ pub async fn column(
     let rows = up.bench(BEGINNERS, BEGINNERS, watchers).await?;
     note("event-p50".to_owned(), &rows, "/event/p50_ms")?;
     note("event-p99".to_owned(), &rows, "/event/p99_ms")?;
-    Ok(Column { title: "Phalanx's whole Kubernetes API, HTTPS".to_owned(), results })
+    Ok(Column { title: "Phalanx's full Kubernetes API, HTTPS".to_owned(), results })
 }

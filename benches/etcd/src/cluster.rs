@@ -105,14 +105,14 @@ impl Cluster {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).args((self.launch)(server, self.starts));
         let started = command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn();
-        let started = started.map_err(|error| format!("cannot run setpriv (of util-linux): {error}"))?;
+        let started = started.map_err(|error| format!("cannot run setpriv (from util-linux): {error}"))?;
         self.servers[server] = Some(Running(started));
         Ok(())
     }
 
     /// Sends SIGKILL, without waiting for the exit.
     pub fn kill(&mut self, server: usize) -> Result<(), String> {
-        let running = self.servers[server].as_mut().ok_or("it does not run")?;
+        let running = self.servers[server].as_mut().ok_or("the server is not running")?;
         running.0.kill().map_err(|error| format!("cannot kill {}: {error}", name(server)))
     }
 
@@ -130,12 +130,17 @@ impl Cluster {
             for server in 0..SERVERS {
                 let ended = self.servers[server].as_mut().map(|running| running.0.try_wait());
                 if let Some(Ok(Some(status))) = ended {
-                    return Err(format!("{}: {} ended: {status}{}", self.title, name(server), self.last_words(server)));
+                    return Err(format!(
+                        "{}: {} exited: {status}{}",
+                        self.title,
+                        name(server),
+                        self.last_log_line(server)
+                    ));
                 }
             }
             if begun.elapsed() > AGREE_TIMEOUT {
-                let (title, waited, said) = (&self.title, AGREE_TIMEOUT.as_secs(), self.last_words(0));
-                return Err(format!("{title}: the servers do not agree on a leader for {waited} s{said}"));
+                let (title, waited, last_line) = (&self.title, AGREE_TIMEOUT.as_secs(), self.last_log_line(0));
+                return Err(format!("{title}: the servers did not agree on a leader within {waited} s{last_line}"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -151,10 +156,10 @@ impl Cluster {
     }
 
     /// Returns a server's last log line, for an error message.
-    fn last_words(&self, server: usize) -> String {
-        let said = std::fs::read(self.log(server)).unwrap_or_default();
-        let said = String::from_utf8_lossy(&said);
-        said.lines().last().map(|line| format!("; it said: {line}")).unwrap_or_default()
+    fn last_log_line(&self, server: usize) -> String {
+        let log = std::fs::read(self.log(server)).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        log.lines().last().map(|line| format!("; last log line: {line}")).unwrap_or_default()
     }
 
     /// Returns the mean memory usage of the servers.
@@ -163,7 +168,7 @@ impl Cluster {
         for running in self.servers.iter().flatten() {
             let path = format!("/proc/{}/status", running.0.id());
             let status = std::fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {error}"))?;
-            let of = memory(&status).ok_or_else(|| format!("{path} does not say how much memory it is"))?;
+            let of = memory(&status).ok_or_else(|| format!("cannot find the memory usage in {path}"))?;
             sum.own_mib += of.own_mib / SERVERS as f64;
             sum.resident_mib += of.resident_mib / SERVERS as f64;
         }

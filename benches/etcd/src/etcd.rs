@@ -117,7 +117,7 @@ pub fn cluster(program: &Path, folder: &Path, ports: &[u16]) -> Result<Cluster, 
         peers.iter().enumerate().map(|(server, port)| format!("{}={}", name(server), url(*port))).collect();
     let members = members.join(",");
     let folder = folder.join("etcd");
-    std::fs::create_dir_all(&folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
+    std::fs::create_dir_all(&folder).map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
     let (program, data) = (program.to_owned(), folder.clone());
     let (clients, peers) = (clients.to_vec(), peers.to_vec());
     let launch = move |server: usize, _: u64| {
@@ -139,11 +139,11 @@ pub fn cluster(program: &Path, folder: &Path, ports: &[u16]) -> Result<Cluster, 
 
 /// Returns the program's version, which also checks that it exists before anything is measured.
 fn version(program: &Path) -> Result<String, String> {
-    let said = Command::new(program).arg("--version").output().map_err(|error| {
-        format!("cannot run {}: {error}; give --etcd, the program of Debian's package etcd-server", program.display())
+    let output = Command::new(program).arg("--version").output().map_err(|error| {
+        format!("cannot run {}: {error}; pass --etcd with the binary from Debian's etcd-server", program.display())
     })?;
-    let said = String::from_utf8_lossy(&said.stdout);
-    let version = said.lines().find_map(|line| line.strip_prefix("etcd Version: "));
+    let output = String::from_utf8_lossy(&output.stdout);
+    let version = output.lines().find_map(|line| line.strip_prefix("etcd Version: "));
     version.map(|version| version.trim().to_owned()).ok_or_else(|| format!("{} is not etcd", program.display()))
 }
 
@@ -200,7 +200,7 @@ impl Client for Etcd {
             let answer = answers.message().await.map_err(|status| status.to_string())?;
             let has_begun = answer.is_some_and(|answer| answer.created && !answer.canceled);
             if !has_begun {
-                return Err("etcd has not begun a watch".to_owned());
+                return Err("etcd did not start a watch".to_owned());
             }
         }
         let (says, events) = mpsc::channel(EVENTS_MAX);

@@ -31,7 +31,7 @@ pub fn write(folder: &Path, nodes: &[String]) -> Result<(), String> {
         }
         Ok(())
     };
-    made().map_err(|error| format!("cannot make certificates: {error}"))
+    made().map_err(|error| format!("cannot generate certificates: {error}"))
 }
 
 /// Returns a node's listen address. Port 0 is an ephemeral port.
@@ -50,5 +50,5 @@ pub fn transport(folder: &Path, node: &str, start: u64, port: u16) -> Result<Tra
         let trust = vec![CertificateDer::from(std::fs::read(folder.join("ca.der"))?)];
         Ok(Transport::start(TransportConfig::new(CLUSTER, node, start, at(port), identity, trust))?)
     };
-    started().map_err(|error| format!("the transport of {node} does not start: {error}"))
+    started().map_err(|error| format!("cannot start the transport of {node}: {error}"))
 }

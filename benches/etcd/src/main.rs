@@ -138,12 +138,12 @@ fn main() -> ExitCode {
 fn compare(args: &Compare) -> Result<(), String> {
     let disk = args.dir.canonicalize().map_err(|error| format!("cannot use {}: {error}", args.dir.display()))?;
     if statfs(&disk).is_ok_and(|of| of.filesystem_type() == TMPFS_MAGIC) {
-        return Err(format!("{} is in memory, where an fsync costs nothing: give --dir on a disk", disk.display()));
+        return Err(format!("{} is a tmpfs, where fsync costs nothing: pass a --dir on a disk", disk.display()));
     }
     let folder = tempfile::Builder::new().prefix("phalanx-etcd-").tempdir_in(&disk);
     let folder = folder.map_err(|error| format!("cannot write to {}: {error}", disk.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("the system gives no threads: {error}"))?;
+    let runtime = runtime.map_err(|error| format!("cannot start the tokio runtime: {error}"))?;
     // Stay on the main thread, because the servers die with the thread that spawned them.
     runtime.block_on(async {
         let mut terminated = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
@@ -159,9 +159,10 @@ fn compare(args: &Compare) -> Result<(), String> {
 async fn measure(args: &Compare, folder: &Path) -> Result<(), String> {
     let amounts = if args.smoke { SMOKE } else { FULL };
     let machine = machine::line();
-    let sync = phalanx_store::sync_time(folder).map_err(|error| format!("the disk takes nothing: {error}"))?;
+    let sync = phalanx_store::sync_time(folder)
+        .map_err(|error| format!("cannot measure the disk's write latency: {error}"))?;
 
-    eprintln!("Starting three servers of each");
+    eprintln!("Starting three servers of each store");
     let ports = cluster::ports(3 * SERVERS)?;
     let (ours, theirs) = ports.split_at(SERVERS);
     let mut both = [phalanx::cluster(folder, ours)?, etcd::cluster(&args.etcd, folder, theirs)?];
@@ -181,14 +182,14 @@ async fn measure(args: &Compare, folder: &Path) -> Result<(), String> {
     // This stops the servers.
     let mut columns: Vec<Column> = both.into_iter().map(Cluster::end).collect();
     if let Some(program) = &args.api {
-        eprintln!("Measuring the whole Kubernetes API");
+        eprintln!("Measuring the full Kubernetes API");
         columns.push(api::column(program, folder, amounts.objects, amounts.watchers, &CLIENTS).await?);
     }
 
-    println!("{machine}; a write is on this disk after {:.2} ms at best\n", ms(sync));
+    println!("{machine}; minimum disk write latency {:.2} ms\n", ms(sync));
     println!("{}\n{}", table::markdown(&columns), table::LEGEND);
     if args.smoke {
-        println!("\nAll of it was done a few times only: these figures mean nothing.");
+        println!("\nThis was a smoke run with few iterations: the results are not meaningful.");
     }
     Ok(())
 }
@@ -206,7 +207,7 @@ async fn memory(both: &mut [Cluster], keys: u64, rest: Duration) -> Result<(), S
         before.push(cluster.memory()?);
         work::write(&cluster.client, leader, FILLERS, keys, &cluster.written, Until::Written(keys)).await?;
     }
-    eprintln!("Resting for {} s", rest.as_secs());
+    eprintln!("Idling for {} s before measuring memory", rest.as_secs());
     tokio::time::sleep(rest).await;
     for (cluster, before) in both.iter_mut().zip(before) {
         let after = cluster.memory()?;
@@ -217,7 +218,7 @@ async fn memory(both: &mut [Cluster], keys: u64, rest: Duration) -> Result<(), S
 }
 
 async fn writes(both: &mut [Cluster; 2], clients: usize, amounts: &Amounts) -> Result<(), String> {
-    eprintln!("Writing, {clients} at a time");
+    eprintln!("Measuring writes at concurrency {clients}");
     let mut all = [Writes::default(), Writes::default()];
     for _ in 0..amounts.rounds {
         for (cluster, writes) in both.iter_mut().zip(&mut all) {
@@ -237,7 +238,7 @@ async fn writes(both: &mut [Cluster; 2], clients: usize, amounts: &Amounts) -> R
 }
 
 async fn events(both: &mut [Cluster; 2], amounts: &Amounts) -> Result<(), String> {
-    eprintln!("Changing a key before {} watchers", amounts.watchers);
+    eprintln!("Measuring watch latency with {} watchers", amounts.watchers);
     let mut audiences = Vec::new();
     for cluster in &mut *both {
         let leader = cluster.whole().await?;
@@ -263,7 +264,7 @@ async fn pauses(both: &mut [Cluster; 2], strike: Strike, strikes: u32) -> Result
     };
     let mut all = [Vec::new(), Vec::new()];
     for round in 1..=strikes {
-        eprintln!("Leaders, {name} {round} of {strikes}");
+        eprintln!("Leader {name} {round} of {strikes}");
         for (cluster, pauses) in both.iter_mut().zip(&mut all) {
             pauses.push(work::strike(cluster, strike).await?);
         }

@@ -98,7 +98,7 @@ pub fn cluster(folder: &Path, ports: &[u16]) -> Result<Cluster, String> {
         line.extend(ports.iter().map(|port| OsString::from(port.to_string())));
         line
     };
-    let title = "Phalanx's store, QUIC with TLS 1.3 of both sides".to_owned();
+    let title = "Phalanx's store, QUIC with mutual TLS 1.3".to_owned();
     Ok(Cluster::new(title, &folder, Arc::new(Phalanx { transport }), Box::new(launch)))
 }
 

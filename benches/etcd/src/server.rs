@@ -49,13 +49,13 @@ pub fn run(args: &ServerArgs) -> Result<(), String> {
     let sync = std::fs::create_dir_all(&home).and_then(|()| sync_time(&home));
     let sync = sync.map_err(|error| format!("cannot write to {}: {error}", home.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("the system gives no threads: {error}"))?;
+    let runtime = runtime.map_err(|error| format!("cannot start the tokio runtime: {error}"))?;
     runtime.block_on(serve(args, sync))
 }
 
 async fn serve(args: &ServerArgs, sync: Duration) -> Result<(), String> {
     let me = name(args.server);
-    let port = args.ports.get(args.server).copied().ok_or("there is no port for it")?;
+    let port = args.ports.get(args.server).copied().ok_or("no port was given for this server")?;
     let transport = identity::transport(&args.folder, &me, args.start, port)?;
     let others: Vec<(usize, u16)> =
         args.ports.iter().copied().enumerate().filter(|(server, _)| *server != args.server).collect();
@@ -72,7 +72,7 @@ async fn serve(args: &ServerArgs, sync: Duration) -> Result<(), String> {
     config.leader_silence_ms = Some(ElectionTimings::default().max_ms);
     let store = ReplicatedStore::start(config).await.map_err(|error| error.to_string())?;
     if args.server == 0 && !is_known {
-        found(&store, &others).await.map_err(|error| format!("cannot make a cluster: {error}"))?;
+        found(&store, &others).await.map_err(|error| format!("cannot bootstrap the cluster: {error}"))?;
     }
     answer(&store, &transport);
     std::future::pending().await

@@ -118,7 +118,7 @@ pub async fn event(
     client.put(server, WATCHED.to_owned(), value()).await?;
     let mut taken = Vec::new();
     for _ in 0..watchers {
-        let at = timeout(TIMEOUT, events.recv()).await.ok().flatten().ok_or("a watcher has not heard of a change")?;
+        let at = timeout(TIMEOUT, events.recv()).await.ok().flatten().ok_or("a watcher did not receive an event")?;
         taken.push(at.saturating_duration_since(begun));
     }
     Ok(taken)

@@ -65,14 +65,14 @@ pub fn serve(prepare: impl Fn(&str, u64) -> Option<Round>) {
             }
             _ => format!("error unknown line `{line}`"),
         };
-        say(&answer);
+        print_line(&answer);
     }
     // Skip destructors, because there may be a million actors.
     std::process::exit(0);
 }
 
 /// Writes and flushes one line to the benchmark.
-pub fn say(line: &str) {
+pub fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     // If the benchmark has exited, the next read ends this process.
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
@@ -90,6 +90,6 @@ pub fn main(words: Vec<String>) {
     match words.as_slice() {
         ["local", contestant] => serve(|operation, size| crate::local::prepare(contestant, operation, size)),
         ["remote", rest @ ..] => crate::remote::contestant(rest),
-        _ => eprintln!("started by the benchmarks only: `local <contestant>` or `remote <contestant> ..`"),
+        _ => eprintln!("internal to the benchmarks; usage: `local <contestant>` or `remote <contestant> ..`"),
     }
 }

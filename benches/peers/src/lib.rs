@@ -40,7 +40,7 @@ pub fn main(run: impl FnOnce(&Path) -> Result<(), String>) {
     if arguments.next_if(|first| first == CONTESTANT).is_some() {
         return contestant::main(arguments.collect());
     }
-    let done = std::env::current_exe().map_err(|e| format!("cannot find itself: {e}")).and_then(|own| run(&own));
+    let done = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}")).and_then(|own| run(&own));
     if let Err(error) = done {
         eprintln!("{error}");
         std::process::exit(1);

@@ -37,5 +37,5 @@ pub fn version(name: &str) -> String {
     let lock = include_str!("../Cargo.lock");
     let entry = format!("name = \"{name}\"\nversion = \"");
     let version = lock.split_once(&entry).and_then(|(_, rest)| rest.split_once('"'));
-    format!("{name} {}", version.map_or("of unknown version", |(version, _)| version))
+    format!("{name} {}", version.map_or("(unknown version)", |(version, _)| version))
 }

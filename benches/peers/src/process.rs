@@ -13,7 +13,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(600);
 /// How long a process may take to exit after its stdin closes, before it is killed.
 const END_MAX: Duration = Duration::from_secs(5);
 /// The poll interval while waiting for the exit.
-const END_LOOK: Duration = Duration::from_millis(5);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The page size of the supported machines.
 const PAGE_BYTES: u64 = 4_096;
 
@@ -68,7 +68,7 @@ impl Process {
             Ok(line) => Ok(line),
             Err(RecvTimeoutError::Timeout) => Err(format!("no answer within {} s", ANSWER_MAX.as_secs())),
             Err(RecvTimeoutError::Disconnected) => Err(match self.child.wait() {
-                Ok(status) => format!("ended: {status}"),
+                Ok(status) => format!("the process exited: {status}"),
                 Err(e) => e.to_string(),
             }),
         }
@@ -76,8 +76,10 @@ impl Process {
 
     /// Sends a line and returns the response.
     pub fn ask(&mut self, line: &str) -> Result<String, String> {
-        let input = self.input.as_mut().ok_or("its input is closed")?;
-        writeln!(input, "{line}").and_then(|()| input.flush()).map_err(|e| format!("cannot be spoken to: {e}"))?;
+        let input = self.input.as_mut().ok_or("the process's stdin is closed")?;
+        writeln!(input, "{line}")
+            .and_then(|()| input.flush())
+            .map_err(|e| format!("cannot write to the process: {e}"))?;
         self.line()
     }
 
@@ -105,11 +107,11 @@ impl Drop for Process {
     fn drop(&mut self) {
         drop(self.input.take());
         // Closing stdin makes the process and its children exit.
-        for _ in 0..END_MAX.as_millis() / END_LOOK.as_millis() {
+        for _ in 0..END_MAX.as_millis() / EXIT_POLL_INTERVAL.as_millis() {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
             }
-            std::thread::sleep(END_LOOK);
+            std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -123,7 +125,7 @@ pub fn sample(processes: &mut [Process], operation: &str, size: u64) -> Result<O
     match first.ask(&format!("prepare {operation} {size}"))?.as_str() {
         "ready" => {}
         "unsupported" => return Ok(None),
-        other => return Err(format!("says `{other}`")),
+        other => return Err(format!("unexpected response `{other}`")),
     }
     let cpu = |processes: &[Process]| processes.iter().map(Process::cpu_ns).sum::<f64>();
     let resident = |processes: &[Process]| processes.iter().map(Process::resident_bytes).sum::<f64>();
@@ -136,10 +138,12 @@ pub fn sample(processes: &mut [Process], operation: &str, size: u64) -> Result<O
         .strip_prefix("done ")
         .map(|numbers| numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect())
         .unwrap_or_default();
-    let [operations, wall_ns, further @ ..] = numbers.as_slice() else { return Err(format!("says `{answer}`")) };
+    let [operations, wall_ns, further @ ..] = numbers.as_slice() else {
+        return Err(format!("unexpected response `{answer}`"));
+    };
     match processes[0].ask("clean")?.as_str() {
         "cleaned" => {}
-        other => return Err(format!("says `{other}`")),
+        other => return Err(format!("unexpected response `{other}`")),
     }
     let further = further.to_vec();
     Ok(Some(Sample { operations: *operations, wall_ns: *wall_ns, cpu_ns, resident_bytes, further }))

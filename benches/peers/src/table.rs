@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// The kind of measurement in a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Figure {
+pub enum Metric {
     /// Wall time and CPU time per operation; lower is better.
     Time,
     /// Operations per second, and CPU time per operation; a higher rate is better.
@@ -23,7 +23,7 @@ pub struct Row {
     /// The operation's name.
     pub name: &'static str,
     pub title: String,
-    pub figure: Figure,
+    pub metric: Metric,
     /// The samples of each column. Empty if the contestant does not support the operation.
     pub samples: Vec<Vec<Sample>>,
     /// The errors of failed contestants, by column.
@@ -54,8 +54,8 @@ fn cpu(sample: &Sample) -> f64 {
 
 impl Row {
     /// Creates an empty row.
-    pub fn new(name: &'static str, title: &str, figure: Figure, columns: usize) -> Self {
-        Row { name, title: title.into(), figure, samples: vec![Vec::new(); columns], failures: BTreeMap::new() }
+    pub fn new(name: &'static str, title: &str, metric: Metric, columns: usize) -> Self {
+        Row { name, title: title.into(), metric, samples: vec![Vec::new(); columns], failures: BTreeMap::new() }
     }
 
     /// Prints which peers cost at least `factor` times as much as phalanx, and which do not. `peers` are prefixes of
@@ -69,21 +69,21 @@ impl Row {
             peers.iter().filter_map(measured).partition(|(ratio, _)| *ratio >= factor);
         let list = |word: &str, peers: Vec<(f64, String)>| {
             let peers: Vec<String> = peers.iter().map(|(ratio, peer)| format!("{peer} {ratio:.2}")).collect();
-            if peers.is_empty() { String::new() } else { format!("; {word} beside {}", peers.join(", ")) }
+            if peers.is_empty() { String::new() } else { format!("; {word} for {}", peers.join(", ")) }
         };
         if !kept.is_empty() || !missed.is_empty() {
-            let (kept, missed) = (list("kept", kept), list("**missed**", missed));
-            println!("- {}: {factor:.2} times as much or more{kept}{missed}", self.title);
+            let (kept, missed) = (list("met", kept), list("**missed**", missed));
+            println!("- {}: at least {factor:.2}{kept}{missed}", self.title);
         }
     }
 
     /// Returns the value to compare, for which lower is always better.
     pub fn cost(&self, column: usize) -> Option<f64> {
         let samples = self.samples.get(column)?;
-        match self.figure {
-            Figure::Time | Figure::Rate | Figure::Throughput => median(each(samples, wall)),
-            Figure::Bytes => median(each(samples, |s| s.resident_bytes / s.operations)),
-            Figure::Latency => median(each(samples, |s| s.further.first().copied().unwrap_or(0.0))),
+        match self.metric {
+            Metric::Time | Metric::Rate | Metric::Throughput => median(each(samples, wall)),
+            Metric::Bytes => median(each(samples, |s| s.resident_bytes / s.operations)),
+            Metric::Latency => median(each(samples, |s| s.further.first().copied().unwrap_or(0.0))),
         }
     }
 
@@ -107,15 +107,15 @@ impl Row {
         };
         let (Some(cost), Some(best)) = (self.cost(column), least(each(samples, wall))) else { return String::new() };
         let cpu = median(each(samples, cpu)).unwrap_or(0.0);
-        let mut cell = match self.figure {
-            Figure::Time => format!("{} ({}), cpu {}", time(cost), time(best), time(cpu)),
-            Figure::Rate => format!("{}/s ({}), cpu {}", count(1e9 / cost), count(1e9 / best), time(cpu)),
-            Figure::Throughput => format!("{:.0} MiB/s ({:.0}), cpu {}", 1e9 / cost, 1e9 / best, time(cpu)),
-            Figure::Bytes => {
+        let mut cell = match self.metric {
+            Metric::Time => format!("{} ({}), cpu {}", time(cost), time(best), time(cpu)),
+            Metric::Rate => format!("{}/s ({}), cpu {}", count(1e9 / cost), count(1e9 / best), time(cpu)),
+            Metric::Throughput => format!("{:.0} MiB/s ({:.0}), cpu {}", 1e9 / cost, 1e9 / best, time(cpu)),
+            Metric::Bytes => {
                 let asked = median(each(samples, |s| s.further.first().map_or(0.0, |bytes| bytes / s.operations)));
                 format!("{cost:.0} B ({:.0})", asked.unwrap_or(0.0))
             }
-            Figure::Latency => {
+            Metric::Latency => {
                 let p99 = median(each(samples, |s| s.further.get(1).copied().unwrap_or(0.0))).unwrap_or(0.0);
                 format!("{} / {}, {}/s, cpu {}", time(cost), time(p99), count(1e9 / best), time(cpu))
             }
@@ -131,7 +131,7 @@ impl Row {
 
 /// The whole table.
 pub fn markdown(columns: &[String], rows: &[Row]) -> String {
-    let mut out = format!("| one operation | {} |\n|---|{}\n", columns.join(" | "), "---|".repeat(columns.len()));
+    let mut out = format!("| operation | {} |\n|---|{}\n", columns.join(" | "), "---|".repeat(columns.len()));
     for row in rows {
         let cells: Vec<String> = (0..columns.len()).map(|column| row.cell(column)).collect();
         out.push_str(&format!("| {} | {} |\n", row.title, cells.join(" | ")));

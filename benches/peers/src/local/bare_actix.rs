@@ -57,7 +57,7 @@ impl Handler<Sum> for Counter {
 impl Handler<Panic> for Counter {
     type Result = ();
     fn handle(&mut self, _: Panic, _: &mut Self::Context) {
-        panic!("asked to")
+        panic!("deliberate panic")
     }
 }
 impl Handler<Stop> for Counter {
@@ -194,7 +194,7 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                         restarted.push(Counter { sum: 0, announce: Some(announce.clone()) }.start());
                     }
                     for _ in 0..counters.len() {
-                        starts.recv().await.expect("started again");
+                        starts.recv().await.expect("the actor restarts");
                     }
                     restarted
                 });

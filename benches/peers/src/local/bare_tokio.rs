@@ -26,7 +26,7 @@ async fn count(mut inbox: mpsc::Receiver<Letter>) {
             Letter::Sum(asker) => {
                 let _ = asker.send(sum);
             }
-            Letter::Panic => panic!("asked to"),
+            Letter::Panic => panic!("deliberate panic"),
         }
     }
 }
@@ -67,7 +67,7 @@ fn level(depth: u64, up: oneshot::Sender<()>, stop: oneshot::Receiver<()>) -> Pi
             next = Some((halt, spawn_local(level(depth - 1, up, halted))));
             is_up.await.expect("started");
         }
-        up.send(()).expect("waited for");
+        up.send(()).expect("the receiver is waiting");
         let _ = stop.await;
         if let Some((halt, task)) = next {
             drop(halt);
@@ -135,17 +135,17 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                     let (announce, mut starts) = mpsc::unbounded_channel();
                     let mut restarted = Vec::new();
                     for _ in 0..counters.len() {
-                        assert!(tasks.join_next().await.expect("one of them").is_err());
+                        assert!(tasks.join_next().await.expect("a task is left").is_err());
                         let (sender, inbox) = mpsc::channel(MAILBOX);
                         let announce = announce.clone();
                         restarted.push(sender);
                         spawn_local(async move {
-                            announce.send(()).expect("waited for");
+                            announce.send(()).expect("the receiver is waiting");
                             count(inbox).await;
                         });
                     }
                     for _ in 0..counters.len() {
-                        starts.recv().await.expect("started again");
+                        starts.recv().await.expect("the actor restarts");
                     }
                     restarted
                 });

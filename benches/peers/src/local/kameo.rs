@@ -47,7 +47,7 @@ impl Message<Sum> for Counter {
 impl Message<Panic> for Counter {
     type Reply = ();
     async fn handle(&mut self, _: Panic, _: &mut Context<Self, ()>) {
-        panic!("asked to")
+        panic!("deliberate panic")
     }
 }
 
@@ -166,7 +166,7 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                     let counter = &counters[0];
                     for _ in 0..size {
                         counter.tell(Panic).try_send().expect("room");
-                        starts.recv().await.expect("started again");
+                        starts.recv().await.expect("the actor restarts");
                         black_box(counter.ask(Sum).await.expect("answered"));
                     }
                 });
@@ -181,7 +181,7 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                         counter.tell(Panic).try_send().expect("room");
                     }
                     for _ in 0..counters.len() {
-                        starts.recv().await.expect("started again");
+                        starts.recv().await.expect("the actor restarts");
                     }
                     counters
                 });

@@ -12,7 +12,7 @@ mod threads;
 
 use crate::contestant::{Outcome, Round};
 use crate::process::{self, Process, Start};
-use crate::table::{self, Figure, Row};
+use crate::table::{self, Metric, Row};
 use crate::{erlang, machine};
 use std::path::Path;
 use std::process::Command;
@@ -32,7 +32,7 @@ const PERIOD: std::time::Duration = std::time::Duration::from_secs(1);
 struct Operation {
     name: &'static str,
     title: &'static str,
-    figure: Figure,
+    metric: Metric,
     /// The size passed to `prepare`, in a full run and in a smoke run.
     size: u64,
     smoke: u64,
@@ -41,53 +41,53 @@ struct Operation {
 }
 
 const OPERATIONS: [Operation; 9] = [
-    Operation { name: "tell", title: "tell, same thread", figure: Figure::Time, size: 100, smoke: 2, rounds: 31 },
+    Operation { name: "tell", title: "tell, same thread", metric: Metric::Time, size: 100, smoke: 2, rounds: 31 },
     Operation {
         name: "tell-other",
         title: "tell, other thread",
-        figure: Figure::Time,
+        metric: Metric::Time,
         size: 100,
         smoke: 2,
         rounds: 31,
     },
-    Operation { name: "ask", title: "ask, same thread", figure: Figure::Time, size: 50_000, smoke: 1_000, rounds: 31 },
+    Operation { name: "ask", title: "ask, same thread", metric: Metric::Time, size: 50_000, smoke: 1_000, rounds: 31 },
     Operation {
         name: "ask-other",
         title: "ask, other thread",
-        figure: Figure::Time,
+        metric: Metric::Time,
         size: 2_000,
         smoke: 100,
         rounds: 31,
     },
-    Operation { name: "spawn", title: "start, confirmed", figure: Figure::Time, size: 10_000, smoke: 200, rounds: 21 },
+    Operation { name: "spawn", title: "start, confirmed", metric: Metric::Time, size: 10_000, smoke: 200, rounds: 21 },
     Operation {
         name: "restart",
-        title: "restart: crash to first answer of the next",
-        figure: Figure::Time,
+        title: "restart: from the crash to the first reply",
+        metric: Metric::Time,
         size: 500,
         smoke: 20,
         rounds: 31,
     },
     Operation {
         name: "storm",
-        title: "10,000 children crash at once: each restarted",
-        figure: Figure::Time,
+        title: "10,000 children crash at once: per restart",
+        metric: Metric::Time,
         size: 10_000,
         smoke: 100,
         rounds: 9,
     },
     Operation {
         name: "tree",
-        title: "shutdown of a tree 100 deep, 11 a level: each",
-        figure: Figure::Time,
+        title: "shutdown, 100 levels of 11 actors: per actor",
+        metric: Metric::Time,
         size: 100,
         smoke: 5,
         rounds: 21,
     },
     Operation {
         name: "memory",
-        title: "memory of an actor, of a million",
-        figure: Figure::Bytes,
+        title: "memory per actor, with a million actors",
+        metric: Metric::Bytes,
         size: 1_000_000,
         smoke: 1_000,
         rounds: 1,
@@ -151,7 +151,7 @@ fn contestants(own: &Path, counted: &Path, folder: &Path) -> Vec<Contestant> {
         rust(machine::version("kameo"), "kameo"),
     ];
     let Some(release) = erlang::release() else {
-        println!("Erlang/OTP is left out: there is no `erl` on the path.\n");
+        println!("Erlang/OTP is skipped: `erl` is not on the PATH.\n");
         return all;
     };
     let source = include_str!("../../erlang/bench_local.erl");
@@ -170,22 +170,22 @@ fn contestants(own: &Path, counted: &Path, folder: &Path) -> Vec<Contestant> {
                 all.push(Contestant { title, start: start(), start_counted: start() });
             }
         }
-        Err(error) => println!("Erlang/OTP is left out: {error}\n"),
+        Err(error) => println!("Erlang/OTP is skipped: {error}\n"),
     }
     all
 }
 
 /// Measures everything and prints the table. `own` is this program, and `counted` the one with the counting allocator.
 pub fn run(own: &Path, counted: &Path) -> Result<(), String> {
-    let folder = tempfile::tempdir().map_err(|e| format!("no temporary folder: {e}"))?;
+    let folder = tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
     println!("# Local results\n{}\n", machine::line());
     let contestants = contestants(own, counted, folder.path());
     let columns: Vec<String> = contestants.iter().map(|contestant| contestant.title.clone()).collect();
     let mut rows = Vec::new();
     for operation in OPERATIONS.iter().filter(|operation| crate::wanted(operation.name)) {
-        let mut row = Row::new(operation.name, operation.title, operation.figure, contestants.len());
-        match operation.figure {
-            Figure::Bytes => memory(operation, &contestants, &mut row),
+        let mut row = Row::new(operation.name, operation.title, operation.metric, contestants.len());
+        match operation.metric {
+            Metric::Bytes => memory(operation, &contestants, &mut row),
             _ => timed(operation, &contestants, &mut row),
         }
         eprint!("{}", table::markdown(&columns, std::slice::from_ref(&row)));
@@ -210,7 +210,7 @@ fn memory(operation: &Operation, contestants: &[Contestant], row: &mut Row) {
     let mut size = if crate::smoke() { operation.smoke } else { operation.size };
     if let Some(available) = machine::available_bytes().filter(|available| *available < size * ACTOR_BYTES_MAX) {
         size = available / ACTOR_BYTES_MAX;
-        row.title = format!("memory of an actor, of {size} (no room for a million)");
+        row.title = format!("memory per actor, with {size} actors (a million would not fit)");
     }
     for (column, contestant) in contestants.iter().enumerate() {
         // Run twice, because counting allocations is slow.
@@ -230,21 +230,27 @@ fn memory(operation: &Operation, contestants: &[Contestant], row: &mut Row) {
 }
 
 const LEGEND: &str = "\
-Median of the samples (fastest sample), CPU time of the whole process, and how many times as long as phalanx by the medians. Each \
-contestant is a process of its own; they take turns, sample by sample.
-- *tell*: bursts of 1,000, each followed by a question whose answer proves that all were handled. Mailboxes hold 1,024 messages in phalanx, \
-tokio and kameo; actix's `do_send`, ractor and Erlang know no bound. gen_server: `cast` and `call`; bare process: `!` and `receive`.
-- *start*: one after the other, each known to run before the next. phalanx, ractor, kameo and gen_server: under a supervisor; the others under none.
-- *restart*: phalanx, kameo and gen_server by their supervisors, which allow a million restarts a second; ractor by hand in its supervisor's handler; actix, tokio \
-and the bare process by hand, by whoever asked: references that others hold stay dead.
-- *crash at once*: until the last of the new incarnations has started. OTP's supervisor counts the restarts of the last second in a list.
-- *shutdown*: in reverse order, each waited for; by hand in actix, tokio and ractor; kameo stops its children at once.
-- *memory*: growth of the resident set (what was asked of the allocator) for each actor, with what keeps it alive and one message handled.
+Each cell shows the median of the samples (the fastest in parentheses), the CPU time of the whole process, and the \
+ratio of the median to phalanx's. Each contestant runs in its own process, and they alternate for every sample.
+- *tell*: bursts of 1,000, each followed by an ask whose reply proves that all were handled. Mailboxes hold 1,024 \
+messages in phalanx, tokio and kameo; they are unbounded in actix (`do_send`), ractor and Erlang. gen_server uses \
+`cast` and `call`; the bare process uses `!` and `receive`.
+- *start*: sequential, waiting until each actor runs. Actors are supervised in phalanx, ractor, kameo and gen_server, \
+and unsupervised in the others.
+- *restart*: phalanx, kameo and gen_server use their supervisors, which allow a million restarts per second. ractor \
+restarts manually in its supervisor's handler. With actix, tokio and the bare process, the caller restarts manually, \
+and other references stay invalid.
+- *crash at once*: measured until the last new incarnation has started. OTP's supervisor tracks the restarts of the \
+last second in a list.
+- *shutdown*: in reverse order, waiting for each child. This is manual in actix, tokio and ractor. kameo stops its \
+children concurrently.
+- *memory*: the growth of the resident set per actor (allocated bytes in parentheses), including whatever keeps the \
+actor alive and one handled message.
 ";
 
 /// Prints whether each target was met.
 fn goals(columns: &[String], rows: &[Row]) {
-    println!("Goals, each a peer's time or memory beside phalanx's:");
+    println!("Targets, as the ratio of a peer's time or memory to phalanx's:");
     for (name, peers, factor) in [
         ("tell", &["actix"][..], 1.0 / 1.15),
         ("ask", &["actix"], 1.0 / 1.15),

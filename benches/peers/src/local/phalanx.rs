@@ -53,7 +53,7 @@ impl Handler<Sum> for Counter {
 }
 impl Handler<Panic> for Counter {
     fn handle(&mut self, _: Panic, _: &mut Ctx<Self>) -> Reply<()> {
-        panic!("asked to")
+        panic!("deliberate panic")
     }
 }
 
@@ -208,7 +208,7 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                 there.on_arbiter(move |_| async move {
                     for _ in 0..size {
                         counter.tell(Panic).expect("room");
-                        starts.recv().await.expect("started again");
+                        starts.recv().await.expect("the actor restarts");
                         black_box(counter.ask(Sum).await.expect("answered"));
                     }
                 });
@@ -234,7 +234,7 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                         counter.tell(Panic).expect("room");
                     }
                     for _ in 0..counters.len() {
-                        starts.recv().await.expect("started again");
+                        starts.recv().await.expect("the actor restarts");
                     }
                 });
                 Outcome::new(size, (there, here))

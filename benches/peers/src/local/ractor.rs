@@ -38,7 +38,7 @@ impl Actor for Counter {
         match letter {
             Letter::Add(n) => *sum += black_box(n),
             Letter::Sum(asker) => drop(asker.send(*sum)),
-            Letter::Panic => panic!("asked to"),
+            Letter::Panic => panic!("deliberate panic"),
         }
         Ok(())
     }
@@ -120,7 +120,7 @@ async fn supervisor(announce: Announce) -> ActorRef<()> {
 async fn sum(counter: &ActorRef<Letter>) -> u64 {
     match counter.call(Letter::Sum, None).await {
         Ok(CallResult::Success(sum)) => sum,
-        _ => panic!("not answered"),
+        _ => panic!("no reply"),
     }
 }
 
@@ -190,7 +190,7 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                     let mut counter = counters[0].clone();
                     for _ in 0..size {
                         counter.cast(Letter::Panic).expect("alive");
-                        counter = starts.recv().await.expect("started again");
+                        counter = starts.recv().await.expect("the actor restarts");
                         black_box(sum(&counter).await);
                     }
                 });
@@ -205,7 +205,7 @@ pub fn prepare(operation: &str, size: u64) -> Option<Round> {
                         counter.cast(Letter::Panic).expect("alive");
                     }
                     for _ in 0..counters.len() {
-                        starts.recv().await.expect("started again");
+                        starts.recv().await.expect("the actor restarts");
                     }
                 });
                 Outcome::new(size, (top, here))

@@ -26,7 +26,7 @@ pub fn write(folder: &Path) -> Result<(), String> {
         }
         Ok(())
     };
-    made().map_err(|e| format!("cannot make certificates: {e}"))
+    made().map_err(|e| format!("cannot generate certificates: {e}"))
 }
 
 /// One end's certificate and key, and the CA that both trust.

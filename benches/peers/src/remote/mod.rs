@@ -10,7 +10,7 @@ mod raw_quinn;
 
 use crate::contestant::{Outcome, Round};
 use crate::process::{self, Process, Start};
-use crate::table::{self, Figure, Row};
+use crate::table::{self, Metric, Row};
 use crate::{erlang, machine};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::Path;
@@ -32,7 +32,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(1);
 struct Operation {
     name: &'static str,
     title: &'static str,
-    figure: Figure,
+    metric: Metric,
     size: u64,
     smoke: u64,
     rounds: usize,
@@ -42,7 +42,7 @@ const OPERATIONS: [Operation; 5] = [
     Operation {
         name: "tell-64",
         title: "tells of 64 B",
-        figure: Figure::Rate,
+        metric: Metric::Rate,
         size: 200_000,
         smoke: 2_000,
         rounds: 15,
@@ -50,7 +50,7 @@ const OPERATIONS: [Operation; 5] = [
     Operation {
         name: "tell-1024",
         title: "tells of 1 KiB",
-        figure: Figure::Rate,
+        metric: Metric::Rate,
         size: 50_000,
         smoke: 1_000,
         rounds: 15,
@@ -58,7 +58,7 @@ const OPERATIONS: [Operation; 5] = [
     Operation {
         name: "ask-1",
         title: "ask, 1 caller: p50 / p99",
-        figure: Figure::Latency,
+        metric: Metric::Latency,
         size: 3_000,
         smoke: 50,
         rounds: 15,
@@ -66,12 +66,12 @@ const OPERATIONS: [Operation; 5] = [
     Operation {
         name: "ask-64",
         title: "ask, 64 callers: p50 / p99",
-        figure: Figure::Latency,
+        metric: Metric::Latency,
         size: 200,
         smoke: 3,
         rounds: 15,
     },
-    Operation { name: "body", title: "a body of 1 GiB", figure: Figure::Throughput, size: 1_024, smoke: 16, rounds: 5 },
+    Operation { name: "body", title: "a body of 1 GiB", metric: Metric::Throughput, size: 1_024, smoke: 16, rounds: 5 },
 ];
 
 /// Runs a Rust contestant's client or server.
@@ -142,7 +142,9 @@ fn contestants(own: &Path, folder: &Path) -> Vec<Contestant> {
             };
             let mut server = run(&["server"])?;
             let line = server.line()?;
-            let addr = line.strip_prefix("listening ").ok_or_else(|| format!("the server says `{line}`"))?;
+            let addr = line
+                .strip_prefix("listening ")
+                .ok_or_else(|| format!("unexpected output from the server: `{line}`"))?;
             Ok(vec![run(&["client", addr])?, server])
         };
         Contestant { title, start: Box::new(start) }
@@ -150,7 +152,7 @@ fn contestants(own: &Path, folder: &Path) -> Vec<Contestant> {
     let mut all =
         vec![rust("**phalanx**".into(), "phalanx"), rust(format!("raw {}", machine::version("quinn")), "quinn")];
     let Some(release) = erlang::release() else {
-        println!("Erlang's distribution is left out: there is no `erl` on the path.\n");
+        println!("Erlang's distribution is skipped: `erl` is not on the PATH.\n");
         return all;
     };
     match erlang::compile(folder, "bench_remote", include_str!("../../erlang/bench_remote.erl")) {
@@ -158,7 +160,7 @@ fn contestants(own: &Path, folder: &Path) -> Vec<Contestant> {
             let folder = folder.to_owned();
             all.push(Contestant { title: release, start: Box::new(move || erlang_nodes(&folder)) });
         }
-        Err(error) => println!("Erlang's distribution is left out: {error}\n"),
+        Err(error) => println!("Erlang's distribution is skipped: {error}\n"),
     }
     all
 }
@@ -193,14 +195,14 @@ fn erlang_nodes(folder: &Path) -> Result<Vec<Process>, String> {
     let mut server = node(&["server"])?;
     match server.line()?.as_str() {
         "listening" => {}
-        other => return Err(format!("the server says `{other}`")),
+        other => return Err(format!("unexpected output from the server: `{other}`")),
     }
     Ok(vec![node(&["client"])?, server, epmd])
 }
 
 /// Measures everything and prints the table. `own` is this program.
 pub fn run(own: &Path) -> Result<(), String> {
-    let folder = tempfile::tempdir().map_err(|e| format!("no temporary folder: {e}"))?;
+    let folder = tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
     identity::write(folder.path())?;
     println!("# Remote results\n{}\n", machine::line());
     let contestants = contestants(own, folder.path());
@@ -208,7 +210,7 @@ pub fn run(own: &Path) -> Result<(), String> {
     let mut rows = Vec::new();
     for operation in OPERATIONS.iter().filter(|operation| crate::wanted(operation.name)) {
         let (size, rounds) = if crate::smoke() { (operation.smoke, 1) } else { (operation.size, operation.rounds) };
-        let mut row = Row::new(operation.name, operation.title, operation.figure, contestants.len());
+        let mut row = Row::new(operation.name, operation.title, operation.metric, contestants.len());
         let starts: Vec<_> = contestants.iter().map(|contestant| &*contestant.start).collect();
         process::in_turns(&starts, operation.name, size, rounds, &mut row);
         eprint!("{}", table::markdown(&columns, std::slice::from_ref(&row)));
@@ -223,17 +225,20 @@ pub fn run(own: &Path) -> Result<(), String> {
 }
 
 const LEGEND: &str = "\
-Two processes each, on loopback; they take turns, sample by sample. Medians of the samples (fastest sample), CPU time of both processes for one \
-operation, and how many times as long as phalanx by the medians.
-- *tells*: as many as go, until the receiver has counted the last; in phalanx and Erlang an actor or process counts, in quinn the task that reads. TLS in phalanx and \
-quinn, none in Erlang.
-- *ask*: round trip of 64 B, medians over the samples of each sample's p50 and p99; then the rate. Erlang: `gen_server:call`. quinn: a stream for each.
-- *body*: written and read in pieces of 64 KiB, on a stream of its own; in Erlang in messages, since it has no streams.
+Each contestant runs two processes over loopback, and contestants alternate for every sample. Each cell shows the \
+median of the samples (the fastest in parentheses), the CPU time of both processes per operation, and the ratio of \
+the median time to phalanx's.
+- *tells*: sent as fast as possible, until the receiver has counted the last one. The receiver is an actor in \
+phalanx, a process in Erlang, and the reading task in quinn. phalanx and quinn use TLS; Erlang does not.
+- *ask*: a round trip of 64 B. Shows the medians of the samples' p50 and p99, then the rate. Erlang uses \
+`gen_server:call`; quinn opens one stream per ask.
+- *body*: written and read in chunks of 64 KiB on a dedicated stream. Erlang uses messages, because it has no \
+streams.
 ";
 
 /// Prints whether each target was met.
 fn goals(columns: &[String], rows: &[Row]) {
-    println!("Goals, each a peer's time beside phalanx's:");
+    println!("Targets, as the ratio of a peer's time to phalanx's:");
     for (name, peer, factor) in [
         ("tell-64", "Erlang", 3.0),
         ("ask-1", "Erlang", 1.0),

@@ -1,7 +1,7 @@
 //! The Phalanx contestant: an actor on another node, reached through the transport.
 
 use super::{CALLERS, FULL_PAUSE, MIB, PIECE_BYTES, TIMEOUT, ask_all, end_with_input, identity, number, round};
-use crate::contestant::{Outcome, Round, say, serve};
+use crate::contestant::{Outcome, Round, print_line, serve};
 use bytes::Bytes;
 use phalanx_actors::{Actor, ChildSpec, Ctx, Handler, Message, Replier, Reply, Strategy, SupervisorSpec, System};
 use phalanx_transport::{PeerEvent, Remote, SendError, Transport, TransportConfig};
@@ -31,7 +31,7 @@ struct Counter {
 }
 
 impl Counter {
-    fn look(&mut self) {
+    fn reply_if_done(&mut self) {
         if let Some((_, asker)) = self.waiting.take_if(|(until, _)| *until <= self.handled) {
             self.handled = 0;
             asker.reply(());
@@ -51,7 +51,7 @@ impl Handler<Blob> for Counter {
     fn handle(&mut self, blob: Blob, _: &mut Ctx<Self>) -> Reply<()> {
         std::hint::black_box(blob);
         self.handled += 1;
-        self.look();
+        self.reply_if_done();
         ().into()
     }
 }
@@ -66,7 +66,7 @@ impl Handler<Until> for Counter {
     fn handle(&mut self, until: Until, ctx: &mut Ctx<Self>) -> Reply<()> {
         let (reply, replier) = ctx.defer();
         self.waiting = Some((until.0, replier));
-        self.look();
+        self.reply_if_done();
         reply
     }
 }
@@ -111,7 +111,7 @@ pub fn server(folder: &Path) {
             let mut piece = vec![0; PIECE_BYTES];
             let mut bytes = 0;
             loop {
-                match recv.read(&mut piece).await.expect("whole") {
+                match recv.read(&mut piece).await.expect("the stream can be read") {
                     0 => break,
                     n => bytes += n as u64,
                 }
@@ -119,7 +119,7 @@ pub fn server(folder: &Path) {
             send.write_all(&bytes.to_be_bytes()).await.expect("read by the client");
             send.finish().await.expect("read by the client");
         });
-        say(&format!("listening {}", transport.local_addr()));
+        print_line(&format!("listening {}", transport.local_addr()));
         std::future::pending::<()>().await;
     });
 }
@@ -172,9 +172,9 @@ fn prepare(runtime: &Rc<Runtime>, transport: &Transport, operation: &str, size: 
                 let (mut send, mut recv) = transport.open_stream("server", "body", Bytes::new()).await.expect("opened");
                 let piece = vec![7; PIECE_BYTES];
                 for _ in 0..size as usize * (MIB / PIECE_BYTES) {
-                    send.write_all(&piece).await.expect("taken");
+                    send.write_all(&piece).await.expect("the server accepts the data");
                 }
-                send.finish().await.expect("taken");
+                send.finish().await.expect("the server accepts the data");
                 let taken = recv.read_to_end(8).await.expect("answered");
                 assert_eq!(taken, (size * MIB as u64).to_be_bytes());
             });

@@ -2,7 +2,7 @@
 //! body has its own stream. The endpoint has its own thread, as in Phalanx.
 
 use super::{CALLERS, FULL_PAUSE, MIB, OUTBOX_BYTES, PIECE_BYTES, ask_all, end_with_input, identity, number, round};
-use crate::contestant::{Outcome, Round, say, serve};
+use crate::contestant::{Outcome, Round, print_line, serve};
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use phalanx_transport::server_name;
@@ -72,9 +72,9 @@ pub fn server(folder: &Path) {
     config.transport_config(transport());
     runtime().block_on(async {
         let endpoint = Endpoint::server(config, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("bound");
-        say(&format!("listening {}", endpoint.local_addr().expect("bound")));
+        print_line(&format!("listening {}", endpoint.local_addr().expect("bound")));
         while let Some(incoming) = endpoint.accept().await {
-            tokio::spawn(async move { accept(incoming.await.expect("shaken hands")).await });
+            tokio::spawn(async move { accept(incoming.await.expect("the handshake succeeds")).await });
         }
     });
 }
@@ -119,9 +119,9 @@ async fn answer(mut send: SendStream, mut recv: RecvStream, counted: Arc<Counted
     let mut kind = [0];
     recv.read_exact(&mut kind).await.expect("a request");
     let answer = match kind[0] {
-        ECHO => recv.read_to_end(REQUEST_BYTES).await.expect("whole"),
+        ECHO => recv.read_to_end(REQUEST_BYTES).await.expect("the stream can be read"),
         UNTIL => {
-            let wanted = recv.read_to_end(REQUEST_BYTES).await.expect("whole");
+            let wanted = recv.read_to_end(REQUEST_BYTES).await.expect("the stream can be read");
             let wanted = u64::from_be_bytes(wanted.try_into().expect("a number"));
             counted.wanted.store(wanted, SeqCst);
             while counted.handled.load(SeqCst) < wanted {
@@ -134,7 +134,7 @@ async fn answer(mut send: SendStream, mut recv: RecvStream, counted: Arc<Counted
         BODY => {
             let mut bytes = 0;
             let mut piece = vec![0; PIECE_BYTES];
-            while let Some(read) = recv.read(&mut piece).await.expect("whole") {
+            while let Some(read) = recv.read(&mut piece).await.expect("the stream can be read") {
                 bytes += read as u64;
             }
             bytes.to_be_bytes().to_vec()
@@ -210,8 +210,8 @@ pub fn client(folder: &Path, addr: &str) {
 
 async fn ask(connection: &Connection, request: Bytes) -> Vec<u8> {
     let (mut send, mut recv) = connection.open_bi().await.expect("opened");
-    send.write_chunk(request).await.expect("taken");
-    send.finish().expect("taken");
+    send.write_chunk(request).await.expect("the server accepts the data");
+    send.finish().expect("the server accepts the data");
     recv.read_to_end(REQUEST_BYTES).await.expect("answered")
 }
 
@@ -252,12 +252,12 @@ fn prepare(
         "body" => round(move || {
             runtime.block_on(async {
                 let (mut send, mut recv) = connection.open_bi().await.expect("opened");
-                send.write_all(&[BODY]).await.expect("taken");
+                send.write_all(&[BODY]).await.expect("the server accepts the data");
                 let piece = vec![7; PIECE_BYTES];
                 for _ in 0..size as usize * (MIB / PIECE_BYTES) {
-                    send.write_all(&piece).await.expect("taken");
+                    send.write_all(&piece).await.expect("the server accepts the data");
                 }
-                send.finish().expect("taken");
+                send.finish().expect("the server accepts the data");
                 let taken = recv.read_to_end(8).await.expect("answered");
                 assert_eq!(taken, (size * MIB as u64).to_be_bytes());
             });
