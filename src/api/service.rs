@@ -17,7 +17,7 @@ use super::{Cause, Object};
 /// The node port range, the same as kube-apiserver's default.
 pub const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// `sessionAffinityConfig.clientIP.timeoutSeconds` when none is given: three hours.
-const AFFINITY_S: i64 = 10_800;
+const AFFINITY_TIMEOUT_S: i64 = 10_800;
 const HEADLESS: &str = "None";
 /// The label by which an EndpointSlice names its Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -84,7 +84,7 @@ fn port_number(value: &Value) -> Option<u16> {
     value.as_u64().and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0)
 }
 
-/// Whether the Service's type has a `clusterIP`, which may be `None`.
+/// Whether the Service's type has a `clusterIP`. This includes the value `"None"` of a headless Service.
 fn has_cluster_ip(spec: &Value) -> bool {
     text(spec, "type") != "ExternalName"
 }
@@ -137,8 +137,8 @@ pub fn holdings(service: &Object) -> BTreeSet<Holding> {
     if has_cluster_ip(spec) {
         held.extend(cluster_ips(spec).into_iter().map(Holding::ClusterIp));
     }
-    let of_ports = ports(spec).iter().filter(|_| matches!(text(spec, "type"), "NodePort" | "LoadBalancer"));
-    let node_ports = of_ports.map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
+    let exposed_ports = ports(spec).iter().filter(|_| matches!(text(spec, "type"), "NodePort" | "LoadBalancer"));
+    let node_ports = exposed_ports.map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
     held.extend(node_ports.filter_map(port_number).map(Holding::NodePort));
     if text(spec, "type") == "LoadBalancer" {
         let address = annotation(service, BALANCED).and_then(|address| address.parse().ok());
@@ -224,7 +224,7 @@ pub fn set_health_check_port(service: &mut Object, node_port: u16) {
     child_mut(service, "spec").insert("healthCheckNodePort".to_owned(), node_port.into());
 }
 
-fn absent(map: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
+fn set_if_absent(map: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
     if map.get(field).is_none_or(|value| value.is_null() || value == "") {
         map.insert(field.to_owned(), value.into());
     }
@@ -232,22 +232,22 @@ fn absent(map: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
 
 /// Applies all defaults that need no allocation.
 pub(super) fn set_defaults(service: &mut Object) {
-    absent(child_mut(service, "status"), "loadBalancer", Map::new());
+    set_if_absent(child_mut(service, "status"), "loadBalancer", Map::new());
     let spec = child_mut(service, "spec");
-    absent(spec, "sessionAffinity", "None");
-    absent(spec, "type", "ClusterIP");
+    set_if_absent(spec, "sessionAffinity", "None");
+    set_if_absent(spec, "type", "ClusterIP");
     match spec["sessionAffinity"].as_str() {
         Some("None") => drop(spec.remove("sessionAffinityConfig")),
         Some("ClientIP") => {
             let mut config = spec.remove("sessionAffinityConfig").unwrap_or_default();
-            absent(child_mut(&mut config, "clientIP"), "timeoutSeconds", AFFINITY_S);
+            set_if_absent(child_mut(&mut config, "clientIP"), "timeoutSeconds", AFFINITY_TIMEOUT_S);
             spec.insert("sessionAffinityConfig".to_owned(), config);
         }
         _ => {}
     }
     for port in spec.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
         let Some(port) = port.as_object_mut() else { continue };
-        absent(port, "protocol", "TCP");
+        set_if_absent(port, "protocol", "TCP");
         if port.get("targetPort").is_none_or(|target| *target == 0 || *target == "" || target.is_null())
             && let Some(number) = port.get("port").cloned()
         {
@@ -256,20 +256,20 @@ pub(super) fn set_defaults(service: &mut Object) {
     }
     match spec["type"].as_str() {
         Some("LoadBalancer") => {
-            absent(spec, "allocateLoadBalancerNodePorts", true);
-            absent(spec, "internalTrafficPolicy", "Cluster");
+            set_if_absent(spec, "allocateLoadBalancerNodePorts", true);
+            set_if_absent(spec, "internalTrafficPolicy", "Cluster");
         }
-        Some("ClusterIP" | "NodePort") => absent(spec, "internalTrafficPolicy", "Cluster"),
+        Some("ClusterIP" | "NodePort") => set_if_absent(spec, "internalTrafficPolicy", "Cluster"),
         _ => {}
     }
     let whole = Value::Object(std::mem::take(spec));
     let external = is_external(&whole);
-    let (addressed, by_hand) = (has_cluster_ip(&whole), is_by_hand(&whole));
+    let (needs_families, manual_endpoints) = (has_cluster_ip(&whole), is_by_hand(&whole));
     if let Value::Object(taken) = whole {
         *spec = taken;
     }
     if external {
-        absent(spec, "externalTrafficPolicy", "Cluster");
+        set_if_absent(spec, "externalTrafficPolicy", "Cluster");
     }
     // `clusterIP` is the first of `clusterIPs`.
     let first = spec.get("clusterIP").and_then(Value::as_str).filter(|address| !address.is_empty()).map(str::to_owned);
@@ -279,15 +279,15 @@ pub(super) fn set_defaults(service: &mut Object) {
         (None, Some(list)) => drop(spec.insert("clusterIP".to_owned(), list[0].clone())),
         _ => {}
     }
-    if addressed {
-        default_families(spec, by_hand);
+    if needs_families {
+        default_families(spec, manual_endpoints);
     }
 }
 
 /// Defaults to one family: that of the specified addresses, or else IPv4. A headless Service without a selector may
 /// have both, regardless of the cluster's families.
-fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
-    absent(spec, "ipFamilyPolicy", if by_hand { "RequireDualStack" } else { "SingleStack" });
+fn default_families(spec: &mut Map<String, Value>, manual_endpoints: bool) {
+    set_if_absent(spec, "ipFamilyPolicy", if manual_endpoints { "RequireDualStack" } else { "SingleStack" });
     let whole = Value::Object(std::mem::take(spec));
     let mut families = families(&whole);
     let is_specified = whole["ipFamilies"].as_array().is_some_and(|list| !list.is_empty());
@@ -302,7 +302,7 @@ fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
             families.push(Family::IPv4);
         }
     }
-    if let ([only], true, false) = (families.as_slice(), by_hand, spec["ipFamilyPolicy"] == "SingleStack") {
+    if let ([only], true, false) = (families.as_slice(), manual_endpoints, spec["ipFamilyPolicy"] == "SingleStack") {
         families.push(only.other());
     } else if is_specified {
         return;
@@ -316,7 +316,7 @@ fn default_families(spec: &mut Map<String, Value>, by_hand: bool) {
 pub(super) fn prepare_update(old: &Object, new: &mut Object) {
     let before = &old["spec"];
     let spec = child_mut(new, "spec");
-    absent(spec, "type", "ClusterIP");
+    set_if_absent(spec, "type", "ClusterIP");
     let mut after = Value::Object(std::mem::take(spec));
     let is_specified =
         |after: &Value, field: &str| after.get(field).is_some_and(|value| !value.is_null() && *value != "");
@@ -345,7 +345,7 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
             }
         }
     }
-    let dropped = |after: &mut Value, fields: &[&str]| {
+    let clear_unchanged = |after: &mut Value, fields: &[&str]| {
         for field in fields {
             if after.get(*field) == before.get(*field)
                 && let Some(map) = after.as_object_mut()
@@ -355,19 +355,22 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
         }
     };
     if has_cluster_ip(before) && !has_cluster_ip(&after) {
-        dropped(&mut after, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"]);
+        clear_unchanged(
+            &mut after,
+            &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"],
+        );
     }
     if is_external(before) && !is_external(&after) {
-        dropped(&mut after, &["externalTrafficPolicy"]);
+        clear_unchanged(&mut after, &["externalTrafficPolicy"]);
     }
     if text(before, "type") == "LoadBalancer" && text(&after, "type") != "LoadBalancer" {
-        dropped(&mut after, &["allocateLoadBalancerNodePorts", "loadBalancerClass"]);
+        clear_unchanged(&mut after, &["allocateLoadBalancerNodePorts", "loadBalancerClass"]);
     }
     match (has_health_check_port(before), has_health_check_port(&after)) {
         (true, true) if port_number(&after["healthCheckNodePort"]).is_none() => {
             after["healthCheckNodePort"] = before["healthCheckNodePort"].clone();
         }
-        (true, false) => dropped(&mut after, &["healthCheckNodePort"]),
+        (true, false) => clear_unchanged(&mut after, &["healthCheckNodePort"]),
         _ => {}
     }
     match (has_node_ports(before), has_node_ports(&after)) {
@@ -439,8 +442,8 @@ mod tests {
         assert_eq!(wants(&plain), Wants { cluster_ips: vec![Family::IPv4], ..Wants::default() });
         let headless = defaulted(json!({"clusterIP": "None", "selector": {"a": "b"}}));
         assert_eq!((wants(&headless), holdings(&headless).len()), (Wants::default(), 0));
-        let outside = defaulted(json!({"type": "ExternalName", "externalName": "example.com"}));
-        assert_eq!(wants(&outside), Wants::default());
+        let external_name = defaulted(json!({"type": "ExternalName", "externalName": "example.com"}));
+        assert_eq!(wants(&external_name), Wants::default());
         let local = defaulted(
             json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}, {"port": 81, "nodePort": 30001}]}),
         );
@@ -478,11 +481,11 @@ mod tests {
             (&json!("10.96.0.7"), &json!(30007))
         );
         assert_eq!(wants(&moved).node_ports, [1]);
-        let mut inside = old["spec"].clone();
-        inside["type"] = "ClusterIP".into();
-        let inside = updated(&old, inside);
-        assert_eq!(holdings(&inside), BTreeSet::from([Holding::ClusterIp("10.96.0.7".parse().unwrap())]));
-        assert!(inside["spec"].get("externalTrafficPolicy").is_none());
+        let mut internal = old["spec"].clone();
+        internal["type"] = "ClusterIP".into();
+        let internal = updated(&old, internal);
+        assert_eq!(holdings(&internal), BTreeSet::from([Holding::ClusterIp("10.96.0.7".parse().unwrap())]));
+        assert!(internal["spec"].get("externalTrafficPolicy").is_none());
         // Ports that change together with the type do not count as a request for node ports.
         let chosen = old["spec"]["ports"][0].clone();
         for (listed, left) in [
@@ -490,14 +493,14 @@ mod tests {
             (json!([{"name": "n", "port": 81}]), 0),
             (json!([chosen, {"name": "n", "port": 81, "nodePort": 30008}]), 2),
         ] {
-            let inside = updated(&old, json!({"type": "ClusterIP", "ports": listed}));
-            let named = ports(&inside["spec"]).iter().filter(|port| port.get("nodePort").is_some());
-            assert_eq!(named.count(), left, "{inside}");
+            let internal = updated(&old, json!({"type": "ClusterIP", "ports": listed}));
+            let named = ports(&internal["spec"]).iter().filter(|port| port.get("nodePort").is_some());
+            assert_eq!(named.count(), left, "{internal}");
         }
-        let mut outside = old["spec"].clone();
-        outside["type"] = "ExternalName".into();
-        outside["externalName"] = "example.com".into();
-        assert!(holdings(&updated(&old, outside)).is_empty());
+        let mut external_name = old["spec"].clone();
+        external_name["type"] = "ExternalName".into();
+        external_name["externalName"] = "example.com".into();
+        assert!(holdings(&updated(&old, external_name)).is_empty());
     }
 
     #[test]
@@ -511,9 +514,9 @@ mod tests {
         let prefers = json!({"ipFamilyPolicy": "PreferDualStack"});
         assert_eq!(fitted(prefers.clone(), &one), Ok(vec![Family::IPv4]));
         assert_eq!(fitted(prefers, &both), Ok(both.to_vec()));
-        let six = json!({"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6"]});
-        assert_eq!(fitted(six.clone(), &both), Ok(vec![Family::IPv6, Family::IPv4]));
-        let refused = fitted(six, &one).unwrap_err();
+        let ipv6_first = json!({"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6"]});
+        assert_eq!(fitted(ipv6_first.clone(), &both), Ok(vec![Family::IPv6, Family::IPv4]));
+        let refused = fitted(ipv6_first, &one).unwrap_err();
         let fields: Vec<&str> = refused.iter().map(|cause| cause.field.as_str()).collect();
         assert_eq!(fields, ["spec.ipFamilyPolicy", "spec.ipFamilies[0]"]);
         // The family is inferred from the address.

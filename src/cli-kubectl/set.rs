@@ -167,7 +167,7 @@ impl SetCommand {
 #[derive(Debug)]
 enum Change {
     /// No change: list the environment of these containers, optionally resolving references.
-    Listed(String, bool),
+    List(String, bool),
     /// The image for each container.
     Images(Vec<(String, String)>),
     /// The fields to merge into each matching container.
@@ -204,7 +204,7 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
         }
         SetCommand::Env { words, containers, list: true, resolve, place, .. } => {
             let (what, _) = split(&words, |word| word.contains('=') || word.ends_with('-'));
-            (what, Change::Listed(containers, resolve), "", place)
+            (what, Change::List(containers, resolve), "", place)
         }
         SetCommand::Env { words, env, containers, from, keys, prefix, overwrite, place, .. } => {
             overwrites = overwrite;
@@ -215,7 +215,7 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
                 let Some((client, resources)) = &server else {
                     return Err(CliError::new("--from needs a server and cannot be combined with --local"));
                 };
-                variables.extend(variables_of(client, resources, &from, &keys, &prefix).await?);
+                variables.extend(import_variables(client, resources, &from, &keys, &prefix).await?);
             }
             if variables.is_empty() {
                 return Err(CliError::new(
@@ -265,16 +265,16 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
     let client = server.as_ref().map(|(client, _)| client);
     for found in found {
         let Some((resource, object)) = outcomes.had(found)? else { continue };
-        if let Change::Listed(containers, resolves) = &change {
-            let asked = client.filter(|_| *resolves);
-            if let Err(error) = print_environment(&resource, &object, containers, asked).await {
+        if let Change::List(containers, resolves) = &change {
+            let resolver = client.filter(|_| *resolves);
+            if let Err(error) = print_environment(&resource, &object, containers, resolver).await {
                 outcomes.failed(error)?;
             }
             continue;
         }
         let path = resource.path_of(&object);
-        let may_be = if overwrites { Ok(()) } else { check_new(&object, &change) };
-        let after = match may_be.and_then(|()| patch(&object, &change)) {
+        let checked = if overwrites { Ok(()) } else { check_new(&object, &change) };
+        let after = match checked.and_then(|()| patch(&object, &change)) {
             Ok(patch) => place.trial.patch_by(client, &path, &object, (STRATEGIC_PATCH, &patch), "set").await,
             Err(error) => Err(error),
         };
@@ -304,7 +304,7 @@ fn variables(changes: &[String]) -> Result<Vec<Value>, CliError> {
 }
 
 /// Returns a variable for each key of a ConfigMap or Secret, or for the selected keys.
-async fn variables_of(
+async fn import_variables(
     client: &ApiClient,
     resources: &Resources,
     from: &str,
@@ -354,7 +354,7 @@ fn matches_name(wanted: &str, name: &str) -> bool {
 }
 
 /// Builds the patch for one container. New variables go last, because a variable can refer only to earlier ones.
-fn change_of(container: &Value, fields: &Value) -> Value {
+fn container_patch(container: &Value, fields: &Value) -> Value {
     let mut change = fields.clone();
     change["name"] = container["name"].clone();
     if let Some(variables) = change.get_mut("env").and_then(Value::as_array_mut) {
@@ -415,7 +415,7 @@ fn patch(object: &Value, change: &Change) -> Result<Value, CliError> {
             for field in ["containers", "initContainers"] {
                 let all = list_at(spec, &format!("/{field}")).iter();
                 let matching = all.filter(|container| matches_name(wanted, str_at(container, "/name")));
-                let changed: Vec<Value> = matching.map(|container| change_of(container, fields)).collect();
+                let changed: Vec<Value> = matching.map(|container| container_patch(container, fields)).collect();
                 if !changed.is_empty() {
                     patched[field] = changed.into();
                 }
@@ -449,8 +449,8 @@ fn matching<'a>(object: &'a Value, wanted: &str) -> Result<Vec<&'a Value>, CliEr
 fn check_new(object: &Value, change: &Change) -> Result<(), CliError> {
     let Change::Containers(wanted, fields) = change else { return Ok(()) };
     let is_set = |known: &&Value| {
-        let is_it = |new: &Value| new["name"] == known["name"] && new["$patch"].is_null();
-        list_at(fields, "/env").iter().any(is_it)
+        let overwrites_it = |new: &Value| new["name"] == known["name"] && new["$patch"].is_null();
+        list_at(fields, "/env").iter().any(overwrites_it)
     };
     match matching(object, wanted)?.into_iter().flat_map(|container| list_at(container, "/env")).find(is_set) {
         // Same wording as kubectl.
@@ -468,13 +468,13 @@ async fn print_environment(
     resource: &Resource,
     object: &Value,
     wanted: &str,
-    asked: Option<&ApiClient>,
+    resolver: Option<&ApiClient>,
 ) -> Result<(), CliError> {
     for container in matching(object, wanted)? {
         println(&format!("# {} {}, container {}", resource.kind, text::name(object), str_at(container, "/name")))?;
         for variable in list_at(container, "/env") {
             let from = &variable["valueFrom"];
-            let value = match (asked, &from["configMapKeyRef"], &from["secretKeyRef"]) {
+            let value = match (resolver, &from["configMapKeyRef"], &from["secretKeyRef"]) {
                 (None, ..) | (_, Value::Null, Value::Null) => None,
                 (Some(client), Value::Null, key) => {
                     let secret = STANDARD.decode(value_of(client, object, "secrets", key).await?).unwrap_or_default();
@@ -491,9 +491,9 @@ async fn print_environment(
     Ok(())
 }
 
-/// Reads a key of a ConfigMap or Secret in the namespace of `beside`.
-async fn value_of(client: &ApiClient, beside: &Value, plural: &str, key: &Value) -> Result<String, CliError> {
-    let (namespace, name) = (percent::encode(text::namespace(beside)), percent::encode(str_at(key, "/name")));
+/// Reads a key of a ConfigMap or Secret in the namespace of `object`.
+async fn value_of(client: &ApiClient, object: &Value, plural: &str, key: &Value) -> Result<String, CliError> {
+    let (namespace, name) = (percent::encode(text::namespace(object)), percent::encode(str_at(key, "/name")));
     let found = client.get(&format!("/api/v1/namespaces/{namespace}/{plural}/{name}")).await?;
     Ok(found["data"][str_at(key, "/key")].as_str().unwrap_or_default().to_owned())
 }
@@ -564,11 +564,11 @@ mod tests {
 
     #[test]
     fn variables_are_set_and_removed_by_name() {
-        let made = variables(&["A=b=c".to_owned(), "D-".to_owned()]).expect("variables");
-        assert_eq!(made[0], json!({"name": "A", "value": "b=c", "valueFrom": null}));
-        assert_eq!(made[1], json!({"name": "D", "$patch": "delete"}));
+        let entries = variables(&["A=b=c".to_owned(), "D-".to_owned()]).expect("variables");
+        assert_eq!(entries[0], json!({"name": "A", "value": "b=c", "valueFrom": null}));
+        assert_eq!(entries[1], json!({"name": "D", "$patch": "delete"}));
         assert!(variables(&["=x".to_owned()]).is_err() && variables(&["-".to_owned()]).is_err());
-        let change = Change::Containers("a".to_owned(), json!({"env": made}));
+        let change = Change::Containers("a".to_owned(), json!({"env": entries}));
         for (known, is_new) in [("A", false), ("D", true), ("E", true)] {
             let mut object = deployment();
             object["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{"name": known, "value": "1"}]);
@@ -585,8 +585,8 @@ mod tests {
         object["apiVersion"] = "apps/v1".into();
         object["spec"]["template"]["spec"]["containers"][0]["env"] =
             json!([variable("HOST", "a"), variable("OLD", "1")]);
-        let made = variables(&["URL=$(HOST):80".to_owned(), "OLD-".to_owned(), "HOST=b".to_owned()]);
-        let change = Change::Containers("a".to_owned(), json!({"env": made.expect("variables")}));
+        let entries = variables(&["URL=$(HOST):80".to_owned(), "OLD-".to_owned(), "HOST=b".to_owned()]);
+        let change = Change::Containers("a".to_owned(), json!({"env": entries.expect("variables")}));
         let patch = patch(&object, &change).expect("a patch");
         let payload = Payload { media_type: STRATEGIC_PATCH, body: serde_json::to_vec(&patch).expect("JSON") };
         let after = patched(&object, &payload).expect("patched");

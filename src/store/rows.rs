@@ -9,9 +9,9 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-/// The length of the truncated SHA-256. Not a power of two, so that one flipped bit in a length cannot make it part of
-/// the value.
-const SUM_BYTES: usize = 11;
+/// The length of the truncated SHA-256. It is not a power of two, so that a single bit flip in a length field
+/// cannot extend the value to cover exactly the checksum.
+const CHECKSUM_BYTES: usize = 11;
 /// The initial capacity for positions and votes.
 const ROW_BYTES_MIN: usize = 128;
 
@@ -21,10 +21,10 @@ pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
 
 /// Like [`encode`], with a size hint that avoids reallocations.
 pub fn encode_sized(value: &impl Serialize, bytes: usize) -> io::Result<Vec<u8>> {
-    let mut row = Vec::with_capacity(ROW_BYTES_MIN.max(bytes + SUM_BYTES));
+    let mut row = Vec::with_capacity(ROW_BYTES_MIN.max(bytes + CHECKSUM_BYTES));
     rmp_serde::encode::write(&mut row, value).map_err(io::Error::other)?;
     let sum = digest(&SHA256, &row);
-    row.extend_from_slice(&sum.as_ref()[..SUM_BYTES]);
+    row.extend_from_slice(&sum.as_ref()[..CHECKSUM_BYTES]);
     Ok(row)
 }
 
@@ -39,7 +39,7 @@ pub fn decode<T: DeserializeOwned>(row: &[u8]) -> io::Result<T> {
 /// # Errors
 /// The row is damaged.
 pub fn decode_summed<T: DeserializeOwned>(row: &[u8]) -> io::Result<T> {
-    read(summed(row).ok_or_else(|| damaged("its checksum is wrong"))?)
+    read(verified_value(row).ok_or_else(|| damaged("its checksum is wrong"))?)
 }
 
 fn read<T: DeserializeOwned>(value: &[u8]) -> io::Result<T> {
@@ -47,14 +47,14 @@ fn read<T: DeserializeOwned>(value: &[u8]) -> io::Result<T> {
 }
 
 /// The value, if a valid checksum follows it.
-fn summed(row: &[u8]) -> Option<&[u8]> {
-    let (value, sum) = row.split_last_chunk::<SUM_BYTES>()?;
-    (digest(&SHA256, value).as_ref()[..SUM_BYTES] == *sum).then_some(value)
+fn verified_value(row: &[u8]) -> Option<&[u8]> {
+    let (value, sum) = row.split_last_chunk::<CHECKSUM_BYTES>()?;
+    (digest(&SHA256, value).as_ref()[..CHECKSUM_BYTES] == *sum).then_some(value)
 }
 
 /// The value, with or without a checksum.
 fn value_in(row: &[u8]) -> io::Result<&[u8]> {
-    if let Some(value) = summed(row) {
+    if let Some(value) = verified_value(row) {
         return Ok(value);
     }
     // A row from an earlier version has nothing after the value.
@@ -78,12 +78,16 @@ mod tests {
         let row = encode(&value).unwrap();
         assert_eq!(decode::<(String, Vec<u8>, u64)>(&row).unwrap(), value);
         for bit in 0..row.len() * 8 {
-            let mut wrong = row.clone();
-            wrong[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode::<(String, Vec<u8>, u64)>(&wrong).is_err(), "bit {bit}");
+            let mut corrupted = row.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode::<(String, Vec<u8>, u64)>(&corrupted).is_err(), "bit {bit}");
         }
-        let before = rmp_serde::to_vec(&value).unwrap();
-        assert_eq!(decode::<(String, Vec<u8>, u64)>(&before).unwrap(), value);
-        assert_eq!(rmp_serde::from_slice::<(String, Vec<u8>, u64)>(&row).unwrap(), value, "as earlier versions read");
+        let old_format = rmp_serde::to_vec(&value).unwrap();
+        assert_eq!(decode::<(String, Vec<u8>, u64)>(&old_format).unwrap(), value);
+        assert_eq!(
+            rmp_serde::from_slice::<(String, Vec<u8>, u64)>(&row).unwrap(),
+            value,
+            "earlier versions can read it"
+        );
     }
 }

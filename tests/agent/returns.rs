@@ -54,7 +54,7 @@ async fn a_container_that_cannot_be_found_for_a_moment_is_not_started_a_second_t
     // Once this later pod is ready, the agent has tried to adopt the first.
     node.control.apply("new", "u2", sh(SLEEP));
     node.control.ready("u2").await;
-    assert!(node.state("u1", "c", 1).is_none(), "it runs still");
+    assert!(node.state("u1", "c", 1).is_none(), "the container was started a second time");
     std::fs::remove_dir(&spec).unwrap();
     std::fs::rename(&aside, &spec).unwrap();
     // The deletion succeeds only if the agent has adopted the container.
@@ -88,18 +88,18 @@ async fn container_killed_with_its_shim_reports_the_cause() {
         node.control.ready(uid).await;
     }
     let shim = |node: &Node, uid: &str| node.state(uid, "c", 0).unwrap().shim_pid;
-    let last_words = async |node: &Node, uid: &str| {
+    let termination_message = async |node: &Node, uid: &str| {
         let again = node.control.container(uid, "restarted", |of| of.restart_count == 1 && of.ready).await;
         again.last_state.unwrap().terminated.unwrap().message
     };
     kill(shim(&node, "u1"));
-    assert_eq!(last_words(&node, "u1").await.as_deref(), Some(KILLED_WITH[1]));
+    assert_eq!(termination_message(&node, "u1").await.as_deref(), Some(KILLED_WITH[1]));
     let second = shim(&node, "u2");
     node.kill_agent();
     kill(second);
     dies(second).await;
     node.boot().await;
-    assert_eq!(last_words(&node, "u2").await.as_deref(), Some(KILLED_WITH[0]));
+    assert_eq!(termination_message(&node, "u2").await.as_deref(), Some(KILLED_WITH[0]));
 }
 
 #[tokio::test]
@@ -111,10 +111,10 @@ async fn terminating_pod_with_unstarted_container_is_removed() {
     let assignment = node.agent().layout().assignment("u1");
     node.kill_agent();
     node.control.delete("u1", 30);
-    // Simulate an agent that recorded this and then died just before it started the container.
-    let mut known: Value = serde_json::from_slice(&std::fs::read(&assignment).unwrap()).unwrap();
-    known["pod"]["metadata"]["deletionTimestamp"] = "2027-01-01T00:00:00Z".into();
-    std::fs::write(&assignment, known.to_string()).unwrap();
+    // Simulate an agent that recorded the deletion and then died just before it started the container.
+    let mut stored: Value = serde_json::from_slice(&std::fs::read(&assignment).unwrap()).unwrap();
+    stored["pod"]["metadata"]["deletionTimestamp"] = "2027-01-01T00:00:00Z".into();
+    std::fs::write(&assignment, stored.to_string()).unwrap();
     std::fs::create_dir_all(node.containers().join("u1/c/0")).unwrap();
     node.boot().await;
     node.control.gone("u1").await;
@@ -134,19 +134,19 @@ async fn node_runs_without_control_plane_and_reconciles_on_next_snapshot() {
     kill(node.pid("u1", 0));
     let kept = node.pid("u2", 0);
     node.boot().await;
-    node.control.until("restarted alone", |_| node.state("u1", "c", 1)).await;
+    node.control.until("restarted without the control plane", |_| node.state("u1", "c", 1)).await;
     node.printed("stays", "kept").await;
     assert!(alive(kept));
 
     node.control.remove("u2", false); // replaced elsewhere meanwhile
     node.control.heal();
     node.control.container("u1", "reported", |of| of.restart_count == 1 && of.ready).await;
-    node.control.until("what was replaced is stopped", |_| (!alive(kept)).then_some(())).await;
+    node.control.until("the replaced pod is stopped", |_| (!alive(kept)).then_some(())).await;
     assert!(alive(node.pid("u1", 1)));
 }
 
 /// Returns the configuration of a node that can no longer isolate pods.
-fn refused(node: &Node) -> AgentConfig {
+fn config_without_isolation(node: &Node) -> AgentConfig {
     AgentConfig {
         not_isolated: Some("a route is in the way".to_owned()),
         eviction: eviction::Settings::local(),
@@ -154,7 +154,7 @@ fn refused(node: &Node) -> AgentConfig {
     }
 }
 
-fn isolating() -> Runtimes {
+fn isolating_runtimes() -> Runtimes {
     Runtimes::new(Arc::new(OciRuntime::with_binary(env!("CARGO_BIN_EXE_phalanx").into())))
 }
 
@@ -165,18 +165,18 @@ async fn pods_wait_when_isolation_becomes_unavailable() {
     node.control.ready("u0").await;
     let process = node.pid("u0", 0);
     node.kill_agent();
-    node.begin(Agent::new(refused(&node), isolating(), node.control.clone()).unwrap()).await;
-    let is_said = |control: &Control| {
+    node.begin(Agent::new(config_without_isolation(&node), isolating_runtimes(), node.control.clone()).unwrap()).await;
+    let network_unavailable = |control: &Control| {
         let conditions = control.node()?.status?.conditions?;
         conditions.into_iter().find(|of| of.type_ == "NetworkUnavailable" && of.status == "True")
     };
-    node.control.until("nobody else comes", is_said).await;
+    node.control.until("the NetworkUnavailable condition", network_unavailable).await;
     node.control.apply("web", "u1", sh(SLEEP));
     for uid in ["u0", "u1"] {
-        let told = node.control.event(uid, "FailedCreatePodSandBox").await;
-        assert_eq!(told, "Failed to create pod sandbox: a route is in the way");
+        let message = node.control.event(uid, "FailedCreatePodSandBox").await;
+        assert_eq!(message, "Failed to create pod sandbox: a route is in the way");
     }
-    // This agent cannot adopt the process, so it kills it. Otherwise it would run alongside the isolated one.
+    // This agent cannot adopt the process, so it kills it. Otherwise it would run alongside its isolated replacement.
     dies(process).await;
     node.control.apply("host", "u2", json!({"hostNetwork": true, "containers": [{"command": ["true"]}]}));
     assert_eq!(node.control.event("u2", "Failed").await, "Error: a route is in the way");
@@ -194,8 +194,8 @@ async fn unisolated_pods_keep_running_when_isolation_is_enabled() {
     let processes = ["u0", "u1"].map(|uid| (uid, node.pid(uid, 0)));
     node.kill_agent();
     let process = ProcessRuntime::with_binary(env!("CARGO_BIN_EXE_phalanx").into());
-    let runtimes = isolating().with(Arc::new(process));
-    node.begin(Agent::new(refused(&node), runtimes, node.control.clone()).unwrap()).await;
+    let runtimes = isolating_runtimes().with(Arc::new(process));
+    node.begin(Agent::new(config_without_isolation(&node), runtimes, node.control.clone()).unwrap()).await;
     node.control.apply("new", "u2", sh(SLEEP));
     node.control.event("u2", "FailedCreatePodSandBox").await;
     for (uid, process) in processes {
@@ -217,9 +217,9 @@ async fn formerly_isolated_pod_gets_a_usable_address() {
     node.kill_agent();
     kill(node.pid("u1", 0));
     // Simulate the state left by an agent that isolated its pods.
-    let mut known: Value = serde_json::from_slice(&std::fs::read(&assignment).unwrap()).unwrap();
-    known["ip"] = "10.244.1.5".into();
-    std::fs::write(&assignment, known.to_string()).unwrap();
+    let mut stored: Value = serde_json::from_slice(&std::fs::read(&assignment).unwrap()).unwrap();
+    stored["ip"] = "10.244.1.5".into();
+    std::fs::write(&assignment, stored.to_string()).unwrap();
     node.boot().await;
     node.control.container("u1", "restarted", |of| of.restart_count == 1 && of.ready).await;
     assert_eq!(node.control.status("u1").unwrap().pod_ip.as_deref(), Some("127.1.77.1"));

@@ -26,37 +26,38 @@ impl Cluster<'_> {
         pods.into_iter().filter(|pod| condition(pod, "Ready")).collect()
     }
 
-    /// Returns the Service's response to one of the pods.
+    /// Sends a request to the Service from the client pod, and returns the response.
     fn ask(&self) -> String {
         let service = self.phalanx(&["get", "services", "web", "-o", "json"]);
         let service: Value = serde_json::from_str(&service).expect("JSON");
         let url = format!("http://{}/", service["spec"]["clusterIP"].as_str().expect("an address"));
-        let said = self.world.run_in(0, &self.dir, &["exec", "client", "--", "/usr/bin/curl", "-s", "-m", "10", &url]);
-        String::from_utf8_lossy(&said.stdout).into_owned()
+        let output =
+            self.world.run_in(0, &self.dir, &["exec", "client", "--", "/usr/bin/curl", "-s", "-m", "10", &url]);
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
 
 /// Checks a cluster without explicit ranges when all candidate ranges are in use.
-fn says_that_its_pods_are_not_isolated_and_why(cluster: &Cluster<'_>) {
+fn check_reports_why_pods_are_not_isolated(cluster: &Cluster<'_>) {
     let machine = &cluster.world.machines[0];
     machine.must("ip route add 10.0.0.0/8 dev eth0");
     let wanted =
         "pods on n1 are plain processes: 10.96.0.0/12 is the service range, but this machine has a route to 10.0.0.0/8";
     let up = |more: &[&str]| {
-        let begun = cluster.world.run_in(0, &cluster.dir, &[&["up", "--detach", "--nodes", "1"][..], more].concat());
-        let said = String::from_utf8_lossy(&begun.stderr).into_owned();
-        assert!(begun.status.success(), "{said}");
-        let told = [said, cluster.phalanx(&["status"])].map(|said| said.contains(wanted));
+        let started = cluster.world.run_in(0, &cluster.dir, &[&["up", "--detach", "--nodes", "1"][..], more].concat());
+        let stderr = String::from_utf8_lossy(&started.stderr).into_owned();
+        assert!(started.status.success(), "{stderr}");
+        let reported = [stderr, cluster.phalanx(&["status"])].map(|text| text.contains(wanted));
         cluster.phalanx(&["down"]);
-        told
+        reported
     };
     assert_eq!(up(&[]), [true; 2]);
-    assert_eq!(up(&["--runtime", "process"]), [false; 2], "it is meant");
+    assert_eq!(up(&["--runtime", "process"]), [false; 2], "no warning if plain processes were requested");
     machine.must("ip route del 10.0.0.0/8 dev eth0");
 }
 
 /// Checks a cluster without explicit ranges when another cluster has the default ones.
-fn gets_ranges_that_are_free_and_keeps_them(cluster: &Cluster<'_>) {
+fn check_gets_free_ranges_and_keeps_them(cluster: &Cluster<'_>) {
     let up = ["up", "--detach", "--nodes", "1"];
     cluster.phalanx(&up);
     cluster.world.wait_for("isolated pods in a range of their own", |_| {
@@ -66,8 +67,8 @@ fn gets_ranges_that_are_free_and_keeps_them(cluster: &Cluster<'_>) {
     cluster.phalanx(&["down"]);
     let with = |pods| [&up[..], &["--pod-cidr", pods, "--service-cidr", "10.112.0.0/12"]].concat();
     let refused = cluster.world.run_in(0, &cluster.dir, &with("10.244.0.0/14"));
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("cannot be changed; omit --pod-cidr"), "{said}");
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && stderr.contains("cannot be changed; omit --pod-cidr"), "{stderr}");
     cluster.phalanx(&with("10.240.0.0/14"));
     cluster.phalanx(&["down"]);
 }
@@ -80,7 +81,7 @@ fn two_clusters_with_ranges_of_their_own_share_a_machine() {
         Cluster { world: &world, asker: world.machines[0].asker_of(&dir), dir }
     };
     let (one, two, three, four) = (cluster("one"), cluster("two"), cluster("three"), cluster("four"));
-    says_that_its_pods_are_not_isolated_and_why(&cluster("plain"));
+    check_reports_why_pods_are_not_isolated(&cluster("plain"));
     let up = ["up", "--detach", "--runtime", "oci", "--nodes", "2", "--servers", "1"];
     // The next cluster gets the same ranges, because this one is not running.
     let stopped = cluster("stopped");
@@ -90,16 +91,16 @@ fn two_clusters_with_ranges_of_their_own_share_a_machine() {
     let with = |pods, services| [&up[..], &["--pod-cidr", pods, "--service-cidr", services]].concat();
     two.phalanx(&with("10.50.0.0/16", "10.51.0.0/16"));
     // Ranges that overlap the second cluster's pod range and the machine's own network.
-    for (ranges, says) in [
+    for (ranges, expected) in [
         (("10.50.64.0/20", "10.52.0.0/16"), "another cluster on this machine has 10.50.0.0/16"),
         (("10.53.0.0/16", "10.20.0.0/16"), "this machine has a route to 10.20.0.0/24"),
     ] {
         let refused = world.run_in(0, &three.dir, &with(ranges.0, ranges.1));
-        let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-        let errors: Vec<&str> = said.lines().filter(|line| line.starts_with("error: ")).collect();
-        assert!(errors.len() == 1 && errors[0].contains(says), "{said}");
+        let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+        let errors: Vec<&str> = stderr.lines().filter(|line| line.starts_with("error: ")).collect();
+        assert!(errors.len() == 1 && errors[0].contains(expected), "{stderr}");
     }
-    gets_ranges_that_are_free_and_keeps_them(&four);
+    check_gets_free_ranges_and_keeps_them(&four);
     // The address that the first pod of the first node would get is taken, so the pod gets another.
     world.machines[0].must("ip address add 10.244.1.1/32 dev lo");
 
@@ -125,18 +126,18 @@ fn two_clusters_with_ranges_of_their_own_share_a_machine() {
             let address = pod["status"]["podIP"].as_str().expect("an address");
             assert!(address.starts_with(range) && address != "10.244.1.1", "{pod:#}");
         }
-        world.wait_for("the service's own answer", |_| cluster.ask().starts_with(version));
+        world.wait_for("a response from this cluster's Service", |_| cluster.ask().starts_with(version));
     }
     assert!(one.ask().starts_with("v-one"));
     stopped.phalanx(&["down"]);
-    assert!(one.ask().starts_with("v-one"), "its pods have lost their network to nodes of the same names");
-    // In a copy of the directory no node runs, but everything that it refers to is in use.
+    assert!(one.ask().starts_with("v-one"), "stopping a cluster with the same node names broke the pod network");
+    // A copy of the directory has no running nodes, but refers to resources that the original cluster is using.
     let copied = cluster("copied");
     let (from, to) = (one.dir.display(), copied.dir.display());
-    let named = "cluster.json nodes/*/node.json nodes/*/agent/cgroup";
-    world.machines[0].must(&format!("mkdir {to}; cd {from}; cp --parents {named} {to}"));
+    let files = "cluster.json nodes/*/node.json nodes/*/agent/cgroup";
+    world.machines[0].must(&format!("mkdir {to}; cd {from}; cp --parents {files} {to}"));
     copied.phalanx(&["down"]);
-    assert!(one.ask().starts_with("v-one"), "its pods have lost their network to a copy of its directory");
+    assert!(one.ask().starts_with("v-one"), "stopping a copy of the directory broke the pod network");
     let routes = || world.machines[0].must("ip route show");
     assert!(routes().contains("10.50.") && routes().contains("10.244."));
 

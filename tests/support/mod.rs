@@ -18,7 +18,7 @@ pub const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The polling interval.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Cluster(tempfile::TempDir, Asker, Runtime);
 
@@ -58,22 +58,22 @@ impl Cluster {
     pub fn refused(&self, args: &[&str]) -> String {
         let output = self.run(args);
         assert_eq!(output.status.code(), Some(1), "{args:?} was not refused");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         let is_error = |line: &&str| line.starts_with("error: ") || line.starts_with("Error from server ");
-        let errors: Vec<&str> = said.lines().filter(is_error).collect();
-        assert_eq!(errors.len(), 1, "one line: {said}");
+        let errors: Vec<&str> = stderr.lines().filter(is_error).collect();
+        assert_eq!(errors.len(), 1, "expected one error line: {stderr}");
         errors[0].to_owned()
     }
 
-    /// Returns the status even if a node does not respond, which makes the command fail.
+    /// Returns the cluster status. Ignores the exit code, because the command fails if any node does not respond.
     pub fn status(&self) -> Value {
         let output = self.run(&["status", "-o", "json"]);
-        let said = String::from_utf8_lossy(&output.stderr);
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("no status ({e}): {said}"))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("no status ({e}): {stderr}"))
     }
 
     /// Returns the same as `status` without spawning a process. See [`ask`].
-    fn glance(&self) -> Value {
+    fn status_in_process(&self) -> Value {
         let cluster = LocalCluster::open(self.dir()).expect("a cluster");
         self.2.block_on(cluster.status())
     }
@@ -82,20 +82,20 @@ impl Cluster {
     pub fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let start = Instant::now();
         loop {
-            if wanted(&self.glance()) {
+            if wanted(&self.status_in_process()) {
                 let status = self.status();
                 if wanted(&status) {
                     return status;
                 }
             }
             assert!(start.elapsed() < TIMEOUT, "never {what}: {:#}", self.status());
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     pub fn all_ready(&self) -> Value {
         let ready = |s: &Value| s["nodes"].as_array().is_some_and(|n| n.iter().all(|n| n["state"] == "Ready"));
-        // A new leader knows the other nodes before it knows that they follow it.
+        // A new leader can report the nodes as ready before they have acknowledged its leadership.
         self.until("all ready", |s| ready(s) && s["leader"].is_string())
     }
 
@@ -110,8 +110,8 @@ impl Cluster {
     pub fn take_pods(&self, nodes: u32) {
         self.wait_for("all nodes registered and ready", || {
             let known = self.list("nodes").unwrap_or_default();
-            let takes_pods = |node: &&Value| is_ready(node) && node["spec"]["taints"].is_null();
-            known.iter().filter(takes_pods).count() == nodes as usize
+            let is_schedulable = |node: &&Value| is_ready(node) && node["spec"]["taints"].is_null();
+            known.iter().filter(is_schedulable).count() == nodes as usize
         });
     }
 
@@ -133,13 +133,13 @@ impl Cluster {
         let start = Instant::now();
         while !done() {
             assert!(start.elapsed() < TIMEOUT, "never {what}: {}", self.explain());
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn explain(&self) -> String {
-        let said = |args: &[&str]| String::from_utf8_lossy(&self.run(args).stdout).into_owned();
-        format!("\n{}{}", said(&["status"]), said(&["get", "pods", "-o", "wide"]))
+        let stdout = |args: &[&str]| String::from_utf8_lossy(&self.run(args).stdout).into_owned();
+        format!("\n{}{}", stdout(&["status"]), stdout(&["get", "pods", "-o", "wide"]))
     }
 
     /// Lists all objects of a resource. Returns `None` if no server responds.
@@ -212,7 +212,8 @@ impl Cluster {
     /// Sends `signal` to the node's process only.
     pub fn end_process(&self, node: &str, signal: nix::sys::signal::Signal) {
         let status = self.status();
-        let pid = node_of(&status, node)["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()).expect("it runs");
+        let pid =
+            node_of(&status, node)["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()).expect("a running node");
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal).expect("killed");
         self.wait_for("gone", || processes::process(pid).is_none());
     }
@@ -226,7 +227,7 @@ impl Drop for Cluster {
             processes::kill_node(None, &node.path());
         }
         // Kill the commands that a failed test left running.
-        for process in processes::table().into_values().filter(|process| names(process, self.dir())) {
+        for process in processes::table().into_values().filter(|process| has_arg_in(process, self.dir())) {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.pid), nix::sys::signal::Signal::SIGKILL);
         }
         if !std::thread::panicking() {
@@ -239,12 +240,12 @@ impl Drop for Cluster {
 pub fn processes_in(dir: &Path) -> Vec<String> {
     processes::table()
         .into_values()
-        .filter(|process| names(process, dir))
+        .filter(|process| has_arg_in(process, dir))
         .map(|process| process.args.join(" "))
         .collect()
 }
 
-fn names(process: &processes::Process, dir: &Path) -> bool {
+fn has_arg_in(process: &processes::Process, dir: &Path) -> bool {
     process.args.iter().any(|word| Path::new(word).starts_with(dir))
 }
 

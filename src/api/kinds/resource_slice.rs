@@ -1,4 +1,4 @@
-//! ResourceSlice: the devices that a driver offers, on a node or on several.
+//! ResourceSlice: the devices that a driver offers on one or more nodes.
 
 use std::collections::HashSet;
 
@@ -40,8 +40,8 @@ pub static KIND: KindDef = KindDef {
 
 const POOL_NAME_LEN_MAX: usize = 253;
 const DEVICES_MAX: usize = 128;
-/// The fields that locate the devices. Exactly one must be set.
-const PLACES: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
+/// The fields that select the nodes with access to the devices. Exactly one must be set.
+const NODE_SELECTION_FIELDS: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 
 fn validate(slice: &Object, causes: &mut Causes) {
     let spec = &slice["spec"];
@@ -54,8 +54,11 @@ fn validate(slice: &Object, causes: &mut Causes) {
     if !spec["nodeSelector"].is_null() {
         placement::node_selector(&spec["nodeSelector"], &"spec.nodeSelector", causes);
     }
-    let set_fields: Vec<String> =
-        PLACES.iter().filter(|field| !spec[**field].is_null()).map(|field| format!("`{field}`")).collect();
+    let set_fields: Vec<String> = NODE_SELECTION_FIELDS
+        .iter()
+        .filter(|field| !spec[**field].is_null())
+        .map(|field| format!("`{field}`"))
+        .collect();
     let fields = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
     match set_fields.len() {
         0 => causes.required("spec", fields),

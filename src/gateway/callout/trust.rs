@@ -23,19 +23,19 @@ const EMPTY_BUNDLE: &str = "unable to load root certificates: unable to parse by
 /// # Errors
 /// The bundle contains no certificate.
 pub fn connector(authorities: &[u8]) -> Result<TlsConnector, String> {
-    let own: Vec<CertificateDer<'static>> = match authorities.is_empty() {
+    let trusted: Vec<CertificateDer<'static>> = match authorities.is_empty() {
         true => system_roots().to_vec(),
         false => CertificateDer::pem_slice_iter(authorities).map_while(Result::ok).collect(),
     };
     let mut roots = RootCertStore::empty();
-    let (usable, _) = roots.add_parsable_certificates(own.iter().cloned());
+    let (usable, _) = roots.add_parsable_certificates(trusted.iter().cloned());
     if usable == 0 {
         return Err(EMPTY_BUNDLE.to_owned());
     }
     let provider = Arc::new(ring::default_provider());
-    let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
-    let usual = usual.map_err(|error| error.to_string())?;
-    let verifier = Arc::new(Bundle { own, usual, provider: provider.clone() });
+    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
+    let webpki = webpki.map_err(|error| error.to_string())?;
+    let verifier = Arc::new(BundleVerifier { trusted, webpki, provider: provider.clone() });
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
@@ -49,7 +49,7 @@ fn system_roots() -> &'static [CertificateDer<'static>] {
     CERTIFICATES.get_or_init(|| rustls_native_certs::load_native_certs().certs)
 }
 
-/// Describes a failed handshake with the familiar messages of Go.
+/// Describes a failed handshake with the same messages as Go's TLS client.
 pub fn in_words(error: &std::io::Error, name: &str) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     let Some(Error::InvalidCertificate(why)) = inner else { return error.to_string() };
@@ -68,13 +68,13 @@ pub fn in_words(error: &std::io::Error, name: &str) -> String {
 }
 
 #[derive(Debug)]
-struct Bundle {
-    own: Vec<CertificateDer<'static>>,
-    usual: Arc<WebPkiServerVerifier>,
+struct BundleVerifier {
+    trusted: Vec<CertificateDer<'static>>,
+    webpki: Arc<WebPkiServerVerifier>,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Bundle {
+impl ServerCertVerifier for BundleVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -83,8 +83,8 @@ impl ServerCertVerifier for Bundle {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.usual.verify_server_cert(leaf, chain, name, ocsp, now);
-        if verified.is_ok() || !self.own.iter().any(|own| own == leaf) {
+        let verified = self.webpki.verify_server_cert(leaf, chain, name, ocsp, now);
+        if verified.is_ok() || !self.trusted.iter().any(|trusted| trusted == leaf) {
             return verified;
         }
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;

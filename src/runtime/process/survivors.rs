@@ -34,7 +34,7 @@ pub fn survivors(state: &State, dir: &Path) -> Vec<i32> {
     let all = table();
     all.values()
         .filter(|stat| stat.lives() && stat.pid != state.shim_pid && stat.start_ticks >= state.start_ticks)
-        .filter(|stat| session_is_ours && stat.session == state.shim_pid || is_of(stat, &all, dir))
+        .filter(|stat| session_is_ours && stat.session == state.shim_pid || belongs_to_container(stat, &all, dir))
         .map(|stat| stat.pid)
         .collect()
 }
@@ -46,15 +46,15 @@ pub fn strays(state: &State, dir: &Path) -> Vec<i32> {
         return Vec::new();
     }
     let all = table();
-    let keepers = [state.shim_pid, std::process::id().cast_signed()];
-    let is_held = |stat: &Stat| {
+    let owners = [state.shim_pid, std::process::id().cast_signed()];
+    let has_owner = |stat: &Stat| {
         let ancestors = std::iter::successors(Some(stat), |child| all.get(&child.parent));
         // The process table is not an atomic snapshot, so it may even contain a cycle.
-        ancestors.take(all.len()).any(|ancestor| keepers.contains(&ancestor.pid))
+        ancestors.take(all.len()).any(|ancestor| owners.contains(&ancestor.pid))
     };
     all.values()
-        .filter(|stat| stat.lives() && stat.start_ticks >= state.start_ticks && !is_held(stat))
-        .filter(|stat| is_of(stat, &all, dir))
+        .filter(|stat| stat.lives() && stat.start_ticks >= state.start_ticks && !has_owner(stat))
+        .filter(|stat| belongs_to_container(stat, &all, dir))
         .map(|stat| stat.pid)
         .collect()
 }
@@ -64,10 +64,10 @@ fn table() -> BTreeMap<i32, Stat> {
 }
 
 /// Whether the process has the container's directory in its environment, or its session leader is recorded there.
-fn is_of(process: &Stat, all: &BTreeMap<i32, Stat>, dir: &Path) -> bool {
-    let is_noted = |leader: &Stat| dir.join(session_file(leader)).exists();
+fn belongs_to_container(process: &Stat, all: &BTreeMap<i32, Stat>, dir: &Path) -> bool {
+    let is_recorded = |leader: &Stat| dir.join(session_file(leader)).exists();
     let marker = format!("{CONTAINER_DIR_ENV}={}", dir.display());
-    all.get(&process.session).is_some_and(is_noted)
+    all.get(&process.session).is_some_and(is_recorded)
         || environment(process.pid).split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes())
 }
 

@@ -24,15 +24,16 @@ use crate::{ElectionTimings, Leadership};
 /// How often free space is measured, and how often a leader that is low on space queries the others.
 pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many snapshots before the newest the log reaches back, in case the newest is damaged.
+/// The number of older snapshots for which the log is retained, in case the newest snapshot is damaged.
 const SNAPSHOTS_BACK: usize = 1;
-/// The maximum while a follower is catching up. One that is slower than the log grows would otherwise fill this disk.
+/// The same number while a follower is catching up. Without a limit, a follower that cannot keep up with the log would
+/// fill this server's disk.
 pub const SNAPSHOTS_BACK_MAX: usize = 4;
 
 /// The number of slots over which servers stagger their first election.
 const ELECTION_STEPS: u64 = 4;
 
-/// Follows Raft until the server stops.
+/// Runs the maintenance loop until the server stops.
 pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>, timings: ElectionTimings) {
     let tick = Duration::from_millis((timings.heartbeat_ms / 2).max(1));
     let mut metrics = inner.raft.metrics();
@@ -40,34 +41,34 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
     let mut search = Search::default();
     let mut snapshot_at_bytes = 0;
     // The last entry of each recent snapshot, newest first, and of the last purge.
-    let (mut made, mut purged) = (VecDeque::from_iter(log_index(metrics.borrow_watched().snapshot)), None);
+    let (mut snapshot_indexes, mut purged) = (VecDeque::from_iter(log_index(metrics.borrow_watched().snapshot)), None);
     let mut reclaimer = Reclaimer::default();
     // Stagger servers that start together, so that they do not all become candidates at once.
-    let elected_from = inner.silent_until + tick * u32::try_from(inner.me.id % ELECTION_STEPS).unwrap_or(0);
+    let elections_start = inner.silent_until + tick * u32::try_from(inner.me.id % ELECTION_STEPS).unwrap_or(0);
     // A witness starts elections only on demand (see `witness`).
-    let mut stands = inner.is_witness();
+    let mut election_delay_over = inner.is_witness();
     let mut succession = Succession::new(timings);
     loop {
-        if !stands && Instant::now() >= elected_from {
+        if !election_delay_over && Instant::now() >= elections_start {
             inner.raft.runtime_config().elect(true);
-            stands = true;
+            election_delay_over = true;
         }
         // Check this first, so that leadership is published one last time.
-        let is_over = inner.end_of_raft().is_some() || inner.stopped.load(Ordering::SeqCst);
+        let has_stopped = inner.end_of_raft().is_some() || inner.stopped.load(Ordering::SeqCst);
         let now = inner.leadership_now();
         leadership.send_if_modified(|last| {
             let changed = *last != now;
             *last = now;
             changed
         });
-        if is_over {
+        if has_stopped {
             // Nothing more will be applied, so watchers must move to another server.
             inner.replica.close();
             return;
         }
         // Check continuously while space is low, because writes are waiting.
-        let is_short = inner.snapshots.faults.disk_low() || *inner.room.lock() != Room::Enough;
-        let is_due = is_short || disk_checked.is_none_or(|at| at.elapsed() >= DISK_CHECK_INTERVAL);
+        let is_space_low = inner.snapshots.faults.disk_low() || *inner.room.lock() != Room::Enough;
+        let is_due = is_space_low || disk_checked.is_none_or(|at| at.elapsed() >= DISK_CHECK_INTERVAL);
         if is_due && inner.measure_free_space(tick).await {
             disk_checked = Some(Instant::now());
         }
@@ -83,9 +84,9 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
         }
         let grown = inner.log.grown_bytes();
         let newest = log_index(metrics.borrow_watched().snapshot);
-        if let Some(newest) = newest.filter(|newest| made.front() != Some(newest)) {
-            made.push_front(newest);
-            made.truncate(SNAPSHOTS_BACK_MAX + 1);
+        if let Some(newest) = newest.filter(|newest| snapshot_indexes.front() != Some(newest)) {
+            snapshot_indexes.push_front(newest);
+            snapshot_indexes.truncate(SNAPSHOTS_BACK_MAX + 1);
             if inner.is_witness() {
                 // This includes a snapshot that Raft requested by entry count. The log is purged up to the previous
                 // snapshot, so two in quick succession would leave almost no log, and a server that was briefly down
@@ -108,21 +109,23 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
                 inner.log.rest();
             }
         }
-        let back = if sends_snapshot(&inner) { SNAPSHOTS_BACK_MAX } else { SNAPSHOTS_BACK };
+        let back = if is_sending_snapshot(&inner) { SNAPSHOTS_BACK_MAX } else { SNAPSHOTS_BACK };
         // This also applies when space is low.
-        if let Some(upto) = made.get(back).copied().filter(|upto| Some(*upto) > purged) {
+        if let Some(upto) = snapshot_indexes.get(back).copied().filter(|upto| Some(*upto) > purged) {
             purged = Some(upto);
             // As above.
             let _ = inner.raft.trigger().purge_log(upto).await;
         }
         // Raft delays the purge for followers that are still reading these entries.
-        if let Some(upto) = made.get(SNAPSHOTS_BACK_MAX) {
+        if let Some(upto) = snapshot_indexes.get(SNAPSHOTS_BACK_MAX) {
             inner.log.withhold(*upto);
         }
-        let rest = if stands && !inner.is_witness() { succession.check(&inner).await } else { tick };
-        // A follower is woken by the leader's next message, and checks when that is overdue.
-        let is_led = inner.silence().is_some_and(|silence| silence < 3 * tick);
-        if let Ok(Err(_)) = tokio::time::timeout(if is_led { rest } else { rest.min(tick) }, metrics.changed()).await {
+        let rest = if election_delay_over && !inner.is_witness() { succession.check(&inner).await } else { tick };
+        // A follower wakes up on the leader's next message, or when that message is overdue.
+        let has_live_leader = inner.silence().is_some_and(|silence| silence < 3 * tick);
+        if let Ok(Err(_)) =
+            tokio::time::timeout(if has_live_leader { rest } else { rest.min(tick) }, metrics.changed()).await
+        {
             inner.note_end();
         }
     }
@@ -138,7 +141,7 @@ fn settled(inner: &Inner) -> u64 {
 
 /// Whether this server is sending a snapshot. The receiver continues with the log after it, and would need yet another
 /// snapshot if that were purged.
-fn sends_snapshot(inner: &Inner) -> bool {
+fn is_sending_snapshot(inner: &Inner) -> bool {
     inner.snapshots.is_sent(|to, last| {
         let metrics = inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -151,12 +154,12 @@ fn sends_snapshot(inner: &Inner) -> bool {
 /// Whether the log has grown enough for a snapshot, however few entries it has. Large deletions also count, because the
 /// log still holds their data, but do not by themselves cause a large state to be written.
 fn is_snapshot_due(inner: &Inner, grown: u64, freed: bool) -> bool {
-    let enough = interval::log_bytes(inner.replica.state().bytes(), inner.free_bytes.load(Ordering::Relaxed));
-    grown >= enough || (freed && enough == LOG_BYTES_MIN)
+    let threshold = interval::log_bytes(inner.replica.state().bytes(), inner.free_bytes.load(Ordering::Relaxed));
+    grown >= threshold || (freed && threshold == LOG_BYTES_MIN)
 }
 
-/// While this guard lives, the server performs no leader duties, because its successor may take over before it finds
-/// out.
+/// While this guard lives, the server performs no leader duties, because its successor may take over before this
+/// server notices.
 pub struct HandingOver<'a>(&'a AtomicBool);
 
 impl HandingOver<'_> {
