@@ -233,33 +233,37 @@ impl Node {
 
     /// Finds the receiver of a message: the handler served at the path, or else the actor there. With a pid, only that
     /// incarnation.
-    fn taker(&self, path: &str, message: &Envelope<'_>, pid: Option<u64>) -> Result<Taker, Failure> {
+    fn taker(&self, from: &Peer, path: &str, message: &Envelope<'_>, pid: Option<u64>) -> Result<Taker, Failure> {
         if pid.is_none()
             && let Some(served) = self.registry.message(path, message)
         {
             return served.map(Taker::Served);
+        }
+        if !self.shared.allows(from) {
+            return Err(Failure::NoProc);
         }
         let (hand_over, actor) = self.shared.taker(path, pid, message)?;
         Ok(Taker::Actor(hand_over, actor))
     }
 
     /// Returns whether a tell has a receiver.
-    pub(crate) fn serves(&self, tell: &Tell<'_>) -> bool {
+    pub(crate) fn serves(&self, from: &Peer, tell: &Tell<'_>) -> bool {
         let version_min = tell.more.map_or(tell.version, |more| more.version_min);
         let message = Envelope { name: tell.name, version: tell.version, version_min };
-        self.taker(tell.path, &message, tell.more.and_then(|more| more.pid)).is_ok()
+        self.taker(from, tell.path, &message, tell.more.and_then(|more| more.pid)).is_ok()
     }
 
     /// Returns the receiver of tells to a path.
     pub(crate) fn teller(
         &self,
+        from: &Peer,
         path: &str,
         name: &str,
         version: u16,
         version_min: u16,
         pid: Option<u64>,
     ) -> Result<Box<dyn Teller>, Failure> {
-        match self.taker(path, &Envelope { name, version, version_min }, pid)? {
+        match self.taker(from, path, &Envelope { name, version, version_min }, pid)? {
             Taker::Served(handler) => handler.teller(),
             Taker::Actor(hand_over, actor) => (hand_over.teller)(actor),
         }
@@ -271,7 +275,7 @@ impl Node {
         let deadline = deadline_in(Duration::from_millis(ask.deadline_ms));
         let version_min = ask.more.map_or(ask.version, |more| more.version_min);
         let message = Envelope { name: ask.name, version: ask.version, version_min };
-        let outcome = match self.taker(ask.path, &message, ask.more.and_then(|more| more.pid)) {
+        let outcome = match self.taker(&peer, ask.path, &message, ask.more.and_then(|more| more.pid)) {
             Ok(taker) => {
                 let handling = guarded(|| match taker {
                     Taker::Served(handler) => handler.ask(peer, body, deadline),

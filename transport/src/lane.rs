@@ -126,7 +126,7 @@ impl LaneReader {
                 check_names([tell.path, tell.name])?;
                 Counters::add(&c.link.counters.received);
                 let counted = lane == Lane::Tells;
-                if !c.node.serves(&tell) {
+                if !c.node.serves(&c.link.peer, &tell) {
                     if counted {
                         c.link.take_off(tell.path, 1, tell.body.len());
                     }

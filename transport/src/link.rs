@@ -422,7 +422,7 @@ fn take_monitor(c: &Context, monitor: &MonitorPath<'_>) -> Result<(), FrameError
         }
     }
     if monitor.pid.is_some() || !c.node.registry.serves(monitor.path) {
-        match c.node.shared.find(monitor.path, monitor.pid) {
+        match c.node.shared.find(monitor.path, monitor.pid).filter(|_| c.node.shared.allows(&c.link.peer)) {
             Some(actor) => c.link.watch_for_peer(monitor.id, actor.pid()),
             None => c.link.report_down(monitor.id, &Exit::NoProc),
         }

@@ -22,7 +22,7 @@ use crate::{
     decode,
     endpoint::Node,
     error::{AskError, Rejected, SendError},
-    event::NodeName,
+    event::{NodeName, Peer},
     flow::Letter,
     frame::{Kind, More, Signal, encode, signal},
     link::Link,
@@ -443,8 +443,8 @@ impl Remote for Lookup {
 }
 
 impl Lookup {
-    pub(crate) fn answer(self, node: &Node) -> Found {
-        let Some(found) = node.shared.find(&self.path, None) else {
+    pub(crate) fn answer(self, node: &Node, peer: &Peer) -> Found {
+        let Some(found) = node.shared.find(&self.path, None).filter(|_| node.shared.allows(peer)) else {
             return Found::NoProc {};
         };
         match node.shared.type_name(&found) {

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::{
     endpoint::Node,
     error::AttachError,
+    event::Peer,
     refs,
     registry::{Failure, Outcome, encode_reply},
     remote::{Envelope, Remote, reader},
@@ -109,7 +110,11 @@ struct Shared {
 pub(crate) struct SharedActors {
     system: RwLock<Option<System>>,
     types: RwLock<HashMap<ActorType, Shared>>,
+    /// Decides which peers may use the shared actors. Without it, all may.
+    restriction: RwLock<Option<Restriction>>,
 }
+
+pub(crate) type Restriction = Arc<dyn Fn(&Peer) -> bool + Send + Sync>;
 
 impl SharedActors {
     pub(crate) fn attach(&self, system: &System) -> Result<(), AttachError> {
@@ -135,11 +140,23 @@ impl SharedActors {
         self.types.write().insert(ActorType::of::<A>(), shared);
     }
 
+    pub(crate) fn restrict(&self, restriction: Restriction) {
+        drop(self.restriction.write().replace(restriction));
+    }
+
+    /// Returns whether a peer may use the shared actors.
+    pub(crate) fn allows(&self, peer: &Peer) -> bool {
+        let restriction = self.restriction.read().clone();
+        restriction.is_none_or(|allows| allows(peer))
+    }
+
     /// Removes everything. Actors may hold remote references, which hold the node and so form a cycle.
     pub(crate) fn clear(&self) {
         let system = self.system.write().take();
         // Drop outside the lock.
         drop(system);
+        let restriction = self.restriction.write().take();
+        drop(restriction);
         self.types.write().clear();
     }
 
@@ -168,10 +185,13 @@ impl SharedActors {
         message: &Envelope<'_>,
     ) -> Result<(HandOver, AnyRef), Failure> {
         let found = self.any(path, pid).ok_or(Failure::NoProc)?;
+        Ok((self.hand_over(&found, message)?, found))
+    }
+
+    /// Returns the functions that deliver a message to an actor.
+    pub(crate) fn hand_over(&self, actor: &AnyRef, message: &Envelope<'_>) -> Result<HandOver, Failure> {
         let types = self.types.read();
-        let shared = types.get(&found.actor_type()).ok_or(Failure::NoProc)?;
-        let hand_over = *reader(&shared.messages, message).ok_or(Failure::UnknownMessage)?;
-        drop(types);
-        Ok((hand_over, found))
+        let shared = types.get(&actor.actor_type()).ok_or(Failure::NoProc)?;
+        reader(&shared.messages, message).copied().ok_or(Failure::UnknownMessage)
     }
 }

@@ -116,7 +116,7 @@ impl TellRoute {
     }
 
     fn teller(&self) -> Result<Box<dyn Teller>, Failure> {
-        self.node.teller(&self.path, &self.name, self.version, self.version_min, self.pid)
+        self.node.teller(&self.peer, &self.path, &self.name, self.version, self.version_min, self.pid)
     }
 
     fn failed(&self, failure: &Failure) {

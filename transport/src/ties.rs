@@ -407,7 +407,7 @@ impl Link {
 
     /// Handles a signal from the peer to a local actor.
     pub(crate) fn take_signal(self: &Arc<Self>, node: &Node, taken: &Signal<'_>) -> Result<(), FrameError> {
-        let target = || node.shared.find(taken.path, taken.pid);
+        let target = || node.shared.find(taken.path, taken.pid).filter(|_| node.shared.allows(&self.peer));
         match (taken.what, taken.from) {
             (signal::STOP, _) => {
                 if let Some(target) = target() {

@@ -362,6 +362,14 @@ impl Transport {
         self.node.shared.share::<A>();
     }
 
+    /// Limits the shared actors to the peers for which `allows` returns true. To all others they do not exist: lookups,
+    /// messages, monitors, links and signals find no actor. Served paths and groups are not affected.
+    ///
+    /// `allows` is called on the transport's threads for each request or batch, so it must not block.
+    pub fn restrict_actors(&self, allows: impl Fn(&Peer) -> bool + Send + Sync + 'static) {
+        self.node.shared.restrict(Arc::new(allows));
+    }
+
     /// Returns a reference to the actor of type `A` that currently runs at `path` on `node`. Waits up to
     /// [`Timings::lookup_ms`](crate::Timings::lookup_ms) for a connection and the reply.
     ///
@@ -398,8 +406,8 @@ impl Transport {
             return;
         }
         let node = Arc::downgrade(&self.node);
-        self.serve::<Lookup, _, _>(LOOKUP_PATH, move |_, lookup| {
-            let found = node.upgrade().map(|node| lookup.answer(&node));
+        self.serve::<Lookup, _, _>(LOOKUP_PATH, move |peer, lookup| {
+            let found = node.upgrade().map(|node| lookup.answer(&node, &peer));
             async move { found.ok_or_else(|| "the node is closed".into()) }
         });
     }
@@ -496,7 +504,11 @@ impl Transport {
         let dialect = Dialect { references: true, routes: false, frame_bytes: self.node.limits.frame_bytes };
         // Apply the same size limit as for a peer.
         put_tell(&mut vec![], letter, dialect)?;
-        if self.node.teller(path, message.name, message.version, message.version_min, None).is_err() {
+        if self
+            .node
+            .teller(&self.node.own_peer(), path, message.name, message.version, message.version_min, None)
+            .is_err()
+        {
             // As on a peer, a message to an unserved path is dropped.
             return Ok(());
         }
