@@ -1,0 +1,356 @@
+//! A node's part in a program's actors: it follows the table, runs its shards and replicas, and receives calls.
+//!
+//! ```text
+//! actors
+//! ├── routes                  follows the coordinator's table
+//! ├── replicas                one shard for each replicated actor; they need no lease, and outlive the control plane
+//! └── lease                   renews the session; see `session`
+//!     └── session
+//!         ├── shards ── <kind>-<n> ── <key>
+//!         └── keeper          starts and releases shards
+//! ```
+//! The tree has an actor system of its own, so that a slow handler cannot delay the node's pods or controllers. The
+//! lease is renewed on a thread that runs no handler of the program.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::RwLock;
+use phalanx_actors::{Backoff, ChildError, ChildSpec, Strategy, SupervisorRef, SupervisorSpec, System};
+use phalanx_transport::{AskError, Peer, RemoteAddress, Transport};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::client::{Actors, KEY_BYTES_MAX};
+use crate::coordinator::FOLLOW_WAIT;
+use crate::error::HostError;
+use crate::link::{Link, RETRY};
+use crate::registry::{Kind, Registrations};
+use crate::session::{self, DENIED_RETRY, Session};
+use crate::shard::{Permit, Shard, Site};
+use crate::table::Mode;
+use crate::wire::{Deliver, Denial, Follow, HOST_PATH, Locate, Refusal, ShardToken};
+
+/// The default lease of a host.
+pub const LEASE_DEFAULT: Duration = Duration::from_secs(2);
+/// The shortest lease. It leaves just enough time for an election.
+pub const LEASE_MIN: Duration = Duration::from_millis(500);
+/// The longest lease.
+pub const LEASE_MAX: Duration = Duration::from_secs(600);
+
+pub(crate) const ROOT: &str = "actors";
+/// The maximum number of threads that run a program's actors.
+const THREADS_MAX: usize = 8;
+/// How long [`Host::drain`] waits for the other nodes. The last nodes of a cluster have no quorum.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often a singleton or replica that failed to start is started again.
+const START_RETRY: Duration = Duration::from_secs(1);
+
+/// The configuration of a [`Host`].
+#[non_exhaustive]
+pub struct HostConfig {
+    /// The node's transport. No actor system may be attached to it yet.
+    pub transport: Transport,
+    /// The name of the Raft leader.
+    pub leader: watch::Receiver<Option<String>>,
+    /// The actors that this node can run. Without any, it only calls those of other nodes.
+    pub registrations: Registrations,
+    /// The handle that this host serves. It can be passed to a later host of the same node.
+    pub actors: Actors,
+    /// How long entities and singletons keep running without contact to the leader, which is also how long they are
+    /// unavailable after this node dies. From [`LEASE_MIN`] to [`LEASE_MAX`].
+    pub lease: Duration,
+    /// The actor system to use. By default the host starts one with a thread for each CPU, up to eight.
+    pub system: Option<System>,
+}
+
+impl HostConfig {
+    /// Returns a configuration with the default lease.
+    pub fn new(
+        transport: Transport,
+        leader: watch::Receiver<Option<String>>,
+        registrations: Registrations,
+        actors: Actors,
+    ) -> Self {
+        Self { transport, leader, registrations, actors, lease: LEASE_DEFAULT, system: None }
+    }
+}
+
+/// Runs a program's actors on one node. Dropping it kills them.
+pub struct Host {
+    shared: Arc<Shared>,
+    system: System,
+}
+
+pub(crate) struct Shared {
+    pub link: Arc<Link>,
+    pub system: System,
+    pub kinds: BTreeMap<String, Arc<Kind>>,
+    pub actors: Actors,
+    pub lease: Duration,
+    pub session: RwLock<Option<Arc<Session>>>,
+    pub is_leaving: watch::Sender<bool>,
+    replicas: RwLock<BTreeMap<String, Arc<Shard>>>,
+    /// The number of threads in `system`.
+    arbiters: usize,
+}
+
+impl Host {
+    /// Starts the host's actors on the current runtime. It does not wait for the cluster; see [`Host::ready`].
+    pub async fn start(config: HostConfig) -> Result<Host, HostError> {
+        let HostConfig { transport, leader, registrations, actors, lease, system } = config;
+        registrations.check()?;
+        if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
+            let range = format!("{LEASE_MIN:?} to {LEASE_MAX:?}");
+            return Err(HostError::Invalid(format!("the lease of the actors must be {range}, not {lease:?}")));
+        }
+        let failed = |error: &dyn std::error::Error| HostError::Start(error.to_string());
+        let system = match system {
+            Some(system) => system,
+            None => {
+                let cpus = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+                let threads = if registrations.is_empty() { 1 } else { 1 + cpus };
+                let builder = System::builder(format!("{}-app", transport.node())).arbiters(threads);
+                builder.build().map_err(|error| failed(&error))?
+            }
+        };
+        let shared = Arc::new(Shared {
+            link: Arc::new(Link::new(transport.clone(), leader)),
+            system: system.guest_handle(),
+            kinds: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), kind.clone())).collect(),
+            actors: actors.clone(),
+            lease,
+            session: RwLock::default(),
+            is_leaving: watch::Sender::new(false),
+            replicas: RwLock::default(),
+            arbiters: system.arbiters().len(),
+        });
+        let host = Host { shared: shared.clone(), system };
+
+        let routes = actors.routes();
+        transport.restrict_actors(move |peer| routes.borrow().table.hosts.contains_key(&*peer.node));
+        transport.attach(&host.system).map_err(|error| failed(&error))?;
+        shared.kinds.values().for_each(|kind| (kind.share)(&transport));
+        actors.connect(Some(transport.clone()));
+        host.system.start(tree(&shared)).await.map_err(|error| failed(&error))?;
+
+        let receiver = shared.clone();
+        transport.serve(HOST_PATH, move |peer, deliver: Deliver| {
+            let receiver = receiver.clone();
+            async move { Ok(receiver.deliver(&peer, deliver).await) }
+        });
+        transport.serve(HOST_PATH, move |peer, locate: Locate| {
+            let receiver = shared.clone();
+            async move { Ok(receiver.locate(&peer, locate).await) }
+        });
+        Ok(host)
+    }
+
+    /// Waits until this node has a session, so that it can call actors. Returns false if it has no right to one.
+    pub async fn ready(&self) -> bool {
+        let routes = self.shared.actors.routes();
+        loop {
+            let session = self.shared.session.read().as_ref().map(|session| session.id);
+            let table = self.shared.actors.table();
+            if routes.borrow().is_forbidden {
+                return false;
+            }
+            if session.is_some_and(|session| table.has_session(self.shared.link.transport.node(), session)) {
+                return true;
+            }
+            sleep(RETRY / 4).await;
+        }
+    }
+
+    /// Hands this node's entities and singletons over to other nodes, and stops its replicas. Calls in flight complete
+    /// first. The node can still call actors afterwards.
+    pub async fn drain(&self) {
+        let shared = &self.shared;
+        shared.is_leaving.send_replace(true);
+        let replicas: Vec<Arc<Shard>> = shared.replicas.read().values().cloned().collect();
+        let handed_over = async {
+            while shared.has_shards() {
+                sleep(RETRY / 4).await;
+            }
+        };
+        let stopped = join_all(replicas.iter().map(|replica| replica.stop()));
+        if timeout(HANDOVER_TIMEOUT, futures::future::join(stopped, handed_over)).await.is_err() {
+            tracing::warn!("the actors were not handed over in time");
+        }
+    }
+
+    /// Stops all actors and ends the session. Call [`Host::drain`] first, or calls in flight fail.
+    pub async fn stop(self) {
+        self.system.shutdown().await;
+    }
+
+    /// Returns the actor system that runs the program's actors.
+    pub fn system(&self) -> &System {
+        &self.system
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        self.system.kill();
+        self.shared.actors.connect(None);
+        self.shared.link.transport.unserve(HOST_PATH);
+    }
+}
+
+fn tree(host: &Arc<Shared>) -> SupervisorSpec {
+    let (follower, keeper, runtime) = (host.clone(), host.clone(), Handle::current());
+    let replicas = SupervisorSpec::new("replicas", Strategy::OneForAll)
+        .child(ChildSpec::supervisor("shards", || SupervisorSpec::new("shards", Strategy::Dynamic).unlimited()))
+        .child(ChildSpec::task("keeper", runtime.clone(), move || keep_replicas(keeper.clone())));
+    let children = [
+        ChildSpec::task("routes", runtime, move || follow(follower.clone())),
+        ChildSpec::supervisor("replicas", move || replicas.clone()),
+        session::child(host),
+    ];
+    let root = SupervisorSpec::new(ROOT, Strategy::OneForOne).unlimited();
+    children.into_iter().fold(root, |root, child| root.child(child.backoff(Backoff::default())))
+}
+
+/// Keeps the table current. The last one stays in use while there is no leader.
+async fn follow(host: Arc<Shared>) {
+    let mut known = (0, 0);
+    loop {
+        match host.link.ask(&Follow { known }, FOLLOW_WAIT * 2).await {
+            Ok(None) => {}
+            Ok(Some((version, table))) => {
+                known = version;
+                host.actors.set_table(table);
+            }
+            Err(Denial::Retry(reason) | Denial::Failed(reason)) => {
+                host.actors.set_problem(reason);
+                sleep(RETRY).await;
+            }
+            Err(_) => {
+                known = (0, 0);
+                host.actors.set_forbidden();
+                sleep(DENIED_RETRY).await;
+            }
+        }
+    }
+}
+
+/// Runs one replica of each replicated actor. Returns, and so is restarted, if one of their supervisors exits.
+async fn keep_replicas(host: Arc<Shared>) {
+    let Some(parent) = host.system.supervisor(&format!("{ROOT}/replicas/shards")) else { return };
+    let mut maintained = Vec::new();
+    for kind in host.kinds.values().filter(|kind| kind.mode == Mode::Replicated && !*host.is_leaving.borrow()) {
+        let shard = ShardToken { kind: kind.spec.kind.clone(), number: 0, token: 0 };
+        let Ok(replica) = host.start_shard(shard, &parent).await else { return };
+        host.replicas.write().insert(kind.spec.kind.clone(), replica.clone());
+        maintained.push(Box::pin(maintain(replica)));
+    }
+    if !maintained.is_empty() {
+        futures::future::select_all(maintained).await;
+        if !*host.is_leaving.borrow() {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
+/// Stops a shard's idle entities, or keeps its one actor started, until the shard has stopped.
+pub(crate) async fn maintain(shard: Arc<Shard>) {
+    let (mode, idle_timeout) = (shard.site.kind.mode, shard.site.kind.idle_timeout);
+    let work = async {
+        loop {
+            if mode == Mode::Sharded {
+                sleep((idle_timeout / 4).max(RETRY)).await;
+                shard.stop_idle().await;
+            } else {
+                shard.ensure_started().await;
+                sleep(START_RETRY).await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = shard.exited() => {}
+        () = work => {}
+    }
+}
+
+impl Shared {
+    pub async fn start_shard(&self, shard: ShardToken, parent: &SupervisorRef) -> Result<Arc<Shard>, ChildError> {
+        let (at, kind) = (0..)
+            .zip(self.kinds.values())
+            .find(|(_, kind)| kind.spec.kind == shard.kind)
+            .ok_or(ChildError::NotFound)?;
+        // The first thread is reserved for the lease.
+        let arbiter = 1 + (at + usize::from(shard.number)) % self.arbiters.saturating_sub(1).max(1);
+        let (kind, link, actors) = (kind.clone(), self.link.clone(), self.actors.nested());
+        Shard::start(Site { kind, shard, link, actors, is_ready: true.into() }, &self.system, parent, arbiter).await
+    }
+
+    /// Returns whether the coordinator may still assign a shard to this node, or waits for it to release one.
+    fn has_shards(&self) -> bool {
+        let Some(session) = self.session.read().clone().filter(|session| session.is_valid()) else { return false };
+        let table = self.actors.table();
+        table.hosts.values().any(|host| host.session == session.id && !host.is_leaving)
+            || table.assignments().any(|(.., owner)| owner.session == session.id)
+    }
+
+    /// Also returns the session under which the actor runs, unless it is a replica.
+    fn admit(
+        &self,
+        peer: &Peer,
+        kind: String,
+        key: &str,
+        is_nested: bool,
+    ) -> Result<(Permit, Option<Arc<Session>>), Refusal> {
+        let retry = |reason: &str| Refusal::Retry(format!("node {}: {reason}", self.link.transport.node()));
+        let table = self.actors.table();
+        // Only nodes with the right to take part get a session.
+        if !table.hosts.contains_key(&*peer.node) {
+            return Err(retry("the calling node has no session"));
+        }
+        if key.len() > KEY_BYTES_MAX {
+            return Err(Refusal::Unreadable(format!("the key is longer than {KEY_BYTES_MAX} bytes")));
+        }
+        let mode = self.kinds.get(&kind).ok_or_else(|| retry("the actor is not registered"))?.mode;
+        let session = self.session.read().clone().filter(|_| mode != Mode::Replicated);
+        let shard = match table.shard(&kind, key) {
+            Some((number, _)) => session.as_ref().and_then(|session| session.shard(&(kind, number))),
+            None => self.replicas.read().get(&kind).cloned(),
+        };
+        let shard = shard.ok_or_else(|| retry("its shard is not running"))?;
+        Ok((shard.admit(if mode == Mode::Sharded { key } else { "" }, is_nested)?, session))
+    }
+
+    async fn deliver(&self, peer: &Peer, deliver: Deliver) -> Result<Bytes, Refusal> {
+        let Deliver { kind, key, timeout_ms, is_nested, message } = deliver;
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms.min(u32::MAX.into()));
+        let (permit, session) = self.admit(peer, kind, &key, is_nested)?;
+        let reply = self.link.transport.ask_packed(permit.actor().await?, &message, deadline).await;
+        if reply.is_ok() && session.is_some_and(|session| !session.is_valid()) {
+            // Its thread was blocked or paused, so another instance may have started before this one replied.
+            return Err(Refusal::Failed(format!("the lease of node {} has ended", self.link.transport.node())));
+        }
+        reply.map_err(|error| match error {
+            AskError::NoProc { .. } => Refusal::Retry("it is restarting".into()),
+            AskError::UnknownMessage { name, version, .. } => Refusal::Unreadable(format!(
+                "its code on node {} does not know the message {name} in version {version}",
+                self.link.transport.node()
+            )),
+            AskError::BadMessage { reason, .. } => Refusal::Unreadable(reason),
+            AskError::Exited { exit, .. } => Refusal::Exited(exit),
+            AskError::Timeout { .. } => Refusal::Timeout,
+            other => Refusal::Failed(other.to_string()),
+        })
+    }
+
+    async fn locate(&self, peer: &Peer, Locate { kind, key }: Locate) -> Result<RemoteAddress, Refusal> {
+        let (actor, transport) = (self.admit(peer, kind, &key, false)?.0.actor().await?, &self.link.transport);
+        let (node, incarnation) = (transport.node().clone(), transport.incarnation());
+        Ok(RemoteAddress { node, incarnation, path: actor.pid().path().into(), id: actor.pid().id() })
+    }
+}

@@ -1,0 +1,176 @@
+//! [`Instance`]: what a running actor knows about itself, and its saved state.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use phalanx_actors::{Actor, Ctx, Reply};
+use phalanx_transport::Remote;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::client::Actors;
+use crate::error::StateError;
+use crate::link::RETRY;
+use crate::shard::Site;
+use crate::table::Mode;
+use crate::wire::{Denial, Load, Save};
+
+/// The maximum size of one actor's saved state, encoded as MessagePack. Every server keeps all state in memory.
+pub const STATE_BYTES_MAX: usize = 64 * 1024;
+/// How long a load or save is retried.
+const STATE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// One run of an entity, singleton or replica. It is passed to the function that creates the actor. Cheap to clone.
+#[derive(Clone)]
+pub struct Instance(Arc<Inner>);
+
+struct Inner {
+    site: Arc<Site>,
+    key: Arc<str>,
+    /// The revision of the state that was last loaded or saved, or 0 if there was none. The lock orders the requests.
+    revision: Mutex<u64>,
+}
+
+impl Instance {
+    pub(crate) fn new(site: Arc<Site>, key: Arc<str>) -> Self {
+        site.is_ready.store(true, Ordering::Relaxed);
+        Self(Arc::new(Inner { site, key, revision: Mutex::new(0) }))
+    }
+
+    /// Returns the entity's key. It is empty for a singleton or a replica.
+    pub fn key(&self) -> &str {
+        &self.0.key
+    }
+
+    /// Returns the name of the node that runs this instance.
+    pub fn node(&self) -> &str {
+        self.0.site.link.transport.node()
+    }
+
+    /// Returns the fencing token, which is greater after every move of the actor. It is 0 for a replica.
+    ///
+    /// Send it with each write to your own database, and reject a write whose token is less than the greatest that the
+    /// database has seen for the key. A restart on the same node may keep the token.
+    pub fn token(&self) -> u64 {
+        self.0.site.shard.token
+    }
+
+    /// Returns the handle for calling other actors.
+    pub fn actors(&self) -> &Actors {
+        &self.0.site.actors
+    }
+
+    /// Sets whether this replica receives calls. It does by default. Has no effect on entities and singletons.
+    pub fn set_ready(&self, is_ready: bool) {
+        self.0.site.is_ready.store(is_ready, Ordering::Relaxed);
+    }
+
+    /// Loads the saved state, and passes it to `restore` before the actor handles its next message. Call it in
+    /// [`Actor::started`]. `restore` is not called if nothing is saved, and the actor stops if the load fails.
+    pub fn restore<A: Actor, T: DeserializeOwned + 'static>(
+        &self,
+        ctx: &mut Ctx<A>,
+        restore: impl FnOnce(&mut A, T) + 'static,
+    ) {
+        let instance = self.clone();
+        ctx.wait(async move { instance.load().await }, |actor, loaded, ctx| match loaded {
+            Ok(Some(state)) => restore(actor, state),
+            Ok(None) => {}
+            Err(error) => ctx.stop(error.into()),
+        });
+    }
+
+    /// Saves `state`, and sends `reply` once it is on disk on a majority of servers. The actor handles no message in
+    /// the meantime. If the save fails, the actor stops, and its next instance starts from the saved state.
+    pub fn persist<A: Actor, T: Serialize + 'static, R: 'static>(
+        &self,
+        ctx: &mut Ctx<A>,
+        state: &T,
+        reply: R,
+    ) -> Reply<R> {
+        let (later, replier) = ctx.defer();
+        ctx.wait(self.save(state), |_, saved, ctx| match saved {
+            Ok(()) => replier.reply(reply),
+            Err(error) => {
+                // Keep the replier until the actor has exited, so that the caller gets the exit reason.
+                ctx.spawn(async move {
+                    let _replier = replier;
+                    std::future::pending().await
+                });
+                ctx.stop(error.into());
+            }
+        });
+        later
+    }
+
+    /// Reads the saved state, with a linearizable read.
+    pub async fn load<T: DeserializeOwned>(&self) -> Result<Option<T>, StateError> {
+        let mut revision = self.0.revision.lock().await;
+        let loaded = self.request(Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() }).await?;
+        let state = loaded.as_ref().map(|(_, value)| rmp_serde::from_slice(value)).transpose();
+        let state = state.map_err(|error| StateError::Encoding(error.to_string()))?;
+        *revision = loaded.map_or(0, |(revision, _)| revision);
+        Ok(state)
+    }
+
+    /// Replaces the saved state. The state is encoded before this method returns.
+    ///
+    /// # Errors
+    /// Fails if this instance is fenced, or has not loaded the state that it would replace.
+    pub fn save<T: Serialize>(&self, state: &T) -> impl Future<Output = Result<(), StateError>> + Send + use<T> {
+        // With field names, so that a later version of the program can add and remove fields.
+        let value = match rmp_serde::to_vec_named(state) {
+            Ok(value) if value.len() > STATE_BYTES_MAX => Err(StateError::TooLarge(value.len())),
+            Ok(value) => Ok(Bytes::from(value)),
+            Err(error) => Err(StateError::Encoding(error.to_string())),
+        };
+        let instance = self.clone();
+        async move { instance.write(Some(value?)).await }
+    }
+
+    /// Deletes the saved state. It fails in the same cases as [`Instance::save`].
+    pub async fn delete(&self) -> Result<(), StateError> {
+        self.write(None).await
+    }
+
+    async fn write(&self, value: Option<Bytes>) -> Result<(), StateError> {
+        let (mut revision, site) = (self.0.revision.lock().await, &self.0.site);
+        let (key, write) = (self.key().to_owned(), site.link.writes.fetch_add(1, Ordering::Relaxed));
+        *revision = self.request(Save { shard: site.shard.clone(), key, expected: *revision, write, value }).await?;
+        Ok(())
+    }
+
+    async fn request<M, T>(&self, request: M) -> Result<T, StateError>
+    where
+        M: Remote<Reply = Result<T, Denial>>,
+    {
+        if self.0.site.kind.mode == Mode::Replicated {
+            return Err(StateError::Replicated);
+        }
+        let deadline = Instant::now() + STATE_TIMEOUT;
+        let slot = timeout_at(deadline, self.0.site.link.state_slots.acquire()).await;
+        let _slot = slot.map_err(|_| StateError::Unavailable("too many loads and saves are in flight".into()))?;
+        loop {
+            match self.0.site.link.ask(&request, deadline.saturating_duration_since(Instant::now())).await {
+                Ok(reply) => return Ok(reply),
+                Err(Denial::Retry(_)) if Instant::now() + RETRY < deadline => {}
+                Err(Denial::Retry(reason) | Denial::Failed(reason)) => return Err(StateError::Unavailable(reason)),
+                Err(Denial::Ended | Denial::Forbidden) => return Err(StateError::Fenced),
+                Err(Denial::Conflict) => return Err(StateError::Conflict),
+            }
+            sleep(RETRY).await;
+        }
+    }
+}
+
+impl fmt::Debug for Instance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Instance");
+        fields.field("name", &self.0.site.kind.name).field("key", &self.key()).field("token", &self.token()).finish()
+    }
+}

@@ -1,0 +1,103 @@
+//! A program's actors across a cluster: sharded entities, singletons and replicas.
+//!
+//! ```text
+//!  CALLER                    HOST (any node of the program)           COORDINATOR (on the Raft leader)
+//!
+//!  client ── Deliver ──────▶ host: may this peer send?                placement: sessions and shards (pure)
+//!    ▲                         └─ shard: is the lease valid?            ▲  │
+//!    │                              └─ entity, started on demand        │  ▼
+//!    │                       session ── Open, Renew, Close ───────────▶ coordinator ──▶ store (`records`)
+//!    └─────────── table ◀─── host ───── Follow ───────────────────────▶    │
+//!                            instance ─ Load, Save ───────────────────▶ state ───────▶ store
+//! ```
+//! A key belongs to one shard, and a shard to one *session* of a host. A singleton is a kind with one shard. The store
+//! holds sessions and shards, never entities, so an activation writes nothing.
+//!
+//! **Why a key never has two live instances.** A host counts its lease from when it *sent* a renewal, admits no message
+//! after the lease has ended, and kills its entities before then (`phalanx_actors::Singleton`). The coordinator counts
+//! from when the renewal *arrived*, and reassigns a shard only after its host has released it or its lease has ended. A
+//! new coordinator first writes a new epoch to the store, and then gives every session a full lease. The old one cannot
+//! extend a lease past that, because it confirms each renewal with a linearizable read of the epoch.
+//!
+//! A suspended machine, or a handler that blocks its thread, can outlast a lease. Each assignment therefore has a
+//! fencing token, the store revision that recorded it, and a save succeeds only while that token is current.
+//!
+//! This crate must never depend on Kubernetes objects: the caller decides who may take part ([`Access`]).
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod client;
+mod coordinator;
+mod error;
+mod host;
+mod instance;
+mod link;
+mod placement;
+mod records;
+mod registry;
+mod session;
+mod shard;
+mod state;
+mod table;
+mod wire;
+
+#[cfg(test)]
+mod tests;
+
+pub use client::{ActorRef, Actors, CALL_TIMEOUT, CALLS_WAITING_MAX, KEY_BYTES_MAX, ShardInfo};
+pub use coordinator::{Access, Coordinator};
+pub use error::{CallError, HostError, StateError};
+pub use host::{Host, HostConfig, LEASE_DEFAULT, LEASE_MAX, LEASE_MIN};
+pub use instance::{Instance, STATE_BYTES_MAX};
+pub use registry::{Registrations, SHARDS_MAX, ShardOptions};
+
+#[doc(hidden)]
+pub mod __private {
+    pub use phalanx_actors::Message;
+    pub use phalanx_transport::{Protocol, Remote, RemoteActor};
+}
+
+/// Declares the messages that an actor accepts from other nodes, with their reply types.
+///
+/// Messages are identified by the names of their types, so renaming one changes the protocol. To give a message a
+/// version, or to send it to several actor types, implement `Message`, `Remote` and `RemoteActor` by hand.
+///
+/// ```
+/// use phalanx_actors::{Actor, Ctx, Handler, Reply};
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Add(u64);
+///
+/// struct Counter(u64);
+/// impl Actor for Counter {}
+/// phalanx_sharding::remote_actor!(Counter { Add => u64 });
+///
+/// impl Handler<Add> for Counter {
+///     fn handle(&mut self, Add(n): Add, _: &mut Ctx<Self>) -> Reply<u64> {
+///         self.0 += n;
+///         self.0.into()
+///     }
+/// }
+/// ```
+#[macro_export]
+macro_rules! remote_actor {
+    ($actor:ident { $($message:ident => $reply:ty),* $(,)? }) => {
+        impl $crate::__private::RemoteActor for $actor {
+            const NAME: &'static str = stringify!($actor);
+
+            fn protocol(_protocol: &mut $crate::__private::Protocol<Self>) {
+                $(_protocol.message::<$message>();)*
+            }
+        }
+        $(
+            impl $crate::__private::Message for $message {
+                type Reply = $reply;
+            }
+
+            impl $crate::__private::Remote for $message {
+                const NAME: &'static str = stringify!($message);
+                type Reply = $reply;
+            }
+        )*
+    };
+}

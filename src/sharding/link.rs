@@ -1,0 +1,56 @@
+//! A host's requests to the current leader.
+
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use phalanx_transport::{AskError, Remote, Transport};
+use tokio::sync::{Semaphore, watch};
+
+use crate::wire::{COORDINATOR_PATH, Denial};
+
+/// The delay before a request to the leader is repeated.
+pub(crate) const RETRY: Duration = Duration::from_millis(20);
+
+/// How many loads and saves are in flight; further ones wait. Renewals of the lease must not queue behind them in the
+/// transport.
+const STATE_REQUESTS_MAX: usize = 128;
+
+pub(crate) struct Link {
+    pub transport: Transport,
+    pub leader: watch::Receiver<Option<String>>,
+    /// Numbers the saves of this host.
+    pub writes: AtomicU64,
+    /// The free slots for loads and saves.
+    pub state_slots: Semaphore,
+}
+
+impl Link {
+    pub fn new(transport: Transport, leader: watch::Receiver<Option<String>>) -> Self {
+        Self { transport, leader, writes: 0.into(), state_slots: Semaphore::new(STATE_REQUESTS_MAX) }
+    }
+
+    /// Sends one request. Gives up as soon as there is another leader, since a dead one would use up the timeout.
+    pub async fn ask<M, T>(&self, request: &M, timeout: Duration) -> Result<T, Denial>
+    where
+        M: Remote<Reply = Result<T, Denial>>,
+    {
+        let mut leaders = self.leader.clone();
+        let leader = leaders.borrow_and_update().clone();
+        let leader = leader.ok_or_else(|| Denial::Retry("the cluster has no leader".into()))?;
+        let replaced = async {
+            let is_other = |now: &Option<String>| now.as_ref().is_some_and(|now| *now != leader);
+            leaders.wait_for(is_other).await.is_ok()
+        };
+        tokio::select! {
+            biased;
+            reply = self.transport.ask(&leader, COORDINATOR_PATH, request, timeout) => match reply {
+                Ok(reply) => reply,
+                Err(AskError::NoProc { .. }) => Err(Denial::Retry(format!(
+                    "the leader {leader} does not place actors; if it runs an older version of Phalanx, upgrade it"
+                ))),
+                Err(error) => Err(Denial::Retry(error.to_string())),
+            },
+            true = replaced => Err(Denial::Retry("the leader has changed".into())),
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Decides which sessions are open and which host gets each shard. Pure: time is an argument, in milliseconds.
+//!
+//! ```text
+//!   free ── Assign ──▶ owned ── its host leaves, is cordoned or has too many ──▶ moving ── released ──▶ free
+//!                        └──────────────── its session ends ───────────────────────┴──────────────────▶ free
+//! ```
+//! Only [`Change`]s are stored. Whether a shard is moving or released is known only in memory: the next coordinator
+//! decides again, and hosts repeat their reports.
+//!
+//! Must never reassign a shard that its host may still run.
+
+use std::collections::BTreeMap;
+
+use crate::records::{HostRecord, ShardRecord};
+use crate::table::{Assignment, KindSpec, SessionId, Table, TableHost};
+use crate::wire::Renew;
+
+/// How many shards of one kind move at a time for the sake of balance. Calls to a moving shard wait.
+const REBALANCING_MAX: usize = 16;
+/// The maximum number of changes in one transaction. The rest follows in the next.
+const CHANGES_MAX: usize = 2_048;
+
+/// A write to the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    Open(String, HostRecord),
+    Close(String),
+    AddKind(KindSpec),
+    Assign(ShardRecord),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Placement {
+    hosts: BTreeMap<String, Host>,
+    shards: BTreeMap<String, Vec<Option<Assignment>>>,
+    /// The nodes that wait for a session.
+    applicants: BTreeMap<String, HostRecord>,
+}
+
+#[derive(Debug)]
+struct Host {
+    record: HostRecord,
+    session: SessionId,
+    /// When the lease ends.
+    until_ms: u64,
+    /// Whether the host has contacted this coordinator. One that has not may be dead, and gets no shards.
+    has_renewed: bool,
+    is_leaving: bool,
+    is_cordoned: bool,
+    /// The session is over, although the store may still have it.
+    has_ended: bool,
+}
+
+impl Host {
+    fn extend(&mut self, is_cordoned: bool, now_ms: u64) {
+        self.until_ms = self.until_ms.max(now_ms + self.record.lease_ms);
+        (self.has_renewed, self.is_cordoned) = (true, is_cordoned);
+    }
+
+    fn accepts(&self, kind: &str) -> bool {
+        let is_available = self.has_renewed && !(self.has_ended || self.is_leaving || self.is_cordoned);
+        is_available && self.record.kinds.iter().any(|spec| spec.kind == kind)
+    }
+}
+
+impl Placement {
+    /// Returns the session that `record` asks for and extends its lease, or queues the request. An earlier session of
+    /// the node must end first.
+    pub fn open(&mut self, node: &str, record: HostRecord, is_cordoned: bool, now_ms: u64) -> Option<SessionId> {
+        match self.hosts.get_mut(node) {
+            Some(host) if host.record == record && !host.has_ended => {
+                host.extend(is_cordoned, now_ms);
+                self.applicants.remove(node);
+                Some(host.session)
+            }
+            _ => {
+                self.applicants.insert(node.to_owned(), record);
+                None
+            }
+        }
+    }
+
+    /// Extends a lease. Returns `None` if the session has ended, and otherwise whether there may be new work.
+    pub fn renew(&mut self, node: &str, renew: &Renew, is_cordoned: bool, now_ms: u64) -> Option<bool> {
+        let host = self.hosts.get_mut(node).filter(|host| host.session == renew.session && !host.has_ended)?;
+        let is_news = !host.has_renewed || host.is_cordoned != is_cordoned || (renew.is_leaving && !host.is_leaving);
+        host.extend(is_cordoned, now_ms);
+        host.is_leaving |= renew.is_leaving;
+        for released in &renew.released {
+            let shards = self.shards.get_mut(&released.kind);
+            if let Some(shard) = shards.and_then(|shards| shards.get_mut(usize::from(released.number))) {
+                shard.take_if(|owner| (owner.session, owner.token) == (renew.session, released.token));
+            }
+        }
+        Some(is_news || !renew.released.is_empty())
+    }
+
+    /// Ends a session at the request of its host.
+    pub fn close(&mut self, node: &str, session: SessionId) {
+        if let Some(host) = self.hosts.get_mut(node).filter(|host| host.session == session) {
+            host.has_ended = true;
+        }
+    }
+
+    /// Returns when the next lease ends.
+    pub fn next_expiry_ms(&self) -> Option<u64> {
+        self.hosts.values().map(|host| host.until_ms).min()
+    }
+
+    /// Ends expired sessions, marks the shards that should move, and returns the next transaction. Its changes must be
+    /// [applied](Self::apply) before the next call.
+    pub fn plan(&mut self, now_ms: u64) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for (node, host) in &mut self.hosts {
+            host.has_ended |= now_ms >= host.until_ms;
+            if host.has_ended && !self.applicants.contains_key(node) {
+                changes.push(Change::Close(node.clone()));
+            }
+        }
+        for (node, record) in &self.applicants {
+            if self.hosts.get(node).is_none_or(|host| host.has_ended) {
+                changes.push(Change::Open(node.clone(), record.clone()));
+            }
+        }
+        let offered = self.hosts.values().flat_map(|host| &host.record.kinds);
+        let new = offered.filter(|spec| spec.shards > 0 && !self.shards.contains_key(&spec.kind));
+        let new: BTreeMap<&str, &KindSpec> = new.map(|spec| (spec.kind.as_str(), spec)).collect();
+        changes.extend(new.into_values().cloned().map(Change::AddKind));
+
+        let is_live = |owner: &Assignment| {
+            self.hosts.get(&owner.node).is_some_and(|host| host.session == owner.session && !host.has_ended)
+        };
+        let mut totals: BTreeMap<String, usize> = BTreeMap::new();
+        for shard in self.shards.values_mut().flatten() {
+            shard.take_if(|owner| !is_live(owner));
+            if let Some(owner) = shard {
+                *totals.entry(owner.node.clone()).or_default() += 1;
+            }
+        }
+        for (kind, shards) in &mut self.shards {
+            place(kind, shards, &self.hosts, &mut totals, &mut changes);
+        }
+        // Sessions come first, so no shard is reassigned in the store before its old session is gone there.
+        changes.truncate(CHANGES_MAX);
+        changes
+    }
+
+    /// Applies a change that the store has recorded at `revision`.
+    pub fn apply(&mut self, change: Change, revision: u64, now_ms: u64) {
+        match change {
+            Change::Open(node, record) => {
+                if self.applicants.get(&node) == Some(&record) {
+                    self.applicants.remove(&node);
+                }
+                let host = Host {
+                    until_ms: now_ms + record.lease_ms,
+                    record,
+                    session: revision,
+                    has_renewed: false,
+                    is_leaving: false,
+                    is_cordoned: false,
+                    has_ended: false,
+                };
+                self.hosts.insert(node, host);
+            }
+            Change::Close(node) => drop(self.hosts.remove(&node)),
+            Change::AddKind(spec) => drop(self.shards.insert(spec.kind, vec![None; usize::from(spec.shards)])),
+            Change::Assign(ShardRecord { kind, number, node, session }) => {
+                if let Some(shard) = self.shards.get_mut(&kind).and_then(|all| all.get_mut(usize::from(number))) {
+                    *shard = Some(Assignment { node, session, token: revision, is_moving: false });
+                }
+            }
+        }
+    }
+
+    pub fn table(&self) -> Table {
+        let hosts = self.hosts.iter().filter(|(_, host)| !host.has_ended).map(|(node, host)| {
+            let kinds = host.record.kinds.iter().map(|spec| spec.kind.clone()).collect();
+            (node.clone(), TableHost { session: host.session, kinds, is_leaving: host.is_leaving })
+        });
+        Table { hosts: hosts.collect(), shards: self.shards.clone() }
+    }
+}
+
+/// Assigns the free shards of one kind, and marks those that should move. `totals` counts the shards of all kinds, and
+/// breaks ties, so that singletons spread over the hosts.
+fn place(
+    kind: &str,
+    shards: &mut [Option<Assignment>],
+    hosts: &BTreeMap<String, Host>,
+    totals: &mut BTreeMap<String, usize>,
+    changes: &mut Vec<Change>,
+) {
+    let accepting = hosts.iter().filter(|(_, host)| host.accepts(kind));
+    let mut loads: BTreeMap<&str, usize> = accepting.map(|(node, _)| (node.as_str(), 0)).collect();
+    let mut moving = 0;
+    for owner in shards.iter_mut().flatten() {
+        let host = &hosts[&owner.node];
+        owner.is_moving |= host.is_leaving || (host.is_cordoned && !loads.is_empty());
+        if owner.is_moving {
+            moving += 1;
+        } else if let Some(load) = loads.get_mut(owner.node.as_str()) {
+            *load += 1;
+        }
+    }
+    for (number, _) in (0..).zip(shards.iter()).filter(|(_, shard)| shard.is_none()) {
+        let least = loads.iter_mut().min_by_key(|(node, load)| (**load, totals.get(**node).copied()));
+        let Some((node, load)) = least else { return };
+        *load += 1;
+        *totals.entry((*node).to_owned()).or_default() += 1;
+        let (node, session) = ((*node).to_owned(), hosts[*node].session);
+        changes.push(Change::Assign(ShardRecord { kind: kind.to_owned(), number, node, session }));
+    }
+    // A moving shard will go to the host with the fewest, so count it there.
+    let add_to_least = |loads: &mut BTreeMap<&str, usize>| {
+        if let Some(load) = loads.values_mut().min() {
+            *load += 1;
+        }
+    };
+    (0..moving).for_each(|_| add_to_least(&mut loads));
+    for _ in moving..REBALANCING_MAX {
+        let least = loads.values().copied().min().unwrap_or_default();
+        let Some((node, load)) = loads.iter_mut().max_by_key(|(_, load)| **load) else { return };
+        let surplus = shards.iter_mut().flatten().find(|owner| owner.node == **node && !owner.is_moving);
+        let Some(owner) = surplus.filter(|_| *load > least + 1) else { return };
+        owner.is_moving = true;
+        *load -= 1;
+        add_to_least(&mut loads);
+    }
+}

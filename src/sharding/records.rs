@@ -1,0 +1,103 @@
+//! The keys of this crate in the store. Values are MessagePack maps.
+//!
+//! ```text
+//! /phalanx/actors/epoch                       empty; its revision identifies the current coordinator
+//! /phalanx/actors/hosts/<node>                HostRecord; its revision is the id of the session
+//! /phalanx/actors/kinds/<kind>                KindSpec; never changes
+//! /phalanx/actors/shards/<kind>/<n>           ShardRecord; its revision is the fencing token
+//! /phalanx/actors/state/<kind>/<n>/<key>      StateRecord
+//! ```
+//! The Kubernetes API does not expose them.
+
+use bytes::Bytes;
+use phalanx_store::{Consistency, KeyValue, Op, RangeRequest, Store, StoreError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::placement::Change;
+use crate::table::{KindSpec, SessionId};
+use crate::wire::ShardToken;
+
+pub(crate) const EPOCH_KEY: &str = "/phalanx/actors/epoch";
+const HOSTS: &str = "/phalanx/actors/hosts/";
+const KINDS: &str = "/phalanx/actors/kinds/";
+const SHARDS: &str = "/phalanx/actors/shards/";
+const STATE: &str = "/phalanx/actors/state/";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HostRecord {
+    pub incarnation: u64,
+    pub serial: u64,
+    pub lease_ms: u64,
+    pub kinds: Vec<KindSpec>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardRecord {
+    pub kind: String,
+    pub number: u16,
+    pub node: String,
+    pub session: SessionId,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StateRecord {
+    pub token: u64,
+    pub write: u64,
+    pub value: Bytes,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecordError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("the record {key} in the store is damaged: {reason}")]
+    Damaged { key: String, reason: String },
+}
+
+pub(crate) fn host_key(node: &str) -> String {
+    format!("{HOSTS}{node}")
+}
+
+pub(crate) fn shard_key(kind: &str, number: u16) -> String {
+    format!("{SHARDS}{kind}/{number}")
+}
+
+pub(crate) fn state_key(shard: &ShardToken, key: &str) -> String {
+    format!("{STATE}{}/{}/{key}", shard.kind, shard.number)
+}
+
+pub(crate) fn encode(record: &impl Serialize) -> Bytes {
+    rmp_serde::to_vec_named(record).expect("records consist of strings, numbers and bytes").into()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T, RecordError> {
+    rmp_serde::from_slice(&kv.value)
+        .map_err(|error| RecordError::Damaged { key: kv.key.to_string(), reason: error.to_string() })
+}
+
+/// Returns the write that records a change.
+pub(crate) fn op(change: &Change) -> Op {
+    match change {
+        Change::Open(node, host) => Op::Put { key: host_key(node), value: encode(host) },
+        Change::Close(node) => Op::Delete { key: host_key(node) },
+        Change::AddKind(spec) => Op::Put { key: format!("{KINDS}{}", spec.kind), value: encode(spec) },
+        Change::Assign(shard) => Op::Put { key: shard_key(&shard.kind, shard.number), value: encode(shard) },
+    }
+}
+
+/// Reads the changes that lead to the stored placement, each with its revision. Kinds come before their shards.
+pub(crate) async fn read(store: &dyn Store) -> Result<Vec<(Change, u64)>, RecordError> {
+    let mut changes = Vec::new();
+    for prefix in [HOSTS, KINDS, SHARDS] {
+        for kv in store.range(RangeRequest::prefix(prefix), Consistency::Local).await?.kvs {
+            let change = match prefix {
+                HOSTS => Change::Open(kv.key[HOSTS.len()..].to_owned(), decode(&kv)?),
+                KINDS => Change::AddKind(decode(&kv)?),
+                _ => Change::Assign(decode(&kv)?),
+            };
+            changes.push((change, kv.mod_revision));
+        }
+    }
+    Ok(changes)
+}

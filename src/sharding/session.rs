@@ -1,0 +1,235 @@
+//! A host's session: its lease, and the loop that starts and releases shards as the table changes.
+//!
+//! [`phalanx_actors::Singleton`] renews the lease and kills the shards before it ends. It may start them again under
+//! the same session, so what must not be forgotten is kept in [`Session`], outside that subtree.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use parking_lot::RwLock;
+use phalanx_actors::{
+    ChildSpec, Grant, Lease, LeaseError, Singleton, SingletonSettings, Strategy, SupervisorRef, SupervisorSpec,
+};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+
+use crate::host::{ROOT, Shared, maintain};
+use crate::link::RETRY;
+use crate::shard::Shard;
+use crate::table::{SessionId, Table};
+use crate::wire::{COORDINATOR_PATH, Close, Denial, Open, Renew, ShardToken};
+
+/// The delay before a session is requested again after a denial that needs an administrator.
+pub(crate) const DENIED_RETRY: Duration = Duration::from_secs(1);
+/// How often the keeper repeats what has failed, and notices shards whose supervisor has exited.
+const KEEPER_INTERVAL: Duration = Duration::from_millis(250);
+/// The fraction of the lease that is reserved for stopping the actors, and again for killing them.
+const MARGIN_DIVISOR: u32 = 20;
+
+/// The kind and number of a shard.
+type ShardId = (String, u16);
+
+pub(crate) struct Session {
+    pub id: SessionId,
+    state: RwLock<State>,
+}
+
+struct State {
+    /// No call is admitted from this time on, even if the actors could not be killed in time.
+    valid_until: Instant,
+    running: BTreeMap<ShardId, Arc<Shard>>,
+    /// The greatest token under which each shard was released. It must not start again under that token.
+    released: BTreeMap<ShardId, u64>,
+}
+
+impl Session {
+    /// Returns a running shard, if the lease is valid.
+    pub fn shard(&self, id: &ShardId) -> Option<Arc<Shard>> {
+        let state = self.state.read();
+        state.running.get(id).filter(|_| Instant::now() < state.valid_until).cloned()
+    }
+
+    /// Returns whether the lease is valid.
+    pub fn is_valid(&self) -> bool {
+        Instant::now() < self.state.read().valid_until
+    }
+
+    fn release(&self, id: ShardId, token: u64) {
+        let mut state = self.state.write();
+        state.running.remove(&id);
+        let released = state.released.entry(id).or_default();
+        *released = token.max(*released);
+    }
+}
+
+/// Returns the child that holds the lease, and runs the shards below it.
+pub(crate) fn child(host: &Arc<Shared>) -> ChildSpec {
+    let margin = host.lease / MARGIN_DIVISOR;
+    let settings = SingletonSettings { stop: margin, margin, retry: RETRY, answer: host.lease / 2 };
+    let lease = SessionLease { host: host.clone(), serial: Arc::default() };
+    let (host, runtime) = (host.clone(), Handle::current());
+    Singleton::child("lease", settings, lease, move |_| {
+        let (host, session) = (host.clone(), host.session.read().clone());
+        let shards = || SupervisorSpec::new("shards", Strategy::Dynamic).unlimited();
+        let keeper = ChildSpec::task("keeper", runtime.clone(), move || keep(host.clone(), session.clone()));
+        SupervisorSpec::new("session", Strategy::OneForAll).child(ChildSpec::supervisor("shards", shards)).child(keeper)
+    })
+}
+
+struct SessionLease {
+    host: Arc<Shared>,
+    /// The number of sessions so far.
+    serial: Arc<AtomicU64>,
+}
+
+impl Lease for SessionLease {
+    fn acquire(&self) -> BoxFuture<'static, Result<Grant, LeaseError>> {
+        let (host, serial) = (self.host.clone(), self.serial.clone());
+        Box::pin(async move {
+            let (lease_ms, valid_until) = (host.lease.as_millis() as u64, valid_until(&host));
+            let kinds = host.kinds.values().map(|kind| kind.spec.clone()).collect();
+            let open = Open { serial: serial.load(Ordering::Relaxed), lease_ms, kinds };
+            let id = host.link.ask(&open, host.lease).await.map_err(|denial| {
+                if let Denial::Failed(reason) = &denial {
+                    tracing::warn!(reason, "this node cannot host actors");
+                }
+                LeaseError::Taken { retry: (!matches!(denial, Denial::Retry(_))).then_some(DENIED_RETRY) }
+            })?;
+            serial.fetch_add(1, Ordering::Relaxed);
+            let state = State { valid_until, running: BTreeMap::new(), released: BTreeMap::new() };
+            *host.session.write() = Some(Arc::new(Session { id, state: RwLock::new(state) }));
+            Ok(Grant { token: id, ttl: host.lease })
+        })
+    }
+
+    fn renew(&self, token: u64) -> BoxFuture<'static, Result<Grant, LeaseError>> {
+        let host = self.host.clone();
+        Box::pin(async move {
+            let valid_until = valid_until(&host);
+            let renew = Renew { session: token, is_leaving: *host.is_leaving.borrow(), released: Vec::new() };
+            match host.link.ask(&renew, host.lease).await {
+                Ok(()) => {}
+                Err(Denial::Ended) => return Err(LeaseError::Taken { retry: None }),
+                Err(denial) => return Err(LeaseError::Unreachable(format!("{denial:?}"))),
+            }
+            if let Some(session) = host.session.read().as_ref().filter(|session| session.id == token) {
+                session.state.write().valid_until = valid_until;
+            }
+            Ok(Grant { token, ttl: host.lease })
+        })
+    }
+
+    fn release(&self, token: u64) {
+        if let Some(leader) = &*self.host.link.leader.borrow() {
+            // If this is lost, the lease expires.
+            let _ = self.host.link.transport.tell(leader, COORDINATOR_PATH, &Close { session: token });
+        }
+    }
+}
+
+/// Returns until when calls may be admitted if a request that is sent now is granted.
+fn valid_until(host: &Shared) -> Instant {
+    Instant::now() + host.lease - host.lease / MARGIN_DIVISOR
+}
+
+/// Runs the shards that the table assigns to the session, and releases those that should move.
+async fn keep(host: Arc<Shared>, session: Option<Arc<Session>>) {
+    let parent = host.system.supervisor(&format!("{ROOT}/lease/session/shards"));
+    let (Some(session), Some(parent)) = (session, parent) else { return };
+    // Those of an earlier keeper have stopped with it.
+    session.state.write().running.clear();
+    let (mut routes, mut leaving) = (host.actors.routes(), host.is_leaving.subscribe());
+    let mut keeper = Keeper { host, session, parent, jobs: FuturesUnordered::new(), is_reporting: false };
+    loop {
+        let table = routes.borrow_and_update().table.clone();
+        keeper.reconcile(&table).await;
+        tokio::select! {
+            biased;
+            _ = routes.changed() => {}
+            _ = leaving.changed() => {}
+            Some(job) = keeper.jobs.next() => keeper.is_reporting &= job != Job::Report,
+            () = sleep(KEEPER_INTERVAL) => {}
+        }
+    }
+}
+
+struct Keeper {
+    host: Arc<Shared>,
+    session: Arc<Session>,
+    parent: SupervisorRef,
+    /// At most two for each shard, and one report.
+    jobs: FuturesUnordered<BoxFuture<'static, Job>>,
+    is_reporting: bool,
+}
+
+#[derive(PartialEq)]
+enum Job {
+    Report,
+    Other,
+}
+
+impl Keeper {
+    async fn reconcile(&mut self, table: &Table) {
+        let (mut released, session) = (Vec::new(), self.session.clone());
+        let is_leaving = *self.host.is_leaving.borrow();
+        for (kind, number, assignment) in table.assignments().filter(|(.., owner)| owner.session == session.id) {
+            let (id, token) = ((kind.to_owned(), number), assignment.token);
+            let (is_running, last_released) = {
+                let state = session.state.read();
+                (state.running.contains_key(&id), state.released.get(&id).copied())
+            };
+            let shard = ShardToken { kind: kind.to_owned(), number, token };
+            if is_running {
+                continue;
+            }
+            if last_released >= Some(token) || assignment.is_moving || is_leaving {
+                session.release(id, token);
+                released.push(shard);
+            } else {
+                self.start(id, shard).await;
+            }
+        }
+        for (id, shard) in &session.state.read().running {
+            let token = shard.site.shard.token;
+            // The table can differ in more than `is_moving` after the cluster was restored from a backup.
+            let assignment = table.shards.get(&id.0).and_then(|shards| shards.get(usize::from(id.1))?.as_ref());
+            let stays = assignment
+                .is_some_and(|owner| (owner.session, owner.token, owner.is_moving) == (session.id, token, false));
+            if !(stays && shard.is_alive()) && shard.close() {
+                let (session, id, shard) = (session.clone(), id.clone(), shard.clone());
+                self.jobs.push(Box::pin(async move {
+                    shard.stop().await;
+                    session.release(id, token);
+                    Job::Other
+                }));
+            }
+        }
+        let is_known_leaving = table.hosts.values().any(|host| host.session == session.id && host.is_leaving);
+        // The next renewal would report the leave too, but later.
+        if (!released.is_empty() || is_leaving != is_known_leaving) && !self.is_reporting {
+            let (host, renew) = (self.host.clone(), Renew { session: session.id, is_leaving, released });
+            self.is_reporting = true;
+            self.jobs.push(Box::pin(async move {
+                // It is repeated until the table shows the result.
+                let _ = host.link.ask(&renew, host.lease).await;
+                sleep(RETRY).await;
+                Job::Report
+            }));
+        }
+    }
+
+    async fn start(&mut self, id: ShardId, shard: ShardToken) {
+        match self.host.start_shard(shard, &self.parent).await {
+            Ok(shard) => {
+                self.session.state.write().running.insert(id, shard.clone());
+                self.jobs.push(maintain(shard).map(|()| Job::Other).boxed());
+            }
+            Err(error) => tracing::debug!(kind = id.0, shard = id.1, %error, "cannot start a shard; retrying"),
+        }
+    }
+}
