@@ -46,13 +46,17 @@
 //!
 //! # Features
 //!
-//! Set `default-features = false` to get only the library.
+//! Set `default-features = false` to get only the library, with the `task` and `process` runtimes.
 //!
 //! | Feature | Default | Adds |
 //! |---|---|---|
-//! | `cli` | yes | The `phalanx` binary, with the commands that run and administer a cluster |
+//! | `containers` | yes | Isolated containers: images, the `oci` runtime and rootless nodes; implies `networking` |
+//! | `networking` | yes | The cluster's DNS server; Services and Ingress work without it |
+//! | `console` | yes | The web console, which the API server serves at `/console/` |
+//! | `s3` | yes | Backups to S3; backups to files work without it |
+//! | `cli` | yes | The `phalanx` binary, with the commands that run and administer a cluster; implies those above |
 //! | `kubectl` | yes | The kubectl-compatible commands |
-//! | `ui` | yes | The terminal UI and the web console |
+//! | `ui` | yes | The terminal UI and the `console` command |
 //! | `demo` | yes | The demo and the benchmarks |
 //! | `containerd` | no | A runtime that uses the host's containerd; building it requires `protoc` |
 #![forbid(unsafe_code)]
@@ -72,14 +76,14 @@ pub use kube;
 pub use phalanx_controllers as controllers;
 #[doc(hidden)]
 pub use phalanx_gateway as gateway;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", feature = "containers"))]
 #[doc(hidden)]
 pub use phalanx_image as image;
 #[doc(hidden)]
 pub use phalanx_node as node;
 #[doc(hidden)]
 pub use phalanx_objects as objects;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", feature = "containers"))]
 #[doc(hidden)]
 pub use phalanx_rootless as rootless;
 #[doc(hidden)]

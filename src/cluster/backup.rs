@@ -15,6 +15,7 @@
 //! This module never modifies the directory of a running member, and never deletes an existing store.
 mod disk_space;
 mod location;
+#[cfg(feature = "s3")]
 mod s3;
 pub(crate) mod schedule;
 mod survivors;
@@ -50,7 +51,10 @@ use phalanx_security::renewal::{Clock, now_s};
 use phalanx_security::{NodeRequest, Roots, sealed, write_atomic, write_secret};
 use phalanx_store::{Peer, RESERVE_BYTES, Remains, Revision, StartError, StoreCopy, free_bytes};
 
-pub use self::location::{Fetched, Place, fetch, passphrase, store_at};
+#[cfg(feature = "s3")]
+pub use self::location::object::{Fetched, fetch};
+pub use self::location::{Place, passphrase, store_at};
+#[cfg(feature = "s3")]
 pub use self::s3::{S3, S3Error};
 
 /// The key of the [`Label`], which exists only in backups.

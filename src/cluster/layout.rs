@@ -560,7 +560,7 @@ pub fn seccomp(dir: &Path) -> PathBuf {
     shared(dir).join("seccomp")
 }
 
-/// Returns the directory of the rootless pod host (see [`phalanx_rootless`]), which all nodes in a cluster directory
+/// Returns the directory of the rootless pod host (see `phalanx_rootless`), which all nodes in a cluster directory
 /// share.
 pub fn pod_host(dir: &Path) -> PathBuf {
     shared(dir).join("pod-host")

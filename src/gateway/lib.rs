@@ -67,6 +67,7 @@ mod certificates;
 mod compress;
 mod connect;
 mod connect_admission;
+#[cfg(feature = "console")]
 mod console;
 mod dispatch;
 mod documents;

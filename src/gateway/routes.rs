@@ -23,6 +23,8 @@ use super::audit::{self, Audit, Came, Record};
 use super::authorize::{Authorizer, asked};
 use super::certificates::Client;
 use super::compress;
+#[cfg(feature = "console")]
+use super::console::page as console_page;
 use super::dispatch::Granted;
 use super::documents::{self, Documents, Served};
 use super::flow::{self, Flow, Place};
@@ -33,8 +35,8 @@ use super::request::{self, Query, ResourceRequest, Target, Verb};
 use super::requests::{Counted, Requests};
 use super::user::User;
 use super::{
-    ClusterView, JoinHandler, NodeAccess, Patience, bearer, console, health, history, openid, origin, pretty, process,
-    protobuf, proxy, respond, state, why,
+    ClusterView, JoinHandler, NodeAccess, Patience, bearer, health, history, openid, origin, pretty, process, protobuf,
+    proxy, respond, state, why,
 };
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
@@ -186,11 +188,16 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .route("/phalanx/v1/tree", get(cluster_tree))
         .route("/phalanx/v1/members/{name}", delete(remove_member))
         .route("/phalanx/v1/why/{*path}", get(why::answer))
-        .route("/console", get(console::page))
-        .route("/console/", get(console::page))
-        .route("/console/{name}", get(console::page))
+        .route("/console", get(console_page))
+        .route("/console/", get(console_page))
+        .route("/console/{name}", get(console_page))
         .fallback(anything)
         .with_state(gate)
+}
+
+#[cfg(not(feature = "console"))]
+async fn console_page() -> Response {
+    respond::of(404, respond::TEXT, "this server has no console; build it with the feature `console` of `phalanx`\n")
 }
 
 async fn join(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Peer>, request: Request) -> Response {

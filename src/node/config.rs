@@ -17,7 +17,7 @@ use phalanx_network::ingress::IngressPorts;
 use phalanx_network::pods::PodReach;
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::{ClusterNetwork, ServiceTable};
-use phalanx_runtime::oci::Privileges;
+use phalanx_runtime::privileges::Privileges;
 
 /// kubelet's default `maxPods`.
 pub const PODS_MAX: u32 = 110;

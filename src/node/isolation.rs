@@ -9,7 +9,6 @@ use std::path::{Component, Path, PathBuf};
 use k8s_openapi::api::core::v1::{
     AppArmorProfile, Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext,
 };
-use oci_spec::image::ImageConfiguration;
 
 use super::disk::containers;
 use super::limits::{container_resources, pod_resources, qos};
@@ -85,7 +84,7 @@ impl Machine {
             selinux: enforces(Path::new("/sys/fs/selinux/enforce")),
             apparmor: Path::new("/sys/kernel/security/apparmor").exists()
                 && is_enabled("/sys/module/apparmor/parameters/enabled"),
-            root: nix::unistd::geteuid().is_root() && !phalanx_rootless::is_rootless(),
+            root: nix::unistd::geteuid().is_root() && !phalanx_sys::is_rootless(),
         }
     }
 
@@ -177,6 +176,19 @@ pub(crate) fn host_name(pod: &Pod, domain: &str) -> Result<String, RuntimeError>
     }
 }
 
+/// The settings in an image's configuration. A setting that the image lacks is empty.
+#[derive(Debug, Default)]
+pub(crate) struct ImageDefaults {
+    pub entrypoint: Vec<String>,
+    pub cmd: Vec<String>,
+    /// `NAME=value` entries.
+    pub env: Vec<String>,
+    pub working_dir: String,
+    pub user: String,
+    pub stop_signal: Option<String>,
+    pub volumes: Vec<String>,
+}
+
 /// The image's start settings, overridden by the container's.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Start {
@@ -188,21 +200,19 @@ pub(crate) struct Start {
 
 /// `command` replaces the image's entry point and with it the image's arguments; `args` replaces the arguments alone.
 pub(crate) fn start(
-    image: &ImageConfiguration,
+    image: &ImageDefaults,
     command: Vec<String>,
     args: Vec<String>,
     env: Vec<(String, String)>,
     working_dir: Option<&str>,
     hostname: &str,
 ) -> Start {
-    let config = image.config().as_ref();
-    let of = |words: Option<&Vec<String>>| words.cloned().unwrap_or_default();
     let (command, args) = match (command.is_empty(), args.is_empty()) {
         (false, _) => (command, args),
-        (true, false) => (of(config.and_then(|c| c.entrypoint().as_ref())), args),
-        (true, true) => (of(config.and_then(|c| c.entrypoint().as_ref())), of(config.and_then(|c| c.cmd().as_ref()))),
+        (true, false) => (image.entrypoint.clone(), args),
+        (true, true) => (image.entrypoint.clone(), image.cmd.clone()),
     };
-    let from_image = config.and_then(|c| c.env().as_ref()).into_iter().flatten();
+    let from_image = image.env.iter();
     let from_image =
         from_image.filter_map(|entry| entry.split_once('=')).map(|(k, v)| (k.to_owned(), env_text::text(v.as_bytes())));
     let mut all: Vec<(String, String)> = Vec::new();
@@ -212,20 +222,19 @@ pub(crate) fn start(
             None => all.push((name, value)),
         }
     }
-    let from_image = config.and_then(|c| c.working_dir().as_deref()).filter(|dir| !dir.is_empty());
+    let from_image = Some(image.working_dir.as_str()).filter(|dir| !dir.is_empty());
     let working_dir = working_dir.filter(|dir| !dir.is_empty()).or(from_image).unwrap_or("/").into();
     Start { command, args, env: all, working_dir }
 }
 
 /// The image's `STOPSIGNAL`. An unknown signal is ignored.
-pub(crate) fn stop_signal(image: &ImageConfiguration) -> Option<i32> {
-    signal::number(image.config().as_ref()?.stop_signal().as_deref()?)
+pub(crate) fn stop_signal(image: &ImageDefaults) -> Option<i32> {
+    signal::number(image.stop_signal.as_deref()?)
 }
 
 /// The image's `VOLUME` paths that need a directory of their own. A path at or below one of the pod's mounts needs
 /// none, because data written there must end up in the pod's volume.
-fn image_volumes(image: &ImageConfiguration, mounts: &[Mount]) -> Vec<PathBuf> {
-    let named = image.config().as_ref().and_then(|config| config.volumes().as_ref()).into_iter().flatten();
+fn image_volumes(image: &ImageDefaults, mounts: &[Mount]) -> Vec<PathBuf> {
     let path = |named: &String| Path::new("/").join(named).components().collect::<PathBuf>();
     let usable = |path: &PathBuf| {
         path.parent().is_some()
@@ -234,14 +243,14 @@ fn image_volumes(image: &ImageConfiguration, mounts: &[Mount]) -> Vec<PathBuf> {
             && !mounts.iter().any(|mount| path.starts_with(&mount.destination))
     };
     // The sort order puts parents before their children.
-    named.map(path).filter(usable).collect::<BTreeSet<PathBuf>>().into_iter().collect()
+    image.volumes.iter().map(path).filter(usable).collect::<BTreeSet<PathBuf>>().into_iter().collect()
 }
 
 /// Builds a container's isolation settings. `layers` and `mounts` are passed through.
 pub(crate) fn isolation(
     pod: &Pod,
     container: &Container,
-    image: &ImageConfiguration,
+    image: &ImageDefaults,
     layers: Vec<PathBuf>,
     mounts: Vec<Mount>,
     place: &Place<'_>,
@@ -266,7 +275,7 @@ pub(crate) fn isolation(
 }
 
 fn user(
-    image: &ImageConfiguration,
+    image: &ImageDefaults,
     shared: Option<&PodSecurityContext>,
     own: Option<&SecurityContext>,
 ) -> Result<User, RuntimeError> {
@@ -282,7 +291,7 @@ fn user(
     groups.sort();
     groups.dedup();
     Ok(User {
-        image: image.config().as_ref().and_then(|config| config.user().clone()).unwrap_or_default(),
+        image: image.user.clone(),
         uid: id(either(own.and_then(|of| of.run_as_user), shared.and_then(|of| of.run_as_user)), "runAsUser")?,
         gid: id(either(own.and_then(|of| of.run_as_group), shared.and_then(|of| of.run_as_group)), "runAsGroup")?,
         groups,
@@ -448,14 +457,15 @@ mod tests {
         serde_json::from_value(container).unwrap()
     }
 
-    fn image() -> ImageConfiguration {
-        let image = json!({
-            "architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": []},
-            "config": {
-                "Entrypoint": ["/run"], "Cmd": ["--fast"], "Env": ["PATH=/bin", "MODE=image"], "WorkingDir": "/srv", "User": "web",
-            },
-        });
-        serde_json::from_value(image).unwrap()
+    fn image() -> ImageDefaults {
+        ImageDefaults {
+            entrypoint: vec!["/run".into()],
+            cmd: vec!["--fast".into()],
+            env: vec!["PATH=/bin".into(), "MODE=image".into()],
+            working_dir: "/srv".into(),
+            user: "web".into(),
+            ..ImageDefaults::default()
+        }
     }
 
     fn place() -> Place<'static> {
@@ -627,11 +637,9 @@ mod tests {
 
     #[test]
     fn image_volumes_apply_where_the_pod_mounts_nothing() {
-        let mut image = serde_json::to_value(image()).unwrap();
         let named =
             ["/data", "cache/", "/data/deep", "/mine", "/mine/below", "/other/below", "/", "/sys/fs/cgroup", "/a/../b"];
-        image["config"]["Volumes"] = named.iter().map(|path| ((*path).to_owned(), json!({}))).collect();
-        let image = serde_json::from_value(image).unwrap();
+        let image = ImageDefaults { volumes: named.map(str::to_owned).into(), ..image() };
         let mount = |path: &str| Mount { destination: path.into(), ..Mount::default() };
         let found = image_volumes(&image, &[mount("/mine"), mount("/other"), mount("/data/deep/er"), mount("/dat")]);
         assert_eq!(found, ["/cache", "/data", "/data/deep"].map(PathBuf::from));

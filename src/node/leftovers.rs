@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::container::AFTER_SIGNAL_MIN;
-use super::disk::{Assignment, Assignments, Layout, containers};
+use super::disk::{Assignment, Assignments, containers};
 use super::sync::own_grace;
 use super::{Agent, is_exclusive};
 use phalanx_network::cni::PluginNetworks;
 use phalanx_runtime::Runtimes;
+#[cfg(feature = "containers")]
 use phalanx_runtime::oci::kill_node_sandboxes;
 use phalanx_runtime::process::kill_node_processes;
 use phalanx_sys::errors::in_one_line;
@@ -96,6 +97,14 @@ impl Agent {
     }
 }
 
+/// Warns about isolated pods that a build with the `oci` runtime left in `pods`. Returns the number killed: none.
+#[cfg(not(feature = "containers"))]
+fn kill_node_sandboxes(pods: &Path) -> usize {
+    let pods = pods.display();
+    tracing::warn!(%pods, "an isolated pod may still be running; stopping it requires the feature `containers`");
+    0
+}
+
 /// The file in the agent's directory that records its parent cgroup.
 const CGROUP_BASE_FILE: &str = "cgroup";
 
@@ -121,10 +130,10 @@ pub fn cgroup_of(agent: &Path) -> PathBuf {
 
 /// Removes the kernel state of an agent's isolated pods, after all their processes were killed. Blocks.
 pub fn forget_pods(agent: &Path) {
-    if let Ok(agent) = std::path::absolute(agent) {
-        if let Some(added) = phalanx_runtime::added::runtime() {
-            added.kill_pods(&cgroup_of(&agent), &agent);
-        }
-        phalanx_runtime::oci::remove_leftovers(&cgroup_of(&agent), &Layout::new(agent.clone()).containers());
+    let Ok(agent) = std::path::absolute(agent) else { return };
+    if let Some(added) = phalanx_runtime::added::runtime() {
+        added.kill_pods(&cgroup_of(&agent), &agent);
     }
+    #[cfg(feature = "containers")]
+    phalanx_runtime::oci::remove_leftovers(&cgroup_of(&agent), &super::Layout::new(agent.clone()).containers());
 }

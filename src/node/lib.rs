@@ -191,8 +191,7 @@ impl Agent {
         let mirrors = Arc::new(Mirrors::new(assignments.clone()));
         let running_containers =
             Arc::new(RunningContainers::new(assignments.clone(), mirrors.clone(), runtimes.clone()));
-        let own_images = config.isolated.as_ref().map(|isolated| isolated.images.clone());
-        let images = Arc::new(Images::new(own_images, runtimes.clone()));
+        let images = Arc::new(Images::new(&config, &runtimes));
         let volumes = Arc::new(Volumes::new(layout.root().to_owned(), layout.volumes(), control.clone()));
         let summaries = Summaries {
             node: config.node.clone(),
@@ -421,6 +420,7 @@ impl Agent {
     /// Blocks. Call it only while the tree is not running.
     pub fn remove_leftovers(&self) {
         self.kill_pods_of_other_runtimes();
+        #[cfg(feature = "containers")]
         if self.config.isolated.is_some() {
             let found = phalanx_runtime::oci::remove_leftovers(&self.cgroup(), &self.layout.containers());
             if !found.is_empty() {

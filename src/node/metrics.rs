@@ -51,6 +51,7 @@ pub(crate) struct Counts {
     ephemeral: [Counter; 2],
     restarted: Counter,
     pub(crate) run_sandbox: Operation,
+    #[cfg_attr(not(feature = "containers"), expect(dead_code, reason = "the metrics are the same in every build"))]
     pub(crate) pull_image: Operation,
     pub(crate) start_container: Operation,
     /// The time from the node first seeing a pod until it runs.

@@ -40,7 +40,7 @@ use phalanx_network::load_balancer::{Networks, ON_NETWORKS};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
 use phalanx_pods::needs::Need;
 use phalanx_runtime::Runtimes;
-use phalanx_runtime::oci::Feature;
+use phalanx_runtime::privileges::Feature;
 
 /// The reported kubelet version: the Kubernetes version that the agent implements, and the Phalanx version.
 pub const KUBELET_VERSION: &str = concat!("v1.36.0+phalanx", ".", env!("CARGO_PKG_VERSION"));

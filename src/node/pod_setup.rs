@@ -7,6 +7,9 @@
 //! volumes ─▶ sandbox ─▶ interface ─▶ containers        each step is idempotent, and retried if it fails
 //! ```
 //! Must never decide whether a container runs. Called before each container start, and by the Pod actor at the end.
+#[cfg(feature = "containers")]
+mod pull;
+
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::IpAddr;
@@ -19,21 +22,20 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub(crate) use self::pull::has_own_images;
+use self::pull::is_latest;
 use super::control_plane::EventType;
-use super::crash_loop::go_duration;
 use super::devices::{Devices, Edits, Plugged};
-use super::isolation::{self, Machine, Place};
+use super::isolation::{self, ImageDefaults, Machine, Place};
 use super::volumes::{Cause, PodFiles, PodVolumes, VolumeError, are_there};
 use super::{Agent, Retry};
 use phalanx_actors::Step;
-use phalanx_image::{Credentials, ImageError, ImageService, Meter, Progress, PullPolicy, PullRequest, ReadyImage};
 use phalanx_network::Protocol;
 use phalanx_network::cni::{Attached, CniError, PluginNetworks, PluginPod};
 use phalanx_network::dns::{ResolvConf, hosts};
 use phalanx_network::pods::{Attachment, Claim, HostPort, NetworkError, NodeRoute, PodInterfaces, PodNetworkConfig};
 use phalanx_pods::devices::device_claims;
 use phalanx_pods::volumes::claim_of;
-use phalanx_rootless as rootless;
 use phalanx_runtime::{ContainerSpec, ImageFiles, Runtime, RuntimeError};
 use phalanx_sys::errors::in_one_line;
 
@@ -46,7 +48,8 @@ pub(crate) const CREATING: &str = "ContainerCreating";
 /// What isolated pods need on this machine in addition to a runtime: images and networking.
 #[derive(Debug)]
 pub struct Isolated {
-    pub images: ImageService,
+    #[cfg(feature = "containers")]
+    pub images: phalanx_image::ImageService,
     pub network: PodNetworkConfig,
     /// The CNI plugins, if they create the pods' interfaces instead of `interfaces`.
     pub plugins: Option<PluginNetworks>,
@@ -57,7 +60,13 @@ pub struct Isolated {
 
 impl Isolated {
     /// Does not change the machine's network until the first pod needs it.
-    pub fn new(images: ImageService, network: PodNetworkConfig, claim: Claim, plugins: Option<PluginNetworks>) -> Self {
+    #[cfg(feature = "containers")]
+    pub fn new(
+        images: phalanx_image::ImageService,
+        network: PodNetworkConfig,
+        claim: Claim,
+        plugins: Option<PluginNetworks>,
+    ) -> Self {
         Self { images, network, plugins, interfaces: tokio::sync::OnceCell::new(), _claim: claim }
     }
 
@@ -91,51 +100,26 @@ pub(crate) enum ReleaseError {
     Plugins(#[from] CniError),
 }
 
-/// Whether an image name refers to the `latest` tag.
-fn is_latest(name: &str) -> bool {
-    phalanx_image::reference(name).is_ok_and(|of| of.digest().is_none() && of.tag().is_none_or(|tag| tag == "latest"))
+/// An image whose layers can be mounted. It is not removed while this value exists.
+pub(crate) struct Image {
+    /// The full form of the requested name.
+    name: String,
+    digest: String,
+    /// The `imageID` for a container's status.
+    id: String,
+    layers: Vec<PathBuf>,
+    defaults: ImageDefaults,
+    keep_for: KeepFor,
 }
 
-/// The event and status for a missing image, in the words of the kubelet's `images` package.
-struct ImageFailure {
-    /// The event's reason. `event_message` is its message.
-    event: &'static str,
-    event_message: String,
-    /// The message in the container's status.
-    message: String,
-}
-
-impl ImageFailure {
-    fn of(image: &str, error: &ImageError) -> Self {
-        let why = in_one_line(error);
-        let alike = |event, message: String| Self { event, event_message: message.clone(), message };
-        match error {
-            ImageError::Name { why, .. } => {
-                let why = in_one_line(&**why);
-                let what = format!("couldn't parse image name {image:?}: {why}");
-                alike("InspectFailed", format!("Failed to apply default image tag {image:?}: {what}"))
-            }
-            ImageError::NeverPulled(_) => alike(
-                "ErrImageNeverPull",
-                format!("Container image {image:?} is not present with pull policy of Never"),
-            ),
-            ImageError::Unsigned { .. } => Self {
-                event: "Failed",
-                event_message: format!("Failed to pull image {image:?}: {why}"),
-                message: format!("image pull failed for {image} because the signature validation failed: {why}"),
-            },
-            _ => {
-                Self { event: "Failed", event_message: format!("Failed to pull image {image:?}: {why}"), message: why }
-            }
-        }
-    }
-}
+/// Keeps an image for as long as a container's directory exists. Blocks.
+type KeepFor = Box<dyn Fn(&Path) -> Result<(), RuntimeError> + Send>;
 
 /// Fails for a runtime with its own image store: it builds containers itself, so devices cannot be added.
 fn check_device_support(runtime: &dyn Runtime) -> Result<(), RuntimeError> {
-    match runtime.images() {
-        Some(_) => Err(RuntimeError::Config(format!("the runtime {} does not support devices", runtime.name()))),
-        None => Ok(()),
+    match has_own_images(runtime) {
+        true => Err(RuntimeError::Config(format!("the runtime {} does not support devices", runtime.name()))),
+        false => Ok(()),
     }
 }
 
@@ -210,7 +194,7 @@ impl Base {
             sandbox: self.sandbox_dir(),
             memory_capacity_bytes: capacity,
             slot,
-            ids: rootless::ids(),
+            ids: phalanx_sys::ids(),
             seccomp: &self.agent.config.seccomp,
             machine: Machine::detect(),
             domain: &self.agent.config.cluster_dns.domain,
@@ -224,7 +208,7 @@ impl Base {
         field: &str,
         runtime: &dyn Runtime,
         stop: &Stop,
-    ) -> Result<ReadyImage, RuntimeError> {
+    ) -> Result<Image, RuntimeError> {
         let name = container.image.clone().unwrap_or_default();
         self.image(name, container.image_pull_policy.as_deref(), field, runtime, stop).await
     }
@@ -233,7 +217,7 @@ impl Base {
     pub(crate) async fn complete(
         &self,
         container: &Container,
-        image: ReadyImage,
+        image: Image,
         field: &str,
         mut spec: ContainerSpec,
         runtime: &dyn Runtime,
@@ -258,7 +242,7 @@ impl Base {
         let working_dir = container.working_dir.as_deref();
         let plugged = self.plugged(container, runtime).await?;
         let env = plugged.env.into_iter().chain(spec.env).collect();
-        let start = isolation::start(&image.config, spec.command, spec.args, env, working_dir, &hostname);
+        let start = isolation::start(&image.defaults, spec.command, spec.args, env, working_dir, &hostname);
         if start.command.is_empty() && start.args.is_empty() {
             let why = format!("no command specified: neither {} nor the pod has one", image.name);
             return Err(RuntimeError::not_created(why));
@@ -266,7 +250,7 @@ impl Base {
         let cgroup = self.agent.cgroup();
         let layers = image.layers.clone();
         let mut isolation =
-            isolation::isolation(&self.pod, container, &image.config, layers, mounts, &self.place(&cgroup))?;
+            isolation::isolation(&self.pod, container, &image.defaults, layers, mounts, &self.place(&cgroup))?;
         isolation.processes_of = self.target(&container.name)?;
         isolation.block_volumes = volumes.block_volumes(container).map_err(unusable)?;
         let mut env = start.env;
@@ -276,8 +260,8 @@ impl Base {
         spec.isolation = Some(isolation);
         (spec.command, spec.args, spec.env) = (start.command, start.args, env);
         spec.working_dir = Some(start.working_dir);
-        spec.stop_signal = spec.stop_signal.or_else(|| isolation::stop_signal(&image.config));
-        if runtime.images().is_some() {
+        spec.stop_signal = spec.stop_signal.or_else(|| isolation::stop_signal(&image.defaults));
+        if has_own_images(runtime) {
             // Pin the digest, because the tag may have moved by now.
             spec.image.clone_from(&image.digest);
         }
@@ -285,7 +269,7 @@ impl Base {
         let dir = spec.dir.clone();
         let kept = tokio::task::spawn_blocking(move || {
             std::fs::create_dir_all(&dir).map_err(RuntimeError::io("cannot create", &dir))?;
-            images.iter().chain([&image]).try_for_each(|image| image.keep_for(&dir)).map_err(unusable)
+            images.iter().chain([&image]).try_for_each(|image| (image.keep_for)(&dir))
         });
         kept.await.map_err(unusable)??;
         Ok(spec)
@@ -344,20 +328,6 @@ impl Base {
         self.images.lock().get(container).cloned()
     }
 
-    /// Whether a container's image is present locally. It may have been loaded by hand during a pull back-off.
-    pub(crate) async fn has_image(&self, container: &Container, runtime: &dyn Runtime) -> bool {
-        if container.image_pull_policy.as_deref() == Some("Always") {
-            return false;
-        }
-        let image = container.image.clone().unwrap_or_default();
-        let request = PullRequest { image, policy: PullPolicy::Never, ..PullRequest::default() };
-        match (runtime.images(), self.isolated()) {
-            (Some(images), _) => images.ensure(request).await.is_ok(),
-            (None, Ok(isolated)) => isolated.images.ensure(request).await.is_ok(),
-            (None, Err(_)) => false,
-        }
-    }
-
     /// Returns an image for a container or a volume. A pull can take long, and is canceled when the container must
     /// stop.
     async fn image(
@@ -367,90 +337,12 @@ impl Base {
         field: &str,
         runtime: &dyn Runtime,
         stop: &Stop,
-    ) -> Result<ReadyImage, RuntimeError> {
+    ) -> Result<Image, RuntimeError> {
         let mut stop = stop.clone();
         tokio::select! {
             image = self.fetch(name, policy, field, runtime) => image,
             _ = stop.wait_for(Option::is_some) => Err(RuntimeError::Config("the pod is being stopped".to_owned())),
         }
-    }
-
-    async fn fetch(
-        &self,
-        name: String,
-        policy: Option<&str>,
-        field: &str,
-        runtime: &dyn Runtime,
-    ) -> Result<ReadyImage, RuntimeError> {
-        let policy = match policy {
-            Some("Always") => PullPolicy::Always,
-            Some("Never") => PullPolicy::Never,
-            _ => PullPolicy::IfNotPresent,
-        };
-        let (asked, pulling) = (Instant::now(), Arc::new(Mutex::new(None)));
-        let (agent, pod, field) = (self.agent.clone(), self.pod.clone(), field.to_owned());
-        let event = move |kind, reason: &'static str, message| {
-            agent.recorder.pod(&pod, Some(field.clone()), kind, reason, message)
-        };
-        let failed = |error: ImageError| {
-            let ImageFailure { event: reason, event_message, message } = ImageFailure::of(&name, &error);
-            event(EventType::Warning, reason, event_message);
-            RuntimeError::Waiting { reason: error.reason(), message }
-        };
-        let credentials = self.credentials().await.map_err(failed)?;
-        let (began, record_event, image) = (pulling.clone(), event.clone(), name.clone());
-        let meter = Meter::new(move |now| {
-            // Empty progress is reported twice: when the pull is queued, and when it starts.
-            if now == Progress::default() && began.lock().replace(Instant::now()).is_none() {
-                record_event(EventType::Normal, "Pulling", format!("Pulling image {image:?}"));
-            }
-        });
-        let request = PullRequest { image: name.clone(), policy, credentials, meter };
-        let own = &self.isolated()?.images;
-        let step = Step::of_uuid(self.uid(), "image", &name);
-        let ensured = match runtime.images() {
-            Some(images) => images.ensure(request).await,
-            None => own.ensure(request).await,
-        };
-        drop(step);
-        let began: Option<Instant> = *pulling.lock();
-        if let Some(began) = began {
-            self.agent.counts.pull_image.ended(began.elapsed(), ensured.is_ok());
-        }
-        let ready = ensured.map_err(failed)?;
-        let message = match began {
-            Some(began) => format!(
-                "Successfully pulled image {name:?} in {} ({} including waiting). Image size: {} bytes.",
-                go_duration(began.elapsed()),
-                go_duration(asked.elapsed()),
-                ready.bytes
-            ),
-            None => format!("Container image {name:?} already present on machine and can be accessed by the pod"),
-        };
-        event(EventType::Normal, "Pulled", message);
-        if let Some(why) = &ready.warning {
-            let message = format!("this machine's image policy warns about image {name:?}: {why}");
-            event(EventType::Warning, "PolicyViolation", message);
-        }
-        Ok(ready)
-    }
-
-    /// Reads the `imagePullSecrets`. Like the kubelet, skips those that are missing.
-    async fn credentials(&self) -> Result<Vec<Credentials>, ImageError> {
-        let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
-        let secrets = self.pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
-        let mut all = Vec::new();
-        for reference in secrets.filter(|reference| !reference.name.is_empty()) {
-            let secret = self.agent.control.secret(namespace, &reference.name).await.unwrap_or(None);
-            let data = secret.and_then(|secret| {
-                let mut data = secret.data?;
-                data.remove(".dockerconfigjson").or_else(|| data.remove(".dockercfg"))
-            });
-            let Some(data) = data else { continue };
-            let what = format!("secret {namespace}/{}", reference.name);
-            all.extend(Credentials::from_docker_config(&what, &data.0)?);
-        }
-        Ok(all)
     }
 
     /// Ensures that the pod's addresses are known, because container environments may use them. CNI plugins choose them
@@ -726,28 +618,33 @@ pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {
         .collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Without the feature `containers` there are no images, so the pods of a custom isolating runtime report an error.
+#[cfg(not(feature = "containers"))]
+mod pull {
+    use super::{Base, Container, Image, Runtime, RuntimeError};
 
-    #[test]
-    fn image_events_match_kubelet() {
-        let describe = |image: &str, error: ImageError| {
-            let ImageFailure { event, event_message, message } = ImageFailure::of(image, &error);
-            (error.reason(), event, event_message, message)
-        };
-        let (reason, event, text, message) = describe("BusyBox", phalanx_image::full_name("BusyBox").unwrap_err());
-        assert_eq!((reason, event, &text), ("InvalidImageName", "InspectFailed", &message));
-        assert!(
-            text.starts_with("Failed to apply default image tag \"BusyBox\": couldn't parse image name \"BusyBox\": ")
-        );
-        let (reason, event, text, message) =
-            describe("web:1", ImageError::NeverPulled("docker.io/library/web:1".into()));
-        assert_eq!((reason, event, &text), ("ErrImageNeverPull", "ErrImageNeverPull", &message));
-        assert_eq!(text, "Container image \"web:1\" is not present with pull policy of Never");
-        let pull = ImageError::Pull { image: "docker.io/library/web:1".into(), why: "not found".into() };
-        let (reason, event, text, message) = describe("web:1", pull);
-        assert_eq!((reason, event), ("ErrImagePull", "Failed"));
-        assert_eq!(text, format!("Failed to pull image \"web:1\": {message}"));
+    pub(crate) fn has_own_images(_: &dyn Runtime) -> bool {
+        false
+    }
+
+    pub(super) fn is_latest(_: &str) -> bool {
+        false
+    }
+
+    impl Base {
+        pub(crate) async fn has_image(&self, _: &Container, _: &dyn Runtime) -> bool {
+            false
+        }
+
+        pub(super) async fn fetch(
+            &self,
+            name: String,
+            _: Option<&str>,
+            _: &str,
+            _: &dyn Runtime,
+        ) -> Result<Image, RuntimeError> {
+            let why = "this node was built without the feature `containers` of `phalanx`";
+            Err(RuntimeError::Config(format!("cannot use the image {name:?}: {why}")))
+        }
     }
 }

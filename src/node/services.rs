@@ -14,9 +14,12 @@
 //!
 //! NetworkPolicies apply to a pod from its first process to its last. The node therefore uses its own list of local
 //! pods: the control plane learns a pod's address only after it has started, and drops it before it has ended.
+#[cfg(feature = "networking")]
+mod dns;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,14 +39,13 @@ use super::addresses::PodAddresses;
 use super::disk::{Layout, UNWRITTEN_RETRY};
 use super::{Agent, AgentConfig, AgentError, ControlPlane, Feed, FeedEvent, Retry};
 use phalanx_network::catalog::{Catalog, ServiceKey, Touched};
-use phalanx_network::dns::{DnsServer, Upstreams, Zone};
 use phalanx_network::health::Health;
 use phalanx_network::ingress::IngressProxy;
 use phalanx_network::nft::NftError;
 use phalanx_network::objects::{Object, ObjectKey};
 use phalanx_network::paths::Report;
 use phalanx_network::policies::{Objects, is_at};
-use phalanx_network::ports::{ServicePorts, TableChange, port_name};
+use phalanx_network::ports::{ServicePorts, TableChange};
 use phalanx_network::proxy::Proxy;
 use phalanx_network::{ListenerLink, ServiceTable, service_links};
 use phalanx_sys::errors::in_one_line;
@@ -84,16 +86,14 @@ pub struct Services {
     files: [PathBuf; 2],
     table: Arc<dyn ServiceTable>,
     catalog: RwLock<Catalog>,
-    zone: Arc<RwLock<Zone>>,
     ingress: IngressProxy,
     health: Health,
     /// The load balancer addresses that this node announces, by Service.
     balanced: watch::Sender<BTreeMap<ServiceKey, Ipv4Addr>>,
     /// Which nodes' pods this node cannot reach.
     pub(super) paths: watch::Sender<Report>,
-    /// The runtime for connections and the DNS server. Actors share threads that must not be blocked.
-    runtime: Handle,
-    dns: Mutex<Option<DnsServer>>,
+    #[cfg(feature = "networking")]
+    dns: dns::Dns,
     dns_link: ListenerLink,
     /// The catalog's revision, or 0 if it is empty. Set under the catalog's lock, so that readers see a matching pair.
     revision: Mutex<u64>,
@@ -137,7 +137,7 @@ impl Services {
         let ingress = IngressProxy::new(config.node.clone(), runtime.clone(), config.pod_reach.clone());
         // No request is in flight yet, so there is nothing to drain.
         drop(ingress.update(&catalog, &touched));
-        let health = Health::new(config.node.clone(), config.host_ip, runtime.clone());
+        let health = Health::new(config.node.clone(), config.host_ip, runtime);
         let services = Self {
             table,
             ingress,
@@ -145,9 +145,8 @@ impl Services {
             balanced: watch::Sender::default(),
             paths: watch::Sender::default(),
             catalog: RwLock::new(catalog),
-            zone: Arc::new(RwLock::new(Zone::new(&config.cluster_dns.domain)?)),
-            runtime,
-            dns: Mutex::default(),
+            #[cfg(feature = "networking")]
+            dns: dns::Dns::new(&config.cluster_dns.domain)?,
             dns_link: ListenerLink::default(),
             revision: Mutex::new(kept.revision),
             changed: watch::Sender::default(),
@@ -159,14 +158,16 @@ impl Services {
             files,
         };
         let all: BTreeSet<ServiceKey> = services.catalog.read().services().map(|(key, _)| key.clone()).collect();
+        #[cfg(feature = "networking")]
         services.name(&all);
         services.balance(&all);
         Ok(services)
     }
 
-    /// The UDP and TCP address of the node's DNS server, or `None` if it has not started.
-    pub fn dns(&self) -> Option<SocketAddr> {
-        self.dns.lock().as_ref().map(DnsServer::addr)
+    /// Returns `None`: there is no DNS server without the feature `networking`.
+    #[cfg(not(feature = "networking"))]
+    pub fn dns(&self) -> Option<std::net::SocketAddr> {
+        None
     }
 
     /// The proxy for Ingresses.
@@ -261,21 +262,6 @@ impl Services {
             changed
         });
     }
-
-    /// Updates the DNS records of these Services.
-    fn name<'a>(&self, touched: impl IntoIterator<Item = &'a ServiceKey>) {
-        let catalog = self.catalog.read();
-        let address = |key: &ServiceKey| {
-            // Isolated pods reach Services at their cluster IPs.
-            if self.config.isolated.is_some() {
-                return None;
-            }
-            let service = catalog.service(key)?;
-            let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-            ports.find_map(|port| self.table.announced(&port_name(key, port))).map(|at| at.ip())
-        };
-        self.zone.write().update(&catalog, touched, address);
-    }
 }
 
 /// Waits until no node sends new connections to a pod that is about to stop, for at most [`WITHDRAWAL_MS_MAX`]. Returns
@@ -303,7 +289,8 @@ pub struct ServicesActor {
 impl Actor for ServicesActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let Self { services, control } = self.clone();
-        ctx.spawn(start_dns(services.clone()));
+        #[cfg(feature = "networking")]
+        ctx.spawn(dns::start(services.clone()));
         for is_synced in [false, true] {
             ctx.spawn(save(services.clone(), services.changed.subscribe(), is_synced));
         }
@@ -325,33 +312,6 @@ impl Actor for ListenersActor {
             ctx.spawn(link.supervise());
         }
         Ok(())
-    }
-}
-
-/// Starts the DNS server, unless it is running.
-async fn start_dns(services: Arc<Services>) {
-    let config = &services.config;
-    let mut retry = Retry::default();
-    while services.dns.lock().is_none() {
-        let start = DnsServer::start_linked(
-            config.dns,
-            services.zone.clone(),
-            Upstreams::default(),
-            config.cluster_dns.addresses.clone(),
-            services.dns_link.clone(),
-        );
-        let start = config.pod_reach.clone().within(start);
-        match services.runtime.spawn(start).await {
-            Ok(Ok(Ok(server))) => *services.dns.lock() = Some(server),
-            Ok(Ok(Err(error))) => tracing::warn!(error = %in_one_line(&error), "cannot start the DNS server"),
-            Ok(Err(error)) => {
-                tracing::warn!(error = %in_one_line(&error), "cannot start the DNS server in the pod network")
-            }
-            Err(error) => tracing::warn!(%error, "the DNS server failed"),
-        }
-        if services.dns.lock().is_none() {
-            tokio::time::sleep(retry.next()).await;
-        }
     }
 }
 
@@ -515,6 +475,7 @@ impl<'a> Follower<'a> {
             self.enforce().await;
         }
         // Update DNS after the data plane, which may have assigned addresses to these Services.
+        #[cfg(feature = "networking")]
         services.name(&touched.services);
         services.loaded.send_replace(true);
         if touched != Touched::default() {
@@ -546,6 +507,7 @@ impl<'a> Follower<'a> {
         match services.table.replace(self.ports.all()).await {
             Ok(()) => {
                 let all: Vec<ServiceKey> = services.look(|of| of.services().map(|(key, _)| key.clone()).collect());
+                #[cfg(feature = "networking")]
                 services.name(&all);
                 services.health.update(&services.catalog.read(), &all, true);
             }

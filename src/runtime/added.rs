@@ -6,12 +6,16 @@
 //! The layers in between are therefore the same with and without that runtime, and are compiled once. A program
 //! registers it at startup or not at all.
 use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::path::Path;
+use std::sync::OnceLock;
 
-use phalanx_image::ImageService;
-
-use crate::{Runtime, RuntimeError};
+#[cfg(feature = "containers")]
+use {
+    crate::{Runtime, RuntimeError},
+    phalanx_image::ImageService,
+    std::path::PathBuf,
+    std::sync::Arc,
+};
 
 static ADDED: OnceLock<&'static dyn AddedRuntime> = OnceLock::new();
 
@@ -37,6 +41,7 @@ pub trait AddedRuntime: Send + Sync {
     ///
     /// # Errors
     /// The directory cannot be used.
+    #[cfg(feature = "containers")]
     fn open(
         &self,
         socket: Option<&Path>,

@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use phalanx_sys::landlock::Landlock;
 
+/// The container's writable layer, relative to [`ContainerSpec::dir`](crate::ContainerSpec::dir). It stays empty if
+/// overlayfs is unavailable.
+pub const WRITABLE_LAYER: &str = "upper";
+
 /// The resources that a pod's containers share: namespaces, a cgroup and mounts. See
 /// [`Runtime::create_sandbox`](super::Runtime::create_sandbox).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

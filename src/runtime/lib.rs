@@ -1,11 +1,12 @@
 //! Container runtimes: the [`Runtime`] trait and its implementations `oci`, `process`, `task` and `sim`. A program can
-//! register one more (see `added`).
+//! register one more (see `added`). `oci` requires the feature `containers`.
 //!
 //! A runtime starts, adopts, signals and reaps containers. It never decides whether or when a container should run, and
 //! knows nothing about probes or restart policies. Those belong to `node`, its only caller.
 //!
 //! ```text
 //! isolation, mount_source          a container's access to the host, and safe bind mounts
+//! privileges                       what the machine cannot provide to isolated pods
 //! shim                             small parent processes that let containers outlive the agent
 //! container_log, stats             container logs and resource usage
 //! session, attach, spdy, terminal  streams for exec and attach
@@ -25,8 +26,10 @@ mod exec_output;
 mod isolation;
 #[cfg(target_os = "linux")]
 mod mount_source;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", feature = "containers"))]
 pub mod oci;
+#[doc(hidden)]
+pub mod privileges;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod proc;
@@ -56,11 +59,12 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+#[cfg(feature = "containers")]
 use phalanx_image::{Collected, ImageError, PullRequest, ReadyImage};
 
 pub use isolation::{
     AppArmor, BlockVolume, DeviceNode, IdRange, ImageFiles, Isolation, Mount, NfsMount, Privileges, Propagation,
-    Resources, Sandbox, SandboxSpec, Seccomp, Tmpfs, User,
+    Resources, Sandbox, SandboxSpec, Seccomp, Tmpfs, User, WRITABLE_LAYER,
 };
 pub use session::{ExecRequest, Input, Output, Session, SessionControl, TerminalSize};
 pub use stats::Stats;
@@ -236,6 +240,7 @@ pub trait Runtime: Send + Sync {
     }
 
     /// Returns the runtime's own image store. `None` if it runs images that the node's image service has unpacked.
+    #[cfg(feature = "containers")]
     fn images(&self) -> Option<&dyn Images> {
         None
     }
@@ -279,6 +284,7 @@ pub trait Runtime: Send + Sync {
 }
 
 /// A runtime's own image store. It enforces the node's image policy.
+#[cfg(feature = "containers")]
 #[async_trait]
 pub trait Images: Send + Sync {
     /// Returns the requested image, pulling it if the pull policy requires that. Use its digest as

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 pub use phalanx_sys::boot_id;
 use procfs::process::{MountInfo, Process, all_processes};
-use procfs::{CurrentSI, KernelStats, ProcResult, ProcessCGroup};
+use procfs::{CurrentSI, KernelStats, ProcResult};
 
 use crate::Stats;
 
@@ -183,12 +183,14 @@ pub fn began_s(stat: &Stat) -> Option<f64> {
 // ---- this process ----------------------------------------------------------------------------------------------------------------
 
 /// Returns the capability bounding set of this process as a mask.
+#[cfg(feature = "containers")]
 pub(crate) fn bounding_set() -> ProcResult<u64> {
     Ok(Process::myself()?.status()?.capbnd.unwrap_or(0))
 }
 
 /// Returns this process's cgroups, one per hierarchy.
-pub(crate) fn own_groups() -> Vec<ProcessCGroup> {
+#[cfg(feature = "containers")]
+pub(crate) fn own_groups() -> Vec<procfs::ProcessCGroup> {
     Process::myself().and_then(|me| me.cgroups()).map_or_else(|_| Vec::new(), |groups| groups.0)
 }
 

@@ -2,17 +2,20 @@
 //!
 //! Temporary copies are always deleted.
 
+#[cfg(feature = "s3")]
+pub(super) mod object;
+
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use phalanx_sys::files::is_everybodys;
-use tempfile::TempDir;
 
-use super::s3::{S3, is_s3};
-use super::{failed, keep, refused, require_empty};
-use crate::layout::{NodeDir, make_directory};
+use super::{failed, keep, refused};
 use crate::member::MemberError;
+
+pub(super) const SCHEME: &str = "s3://";
+#[cfg(not(feature = "s3"))]
+pub(super) const NO_S3: &str = "backups to S3 require the feature `s3` of `phalanx`, which this program lacks";
 
 /// The location of a backup.
 #[derive(Clone, Debug)]
@@ -20,14 +23,8 @@ pub enum Place {
     /// A local file.
     File(PathBuf),
     /// An object in an S3-compatible store.
-    Store(Box<S3>),
-}
-
-/// A backup downloaded from an object store. Dropping this value deletes the file.
-pub struct Fetched {
-    /// The path of the downloaded file.
-    pub file: PathBuf,
-    _dir: TempDir,
+    #[cfg(feature = "s3")]
+    Store(Box<super::S3>),
 }
 
 impl Place {
@@ -37,20 +34,15 @@ impl Place {
     /// Fails if `named` is a directory, has no object key, or no S3 credentials are configured.
     pub fn open(named: &Path, endpoint: Option<&str>) -> Result<Self, MemberError> {
         match named.to_str().filter(|named| is_s3(named)) {
-            Some(url) => Self::object(url, S3::open(url, endpoint).map_err(|error| refused(error.to_string()))?),
+            Some(url) => Self::open_object(url, endpoint),
             None if named.is_dir() => Err(refused(format!("{} is a directory; specify a file in it", named.display()))),
             None => Ok(Self::File(std::path::absolute(named).map_err(failed("find", named))?)),
         }
     }
 
-    /// Rejects a bucket or folder URL, where each backup would overwrite the previous one.
-    fn object(url: &str, store: S3) -> Result<Self, MemberError> {
-        let above = url.trim_end_matches('/');
-        match store.has_key() {
-            false => Err(refused(format!("{url} has no key; specify one: {above}/KEY"))),
-            true if above != url => Err(refused(format!("{url} is a folder; specify an object in it: {above}/KEY"))),
-            true => Ok(Self::Store(Box::new(store))),
-        }
+    #[cfg(not(feature = "s3"))]
+    fn open_object(url: &str, _endpoint: Option<&str>) -> Result<Self, MemberError> {
+        Err(refused(format!("{url}: {NO_S3}")))
     }
 }
 
@@ -60,37 +52,22 @@ impl Place {
 /// # Errors
 /// Fails if a file cannot be read or written, or the upload fails. `made` is deleted in any case.
 pub async fn store_at(made: PathBuf, place: Place, passphrase: Option<Vec<u8>>) -> Result<(), MemberError> {
-    let file = match &place {
-        Place::File(file) => file.clone(),
-        // In the server's snapshot directory, where its next start deletes `*.tmp`.
-        Place::Store(_) => made.with_extension(format!("{}.tmp", uuid::Uuid::new_v4())),
-    };
-    let to = file.clone();
-    let kept = tokio::task::spawn_blocking(move || keep(&made, &to, passphrase.as_deref()));
-    kept.await.map_err(|error| refused(error.to_string()))??;
-    let Place::Store(store) = place else { return Ok(()) };
-    let sent = store.upload(&file).await;
-    let removed = fs::remove_file(&file);
-    sent.map_err(|error| refused(error.to_string()))?;
-    match removed {
-        // During a long upload, another backup may have deleted the file as abandoned.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(failed("remove", &file)),
+    match place {
+        Place::File(file) => move_to(made, file, passphrase).await,
+        #[cfg(feature = "s3")]
+        Place::Store(store) => object::upload(made, &store, passphrase).await,
     }
 }
 
-/// Downloads a backup that will be restored into `dir`.
-///
-/// # Errors
-/// Fails if `dir` is not empty, the download fails, or the disk cannot be written.
-pub async fn fetch(store: &S3, dir: &NodeDir) -> Result<Fetched, MemberError> {
-    require_empty(dir)?;
-    let beside = dir.0.parent().unwrap_or(Path::new("."));
-    make_directory(beside)?;
-    let place = tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed("write to", beside))?;
-    let file = place.path().join("backup");
-    store.download(&file).await.map_err(|error| refused(error.to_string()))?;
-    Ok(Fetched { file, _dir: place })
+async fn move_to(made: PathBuf, to: PathBuf, passphrase: Option<Vec<u8>>) -> Result<(), MemberError> {
+    let kept = tokio::task::spawn_blocking(move || keep(&made, &to, passphrase.as_deref()));
+    kept.await.map_err(|error| refused(error.to_string()))??;
+    Ok(())
+}
+
+/// Whether `location` is an `s3://` URL rather than a file.
+pub(super) fn is_s3(location: &str) -> bool {
+    location.starts_with(SCHEME)
 }
 
 /// Reads a backup passphrase from a file, without its trailing newline.
@@ -119,7 +96,6 @@ fn without_line_feed(text: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::s3::tests::Mock;
 
     #[test]
     fn a_world_readable_passphrase_file_is_rejected() {
@@ -138,38 +114,5 @@ mod tests {
         for (text, passphrase) in [("a b\n", "a b"), ("a b\r\n", "a b"), (" a\n\n", " a\n"), ("\n", ""), ("", "")] {
             assert_eq!(without_line_feed(text.as_bytes()), passphrase.as_bytes(), "{text:?}");
         }
-    }
-
-    #[tokio::test]
-    async fn a_backup_location_must_be_an_object_not_a_folder() {
-        let mock = Mock::start().await;
-        let open = |url: &str| Place::object(url, mock.place(url)).map_err(|error| error.to_string());
-        for (url, why) in [
-            ("s3://bucket", "s3://bucket has no key; specify one: s3://bucket/KEY"),
-            ("s3://bucket/", "s3://bucket/ has no key; specify one: s3://bucket/KEY"),
-            ("s3://bucket/a/b/", "s3://bucket/a/b/ is a folder; specify an object in it: s3://bucket/a/b/KEY"),
-        ] {
-            assert_eq!(open(url).expect_err("refused"), why);
-        }
-        assert!(open("s3://bucket/a/b").is_ok());
-    }
-
-    #[tokio::test]
-    async fn temporary_files_are_removed_after_upload_and_download() {
-        let (mock, dir) = (Mock::start().await, tempfile::tempdir().expect("tempdir"));
-        let store = mock.place("s3://bucket/cluster");
-        let made = dir.path().join("made.tmp");
-        fs::write(&made, "all").expect("written");
-        store_at(made, Place::Store(Box::new(store.clone())), None).await.expect("stored");
-        assert_eq!(mock.objects(), ["bucket/cluster"]);
-        assert_eq!(fs::read_dir(dir.path()).expect("read").count(), 0);
-
-        let new = NodeDir(dir.path().join("deep/new"));
-        let fetched = fetch(&store, &new).await.expect("fetched");
-        assert_eq!(fs::read(&fetched.file).expect("read"), b"all");
-        drop(fetched);
-        assert_eq!(fs::read_dir(dir.path().join("deep")).expect("read").count(), 0);
-        fs::create_dir_all(new.0.join("full")).expect("made");
-        assert!(fetch(&store, &new).await.is_err_and(|error| error.to_string().contains("is not empty")));
     }
 }

@@ -32,9 +32,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use self::config::Bucket;
 use self::transport::{Failure, elements};
+use super::location::SCHEME;
 use crate::retry::retry;
 
-const SCHEME: &str = "s3://";
 /// Minimum size of a part. S3 requires 5 MiB.
 const PART_BYTES: u64 = 8 << 20;
 /// S3 allows 10,000.
@@ -68,11 +68,6 @@ impl S3Error {
     fn new(location: impl ToString, reason: impl ToString) -> Self {
         Self { location: location.to_string(), reason: reason.to_string(), transient: false }
     }
-}
-
-/// Whether `location` is an `s3://` URL rather than a file.
-pub fn is_s3(location: &str) -> bool {
-    location.starts_with(SCHEME)
 }
 
 impl S3 {

@@ -25,7 +25,9 @@ use phalanx_sys::errors::in_one_line;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::s3::{self, S3};
+#[cfg(feature = "s3")]
+use super::S3;
+use super::location::is_s3;
 use super::{Place, ROOTS_KEY, passphrase, store_at, take_towards};
 use crate::member::Shared;
 use crate::membership::roster::is_among;
@@ -99,7 +101,7 @@ impl Schedule {
             return Err("keep: must be at least 1".to_owned());
         }
         let to = &schedule.to;
-        if !s3::is_s3(to) && !Path::new(to).is_absolute() {
+        if !is_s3(to) && !Path::new(to).is_absolute() {
             return Err(format!("to: {to:?} is neither an absolute path nor s3://BUCKET/FOLDER"));
         }
         Ok(schedule)
@@ -317,7 +319,10 @@ async fn prepare(member: &Shared, schedule: &Schedule) -> Result<(Option<Vec<u8>
         Some(path) => Some(blocking(move || passphrase(&path)).await?),
         None => None,
     };
-    let folder = match s3::is_s3(&schedule.to) {
+    let folder = match is_s3(&schedule.to) {
+        #[cfg(not(feature = "s3"))]
+        true => return Err(format!("{}: {}", schedule.to, super::location::NO_S3)),
+        #[cfg(feature = "s3")]
         true => {
             let (to, endpoint) = (schedule.to.clone(), schedule.endpoint.clone());
             let folder = blocking(move || S3::open(&to, endpoint.as_deref()).map_err(|error| error.to_string()));
@@ -349,6 +354,7 @@ async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last)
     let next = match &folder {
         Folder::Directory(to) => to.clone(),
         // The backup is staged and encrypted locally before the upload.
+        #[cfg(feature = "s3")]
         Folder::Store(_) => member.me.dir.store(),
     };
     let taken = take_towards(member, Some(next)).await.map_err(|error| in_one_line(&error))?;
@@ -365,6 +371,7 @@ async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last)
 /// The destination of scheduled backups.
 enum Folder {
     Directory(PathBuf),
+    #[cfg(feature = "s3")]
     Store(Box<S3>),
 }
 
@@ -372,6 +379,7 @@ impl Folder {
     fn place(&self, name: &str) -> Place {
         match self {
             Self::Directory(dir) => Place::File(dir.join(name)),
+            #[cfg(feature = "s3")]
             Self::Store(store) => Place::Store(Box::new(store.within(name))),
         }
     }
@@ -389,6 +397,7 @@ impl Folder {
                 });
                 cleared.await
             }
+            #[cfg(feature = "s3")]
             Self::Store(store) => {
                 let names = store.names().await.map_err(|error| error.to_string())?;
                 for name in names_to_delete(&names, cluster, keep, made) {
@@ -409,5 +418,6 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + 
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
+#[cfg(feature = "s3")]
 #[cfg(test)]
 mod tests;

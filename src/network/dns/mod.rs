@@ -5,16 +5,27 @@
 //!                                                                    └─▶ forward    all others, cached
 //! ```
 //! `files` generates `/etc/resolv.conf` and `/etc/hosts`. This module must never contact the control plane: the agent's
-//! `services` actor starts the server and provides the zone.
+//! `services` actor starts the server and provides the zone. Only `files` is built without the feature `networking`.
 pub mod files;
+#[cfg(feature = "networking")]
 mod forward;
+#[cfg(feature = "networking")]
 mod server;
+#[cfg(feature = "networking")]
 pub mod zone;
 
 pub use files::{ClusterDns, ResolvConf, hostname, hosts};
+#[cfg(feature = "networking")]
 pub use forward::Upstreams;
+#[cfg(feature = "networking")]
 pub use server::{DnsError, DnsServer};
-pub use zone::{DomainError, Zone};
+#[cfg(feature = "networking")]
+pub use zone::Zone;
 
 /// The default cluster domain.
 pub const CLUSTER_DOMAIN: &str = "cluster.local";
+
+/// An invalid cluster domain.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a domain name: use one like cluster.local")]
+pub struct DomainError(String);

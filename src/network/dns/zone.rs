@@ -24,6 +24,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
+pub use super::DomainError;
 use crate::Protocol;
 use crate::catalog::{Catalog, ServiceKey, endpoints};
 use crate::ports::{is_ready, protocol};
@@ -65,11 +66,6 @@ struct Held {
     /// The addresses at which this node's pods reach the Service. Empty if it is headless.
     own: Vec<IpAddr>,
 }
-
-/// An invalid cluster domain.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a domain name: use one like cluster.local")]
-pub struct DomainError(String);
 
 impl Zone {
     /// # Errors

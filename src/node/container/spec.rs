@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Container as ContainerV1;
 use super::Slot;
 use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
-use crate::pod_setup::Base;
+use crate::pod_setup::{Base, has_own_images};
 use crate::volumes;
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::{typed, typed_text};
@@ -180,7 +180,7 @@ impl Slot {
     /// The manifest's `lifecycle.stopSignal`, if set.
     fn stop_signal(&self) -> Result<Option<i32>, RuntimeError> {
         let Some(name) = self.spec.lifecycle.as_ref().and_then(|of| of.stop_signal.as_deref()) else { return Ok(None) };
-        if self.runtime.images().is_some() {
+        if has_own_images(&*self.runtime) {
             let runtime = self.runtime.name();
             let why = format!(
                 "lifecycle.stopSignal is not supported by the runtime {runtime:?}, which uses only the image's stop signal"

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::Assignment;
 use crate::disk::{Layout, containers};
 use crate::volumes::{DiskUse, Volumes, usage};
-use phalanx_runtime::oci::WRITABLE_LAYER;
+use phalanx_runtime::WRITABLE_LAYER;
 
 /// The disk usage of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -59,7 +59,6 @@ use super::disk::{containers, is_name_safe, replace};
 use super::env::{EnvError, NodeFacts, Sources};
 use phalanx_api::quantity::Quantity;
 use phalanx_pods::volumes::{claim_of, is_block};
-use phalanx_rootless as rootless;
 use phalanx_runtime::{NfsMount, Tmpfs};
 
 /// The kubelet's mode for an `emptyDir`: any user in any container may write.
@@ -445,7 +444,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 /// Whether this node has root privileges on the host.
 fn is_root() -> bool {
-    nix::unistd::geteuid().is_root() && !rootless::is_rootless()
+    nix::unistd::geteuid().is_root() && !phalanx_sys::is_rootless()
 }
 
 fn uid_of(pod: &Pod) -> &str {

@@ -54,9 +54,6 @@ use nix::unistd::Pid;
 use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;
-pub use self::privileges::{Feature, Privileges};
-/// The container's writable layer, relative to [`ContainerSpec::dir`]. It stays empty if overlayfs is unavailable.
-pub use self::root::UPPER as WRITABLE_LAYER;
 use self::wire::*;
 #[doc(hidden)]
 pub use self::{
@@ -65,6 +62,9 @@ pub use self::{
 };
 use super::shim::{prepare, start_shim};
 use super::{Container, ContainerSpec, Resources, Runtime, RuntimeError, Sandbox, SandboxSpec, proc, signal};
+pub use crate::WRITABLE_LAYER;
+pub use crate::privileges::{Feature, Privileges};
+use crate::shim::running::POD_SHIM_COMMAND as SHIM_COMMAND;
 use phalanx_rootless::PodHost;
 
 /// Prepares the kernel for a cgroup migration while the process to be migrated is still starting.
@@ -72,10 +72,6 @@ fn expect_moves() {
     drop(tokio::task::spawn_blocking(cgroup::expect_moves));
 }
 
-/// The subcommand of a pod's shim.
-pub(crate) const SHIM_COMMAND: &str = "pod-shim";
-/// The file with the [`SandboxSpec`], in the sandbox's directory.
-pub(crate) const SANDBOX_SPEC: &str = SANDBOX_FILE;
 /// This binary. The path works even if the file was replaced or is not visible in the mount namespace.
 const EXECUTABLE: &str = "/proc/self/exe";
 /// The pod's shared memory, in the sandbox's directory.

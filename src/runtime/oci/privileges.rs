@@ -9,34 +9,11 @@ use std::path::PathBuf;
 use super::cgroup::Cgroup;
 use super::sandbox::CGROUPS;
 use super::{delegation, landlock};
+use crate::privileges::{Feature, Privileges};
 use phalanx_rootless as rootless;
 use phalanx_sys::errors::in_one_line;
 
-/// A feature that pods may request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Feature {
-    /// Limits of CPU, memory and processes.
-    Limits,
-    /// Containers that run as non-root users.
-    Users,
-    /// Privileged containers, host namespaces, host ports and per-pod user namespaces.
-    Machine,
-    /// Landlock, at least for files.
-    Landlock,
-}
-
-/// The unavailable features, each with a reason.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Privileges {
-    missing: BTreeMap<Feature, String>,
-}
-
 impl Privileges {
-    /// Returns why `feature` is unavailable, or `None` if it is available.
-    pub fn lack(&self, feature: Feature) -> Option<&str> {
-        self.missing.get(&feature).map(String::as_str)
-    }
-
     /// Probes the machine. This process must be root, either on the host or in a user namespace. Also returns the base
     /// cgroup for pods.
     pub fn probe() -> (Self, PathBuf) {

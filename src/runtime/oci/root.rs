@@ -32,7 +32,7 @@ use crate::{BlockVolume, DeviceNode, IdRange, Isolation, Mount, Propagation};
 /// The container's root.
 const ROOT: &str = "root";
 /// The container's writable layer.
-pub const UPPER: &str = "upper";
+pub const UPPER: &str = crate::WRITABLE_LAYER;
 const WORK: &str = "work";
 /// Short aliases for the layers, because all mount options must fit in one page.
 const LAYERS: &str = "l";

@@ -29,7 +29,6 @@ use serde::{Deserialize, Serialize};
 use crate::ExitStatus;
 pub use crate::shim::files::*;
 
-pub const SANDBOX_FILE: &str = "sandbox.json";
 pub const SHIM_FILE: &str = "shim.json";
 pub const MAKING_FILE: &str = "making";
 pub const MAIN_FILE: &str = "main.json";

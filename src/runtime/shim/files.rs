@@ -18,6 +18,8 @@ use crate::ContainerSpec;
 
 /// The [`ContainerSpec`], written by the agent before the container starts.
 pub const SPEC_FILE: &str = "spec.json";
+/// The `SandboxSpec` of an isolated pod, in the sandbox's directory.
+pub const SANDBOX_FILE: &str = "sandbox.json";
 /// The part of the spec that must not be written to disk.
 pub const PRIVATE_FILE: &str = "private.json";
 /// Held (flock) by the living shim.

@@ -35,7 +35,9 @@ pub fn run_shim_if_invoked() {
     if let Some(runtime) = added {
         runtime.run_if_invoked(&first, &mut args);
     }
+    #[cfg(feature = "containers")]
     phalanx_rootless::run_if_invoked(&first, &mut args);
+    #[cfg(feature = "containers")]
     crate::oci::run_if_invoked(&first, args);
 }
 

@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 use procfs::process::Process;
 use serde::Deserialize;
 
-use super::files::{SPEC_FILE, read_json};
+use super::files::{SANDBOX_FILE, SPEC_FILE, read_json};
+use crate::proc;
 use crate::process::shim::SHIM_COMMAND;
-use crate::{oci, proc};
 
 /// The environment variable that names the node that started a shim. Unlike a file, it lasts exactly as long as the
 /// shim.
 pub(super) const OWNER_ENV: &str = "PHALANX_SHIM_OWNER";
+/// The subcommand of the shim of an `oci` pod.
+pub(crate) const POD_SHIM_COMMAND: &str = "pod-shim";
 
 /// A running shim.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +36,7 @@ impl RunningShim {
             dir: PathBuf,
         }
         let names_it = |file: &&str| matches!(read_json(&dir.join(file)), Ok(Some(Spec { dir })) if dir == self.dir);
-        [SPEC_FILE, oci::SANDBOX_SPEC].iter().any(names_it)
+        [SPEC_FILE, SANDBOX_FILE].iter().any(names_it)
     }
 }
 
@@ -44,7 +46,7 @@ pub fn shims() -> Vec<RunningShim> {
     let (own_namespace, own_user) = (namespace("self"), nix::unistd::getuid().as_raw());
     let shim = |stat: proc::Stat| {
         let mut arguments = proc::arguments(stat.pid).into_iter().skip(1);
-        arguments.next().filter(|role| role == SHIM_COMMAND || role == oci::SHIM_COMMAND)?;
+        arguments.next().filter(|role| role == SHIM_COMMAND || role == POD_SHIM_COMMAND)?;
         let dir = PathBuf::from(arguments.next()?);
         let user = Process::new(stat.pid).and_then(|process| process.status()).ok()?.ruid;
         if user != own_user || namespace(&stat.pid.to_string()) != own_namespace {

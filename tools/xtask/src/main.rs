@@ -64,6 +64,8 @@ fn examples() -> Result {
 fn lint() -> Result {
     run(&mut cargo("fmt --all --check"))?;
     licenses::check()?;
+    // In the whole workspace, other crates enable every feature.
+    run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))?;
     run(workspace("clippy --all-targets").args(["--", "-D", "warnings"]))
 }
 

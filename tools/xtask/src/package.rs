@@ -14,8 +14,27 @@ use crate::{Result, cargo, output, root, run, target_dir};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const TREE: &str = "tree --package phalanx --edges normal,build --prefix none --format {p}";
 
-/// Crates that only the command line needs.
-const NOT_IN_LIBRARY: [&str; 3] = ["clap", "crossterm", "ratatui"];
+/// Crates that only the default features need.
+const NOT_IN_LIBRARY: &[&str] = &[
+    // cli, ui
+    "clap",
+    "crossterm",
+    "ratatui",
+    // containers
+    "landlock",
+    "libcontainer",
+    "oci-spec",
+    "phalanx-image",
+    "phalanx-rootless",
+    "seccompiler",
+    // networking
+    "hickory-proto",
+    // console
+    "phalanx-console",
+    // s3
+    "object_store",
+    "reqwest",
+];
 
 pub fn check() -> Result {
     let dir = target_dir().join("package-check");

@@ -22,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::config::{DEFAULT_REGION, is_aws};
 use super::transport::RESPONSE_BYTES_MAX;
 use super::*;
+use crate::backup::location::is_s3;
 
 /// The mock's state: objects by path, and parts by upload ID and part number.
 #[derive(Default)]

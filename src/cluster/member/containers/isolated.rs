@@ -1,0 +1,246 @@
+//! Prepares the machine, or the rootless pod host, for isolated pods, and removes what they leave behind.
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use phalanx_sys::errors::in_one_line;
+use tokio::runtime::Handle;
+
+use super::{CniDirs, DefaultRuntime, IsolatedNetwork, Isolation, Refusal};
+use crate::layout::{NodeDir, NodeFile, images, pod_host};
+use crate::member::predecessors::owner;
+use crate::member::{MemberConfig, pod_paths};
+use phalanx_image::{ImageService, Settings};
+use phalanx_network::BothSides;
+use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
+use phalanx_network::pods::{self, Claim, EgressProxy, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide};
+use phalanx_network::policies::PolicyFilter;
+use phalanx_network::proxy::Proxy;
+use phalanx_network::services::{ServiceFilter, ServiceFilterConfig};
+use phalanx_node::volumes::unmount;
+use phalanx_node::{Isolated, Layout, has_isolated, keep_cgroups_in};
+use phalanx_rootless::PodHost;
+use phalanx_runtime::Runtimes;
+use phalanx_runtime::added::{self, AddedRuntime};
+use phalanx_runtime::oci::{OciRuntime, Privileges};
+use phalanx_runtime::process::ProcessRuntime;
+
+/// The number of isolation attempts on a node that has isolated pods before. A failure may be transient.
+const ISOLATION_TRIES: u32 = 5;
+/// The delay between attempts.
+const ISOLATION_RETRY: Duration = Duration::from_secs(1);
+/// How many times, and at which interval, to check whether a stopped node has released its network claim. A killed
+/// process releases it with its last thread, which load or a slow disk can delay.
+const EXIT_POLLS: u32 = 100;
+const EXIT_POLL: Duration = Duration::from_millis(10);
+
+/// Isolates pods if possible. Otherwise falls back to `process`, unless `wanted` forbids that.
+pub(super) async fn prepare(
+    config: &MemberConfig,
+    node: &NodeFile,
+    node_ip: IpAddr,
+    wanted: DefaultRuntime,
+    process: Arc<ProcessRuntime>,
+) -> Result<Isolation, Refusal> {
+    match isolate_as_before(config, node, node_ip).await {
+        Ok((network, host)) => {
+            let oci = OciRuntime::new()?.owned_by(owner(node));
+            let (privileges, groups) = Privileges::probe();
+            keep_cgroups_in(&config.dir.agent(), &groups)?;
+            let oci = host.iter().fold(oci, OciRuntime::kept_by_pods);
+            let runtimes = Runtimes::new(Arc::new(oci)).with(process);
+            // containerd and its pod network require root.
+            let runtimes = match added::runtime().filter(|_| host.is_none()) {
+                Some(added) => with_added(runtimes, added, config, &network.isolated)?,
+                None => runtimes,
+            };
+            Ok(Isolation { runtimes, privileges, network: Ok(network) })
+        }
+        Err(refusal) if wanted == DefaultRuntime::Oci => Err(refusal),
+        Err(refusal) => {
+            let (runtimes, refusal) = unisolated(&config.dir.agent(), process, in_one_line(&*refusal))?;
+            Ok(Isolation::refused(runtimes, refusal))
+        }
+    }
+}
+
+/// Returns whether this user may isolate the pods of the node in `dir`.
+pub(super) fn is_allowed(dir: &Path) -> bool {
+    host(dir).is_ok()
+}
+
+/// Returns the runtimes and the message for a node that cannot isolate pods. If it has done so before, its pods wait
+/// instead of becoming plain processes, and running ones are adopted.
+fn unisolated(agent: &Path, process: Arc<ProcessRuntime>, refusal: String) -> std::io::Result<(Runtimes, String)> {
+    if !has_isolated(agent) {
+        return Ok((Runtimes::new(process), refusal));
+    }
+    let why = format!(
+        "pods cannot be isolated as before: {refusal}. Fix the cause if it persists, and start this node's agent again, because it checks only at startup. --runtime process runs pods without isolation"
+    );
+    Ok((Runtimes::new(Arc::new(OciRuntime::new()?)).with(process), why))
+}
+
+/// Adds the program's additional runtime, if this machine supports it.
+fn with_added(
+    runtimes: Runtimes,
+    added: &dyn AddedRuntime,
+    config: &MemberConfig,
+    isolated: &Isolated,
+) -> Result<Runtimes, Refusal> {
+    let (socket, images) = (config.containerd.as_deref(), isolated.images.clone());
+    let opened = added.open(socket, &config.dir.agent(), std::env::current_exe()?, images)?;
+    Ok(opened.into_iter().fold(runtimes, Runtimes::with))
+}
+
+/// Returns the rootless pod host, or `None` if root uses the machine's own network.
+fn host(dir: &Path) -> Result<Option<PodHost>, Refusal> {
+    match PodHost::find(&pod_host(dir)) {
+        Ok(host) => Ok(Some(host)),
+        Err(_) if nix::unistd::geteuid().is_root() => Ok(None),
+        Err(why) => Err(format!("this node's user is not root, and {why}").into()),
+    }
+}
+
+/// Runs `work` in the pods' network namespace, if they have a separate one.
+async fn beside_pods<T: Send, F: Future<Output = Result<T, Refusal>>>(
+    network: Option<&PodSide>,
+    work: impl FnOnce() -> F + Send,
+) -> Result<T, Refusal> {
+    let Some(network) = network else { return work().await };
+    let runtime = Handle::current();
+    network.run(|| runtime.block_on(work())).map_err(|error| format!("cannot enter the pods' network: {error}"))?
+}
+
+async fn isolate_as_before(
+    config: &MemberConfig,
+    node: &NodeFile,
+    node_ip: IpAddr,
+) -> Result<(IsolatedNetwork, Option<PodHost>), Refusal> {
+    let mut tries = if has_isolated(&config.dir.agent()) { ISOLATION_TRIES } else { 1 };
+    loop {
+        tries -= 1;
+        match isolate(config, node, node_ip).await {
+            Err(refusal) if tries > 0 => {
+                tracing::info!(%refusal, "pods cannot be isolated yet; retrying");
+                tokio::time::sleep(ISOLATION_RETRY).await;
+            }
+            done => return done,
+        }
+    }
+}
+
+/// Prepares the machine, or the rootless pod host, for isolated pods. Changes nothing on failure.
+async fn isolate(
+    config: &MemberConfig,
+    node: &NodeFile,
+    node_ip: IpAddr,
+) -> Result<(IsolatedNetwork, Option<PodHost>), Refusal> {
+    let Some(host) = host(&config.dir.0)? else { return Ok((open(config, node, node_ip).await?, None)) };
+    if config.cni.is_some() {
+        return Err("CNI plugins require root".into());
+    }
+    let side = PodSide::new(host.network()?);
+    let inside = beside_pods(Some(&side), || open(config, node, node_ip)).await?;
+    let way_out = EgressProxy::open(inside.isolated.interfaces().await?).await?;
+    let reach = PodReach::from_inside(side, node.network.pods);
+    let kept = Layout::new(config.dir.agent()).service_addresses();
+    let proxy = Proxy::new(Handle::current(), kept, reach.clone());
+    let table = Arc::new(BothSides::new(inside.filter.clone(), proxy, Arc::new(way_out)));
+    Ok((IsolatedNetwork { table, reach, ..inside }, Some(host)))
+}
+
+async fn open(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result<IsolatedNetwork, Refusal> {
+    let (cluster, number) = (node.network, node.member.index);
+    let claim = Claim::new(&cluster, &node.cluster_id, number)?;
+    let plugins = config.cni.is_some();
+    let pod_paths::Settings { overlay, mtu } = pod_paths::Settings::load(&config.dir)?;
+    let network = PodNetworkConfig { cluster, number, node_ip, mtu, overlay, plugins };
+    let images = ImageService::open(&images(&config.dir.0), Settings::default())?;
+    let plugins = config.cni.clone().map(|CniDirs { networks, plugins }| {
+        let (records, ranges) = (plugin_records(&config.dir), network.ranges().collect());
+        PluginNetworks::new(PluginConfig { networks, plugins, records, ranges })
+    });
+    let isolated = Isolated::new(images, network, claim, plugins);
+    isolated.interfaces().await?;
+    let range = cluster.node(number).ok_or_else(|| format!("no addresses are left for the pods of node {number}"))?;
+    let filter = ServiceFilter::open(ServiceFilterConfig { cluster, range })?.at(node_ip);
+    let filter = if config.cni.is_some() { filter.with_plugins() } else { filter };
+    let policies = PolicyFilter::open(range)?;
+    let table = Arc::new(filter.clone());
+    Ok(IsolatedNetwork { isolated: Arc::new(isolated), policies, filter, table, reach: PodReach::default() })
+}
+
+/// Returns the directory that records what CNI plugins have set up for a node's pods.
+fn plugin_records(dir: &NodeDir) -> PathBuf {
+    dir.agent().join("cni")
+}
+
+/// Removes the network state, pod mounts and CNI resources of the stopped or killed node in `dir`.
+pub(crate) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
+    let Ok(host) = host(dir) else { return Ok(()) };
+    let network = host.as_ref().map(PodHost::network).transpose()?.map(PodSide::new);
+    if beside_pods(network.as_ref(), || is_running_elsewhere(node)).await? {
+        tracing::info!(dir = %dir.display(), "skipping the cleanup: this directory is a copy of a running node's");
+        return Ok(());
+    }
+    let (undone, unmounted) = match &host {
+        // Rootless mounts disappear with their pods, and rootless nodes use no plugins.
+        Some(_) => (Ok(()), Ok(())),
+        None => {
+            let dir = NodeDir(dir.into());
+            let undone = cni::forget(&plugin_records(&dir)).await;
+            (undone, tokio::task::spawn_blocking(move || unmount(&dir.agent())).await?)
+        }
+    };
+    let had_plugins = plugin_records(&NodeDir(dir.into())).exists();
+    beside_pods(network.as_ref(), || clear(node, had_plugins)).await?;
+    unmounted?;
+    Ok(undone?)
+}
+
+/// Returns whether the node is still running, which means that it runs from another directory.
+async fn is_running_elsewhere(node: &NodeFile) -> Result<bool, Refusal> {
+    for _ in 0..EXIT_POLLS {
+        if !pods::is_alive(&node.cluster_id, node.member.index)? {
+            return Ok(false);
+        }
+        tokio::time::sleep(EXIT_POLL).await;
+    }
+    Ok(true)
+}
+
+async fn clear(node: &NodeFile, plugins: bool) -> Result<(), Refusal> {
+    let (cluster, number) = (node.network, node.member.index);
+    let Some(range) = cluster.node(number) else { return Ok(()) };
+    if pods::is_taken_over(&cluster, &node.cluster_id, number)? {
+        return Ok(());
+    }
+    let node_ip = std::net::Ipv4Addr::LOCALHOST.into();
+    let network = PodNetworkConfig { cluster, number, node_ip, mtu: None, overlay: Overlay::Auto, plugins };
+    PodInterfaces::left(network)?.close().await?;
+    let filter = ServiceFilter::open(ServiceFilterConfig { cluster, range })?;
+    filter.remove().await?;
+    Ok(PolicyFilter::open(range)?.remove()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn isolated_pods_are_never_downgraded_to_plain_processes() {
+        let agent = tempfile::tempdir().expect("tempdir");
+        let refused = || {
+            let process = Arc::new(ProcessRuntime::new().expect("this program"));
+            let (runtimes, why) = unisolated(agent.path(), process, "there is no nftables".to_owned()).expect("found");
+            assert!(runtimes.select(Some("process")).is_some() && why.contains("there is no nftables"), "{why}");
+            // The pods keep waiting even if the cause has gone away.
+            (runtimes.default_name(), why.contains("start this node's agent again"))
+        };
+        assert_eq!(refused(), ("process", false), "a new node");
+        keep_cgroups_in(agent.path(), Path::new("")).expect("noted");
+        assert_eq!(refused(), ("oci", true));
+    }
+}

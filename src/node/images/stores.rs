@@ -1,0 +1,73 @@
+//! Lists and removes the images in the node's own store and in the stores of runtimes.
+use std::cmp::Reverse;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::ContainerImage;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::Images;
+use crate::AgentConfig;
+use phalanx_image::{Collected, ImageError, ImageService};
+use phalanx_runtime::Runtimes;
+use phalanx_sys::errors::in_one_line;
+
+/// kubelet's `nodeStatusMaxImages`.
+const IMAGES_MAX: usize = 50;
+
+impl Images {
+    pub(crate) fn new(config: &AgentConfig, runtimes: &Runtimes) -> Self {
+        let own = config.isolated.as_ref().map(|isolated| isolated.images.clone());
+        Self { own, runtimes: runtimes.clone(), largest: Mutex::default(), changed: Notify::new() }
+    }
+
+    /// The directory of the node's own image store.
+    pub(crate) fn dir(&self) -> Option<&Path> {
+        self.own.as_ref().map(ImageService::dir)
+    }
+
+    /// Refreshes the list. Blocks.
+    pub(crate) fn list(&self) {
+        let Some(own) = &self.own else { return };
+        let mut images = match own.store().list() {
+            Ok(images) => images,
+            Err(error) => {
+                return tracing::debug!(error = %in_one_line(&error), "the images of this node cannot be listed");
+            }
+        };
+        images.sort_by_key(|image| Reverse(image.bytes()));
+        let listed = images.iter().take(IMAGES_MAX).map(|image| ContainerImage {
+            names: Some(image.ids().into_iter().chain(image.names.clone()).collect()),
+            size_bytes: i64::try_from(image.bytes()).ok(),
+        });
+        let listed: Vec<ContainerImage> = listed.collect();
+        let mut largest = self.largest.lock();
+        if *largest != listed {
+            *largest = listed;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Removes unused images, including those in the stores of runtimes: all of them with `all`, otherwise only while
+    /// the disk is too full.
+    pub(crate) async fn collect(&self, all: bool) {
+        let log_result = |collected: Result<Collected, ImageError>| match collected {
+            Ok(collected) if !all && collected.missing_bytes > 0 => {
+                tracing::warn!(bytes = collected.missing_bytes, "the disk is too full, and every image is in use");
+            }
+            Ok(collected) if collected.freed_bytes > 0 => {
+                tracing::info!(bytes = collected.freed_bytes, "removed unused images");
+            }
+            Ok(_) => {}
+            Err(error) => tracing::warn!(error = %in_one_line(&error), "cannot remove unused images"),
+        };
+        if let Some(own) = &self.own {
+            log_result(if all { own.collect_unused().await } else { own.collect().await });
+        }
+        for runtime in self.runtimes.all() {
+            if let Some(images) = runtime.images() {
+                log_result(images.collect(all).await);
+            }
+        }
+    }
+}
