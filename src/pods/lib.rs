@@ -13,6 +13,7 @@ pub mod peers;
 pub mod pod_level;
 pub mod requests;
 mod state;
+pub mod tasks;
 pub mod volumes;
 
 pub use failover::{STATEFUL_NAME, is_exclusive, must_run_once};

@@ -127,6 +127,10 @@ impl Snapshot {
     }
 
     fn help(&self, pod: &PodInfo, refused: &[Refused]) -> String {
+        // If no node's program can run the pod, no change to a node would help.
+        if let Some(remedy) = self.tasks.remedy(pod, refused.iter().map(|(node, _)| *node)) {
+            return format!(" What would help: {remedy}.");
+        }
         let mut alike: BTreeMap<Causes, Vec<NodeIndex>> = BTreeMap::new();
         for &(node, by) in refused {
             alike.entry(by).or_default().push(node);

@@ -26,6 +26,7 @@ use super::peers::Peer;
 use super::plugins::image_locality::Images;
 use super::plugins::runtime_class::Runtimes;
 use super::plugins::spread::Groups;
+use super::plugins::tasks::Advertised;
 use super::plugins::volume_limits::Limits;
 use super::plugins::volume_restrictions::Users;
 use super::plugins::{Event, Rules};
@@ -67,6 +68,7 @@ pub struct Snapshot {
     pub(super) crowd: Crowd,
     pub(super) images: Images,
     pub(super) runtimes: Runtimes,
+    pub(super) tasks: Advertised,
     pub(super) users: Users,
     pub(super) limits: Limits,
     pub(super) gangs: Gangs,
@@ -231,6 +233,7 @@ impl Snapshot {
                 self.runtimes.remove(&before.labels);
             }
             self.runtimes.add(&now.labels);
+            self.tasks.set(node_index, Some(node));
             self.verdicts.rejudge(self.rules, node_index, now);
             self.ranking.forget();
         }
@@ -250,6 +253,7 @@ impl Snapshot {
         }
         facts.present = false;
         self.runtimes.remove(&facts.labels);
+        self.tasks.set(node, None);
         self.promises.look_anew();
         self.present -= 1;
         self.verdicts.rejudge(self.rules, node, facts);

@@ -1,10 +1,11 @@
 //! Explains why a DaemonSet matches no node.
 //!
-//! Pure. The controller only counts the matching nodes. This module finds the cause in the nodes' labels and taints.
+//! Pure. The controller only counts the matching nodes. This module finds the cause in their labels, tasks and taints.
 
 use std::collections::BTreeSet;
 
 use phalanx_api::{LabelSelector, meta};
+use phalanx_pods::tasks::{Mismatch, NodeTasks, PodTasks};
 use serde_json::{Value, json};
 
 use crate::facts::{Facts, Finding};
@@ -55,6 +56,10 @@ fn lacking(pod: &Value, nodes: &[Value]) -> Option<Finding> {
         let finding = Finding::new(format!("It has no pods: no node{which} matches its nodeAffinity."));
         return Some(finding.helped_by("correct its nodeAffinity or the node labels"));
     };
+    if let Some(mismatch) = task_mismatch(pod, &selected, nodes) {
+        let why = mismatch.refusal().replacen("node(s)", "the nodes that it selects", 1);
+        return Some(Finding::new(format!("It has no pods: {why}.")).helped_by(mismatch.remedy()));
+    }
     let taints: Vec<Vec<String>> = selected.iter().map(|node| refusing(pod, node)).collect();
     if taints.iter().any(Vec::is_empty) {
         return None;
@@ -64,6 +69,20 @@ fn lacking(pod: &Value, nodes: &[Value]) -> Option<Finding> {
     let why = format!("each node that it selects has a taint that it does not tolerate ({taints})");
     let help = format!("add a toleration, or run `phalanx why node/{}`", text::name(first));
     Some(Finding::new(format!("It has no pods: {why}.")).helped_by(help))
+}
+
+/// The closest mismatch, if no program on the `selected` nodes can run the pod.
+fn task_mismatch(pod: &Value, selected: &[&Value], nodes: &[Value]) -> Option<Mismatch> {
+    let advertised = |node: &Value| {
+        let node = serde_json::from_value(json!({"metadata": node["metadata"]}));
+        NodeTasks::of(&node.unwrap_or_default())
+    };
+    let handler = Some(str_at(pod, "/runtimeClassName")).filter(|name| !name.is_empty());
+    let tasks = PodTasks::of(&serde_json::from_value(pod.clone()).ok()?, handler);
+    let images_are_tasks = nodes.iter().any(|node| advertised(node).claims_images());
+    let all: Option<Vec<Mismatch>> =
+        selected.iter().map(|node| advertised(node).mismatch(&tasks, images_are_tasks)).collect();
+    all?.into_iter().max()
 }
 
 /// The node's taints that the pod does not tolerate.
@@ -120,6 +139,9 @@ mod tests {
         assert_eq!(told(tolerant.clone(), &tainted[1..]), says(&format!("{refused} (old)")));
         assert_eq!(told(tolerant, &tainted), None, "it may be on n1");
         assert_eq!(told(json!({}), &[node("n1", cordon)]), None);
+        let member = json!({"metadata": {"name": "m", "annotations": {"phalanx.dev/only-tasks": "true"}}});
+        let container = json!({"containers": [{"name": "c", "image": "nginx"}]});
+        assert_eq!(told(container, &[member]), says("the nodes that it selects could run only tasks"));
     }
 
     #[test]

@@ -40,6 +40,8 @@ spec: {containers: [{name: c, image: task/serve, readinessProbe: {tcpSocket: {po
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: unknown}, spec: {containers: [{name: c, image: task/unknown}]}}
 ---
+{apiVersion: v1, kind: Pod, metadata: {name: forced}, spec: {nodeName: n1, containers: [{name: c, image: task/unknown}]}}
+---
 {apiVersion: v1, kind: Pod, metadata: {name: mover}, spec: {nodeName: n2, containers: [{name: c, image: task/serve}]}}
 ---
 apiVersion: batch/v1
@@ -159,14 +161,18 @@ spec: {maxReplicas: 3, scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, n
 ";
 
 /// Object paths and the text expected in their explanations.
-const SENTENCES: [(&str, &str); 26] = [
+const SENTENCES: [(&str, &str); 27] = [
     (
         "/api/v1/namespaces/default/pods/big",
         "None of the 2 nodes can run it: 2 lack free cpu. What would help: add a node",
     ),
     ("/api/v1/namespaces/default/pods/crash", "Container c exited with code 1."),
     ("/api/v1/namespaces/default/pods/crash", "Last log output: \"no database\"."),
-    ("/api/v1/namespaces/default/pods/unknown", "Container c cannot start: "),
+    (
+        "/api/v1/namespaces/default/pods/unknown",
+        "2 didn't have the task unknown. What would help: start a node whose program registers the task unknown",
+    ),
+    ("/api/v1/namespaces/default/pods/forced", "Container c cannot start: "),
     (
         "/api/v1/namespaces/default/pods/silent",
         "Container c was stopped because a probe failed: Liveness probe failed: ",

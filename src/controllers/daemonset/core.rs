@@ -108,7 +108,7 @@ impl<'a> Pass<'a> {
                 by_node.entry(name).or_default().push(pod);
             }
         }
-        let placement = Placement::of(spec);
+        let placement = Placement::of(spec).among(view.nodes);
         let mut places: Vec<Place<'a>> = Vec::with_capacity(view.nodes.len());
         for node in view.nodes {
             let name = node.metadata.name.as_deref().unwrap_or_default();

@@ -4,6 +4,7 @@
 //! Kubernetes'. So a drain, a lost node or node pressure does not evict them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec};
 use k8s_openapi::api::core::v1::{
@@ -14,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::ownership::controller_reference;
 use crate::pods;
 use crate::pods::requests::Constraints;
+use crate::pods::tasks::{NodeTasks, PodTasks};
 use crate::revisions::core::POD_REVISION;
 
 const NODE_NAME: &str = "metadata.name";
@@ -46,19 +48,35 @@ pub enum Fit {
 pub struct Placement {
     name: Option<String>,
     constraints: Constraints,
+    tasks: PodTasks,
+    /// Whether `task/NAME` means a task in this cluster.
+    images_are_tasks: bool,
 }
 
 impl Placement {
     pub fn of(spec: &DaemonSetSpec) -> Placement {
         let mut pod = spec.template.spec.clone().unwrap_or_default();
         tolerate(&mut pod);
-        Placement { constraints: Constraints::of(&pod), name: pod.node_name.filter(|name| !name.is_empty()) }
+        Placement {
+            constraints: Constraints::of(&pod),
+            tasks: PodTasks::of(&pod, pod.runtime_class_name.as_deref().filter(|name| !name.is_empty())),
+            images_are_tasks: false,
+            name: pod.node_name.filter(|name| !name.is_empty()),
+        }
+    }
+
+    /// Takes into account which tasks the cluster's nodes advertise.
+    pub(super) fn among(self, nodes: &[Arc<Node>]) -> Placement {
+        Placement { images_are_tasks: nodes.iter().any(|node| NodeTasks::of(node).claims_images()), ..self }
     }
 
     pub fn fit(&self, node: &Node) -> Fit {
         let (name, none) = (node.metadata.name.as_deref().unwrap_or_default(), BTreeMap::new());
         let is_other = self.name.as_deref().is_some_and(|own| own != name);
         if is_other || !self.constraints.selects(name, node.metadata.labels.as_ref().unwrap_or(&none)) {
+            return Fit::Never;
+        }
+        if NodeTasks::of(node).mismatch(&self.tasks, self.images_are_tasks).is_some() {
             return Fit::Never;
         }
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
@@ -180,6 +198,22 @@ mod tests {
         let network = || tainted("node.kubernetes.io/network-unavailable", "NoSchedule");
         assert_eq!(fit(any(), network()), Fit::Stays);
         assert_eq!(fit(json!({"containers": [], "hostNetwork": true}), network()), Fit::Runs);
+    }
+
+    #[test]
+    fn no_pod_is_created_for_a_node_whose_program_cannot_run_it() {
+        let annotations = json!({"phalanx.dev/tasks": "a", "phalanx.dev/only-tasks": "true"});
+        let member = json!({"name": "m", "labels": {"phalanx.dev/runtime": "task"}, "annotations": annotations});
+        let nodes = [member, json!({"name": "n"})]
+            .map(|metadata| Arc::new(serde_json::from_value::<Node>(json!({"metadata": metadata})).unwrap()));
+        let fits = |image: &str| {
+            let spec = json!({"selector": {}, "template": {"spec": {"containers": [{"name": "c", "image": image}]}}});
+            let placement = Placement::of(&serde_json::from_value(spec).unwrap()).among(&nodes);
+            nodes.each_ref().map(|node| placement.fit(node))
+        };
+        assert_eq!(fits("nginx"), [Fit::Never, Fit::Runs]);
+        assert_eq!(fits("task/a"), [Fit::Runs, Fit::Never]);
+        assert_eq!(fits("task/b"), [Fit::Never, Fit::Never]);
     }
 
     #[test]

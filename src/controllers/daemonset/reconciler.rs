@@ -18,6 +18,7 @@ use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{claimed, key_of, selects};
 use crate::pauses::Pauses;
+use crate::pods::tasks::NodeTasks;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::revisions::Revisions;
 use crate::revisions::core::{POD_REVISION, name};
@@ -77,13 +78,17 @@ impl DaemonSets {
         }
     }
 
-    /// Only a node's creation, its deletion, and changes of its labels or spec matter. Most events change only its
-    /// status.
+    /// Only a node's creation, its deletion, and changes of its labels, spec or tasks matter. Most events change only
+    /// its status.
     fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
         let is_news = match event {
             InformerEvent::Applied { new, old } => {
                 self.nodes.lock().applied(new);
-                let is_same = |old: &Arc<Node>| old.metadata.labels == new.metadata.labels && old.spec == new.spec;
+                let is_same = |old: &Arc<Node>| {
+                    old.metadata.labels == new.metadata.labels
+                        && old.spec == new.spec
+                        && NodeTasks::of(old) == NodeTasks::of(new)
+                };
                 !old.as_ref().is_some_and(is_same)
             }
             InformerEvent::Deleted(old) => {

@@ -35,6 +35,7 @@ pub mod readiness;
 pub mod runtime_class;
 pub mod spread;
 pub mod taint_toleration;
+pub mod tasks;
 pub mod volume_affinity;
 pub mod volume_limits;
 pub mod volume_restrictions;
@@ -57,6 +58,7 @@ pub const PLUGINS: &[Plugin] = &[
     needs::PLUGIN,
     volume_affinity::PLUGIN,
     runtime_class::PLUGIN,
+    tasks::PLUGIN,
     dynamic_resources::PLUGIN,
     node_ports::PLUGIN,
     node_resources::PLUGIN,
