@@ -59,6 +59,7 @@ pub mod status;
 pub mod streams;
 mod summary;
 mod sync;
+mod tasks;
 mod termination;
 pub mod usage;
 pub mod volumes;

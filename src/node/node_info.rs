@@ -31,6 +31,7 @@ use super::ingress::Openings;
 use super::periodic::Rounds;
 use super::report::Recorder;
 use super::status::kube_time;
+use super::tasks;
 use super::volumes::csi::Drivers;
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
@@ -92,7 +93,7 @@ fn operating_system() -> &'static str {
 /// The node's properties and reported state.
 pub(crate) struct NodeInfo {
     config: Arc<AgentConfig>,
-    runtimes: Runtimes,
+    pub(super) runtimes: Runtimes,
     images: Arc<Images>,
     devices: Arc<Plugins>,
     storage: Arc<Drivers>,
@@ -176,7 +177,7 @@ impl NodeInfo {
         let network = config.isolated.as_ref().map(|isolated| &isolated.network);
         let ranges: Vec<String> =
             network.into_iter().flat_map(|of| of.ranges()).map(|range| range.to_string()).collect();
-        Node {
+        let mut node = Node {
             metadata: ObjectMeta { name: Some(config.node.clone()), labels: Some(labels), ..ObjectMeta::default() },
             spec: Some(NodeSpec {
                 taints: (!config.taints.is_empty()).then(|| config.taints.clone()),
@@ -185,7 +186,9 @@ impl NodeInfo {
                 ..NodeSpec::default()
             }),
             status: Some(self.status()),
-        }
+        };
+        tasks::advertised(&self.runtimes).write_to(&mut node);
+        node
     }
 
     fn capacity(&self) -> BTreeMap<String, Quantity> {
@@ -369,6 +372,7 @@ impl Actor for NodeActor {
             let mut reported: Option<(tokio::time::Instant, NodeStatus)> = None;
             let (mut pressures, mut halts) = (node.pressures.subscribe(), node.halts.subscribe());
             let mut pod_paths = node.pod_paths.subscribe();
+            let mut advertised = tasks::advertised(&node.runtimes);
             loop {
                 // Report at once any change that should move pods or clients elsewhere.
                 tokio::select! {
@@ -380,6 +384,11 @@ impl Actor for NodeActor {
                     () = node.devices.changed() => {}
                     () = node.images.changed() => {}
                     () = node.storage.released() => {}
+                }
+                // A program may register tasks while its node runs.
+                let current = tasks::advertised(&node.runtimes);
+                if current != advertised && control.register(node.object()).await.is_ok() {
+                    advertised = current;
                 }
                 let mut status = node.status();
                 let due = match &reported {

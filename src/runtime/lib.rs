@@ -123,7 +123,7 @@ pub struct ContainerSpec {
     /// The signal that stops the container. Defaults to SIGTERM if neither the pod nor the image sets one.
     #[serde(default)]
     pub stop_signal: Option<i32>,
-    /// Used by isolating runtimes and ignored by the others.
+    /// Used by isolating runtimes. The `task` runtime reads only the mounts, and the others ignore it.
     #[serde(default)]
     pub isolation: Option<Isolation>,
     /// An in-memory directory for the command line and environment, if they must not be written to disk. The caller
@@ -245,6 +245,12 @@ pub trait Runtime: Send + Sync {
         None
     }
 
+    /// Returns the runtime itself if it is the `task` runtime, whose tasks the node advertises.
+    #[doc(hidden)]
+    fn tasks(&self) -> Option<&task::TaskRuntime> {
+        None
+    }
+
     /// For a runtime that is an external service, returns a channel with the reason why it is unavailable. The value is
     /// `None` while the service is healthy.
     fn trouble(&self) -> Option<watch::Receiver<Option<String>>> {
@@ -331,6 +337,11 @@ pub trait Container: Send + Sync {
 
     /// Returns the user that the main process started as, if the runtime chose it.
     async fn user(&self) -> Option<ProcessUser> {
+        None
+    }
+
+    /// For a container that can report its own readiness, returns a channel with its last report, if any.
+    fn reported_readiness(&self) -> Option<watch::Receiver<Option<bool>>> {
         None
     }
 

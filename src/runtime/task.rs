@@ -3,11 +3,14 @@
 //! The name is `command[0]`, or the part of the image after `task/`. A function that returns an error exits with 1, and
 //! one that panics exits with 101. In both cases the termination message gives the cause. Tasks end with their process,
 //! so none are adopted. As with all async code, a task that never awaits cannot be killed.
-use std::collections::HashMap;
+mod client;
+
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +24,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::client::ClientError;
+use self::client::Endpoints;
 use super::container_log::{Lines, LogFile, Rotation, Stream, record_time};
-use super::{Container, ContainerSpec, ExecResult, ExitStatus, Runtime, RuntimeError};
+use super::{Container, ContainerSpec, ExecResult, ExitStatus, Mount, Runtime, RuntimeError};
+
+/// A pod with this annotation set to `"true"` is not Ready until its tasks call [`TaskContext::set_ready`].
+pub const REPORTS_READINESS: &str = "phalanx.dev/task-reports-readiness";
 
 /// The exit code of a Rust program that panicked.
 const PANIC_EXIT_CODE: i32 = 101;
@@ -32,7 +40,13 @@ type Task = Arc<dyn Fn(TaskContext) -> BoxFuture<'static, Result<(), String>> + 
 
 /// The functions that pods can run. Clones share the same registry, and functions can be added at any time.
 #[derive(Clone, Default)]
-pub struct TaskRegistry(Arc<RwLock<HashMap<String, Task>>>);
+pub struct TaskRegistry(Arc<RwLock<Registered>>);
+
+#[derive(Default)]
+struct Registered {
+    tasks: BTreeMap<String, Task>,
+    version: Option<String>,
+}
 
 impl TaskRegistry {
     pub fn new() -> Self {
@@ -50,11 +64,28 @@ impl TaskRegistry {
             let running = task(context);
             async move { running.await.map_err(|error| error.to_string()) }.boxed()
         });
-        self.0.write().insert(name.into(), task);
+        self.0.write().tasks.insert(name.into(), task);
+    }
+
+    /// Sets the version that the node advertises. A pod whose image has another tag, except `latest`, does not run
+    /// there. An empty version is the same as none, which matches every tag.
+    pub fn set_version(&self, version: impl Into<String>) {
+        let version: String = version.into();
+        self.0.write().version = (!version.is_empty()).then_some(version);
+    }
+
+    /// Returns the version, if one was set.
+    pub fn version(&self) -> Option<String> {
+        self.0.read().version.clone()
+    }
+
+    /// Returns the names of the registered functions, sorted.
+    pub fn names(&self) -> Vec<String> {
+        self.0.read().tasks.keys().cloned().collect()
     }
 
     fn find(&self, name: &str) -> Option<Task> {
-        self.0.read().get(name).cloned()
+        self.0.read().tasks.get(name).cloned()
     }
 }
 
@@ -64,6 +95,8 @@ pub struct TaskContext {
     spec: Arc<ContainerSpec>,
     stop: CancellationToken,
     log: Arc<Mutex<(LogFile, Lines, Lines)>>,
+    ready: watch::Sender<Option<bool>>,
+    api: watch::Receiver<Option<Endpoints>>,
 }
 
 impl TaskContext {
@@ -89,6 +122,35 @@ impl TaskContext {
     /// [`env_text`](crate::env_text).
     pub fn env(&self, name: &str) -> Option<&str> {
         self.spec.env.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Maps a path in one of the container's `volumeMounts` to the file or directory on this node. Returns `None` if
+    /// nothing is mounted there, or if the path contains `..`.
+    ///
+    /// The result stays valid when the ConfigMap or Secret changes: read the file again to get the new content.
+    pub fn path(&self, path: impl AsRef<Path>) -> Option<PathBuf> {
+        host_path(&self.spec.isolation.as_ref()?.mounts, path.as_ref())
+    }
+
+    /// Creates an API client with the permissions of the pod's service account, and the pod's namespace as its default.
+    /// It follows token rotation, and uses another API server if one is down. Clone it to share its connections.
+    ///
+    /// # Errors
+    /// The pod does not mount its service account token.
+    ///
+    /// # Panics
+    /// If it is called outside a tokio runtime.
+    pub fn client(&self) -> Result<kube::Client, ClientError> {
+        let account = self.path(client::ACCOUNT_DIR);
+        let account = account.ok_or_else(|| ClientError::NoToken { pod: self.pod().to_owned() })?;
+        Ok(client::new(account, self.namespace(), self.api.clone()))
+    }
+
+    /// Reports whether the task is ready, which changes the pod's status at once. A readiness probe, if there is one,
+    /// must succeed as well. Before the first call a task counts as ready, unless its pod has the annotation
+    /// [`REPORTS_READINESS`].
+    pub fn set_ready(&self, ready: bool) {
+        self.ready.send_if_modified(|reported| reported.replace(ready) != Some(ready));
     }
 
     /// The address that this pod may listen on.
@@ -137,6 +199,8 @@ pub struct TaskRuntime {
     /// The parent tokens of each task's cancellation tokens.
     stop: CancellationToken,
     kill: CancellationToken,
+    only_tasks: bool,
+    api: watch::Sender<Option<Endpoints>>,
 }
 
 impl TaskRuntime {
@@ -148,7 +212,30 @@ impl TaskRuntime {
             running: TaskTracker::new(),
             stop: CancellationToken::new(),
             kill: CancellationToken::new(),
+            only_tasks: false,
+            api: watch::Sender::new(None),
         }
+    }
+
+    /// Marks the node as one that can run nothing but its tasks, so that no other pod is scheduled to it.
+    #[must_use]
+    pub fn only_tasks(self) -> Self {
+        Self { only_tasks: true, ..self }
+    }
+
+    /// Sets the API servers for [`TaskContext::client`], best first. Tasks that are already running use them too.
+    pub fn set_api(&self, endpoints: watch::Receiver<Vec<SocketAddr>>) {
+        self.api.send_replace(Some(endpoints));
+    }
+
+    /// Returns the functions that it runs.
+    pub fn registry(&self) -> &TaskRegistry {
+        &self.registry
+    }
+
+    /// Whether [`only_tasks`](Self::only_tasks) was called.
+    pub fn runs_only_tasks(&self) -> bool {
+        self.only_tasks
     }
 
     /// Asks every task to stop, waits up to `grace`, and aborts the rest. Tasks that start later are aborted too,
@@ -172,10 +259,25 @@ fn task_name(spec: &ContainerSpec) -> Option<&str> {
     spec.command.first().map(String::as_str).or_else(from_image)
 }
 
+/// Maps a path in a container to the host, through the innermost mount that contains it.
+fn host_path(mounts: &[Mount], path: &Path) -> Option<PathBuf> {
+    if path.components().any(|part| part == Component::ParentDir) {
+        return None;
+    }
+    let containing = mounts.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.destination).ok()?)));
+    let (mount, rest) = containing.min_by_key(|(_, rest)| rest.components().count())?;
+    let sub_path = mount.sub_path.iter().flat_map(|sub_path| sub_path.components());
+    Some(mount.source.components().chain(sub_path).chain(rest.components()).collect())
+}
+
 #[async_trait]
 impl Runtime for TaskRuntime {
     fn name(&self) -> &'static str {
         "task"
+    }
+
+    fn tasks(&self) -> Option<&TaskRuntime> {
+        Some(self)
     }
 
     async fn start(&self, spec: ContainerSpec) -> Result<Arc<dyn Container>, RuntimeError> {
@@ -194,10 +296,13 @@ impl Runtime for TaskRuntime {
         let log = LogFile::open(&spec.log_path, Rotation::default());
         let spec = Arc::new(spec);
         let stop = self.stop.child_token();
+        let (ready, readiness) = watch::channel(None);
         let context = TaskContext {
             spec: spec.clone(),
             stop: stop.clone(),
             log: Arc::new(Mutex::new((log, Lines::new(Stream::Stdout), Lines::new(Stream::Stderr)))),
+            ready,
+            api: self.api.subscribe(),
         };
         let (exit_tx, exit) = watch::channel(None);
         let kill = self.kill.child_token();
@@ -221,7 +326,7 @@ impl Runtime for TaskRuntime {
             let _ = exit_tx.send(Some(status));
         };
         self.running.spawn_on(life, &self.on);
-        Ok(Arc::new(TaskContainer { spec, started_at: Timestamp::now(), stop, kill, exit }))
+        Ok(Arc::new(TaskContainer { spec, started_at: Timestamp::now(), stop, kill, exit, readiness }))
     }
 
     async fn adopt(&self, _dir: &Path) -> Result<Option<Arc<dyn Container>>, RuntimeError> {
@@ -243,6 +348,7 @@ struct TaskContainer {
     stop: CancellationToken,
     kill: CancellationToken,
     exit: watch::Receiver<Option<ExitStatus>>,
+    readiness: watch::Receiver<Option<bool>>,
 }
 
 #[async_trait]
@@ -268,6 +374,10 @@ impl Container for TaskContainer {
             Ok(status) => status.clone().unwrap_or_else(|| ExitStatus::exited(0)),
             Err(_) => ExitStatus::signalled(SIGKILL).because("Error", "the runtime that ran the task was shut down"),
         }
+    }
+
+    fn reported_readiness(&self) -> Option<watch::Receiver<Option<bool>>> {
+        Some(self.readiness.clone())
     }
 
     /// Every signal except SIGKILL asks the task to stop.
@@ -363,6 +473,27 @@ mod tests {
         assert_eq!(deaf.wait().await.code, 137);
         assert!(matches!(start(&["nobody"], "x").await, Err(RuntimeError::Start(_))));
         assert!(matches!(start(&[], "nginx").await, Err(RuntimeError::Config(_))));
+    }
+
+    #[test]
+    fn path_maps_through_the_innermost_mount() {
+        let mount = |source: &str, sub_path: Option<&str>, destination: &str| Mount {
+            source: source.into(),
+            sub_path: sub_path.map(PathBuf::from),
+            destination: destination.into(),
+            ..Mount::default()
+        };
+        let mounts = [mount("/v/config", None, "/etc/app"), mount("/v/secret", Some("key"), "/etc/app/tls.key")];
+        for (path, expected) in [
+            ("/etc/app", Some("/v/config")),
+            ("/etc/app/a/b", Some("/v/config/a/b")),
+            ("/etc/app/tls.key", Some("/v/secret/key")),
+            ("/etc/application", None),
+            ("/etc/app/../other", None),
+        ] {
+            let found = host_path(&mounts, Path::new(path));
+            assert_eq!(found.as_deref().and_then(Path::to_str), expected, "{path}");
+        }
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Probe;
 use phalanx_actors::{Ctx, Step};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::ContainerActor;
@@ -13,6 +14,7 @@ use super::run::Ending;
 use crate::control_plane::EventType;
 use crate::probe::{ProbeKind, ProbeState, ProbeTimes};
 use crate::prober::{Found, ProbeAction};
+use phalanx_runtime::task::REPORTS_READINESS;
 use phalanx_runtime::{Container, SIGKILL_EXIT_CODE};
 
 pub(super) struct Probes {
@@ -54,6 +56,9 @@ impl Age {
 impl ContainerActor {
     /// Starts the probes of a running container, unless it is already stopping.
     pub(super) fn up(&mut self, container: Arc<dyn Container>, ctx: &mut Ctx<Self>) {
+        if let Some(reports) = container.reported_readiness() {
+            self.follow_reports(reports, ctx);
+        }
         let spec = &self.slot.spec;
         // Restores the state of an adopted run. A new run is neither started nor ready.
         let before = self.slot.view();
@@ -80,6 +85,22 @@ impl ContainerActor {
             self.schedule_first(ProbeKind::Readiness, ctx);
             self.schedule_first(ProbeKind::Liveness, ctx);
         }
+    }
+
+    /// Applies the container's own readiness reports as they arrive.
+    fn follow_reports(&mut self, mut reports: watch::Receiver<Option<bool>>, ctx: &mut Ctx<Self>) {
+        let annotation = self.slot.pod.metadata.annotations.as_ref().and_then(|all| all.get(REPORTS_READINESS));
+        let ready = reports.borrow_and_update().unwrap_or(annotation.is_none_or(|value| value != "true"));
+        self.update(|run| run.report_ready(ready));
+        let next = async move {
+            let is_open = reports.changed().await.is_ok();
+            is_open.then_some(reports)
+        };
+        ctx.pipe(next, |actor, reports, ctx| {
+            if let Some(reports) = reports {
+                actor.follow_reports(reports, ctx);
+            }
+        });
     }
 
     fn schedule_first(&mut self, kind: ProbeKind, ctx: &mut Ctx<Self>) {

@@ -64,6 +64,10 @@ pub(crate) struct Run<C> {
     restart_all_delay: Option<Duration>,
     /// Whether the container is held until all containers of the pod restart.
     held: bool,
+    /// Whether the probes allow the container to be ready.
+    passes_probes: bool,
+    /// Whether the container's own report allows that. Only tasks make such reports.
+    reports_ready: bool,
 }
 
 /// What follows the end of a run.
@@ -150,6 +154,8 @@ impl<C: Clone> Run<C> {
             back_off: None,
             restart_all_delay: None,
             held: false,
+            passes_probes: false,
+            reports_ready: true,
         };
         if run.view.is_restarting() && on_disk.is_none_or(|last| last == run.view.restart_count) {
             // A restart of all containers was under way, and this one has not restarted yet.
@@ -330,7 +336,16 @@ impl<C: Clone> Run<C> {
 
     /// Records the result of the readiness probe.
     pub(crate) fn set_ready(&mut self, ready: bool) {
-        self.view.ready = ready && self.part != Part::Init && !self.is_ending();
+        self.passes_probes = ready;
+        self.view.ready = ready && self.reports_ready && self.part != Part::Init && !self.is_ending();
+    }
+
+    /// Records the container's own report of its readiness.
+    pub(crate) fn report_ready(&mut self, ready: bool) {
+        self.reports_ready = ready;
+        if self.view.started && !self.held {
+            self.set_ready(self.passes_probes);
+        }
     }
 
     fn is_ending(&self) -> bool {

@@ -10,13 +10,13 @@ use super::Slot;
 use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
 use crate::pod_setup::{Base, has_own_images};
-use crate::volumes;
+use crate::{tasks, volumes};
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::{typed, typed_text};
 use phalanx_pods::failover::Fencing;
 use phalanx_pods::pod_level;
 use phalanx_runtime::signal;
-use phalanx_runtime::{ContainerSpec, RuntimeError};
+use phalanx_runtime::{ContainerSpec, Isolation, RuntimeError};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::files::{self, Survives};
 
@@ -27,8 +27,9 @@ impl Slot {
         attempt: u32,
         container: ContainerV1,
     ) -> Result<ContainerSpec, RuntimeError> {
+        let is_task = self.runtime.tasks().is_some();
         // This error is clearer than that of a container whose files are missing.
-        let mounts = self.spec.volume_mounts.iter().flatten().filter(|mount| !volumes::is_automatic(mount));
+        let mounts = self.spec.volume_mounts.iter().flatten().filter(|mount| !is_task && !volumes::is_automatic(mount));
         let mounts = mounts.map(|mount| (&mount.name, &mount.mount_path));
         let devices = self.spec.volume_devices.iter().flatten().map(|device| (&device.name, &device.device_path));
         if let Some((volume, path)) = mounts.chain(devices).next().filter(|_| !self.runtime.isolates()) {
@@ -95,6 +96,11 @@ impl Slot {
             }
             None => spec,
         };
+        if is_task {
+            tasks::check_version(&self.agent.runtimes, &container)?;
+            let mounts = tasks::mounts(&self.agent, &pod, &container, &facts, &spec.env).await?;
+            spec.isolation = Some(Isolation { mounts, ..Isolation::default() });
+        }
         if let Some((isolation, mut rules)) = spec.isolation.as_mut().zip(landlock) {
             // The pod itself asks for the termination message, so its file is always writable.
             if let Some(write) = &mut rules.write {

@@ -18,7 +18,7 @@ use crate::disk::{Assignments, containers};
 use crate::env::SourceKind;
 use crate::node_info::NodeInfo;
 use crate::report::Recorder;
-use crate::{ControlPlane, ControlPlaneError, EventType};
+use crate::{ControlPlane, ControlPlaneError, EventType, tasks};
 
 /// The polling interval, which roughly bounds how long a change takes to reach the files.
 const POLL_MS: u64 = 10_000;
@@ -110,6 +110,9 @@ impl Refresher {
             if stamps.get(known.uid()) == Some(&stamp) && !self.volumes.has_due_token(known.uid()) {
                 continue;
             }
+            let runtime = self.assignments.runtime_of(&self.node.runtimes, &pod);
+            let is_task = runtime.is_some_and(|runtime| runtime.tasks().is_some());
+            let pod = if is_task { tasks::for_volumes(&pod) } else { pod };
             let wrong = self.volumes.refresh(&pod, &self.node.facts(self.addresses.of(known.uid()))).await;
             for error in &wrong {
                 self.recorder.pod(&known.pod, None, EventType::Warning, "FailedMount", error.to_string());

@@ -59,7 +59,7 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
 }
 
 /// Mounts the account's token, the CA certificate and the pod's namespace in each container, at the path where client
-/// libraries expect them. A runtime without isolation skips the mount.
+/// libraries expect them. The `process` runtime skips the mount.
 fn mount_token(pod: &mut Object, volume: &str, is_new: bool) {
     let mut mounted = false;
     for list in ["initContainers", "containers"] {

@@ -43,6 +43,7 @@ use phalanx_objects::{
     self as registry, Api, ApiObject, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder,
     Registry, StatusReport, TokenOrder, WriteOptions,
 };
+use phalanx_pods::tasks::{self, NodeTasks};
 use phalanx_pods::{is_given_up, must_run_once};
 
 /// How often a write is attempted when it conflicts with another.
@@ -285,6 +286,13 @@ impl Desk {
             });
         }
         self.registered.lock().insert(name.to_owned(), wanted.clone());
+        let advertised = NodeTasks::of(&wanted);
+        // A cluster that the `phalanx` binary founded has no such class.
+        if !advertised.names.is_empty()
+            && let Err(status) = Box::pin(self.registry.unasked().ensure_runtime_class(tasks::RUNTIME)).await
+        {
+            tracing::warn!(node = name, %status, "cannot create the RuntimeClass for a node's tasks");
+        }
         let nodes: Api<Node> = self.registry.api();
         for _ in 0..WRITE_TRIES {
             let known = match nodes.get(None, name).await {
@@ -313,7 +321,8 @@ impl Desk {
             // The node may have fewer runtimes than last time, and may have been started differently.
             labels.retain(|label, _| label != STARTED_BY && !label.starts_with(runtime_class::NODE_LABEL_PREFIX));
             labels.extend(wanted.metadata.labels.clone().unwrap_or_default());
-            if next.metadata.labels != known.metadata.labels {
+            advertised.write_to(&mut next);
+            if next.metadata != known.metadata {
                 // A known node must be able to return while webhooks are down.
                 match self.registry.unasked().api::<Node>().update(&next, &options()).await {
                     Ok(_) => {}
