@@ -135,3 +135,7 @@ pub use scheduler::profiles::Candidate;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use scheduler::profiles::Offer;
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/tasks.md")]
+mod tasks_guide {}

@@ -13,6 +13,7 @@ use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 
 mod helm;
 mod released;
+mod tasks_api;
 mod types;
 mod why;
 
