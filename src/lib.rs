@@ -41,7 +41,8 @@
 //! }
 //! ```
 //!
-//! Start with [`Cluster`] and [`ClusterBuilder`]. The [`runtime`] module has the traits for custom container runtimes.
+//! Start with [`Cluster`] for a cluster in one process, or with [`Member`] to make the program one node of a cluster
+//! that spans machines. Both run an [`App`]. The [`runtime`] module has the traits for custom container runtimes.
 //! The supervision and transport layers are also available on their own, as `phalanx-actors` and `phalanx-transport`.
 //!
 //! # Features
@@ -127,8 +128,10 @@ pub mod runtime {
     }
 }
 
+pub use actors::remote_actor;
 pub use cluster::embedded::{
-    Cluster, ClusterBuilder, ClusterError, LogOptions, NodeFailure, NodeInfo, Watch, WatchEvent,
+    App, Cluster, ClusterBuilder, ClusterError, Health, LogOptions, Member, MemberBuilder, MemberError, MemberInfo,
+    MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors,
 };
 pub use runtime::task::{TaskContext, TaskRegistry};
 pub use scheduler::profiles::Candidate;

@@ -13,7 +13,7 @@
 //! kubeconfig    the kubeconfig files that servers write
 //! layout        the files of a node or cluster on disk
 //! launcher      a cluster of local processes: `phalanx up`, `down` and `chaos`
-//! embedded      a cluster inside the calling process
+//! embedded      a node, or a whole cluster, inside the calling process
 //! retry         retries with a deadline
 //! ```
 //! How a node ends:

@@ -19,6 +19,7 @@ pub(crate) mod predecessors;
 pub mod roles;
 pub mod server;
 pub(crate) mod settings;
+pub(crate) mod sharding;
 mod startup;
 pub(crate) mod supervision;
 pub(crate) mod tree;
@@ -33,14 +34,15 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Namespace;
 use parking_lot::Mutex;
-use phalanx_actors::System;
+use phalanx_actors::{ChildSpec, System};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
 use tokio::sync::watch;
 
 pub use self::error::MemberError;
-use self::startup::{Startup, Unfinished, appear};
+pub(crate) use self::startup::Unfinished;
+use self::startup::{Startup, appear};
 use self::supervision::Supervision;
 use self::tree::{INFRA, MEMBER, Tasks};
 use super::addresses::reachability::Reachability;
@@ -288,6 +290,11 @@ impl Member {
     /// Returns the member's actor system.
     pub fn system(&self) -> &System {
         self.supervision.system()
+    }
+
+    /// Adds children to the root `member`.
+    pub(crate) async fn supervise(&self, children: Vec<ChildSpec>) -> Result<(), MemberError> {
+        self.supervision.add(MEMBER, children).await
     }
 
     /// Returns the handles to the member's parts.

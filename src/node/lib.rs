@@ -345,6 +345,11 @@ impl Agent {
         self.config.node_ip()
     }
 
+    /// Fetches the labels of this node's Node. Returns `None` if it is not registered, or there is no leader.
+    pub async fn labels(&self) -> Option<std::collections::BTreeMap<String, String>> {
+        self.control.node_labels().await.ok()
+    }
+
     /// Records a warning event for this node.
     pub fn warn(&self, reason: &'static str, message: String) {
         self.recorder.node(EventType::Warning, reason, message);

@@ -13,9 +13,12 @@ use phalanx_api::custom::{self, Source};
 use phalanx_api::patch::three_way;
 use phalanx_api::{FieldValidation, Kind, Kinds, Object, Patch, Status, conform_object, meta, yaml};
 use phalanx_objects::{Registry, WriteOptions};
+use phalanx_security::fingerprint;
 
 /// The field manager of applied fields.
 const FIELD_MANAGER: &str = "phalanx-embedded";
+/// The annotation with the digest of an object as an app has declared it.
+const DECLARATION: &str = "phalanx.dev/declaration";
 /// The namespace of objects that specify none.
 pub(super) const DEFAULT_NAMESPACE: &str = "default";
 
@@ -67,12 +70,34 @@ impl Intent {
         Ok(Intent { kind, namespace, name, wanted: three_way::with_last_applied(&object) })
     }
 
+    /// Adds the digest that [`Intent::declare`] compares.
+    pub fn into_declared(mut self) -> Intent {
+        let digest = fingerprint(self.wanted.to_string().as_bytes());
+        self.wanted["metadata"]["annotations"][DECLARATION] = json!(digest);
+        self
+    }
+
+    /// Applies the object unless this declaration has been applied before, so that later edits are kept.
+    pub async fn declare(&self, registry: &Registry) -> Result<(), Status> {
+        let kind = self.served_kind(registry).await?;
+        let live = Status::found(registry.get(&kind, self.namespace.as_deref(), &self.name).await)?;
+        if live.is_some_and(|live| meta::annotation(&live, DECLARATION) == meta::annotation(&self.wanted, DECLARATION))
+        {
+            return Ok(());
+        }
+        self.apply(registry).await.map(drop)
+    }
+
+    async fn served_kind(&self, registry: &Registry) -> Result<Arc<Kind>, Status> {
+        match self.kind.custom {
+            Some(_) => served(registry, &self.kind).await,
+            None => Ok(Arc::clone(&self.kind)),
+        }
+    }
+
     /// Creates or patches the object and returns the result.
     pub async fn apply(&self, registry: &Registry) -> Result<Object, Status> {
-        let kind = match self.kind.custom {
-            Some(_) => served(registry, &self.kind).await?,
-            None => Arc::clone(&self.kind),
-        };
+        let kind = self.served_kind(registry).await?;
         let (kind, namespace) = (&*kind, self.namespace.as_deref());
         let options = WriteOptions { field_manager: Some(FIELD_MANAGER.into()), ..WriteOptions::default() };
         let live = match registry.get(kind, namespace, &self.name).await {

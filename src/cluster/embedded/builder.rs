@@ -5,11 +5,12 @@ use std::fs::File;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use phalanx_sys::errors::in_one_line;
 use tempfile::TempDir;
 
-use super::{Cluster, ClusterError};
+use super::{App, Cluster, ClusterError};
 use crate::launcher::node_set::{self, Impossible, NODES_MAX, Turn};
 use crate::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError};
 use crate::member::containers::DefaultRuntime;
@@ -21,6 +22,7 @@ use phalanx_runtime::process::ProcessRuntime;
 use phalanx_runtime::shim::has_missed_call;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
 use phalanx_runtime::{Runtime, Runtimes};
+use phalanx_sharding::LEASE_DEFAULT;
 
 /// Clusters of at least this size default to three servers, the fewest that tolerate a failure.
 const NODES_FOR_THREE_SERVERS: u32 = 3;
@@ -46,6 +48,8 @@ pub(super) struct Settings {
     processes: Option<PathBuf>,
     default_runtime: String,
     profiles: Vec<Profile>,
+    pub app: App,
+    pub actor_lease: Duration,
 }
 
 /// The directory of a running cluster.
@@ -67,6 +71,8 @@ impl Default for ClusterBuilder {
             processes: None,
             default_runtime: DEFAULT_RUNTIME.into(),
             profiles: Vec::new(),
+            app: App::new(),
+            actor_lease: LEASE_DEFAULT,
         };
         Self { name: "phalanx".into(), nodes: None, servers: None, dir: None, service_cidr: None, settings }
     }
@@ -119,6 +125,20 @@ impl ClusterBuilder {
         E: Display,
     {
         self.settings.tasks.register(name, task);
+        self
+    }
+
+    /// Runs a program's tasks, Deployments, actors and controllers, as a [`Member`](super::Member) on every node would.
+    /// Agents get the right to take part in actors.
+    pub fn app(mut self, app: App) -> Self {
+        app.register_tasks(&self.settings.tasks);
+        self.settings.app = app;
+        self
+    }
+
+    /// Sets the lease of every node's actors, like [`MemberBuilder::actor_lease`](super::MemberBuilder::actor_lease).
+    pub fn actor_lease(mut self, lease: Duration) -> Self {
+        self.settings.actor_lease = lease;
         self
     }
 
@@ -176,8 +196,9 @@ impl ClusterBuilder {
             ));
         }
         self.settings.check()?;
+        let declared = self.settings.app.declared().map_err(ClusterError::Invalid)?;
         let home = self.home()?;
-        Cluster::start(home, self.settings).await
+        Cluster::start(home, self.settings, declared).await
     }
 
     /// Opens or creates the cluster's directory.

@@ -1,4 +1,5 @@
-//! Runs a whole cluster inside the current process, for applications and tests. Start with [`Cluster`].
+//! Embeds Phalanx in a program. A [`Member`] is one node of a cluster that spans machines, and a [`Cluster`] runs all
+//! of its nodes inside the current process. Both run an [`App`].
 //!
 //! ```text
 //!   Cluster ──┬─ node n1: a member with its own threads, killed and started by name
@@ -8,12 +9,22 @@
 //! Each node is the same member that `phalanx server` or `phalanx agent` runs, with its disk, certificates, QUIC and
 //! HTTPS. Only the program's own requests skip HTTPS. Clusters share no state, so one process can run several.
 
+pub mod actors;
+mod app;
 mod apply;
 mod builder;
 mod calls;
+mod controller;
+mod deployment;
+mod discovery;
 mod error;
+mod health;
+mod member;
+mod member_builder;
+mod member_error;
 mod node;
 mod objects;
+mod settings;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -39,15 +50,24 @@ use self::node::{Access, End, Node};
 use super::admin::{self, AdminRequest};
 use super::launcher::node_set::{starts, stops};
 use super::layout::ClusterDir;
+use super::member::sharding;
 use super::retry::retry;
 use phalanx_api::{Kinds, Object, Status};
 use phalanx_gateway::{LogRequest, NodeAccess};
 use phalanx_objects::Registry;
 use phalanx_security::{JoinToken, TokenRole};
+use phalanx_sharding::Actors;
 use phalanx_store::Store;
 
+pub use self::app::App;
 pub use self::builder::ClusterBuilder;
+pub use self::deployment::TaskDeployment;
 pub use self::error::ClusterError;
+pub use self::health::{Health, MemberInfo};
+pub use self::member::{Member, Role};
+pub use self::member_builder::MemberBuilder;
+pub use self::member_error::MemberError;
+pub use self::settings::MemberSettings;
 pub use self::watch::{Watch, WatchEvent};
 
 /// The timeout for a new cluster to accept writes and for its nodes to become Ready.
@@ -181,7 +201,7 @@ impl Cluster {
         ClusterBuilder::default()
     }
 
-    async fn start(home: Home, settings: Settings) -> Result<Cluster, ClusterError> {
+    async fn start(home: Home, settings: Settings, declared: Vec<Intent>) -> Result<Cluster, ClusterError> {
         let Home { dir, file, new, temporary, lock } = home;
         let node = |node| Node::new(node, dir.node(&node.name), &file, &settings);
         let inner = Inner {
@@ -213,7 +233,8 @@ impl Cluster {
             // Save only after all nodes have joined, so that a failed first start is not resumed.
             cluster.inner.dir.save(&file).map_err(|e| ClusterError::Directory(in_one_line(&e)))?;
             cluster.until_ready().await?;
-            cluster.make_runtime_classes(settings.runtime_names()).await
+            cluster.make_runtime_classes(settings.runtime_names()).await?;
+            cluster.install(declared).await
         };
         if let Err(error) = started.await {
             // Report the original error, not one from the cleanup.
@@ -256,6 +277,30 @@ impl Cluster {
         made.await
     }
 
+    /// Applies the app's objects, and waits until every node takes part in its actors.
+    async fn install(&self, declared: Vec<Intent>) -> Result<(), ClusterError> {
+        let agents = self.inner.nodes.iter().filter(|node| !node.server && node.host().is_some());
+        let agents: Vec<String> = agents.map(|node| node.name.clone()).collect();
+        let applied = self.inner.call(move |registry| {
+            let (declared, agents) = (declared.clone(), agents.clone());
+            async move {
+                for agent in &agents {
+                    sharding::allow(&registry, agent).await?;
+                }
+                app::apply(&registry, &declared).await
+            }
+        });
+        applied.await?;
+        for node in &self.inner.nodes {
+            let Some(host) = node.host() else { continue };
+            tokio::time::timeout(READY_TIMEOUT, app::until_admitted(&host)).await.map_err(|_| {
+                let why = format!("the actors of node {} have no session", node.name);
+                ClusterError::Unavailable { after: READY_TIMEOUT, why }
+            })?;
+        }
+        Ok(())
+    }
+
     /// Waits until the leader has created the initial objects and every node is Ready.
     async fn until_ready(&self) -> Result<(), ClusterError> {
         let poll = || async {
@@ -276,10 +321,6 @@ impl Cluster {
             other => drop(other?),
         }
         let nodes: Vec<NodeObject> = self.list(None).await?;
-        let is_ready = |node: &NodeObject| {
-            let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
-            conditions.into_iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True")
-        };
         let ready: Vec<&str> =
             nodes.iter().filter(|node| is_ready(node)).filter_map(|node| node.metadata.name.as_deref()).collect();
         let missing = self.inner.nodes.iter().find(|node| !ready.contains(&node.name.as_str()));
@@ -297,6 +338,15 @@ impl Cluster {
     /// Returns the cluster's directory.
     pub fn dir(&self) -> &Path {
         &self.inner.dir.0
+    }
+
+    /// Returns the handle with which a node calls the actors of the [`App`]. It stays valid when that node is killed
+    /// and started again; in between, its calls wait.
+    ///
+    /// # Errors
+    /// Fails if the cluster has no node of this name.
+    pub fn actors(&self, node: &str) -> Result<Actors, ClusterError> {
+        Ok(self.inner.node(node)?.actors.clone())
     }
 
     /// Returns the current log of a pod's container.
@@ -354,8 +404,11 @@ impl Cluster {
         self.end_node(name, End::Kill).await
     }
 
-    /// Stops a node gracefully. A leader transfers leadership first, and tasks are asked to stop.
+    /// Stops a node gracefully. Its actors are handed over, a leader transfers leadership, and tasks are asked to stop.
     pub async fn stop_node(&self, name: &str) -> Result<(), ClusterError> {
+        if let Some(host) = self.inner.node(name)?.host() {
+            host.drain().await;
+        }
         self.end_node(name, End::Stop).await
     }
 
@@ -431,12 +484,7 @@ impl Cluster {
 
     /// Returns a [`kube::Client`] that connects over HTTPS to a currently running server.
     pub async fn client(&self) -> Result<kube::Client, ClusterError> {
-        let invalid = |e: &dyn fmt::Display| ClusterError::Invalid(format!("cannot create a client: {e}"));
-        let kubeconfig = crate::kubeconfig::parse(&self.kubeconfig().await?).map_err(|e| invalid(&e))?;
-        let config = crate::kubeconfig::way(kubeconfig).await.map_err(|e| invalid(&e))?;
-        // kube panics if the program links several crypto providers (as with `reqwest`) and has not chosen one.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        kube::Client::try_from(config).map_err(|e| invalid(&e))
+        client_of(&self.kubeconfig().await?).await.map_err(ClusterError::Invalid)
     }
 
     /// Returns the supervision tree of each running node, with every actor's path, state, uptime, restarts and last
@@ -577,4 +625,18 @@ impl Inner {
             _ => Ok(()),
         }
     }
+}
+
+fn is_ready(node: &NodeObject) -> bool {
+    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
+    conditions.into_iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+async fn client_of(kubeconfig: &str) -> Result<kube::Client, String> {
+    let invalid = |e: &dyn fmt::Display| format!("cannot create a client: {e}");
+    let kubeconfig = crate::kubeconfig::parse(kubeconfig).map_err(|e| invalid(&e))?;
+    let config = crate::kubeconfig::way(kubeconfig).await.map_err(|e| invalid(&e))?;
+    // kube panics if the program links several crypto providers (as with `reqwest`) and has not chosen one.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    kube::Client::try_from(config).map_err(|e| invalid(&e))
 }

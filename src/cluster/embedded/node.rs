@@ -24,6 +24,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{OwnedMutexGuard, broadcast, watch};
 use tokio::time::Instant;
 
+use super::app;
 use super::builder::Settings;
 use super::{ClusterError, NodeFailure};
 use crate::launcher::restart::BACKOFF;
@@ -37,6 +38,7 @@ use phalanx_node::{Layout, eviction};
 use phalanx_runtime::process::kill_node_processes;
 use phalanx_runtime::task::TaskRuntime;
 use phalanx_security::{JoinToken, TokenRole};
+use phalanx_sharding::{Actors, Host};
 use phalanx_store::Store;
 
 /// The number of worker threads in each of a node's two runtimes.
@@ -67,6 +69,8 @@ pub(super) enum End {
 pub(super) struct Node {
     pub name: String,
     pub server: bool,
+    /// Served by the host of each start.
+    pub actors: Actors,
     dir: NodeDir,
     cluster: String,
     /// The pod and Service ranges, if they were specified.
@@ -83,6 +87,8 @@ pub(super) struct Node {
 
 struct Running {
     member: Option<Member>,
+    /// `None` if the app has no actors.
+    host: Option<Arc<Host>>,
     task_runtime: Arc<TaskRuntime>,
     control: Threads,
     tasks: Threads,
@@ -158,6 +164,7 @@ impl Node {
         Self {
             name: node.name.clone(),
             server: node.server,
+            actors: Actors::default(),
             dir,
             cluster: cluster.cluster.clone(),
             network: cluster.network,
@@ -188,7 +195,7 @@ impl Node {
         let threads = |name| Threads::start(name).map_err(|e| failed(format!("cannot start its threads: {e}")));
         let (control, on) = threads(self.name.clone())?;
         let (tasks, tasks_on) = threads(format!("{}-tasks", self.name))?;
-        let task_runtime = self.settings.tasks(tasks_on);
+        let task_runtime = self.settings.tasks(tasks_on.clone());
         let config = MemberConfig {
             name: self.name.clone(),
             dir: self.dir.clone(),
@@ -231,9 +238,28 @@ impl Node {
             started = start(config).await?;
         }
         let member = started.map_err(|e| failed(in_one_line(&e)))?;
+        let (settings, actors, runtime) = (self.settings.clone(), self.actors.clone(), task_runtime.clone());
+        let installing = Spawned(on.spawn(async move {
+            let host = async {
+                let leader = app::connect(&member, &runtime).await?;
+                if !settings.app.has_actors() {
+                    return Ok(None);
+                }
+                settings.app.start_host(&member, leader, (actors, settings.actor_lease), tasks_on).await.map(Some)
+            };
+            let host: Result<_, MemberError> = host.await;
+            match host {
+                Ok(host) => Ok((member, host)),
+                Err(error) => {
+                    member.abort().await;
+                    Err(in_one_line(&error))
+                }
+            }
+        }));
+        let (member, host) = installing.wait().await.map_err(|e| failed(in_one_line(&e)))?.map_err(failed)?;
         let (boot, failure, crashed) = (member.shared().me.incarnation, member.failure(), self.crashed.clone());
         on.spawn(async move { crashed.send_replace((boot, failure.await.to_string())) });
-        *self.running.lock() = Some(Running { member: Some(member), task_runtime, control, tasks });
+        *self.running.lock() = Some(Running { member: Some(member), host, task_runtime, control, tasks });
         self.returns.store(false, Ordering::SeqCst);
         Ok(())
     }
@@ -358,6 +384,11 @@ impl Node {
         Some(Access { name: self.name.clone(), shared: running.member.as_ref()?.shared().clone(), on })
     }
 
+    /// Returns the host of the app's actors, if the node is running and there are any.
+    pub fn host(&self) -> Option<Arc<Host>> {
+        self.running.lock().as_ref()?.host.clone()
+    }
+
     /// Returns the node's actors, if it is running.
     pub fn tree(&self) -> Option<Vec<ActorInfo>> {
         Some(self.running.lock().as_ref()?.member.as_ref()?.system().tree())
@@ -380,8 +411,18 @@ impl Running {
     fn end(mut self, how: End) {
         let (control, tasks) = (self.control.0.take(), self.tasks.0.take());
         if let (Some(runtime), Some(member)) = (&control, self.member.take()) {
-            let task_runtime = &self.task_runtime;
+            let (task_runtime, host) = (&self.task_runtime, self.host.take());
             runtime.block_on(async {
+                if let Some(host) = host {
+                    match how {
+                        // First, so that a killed node cannot release its shards.
+                        End::Kill => member.shared().transport.abort(),
+                        End::Stop | End::Crash => {
+                            _ = tokio::time::timeout(KILL_TIMEOUT, host.system().shutdown()).await
+                        }
+                    }
+                    host.system().kill();
+                }
                 let done = match how {
                     End::Kill => tokio::time::timeout(KILL_TIMEOUT, member.abort()).await,
                     End::Stop => tokio::time::timeout(STOP_TIMEOUT, member.stop(true)).await,

@@ -12,8 +12,10 @@
 //! └── admin                 the control socket
 //! member
 //! ├── membership, reachability, renewal, signing (S)
+//! ├── sharding (S)          on the leader: places the actors of embedding programs
 //! ├── leadership (S)        on the leader: node actors, scheduler, controllers; see `roles`
-//! └── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
+//! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
+//! └── endpoints, discovery, actors-access     only in embedding programs; see `embedded`
 //! agent (P)                 pods and their containers; see `phalanx_node`
 //! ```
 //! Loops run on the node's tokio runtime, not on the actors' thread, so a busy actor cannot delay them. State that a restart must not lose is
@@ -31,7 +33,7 @@ use tokio::runtime::Handle;
 
 use super::roles::{Leadership, Refresh};
 use super::supervision::{Fatal, Supervision};
-use super::{MemberError, Shared, server, settings};
+use super::{MemberError, Shared, server, settings, sharding};
 use crate::addresses::reachability::Reachability;
 use crate::admin::{self, AdminRequest, AdminResponse};
 use crate::api_server::kubelet_port;
@@ -95,6 +97,7 @@ pub(super) fn member(member: &Shared, profiles: Vec<Profile>) -> SupervisorSpec 
         children.push(ChildSpec::actor("signing", move || {
             Signing::new(registry.clone(), credentials.clone(), runtime.clone())
         }));
+        children.push(sharding::child(member, &server));
         let Shared { me, roster, leases, .. } = member.clone();
         let (meter, runtime) = (member.view().meter(), Handle::current());
         children.push(ChildSpec::actor("leadership", move || {

@@ -1,0 +1,251 @@
+//! [`App`]: what a program runs in its cluster, and how that is installed on a node.
+
+use std::fmt::{self, Debug, Display};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube::runtime::controller::{Action, Controller};
+use kube::{Client, Resource};
+use phalanx_api::{Kinds, Status};
+use phalanx_objects::Registry;
+use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
+use phalanx_sharding::{Actors, Host, HostConfig, Instance, Registrations, ShardOptions};
+use phalanx_transport::RemoteActor;
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+
+use super::apply::{self, Intent};
+use super::controller::{self, ControllerActor};
+use super::deployment::TaskDeployment;
+use super::health;
+use crate::member::{Member as NodeMember, MemberError as NodeError};
+
+/// How often a starting node checks whether it has been given the right to take part in actors.
+const ACCESS_POLL: Duration = Duration::from_millis(20);
+
+type RegisterTask = Arc<dyn Fn(&TaskRegistry) + Send + Sync>;
+
+/// The tasks, Deployments, actors and controllers of a program.
+///
+/// Pass the same value to [`MemberBuilder::app`](super::MemberBuilder::app) in production, and to
+/// [`ClusterBuilder::app`](super::ClusterBuilder::app) in tests. Invalid names and objects are reported by `start`.
+#[derive(Clone, Default)]
+#[must_use]
+pub struct App {
+    version: Option<String>,
+    tasks: Vec<RegisterTask>,
+    declarations: Vec<Declaration>,
+    actors: Registrations,
+    controllers: Vec<(String, controller::Run)>,
+}
+
+#[derive(Clone, Debug)]
+enum Declaration {
+    Deployment(Box<TaskDeployment>),
+    Manifest(String),
+}
+
+impl App {
+    /// Returns an app that runs nothing.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets the version that each node advertises with its tasks, such as `env!("CARGO_PKG_VERSION")`.
+    pub fn version(mut self, version: impl Into<String>) -> Self {
+        self.version = Some(version.into());
+        self
+    }
+
+    /// Registers an async function that pods can run as a container, with `image: task/NAME`.
+    ///
+    /// An `Err` becomes exit code 1 and a panic exit code 101; the pod's `restartPolicy` then applies.
+    pub fn task<F, Fut, E>(mut self, name: impl Into<String>, task: F) -> Self
+    where
+        F: Fn(TaskContext) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display,
+    {
+        let (name, task): (String, _) = (name.into(), Arc::new(task));
+        self.tasks.push(Arc::new(move |registry: &TaskRegistry| {
+            let task = task.clone();
+            registry.register(name.clone(), move |context: TaskContext| task(context));
+        }));
+        self
+    }
+
+    /// Declares a Deployment of a task. It is applied like a [`manifest`](Self::manifest).
+    pub fn deployment(mut self, deployment: TaskDeployment) -> Self {
+        self.declarations.push(Declaration::Deployment(Box::new(deployment)));
+        self
+    }
+
+    /// Declares the objects of a YAML or JSON manifest, such as a CustomResourceDefinition or RBAC rules.
+    ///
+    /// Each server applies the declared objects in order at its start, if they are missing or their declaration has
+    /// changed. So a restart does not undo `kubectl scale` or `kubectl edit`. Objects that are no longer declared are
+    /// not deleted. A custom object must be in the same manifest as its definition.
+    pub fn manifest(mut self, text: impl Into<String>) -> Self {
+        self.declarations.push(Declaration::Manifest(text.into()));
+        self
+    }
+
+    /// Registers entities: at most one actor for each key in the cluster, started by its first message and stopped when
+    /// it is idle. Call them through [`Actors::entity`].
+    pub fn sharded<A: RemoteActor>(
+        self,
+        name: impl Into<String>,
+        make: impl Fn(Instance) -> A + Send + Sync + 'static,
+    ) -> Self {
+        self.sharded_with(name, ShardOptions::default(), make)
+    }
+
+    /// Like [`App::sharded`], with another number of shards or idle timeout.
+    pub fn sharded_with<A: RemoteActor>(
+        mut self,
+        name: impl Into<String>,
+        options: ShardOptions,
+        make: impl Fn(Instance) -> A + Send + Sync + 'static,
+    ) -> Self {
+        self.actors.sharded(name, options, make);
+        self
+    }
+
+    /// Registers an actor that runs on one node at a time. Call it through [`Actors::singleton`].
+    pub fn singleton<A: RemoteActor>(
+        mut self,
+        name: impl Into<String>,
+        make: impl Fn(Instance) -> A + Send + Sync + 'static,
+    ) -> Self {
+        self.actors.singleton(name, make);
+        self
+    }
+
+    /// Registers an actor that runs on every node. Calls through [`Actors::replicated`] go to the ready ones in turn.
+    pub fn replicated<A: RemoteActor>(
+        mut self,
+        name: impl Into<String>,
+        make: impl Fn(Instance) -> A + Send + Sync + 'static,
+    ) -> Self {
+        self.actors.replicated(name, make);
+        self
+    }
+
+    /// Registers a controller for the objects of type `K` in all namespaces. It runs on one server at a time, with an
+    /// administrator's client.
+    ///
+    /// If `reconcile` fails or panics, it is called again for that object with exponential back-off. To install a
+    /// CustomResourceDefinition for `K`, use [`App::manifest`].
+    pub fn controller<K, F, Fut, E>(self, name: impl Into<String>, reconcile: F) -> Self
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+        F: Fn(Arc<K>, Client) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Action, E>> + Send + 'static,
+        E: Display + 'static,
+    {
+        self.controller_with(name, |controller, _| controller, reconcile)
+    }
+
+    /// Like [`App::controller`], and lets `configure` add watches, for example with [`Controller::owns`].
+    pub fn controller_with<K, F, Fut, E>(
+        mut self,
+        name: impl Into<String>,
+        configure: impl Fn(Controller<K>, Client) -> Controller<K> + Send + Sync + 'static,
+        reconcile: F,
+    ) -> Self
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+        F: Fn(Arc<K>, Client) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Action, E>> + Send + 'static,
+        E: Display + 'static,
+    {
+        self.controllers.push((format!("controller-{}", name.into()), controller::erase(configure, reconcile)));
+        self
+    }
+
+    /// Returns whether any node has actors to host.
+    pub(super) fn has_actors(&self) -> bool {
+        !self.actors.is_empty() || !self.controllers.is_empty()
+    }
+
+    pub(super) fn register_tasks(&self, registry: &TaskRegistry) {
+        self.tasks.iter().for_each(|register| register(registry));
+        if let Some(version) = &self.version {
+            registry.set_version(version.clone());
+        }
+    }
+
+    /// Validates the app, and returns the objects that it declares.
+    pub(super) fn declared(&self) -> Result<Vec<Intent>, String> {
+        self.actors.check().map_err(|error| error.to_string())?;
+        let (kinds, mut intents) = (Kinds::builtin(), Vec::new());
+        for declaration in &self.declarations {
+            match declaration {
+                Declaration::Deployment(deployment) => {
+                    for object in deployment.objects() {
+                        intents.push(Intent::of(&kinds, object).map_err(|status| status.to_string())?);
+                    }
+                }
+                Declaration::Manifest(text) => {
+                    let documents = apply::manifest(&kinds, text).map_err(|error| error.to_string())?;
+                    intents.extend(documents.into_iter().map(|(_, _, intent)| intent));
+                }
+            }
+        }
+        Ok(intents.into_iter().map(Intent::into_declared).collect())
+    }
+
+    /// Starts the node's actors, which `actors` then serves. Controllers run on `runtime`.
+    pub(super) async fn start_host(
+        &self,
+        node: &NodeMember,
+        leader: health::Leader,
+        (actors, lease): (Actors, Duration),
+        runtime: Handle,
+    ) -> Result<Arc<Host>, NodeError> {
+        let (member, mut registrations) = (node.shared(), self.actors.clone());
+        // Only a server can issue an administrator's certificate.
+        if member.server.is_some() {
+            for (name, run) in &self.controllers {
+                let (run, member, runtime) = (run.clone(), member.clone(), runtime.clone());
+                let make = move |_: Instance| ControllerActor::new(run.clone(), member.clone(), runtime.clone());
+                registrations.singleton(name.clone(), make);
+            }
+        }
+        let mut config = HostConfig::new(member.transport.clone(), leader, registrations, actors);
+        config.lease = lease;
+        Host::start(config).await.map(Arc::new).map_err(|error| NodeError::Actors(error.into()))
+    }
+}
+
+impl Debug for App {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("App")
+            .field("version", &self.version)
+            .field("actors", &self.actors)
+            .field("declarations", &self.declarations.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Connects a node's tasks to the API, and returns the name of the leader for its actors.
+pub(super) async fn connect(node: &NodeMember, tasks: &TaskRuntime) -> Result<health::Leader, NodeError> {
+    let (child, leader) = health::endpoints(node.shared(), tasks);
+    node.supervise(vec![child]).await.map(|()| leader)
+}
+
+/// Applies the declared objects, and the RuntimeClass that their pods use. Idempotent.
+pub(super) async fn apply(registry: &Registry, declared: &[Intent]) -> Result<(), Status> {
+    registry.ensure_runtime_class("task").await?;
+    for intent in declared {
+        intent.declare(registry).await?;
+    }
+    Ok(())
+}
+
+/// Waits until a host has a session, and before that for the right to have one.
+pub(super) async fn until_admitted(host: &Host) {
+    while !host.ready().await {
+        tokio::time::sleep(ACCESS_POLL).await;
+    }
+}

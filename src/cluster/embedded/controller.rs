@@ -1,0 +1,115 @@
+//! Runs a program's reconcile function in kube's `Controller`, owned by a singleton actor.
+
+use std::collections::HashMap;
+use std::fmt::{Debug, Display};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
+use kube::runtime::controller::{Action, Controller, Error};
+use kube::runtime::watcher;
+use kube::{Api, Client, Resource, ResourceExt};
+use parking_lot::Mutex;
+use phalanx_actors::{Actor, Ctx, Exit, spawn_linked};
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::member::Shared;
+
+/// The first and the longest delay before a failed reconcile is repeated.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// The delay before a controller that has ended is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs a controller with a client.
+pub(super) type Run = Arc<dyn Fn(Client) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// The next delay for each object whose last reconcile has failed, by namespace and name.
+type Delays = Mutex<HashMap<(Option<String>, String), Duration>>;
+
+/// The singleton that owns a controller. The controller and its reconciles are canceled when it stops or is killed.
+pub(super) struct ControllerActor {
+    run: Run,
+    member: Shared,
+    runtime: Handle,
+    running: Option<AbortOnDropHandle<()>>,
+}
+
+impl ControllerActor {
+    pub fn new(run: Run, member: Shared, runtime: Handle) -> Self {
+        Self { run, member, runtime, running: None }
+    }
+}
+
+impl Actor for ControllerActor {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        let (run, member, pid) = (self.run.clone(), self.member.clone(), ctx.pid());
+        let running = spawn_linked(&self.runtime, async move {
+            let client = async { super::client_of(&member.kubeconfig()?).await };
+            let why = match client.await {
+                Ok(client) => {
+                    run(client).await;
+                    "the controller has ended".to_owned()
+                }
+                Err(why) => why,
+            };
+            tokio::time::sleep(RESTART_DELAY).await;
+            pid.stop(Exit::Error(why));
+        });
+        self.running = Some(AbortOnDropHandle::new(running));
+        Ok(())
+    }
+}
+
+phalanx_sharding::remote_actor!(ControllerActor {});
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Failed(String);
+
+pub(super) fn erase<K, F, Fut, E>(
+    configure: impl Fn(Controller<K>, Client) -> Controller<K> + Send + Sync + 'static,
+    reconcile: F,
+) -> Run
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+    F: Fn(Arc<K>, Client) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<Action, E>> + Send + 'static,
+    E: Display + 'static,
+{
+    let reconcile = Arc::new(reconcile);
+    Arc::new(move |client: Client| {
+        let controller = Controller::new(Api::<K>::all(client.clone()), watcher::Config::default());
+        let (controller, reconcile) = (configure(controller, client.clone()), reconcile.clone());
+        let guarded = move |object: Arc<K>, _: Arc<Delays>| {
+            let (reconcile, client) = (reconcile.clone(), client.clone());
+            let attempt = async move { reconcile(object, client).await.map_err(|error| Failed(error.to_string())) };
+            // One object that causes a panic must not keep the others from being reconciled.
+            let caught = AssertUnwindSafe(attempt).catch_unwind();
+            caught.map(|caught| caught.unwrap_or_else(|_| Err(Failed("it panicked".into())))).boxed()
+        };
+        let delays = Arc::new(Delays::default());
+        let results = controller.run(guarded, back_off::<K>, delays.clone());
+        let done = results.for_each(move |result| {
+            match result {
+                Ok((object, _)) => _ = delays.lock().remove(&(object.namespace, object.name)),
+                Err(Error::ObjectNotFound(object)) => _ = delays.lock().remove(&(object.namespace, object.name)),
+                Err(error) => tracing::warn!(kind = %K::kind(&()), %error, "a controller failed; retrying"),
+            }
+            std::future::ready(())
+        });
+        done.boxed()
+    })
+}
+
+fn back_off<K: Resource>(object: Arc<K>, _: &Failed, delays: Arc<Delays>) -> Action {
+    let mut delays = delays.lock();
+    let next = delays.entry((object.namespace(), object.name_any())).or_insert(BACKOFF_MIN);
+    let delay = *next;
+    *next = (delay * 2).min(BACKOFF_MAX);
+    Action::requeue(delay)
+}

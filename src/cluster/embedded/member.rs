@@ -1,0 +1,373 @@
+//! [`Member`]: the program as one node of a cluster that spans machines.
+//!
+//! ```text
+//! Member ── driver task: owns the node, publishes its health, and stops it
+//!             ├── node     the tree of any node, plus `member/endpoints` and `member/discovery`
+//!             ├── tasks    on the program's runtime
+//!             └── host     the program's actors, on threads of their own
+//! ```
+//! `member_builder` starts it.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use phalanx_actors::System;
+use phalanx_node::{Agent, ShutdownGrace};
+use phalanx_runtime::task::TaskRuntime;
+use phalanx_security::TokenRole;
+use phalanx_security::join::MemberRecord;
+use phalanx_sharding::{Actors, Host};
+use phalanx_sys::errors::in_one_line;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{OnceCell, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::health::{self, Health, MemberInfo};
+use super::member_builder::MemberBuilder;
+use super::member_error::MemberError;
+use crate::member::{Member as NodeMember, Shared};
+
+/// The lifetime of a token from [`Member::create_token`].
+const TOKEN_TTL_S: u64 = 3600;
+/// A drain ends after this long without a quorum, because no other node can take anything over.
+const DRAIN_WITHOUT_QUORUM: Duration = Duration::from_secs(2);
+/// What a drain may take beyond the grace period, to kill late tasks and report their status.
+const DRAIN_MARGIN: Duration = Duration::from_secs(5);
+/// The timeout for a graceful stop, after the drain.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The grace period for tasks that are still running when their node has stopped.
+const TASK_GRACE: Duration = Duration::from_secs(2);
+
+/// This program as a node of a cluster: the same binary on three machines is a self-healing cluster.
+///
+/// A member runs the tasks and actors of its [`App`](super::App), and no containers. It needs no root, and installs no
+/// signal handler or tracing subscriber. It can share a cluster with nodes of the `phalanx` binary, and
+/// `phalanx status` and `kubectl` work with its directory and its [`kubeconfig`](Member::kubeconfig).
+///
+/// The store, the API server and the tasks run on the tokio runtime that starts the member, which may have a single
+/// thread. Code that blocks all of that runtime's threads also stalls the node.
+///
+/// # Examples
+///
+/// ```no_run
+/// # mod phalanx { pub use phalanx_cluster::embedded::{App, Member}; }
+/// # async fn example(app: phalanx::App) -> Result<(), Box<dyn std::error::Error>> {
+/// let member = phalanx::Member::builder()
+///     .dir("/var/lib/shop")
+///     .peers(["a:7443", "b:7443", "c:7443"])
+///     .secret_file("/etc/shop/secret")
+///     .app(app)
+///     .start()
+///     .await?;
+///
+/// tokio::select! {
+///     _ = tokio::signal::ctrl_c() => {}
+///     _ = member.stopped() => {}
+/// }
+/// member.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Shutdown
+///
+/// Call [`Member::shutdown`] to stop it gracefully. Dropping it stops it as if the process had died; its store and
+/// ports are released shortly afterwards.
+#[must_use = "dropping a member stops it"]
+pub struct Member {
+    pub(super) parts: Parts,
+    actors: Actors,
+    health: watch::Receiver<Health>,
+    members: watch::Receiver<Vec<MemberInfo>>,
+    grace: Duration,
+    drained: OnceCell<()>,
+    driver: JoinHandle<()>,
+}
+
+/// What the handle shares with the driver task.
+#[derive(Clone)]
+pub(super) struct Parts {
+    pub shared: Shared,
+    pub agent: Arc<Agent>,
+    pub host: Arc<Host>,
+    system: System,
+    tasks: Arc<TaskRuntime>,
+    stop: CancellationToken,
+    killed: CancellationToken,
+}
+
+/// A member's role in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Role {
+    /// It has a replica of the store, votes, and serves the API. It also runs tasks and actors.
+    Server,
+    /// It only runs tasks and actors.
+    Agent,
+    /// It only votes. Only `phalanx server --witness` can have this role.
+    Witness,
+}
+
+impl Member {
+    /// Returns a builder.
+    pub fn builder() -> MemberBuilder {
+        MemberBuilder::default()
+    }
+
+    pub(super) fn new(
+        node: NodeMember,
+        tasks: Arc<TaskRuntime>,
+        (host, actors): (Arc<Host>, Actors),
+        grace: Duration,
+    ) -> Self {
+        let parts = Parts {
+            shared: node.shared().clone(),
+            agent: node.agent().clone(),
+            host,
+            system: node.system().guest_handle(),
+            tasks,
+            stop: CancellationToken::new(),
+            killed: CancellationToken::new(),
+        };
+        let ((set_health, health), (set_members, members)) = (watch::channel(Health::NoQuorum), watch::channel(vec![]));
+        health::refresh(&parts.shared, &set_health, &set_members);
+        let driver = tokio::spawn(parts.clone().drive(node, set_health, set_members));
+        Self { parts, actors, health, members, grace, drained: OnceCell::new(), driver }
+    }
+
+    /// Returns the node's name.
+    pub fn name(&self) -> &str {
+        self.parts.shared.name()
+    }
+
+    /// Returns the node's role.
+    pub fn role(&self) -> Role {
+        Role::of(&self.parts.shared.me.node.member)
+    }
+
+    /// Returns the node's directory.
+    pub fn dir(&self) -> &Path {
+        &self.parts.shared.me.dir.0
+    }
+
+    /// Returns the handle for calling the cluster's actors.
+    ///
+    /// An agent that joined without the secret may neither call nor host actors until its Node has the label
+    /// `node-restriction.kubernetes.io/phalanx-actors=true`.
+    pub fn actors(&self) -> Actors {
+        self.actors.clone()
+    }
+
+    /// Subscribes to the member's health.
+    pub fn health(&self) -> watch::Receiver<Health> {
+        self.health.clone()
+    }
+
+    /// Subscribes to the members of the cluster, including this one.
+    pub fn members(&self) -> watch::Receiver<Vec<MemberInfo>> {
+        self.members.clone()
+    }
+
+    /// Resolves when the member stops by itself: it has failed or was removed, or `phalanx down` was run for its
+    /// directory. It is not restarted, so the program should call [`Member::shutdown`] and exit.
+    pub async fn stopped(&self) -> Health {
+        let mut health = self.health();
+        let last = health.wait_for(Health::is_final).await.map(|health| health.clone());
+        last.unwrap_or_else(|_| Health::Failed("the member's runtime has shut down".into()))
+    }
+
+    /// Returns an administrator's kubeconfig for `kubectl` and other clients. It points to this server.
+    ///
+    /// # Errors
+    /// Fails on an agent.
+    pub fn kubeconfig(&self) -> Result<String, MemberError> {
+        self.parts.shared.as_server().map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
+        self.parts.shared.kubeconfig().map_err(MemberError::Unavailable)
+    }
+
+    /// Returns an administrator's [`kube::Client`] that connects to this server.
+    ///
+    /// # Errors
+    /// Fails on an agent.
+    pub async fn client(&self) -> Result<kube::Client, MemberError> {
+        super::client_of(&self.kubeconfig()?).await.map_err(MemberError::Unavailable)
+    }
+
+    /// Creates a token with which other members or nodes of the `phalanx` binary can join for an hour.
+    ///
+    /// # Errors
+    /// Fails on an agent, or without a quorum.
+    pub async fn create_token(&self, role: Role) -> Result<String, MemberError> {
+        let shared = &self.parts.shared;
+        let server = shared.as_server().map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
+        let token = server.create_token(&shared.me.credentials, role.into(), TOKEN_TTL_S).await;
+        token.map_err(|error| MemberError::Unavailable(in_one_line(&error)))
+    }
+
+    /// Moves this node's work to other nodes. Its pods are removed from their Services, stopped gracefully and
+    /// replaced, and its actors are handed over. It accepts neither again until its next start.
+    ///
+    /// Calls to actors keep working, so a program can drain, finish its own requests, and then shut down. The wait is
+    /// limited by [`MemberBuilder::shutdown_grace`], and is cut short without a quorum. Later calls return at once.
+    pub async fn drain(&self) {
+        self.drained.get_or_init(|| self.hand_over()).await;
+    }
+
+    async fn hand_over(&self) {
+        let Parts { shared, agent, host, system, .. } = &self.parts;
+        shared.shut_down.store(true, Ordering::Relaxed);
+        let grace = ShutdownGrace { total_s: self.grace.as_secs_f64().ceil() as u64, critical_s: 0 };
+        let moved = futures::future::join(agent.shut_down(system, grace), host.drain());
+        tokio::select! {
+            biased;
+            _ = self.stopped() => {}
+            moved = timeout(self.grace.saturating_add(DRAIN_MARGIN), moved) => {
+                if moved.is_err() {
+                    tracing::warn!("the member's tasks and actors did not stop within the grace period");
+                }
+            }
+            () = self.isolated() => tracing::info!("there is no quorum, so no other node can take over"),
+        }
+    }
+
+    /// Resolves when the member has had no quorum for [`DRAIN_WITHOUT_QUORUM`].
+    async fn isolated(&self) {
+        let mut health = self.health();
+        loop {
+            let is_isolated = *health.borrow_and_update() == Health::NoQuorum;
+            tokio::select! {
+                () = sleep(DRAIN_WITHOUT_QUORUM) => if is_isolated {
+                    return;
+                },
+                Ok(()) = health.changed() => {}
+            }
+        }
+    }
+
+    /// Stops the member gracefully: calls [`Member::drain`], transfers leadership, and closes the store and all ports.
+    /// The member stays in the cluster, and takes pods and actors again at its next start.
+    ///
+    /// # Errors
+    /// Returns [`MemberError::Failed`] if the member had already failed or been removed. It is stopped in any case.
+    pub async fn shutdown(mut self) -> Result<(), MemberError> {
+        self.drain().await;
+        self.parts.stop.cancel();
+        (&mut self.driver).await.map_err(|error| MemberError::Failed(format!("the member did not stop: {error}")))?;
+        match self.stopped().await {
+            Health::Stopped => Ok(()),
+            health => Err(self.failure(health)),
+        }
+    }
+
+    /// Stops the member abruptly, and waits until its store and ports are released.
+    pub(super) async fn kill(mut self) {
+        self.parts.kill();
+        let _ = (&mut self.driver).await;
+    }
+
+    /// Returns the error for a final `health`.
+    pub(super) fn failure(&self, health: Health) -> MemberError {
+        MemberError::Failed(match health {
+            Health::Failed(reason) => reason,
+            Health::Removed => format!("{} was removed from its cluster; join with an empty directory", self.name()),
+            _ => format!("{} was stopped", self.name()),
+        })
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Member")
+            .field("name", &self.name())
+            .field("role", &self.role())
+            .field("health", &*self.health.borrow())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.parts.kill();
+    }
+}
+
+impl Parts {
+    /// Stops all that can be stopped without waiting. The driver task does the rest.
+    fn kill(&self) {
+        if self.killed.is_cancelled() {
+            return;
+        }
+        self.killed.cancel();
+        self.shared.transport.abort();
+        self.tasks.kill();
+        self.host.system().kill();
+        self.system.kill();
+    }
+
+    /// Publishes the node's health until it has to stop, and then stops it.
+    async fn drive(self, node: NodeMember, health: watch::Sender<Health>, members: watch::Sender<Vec<MemberInfo>>) {
+        let last = tokio::select! {
+            biased;
+            () = self.killed.cancelled() => Health::Stopped,
+            _ = node.stop_requested() => if node.removed().is_some() { Health::Removed } else { Health::Stopped },
+            error = node.failure() => Health::Failed(in_one_line(&error)),
+            () = self.stop.cancelled() => Health::Stopped,
+            address = node.moved() => {
+                Health::Failed(format!("the machine's address has changed to {address}; start the member again"))
+            }
+            never = health::publish(&self.shared, &health, &members) => match never {},
+        };
+        if last != Health::Stopped {
+            tracing::error!(health = ?last, "the member is stopping");
+        }
+        health.send_replace(last);
+        let graceful = async {
+            self.host.system().shutdown().await;
+            node.stop(true).await;
+            self.tasks.shutdown(TASK_GRACE).await;
+        };
+        let is_stopped = tokio::select! {
+            biased;
+            () = self.killed.cancelled() => false,
+            stopped = timeout(STOP_TIMEOUT, Box::pin(graceful)) => stopped.is_ok(),
+        };
+        if is_stopped {
+            // Nothing is left for the handle's drop to kill.
+            self.killed.cancel();
+            return;
+        }
+        self.kill();
+        if let Some(server) = &self.shared.server {
+            server.store.abort().await;
+        }
+        self.shared.transport.close().await;
+        // The process lives on, so the file would keep another one from using the directory.
+        let _ = std::fs::remove_file(self.shared.me.dir.run_file());
+    }
+}
+
+impl Role {
+    pub(super) fn of(record: &MemberRecord) -> Self {
+        match record.role() {
+            TokenRole::Server => Self::Server,
+            TokenRole::Agent => Self::Agent,
+            TokenRole::Witness => Self::Witness,
+        }
+    }
+}
+
+impl From<Role> for TokenRole {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Server => Self::Server,
+            Role::Agent => Self::Agent,
+            Role::Witness => Self::Witness,
+        }
+    }
+}

@@ -1,0 +1,396 @@
+//! Configures an embedded member, and starts it: finds its cluster, starts its node, and waits until it is ready.
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
+use phalanx_actors::Restart;
+use phalanx_network::ingress::IngressPorts;
+use phalanx_node::eviction;
+use phalanx_runtime::Runtimes;
+use phalanx_runtime::task::{TaskRegistry, TaskRuntime};
+use phalanx_security::JoinToken;
+use phalanx_security::join::JoinError;
+use phalanx_security::renewal::system_clock;
+use phalanx_sharding::Actors;
+use phalanx_store::Store;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::app::{self, App};
+use super::apply::Intent;
+use super::calls::is_transient;
+use super::discovery::{Discovery, Outcome};
+use super::health::Health;
+use super::is_ready;
+use super::member::{Member, Role};
+use super::member_error::MemberError;
+use super::settings::{Checked, MemberSettings};
+use crate::addresses::{API_PORT, Advertised, TRANSPORT_PORT};
+use crate::layout::make_directory;
+use crate::member::containers::Containers;
+use crate::member::sharding::ACCESS_LABEL;
+use crate::member::{Member as NodeMember, MemberConfig, MemberError as NodeError, Unfinished, tree};
+
+/// How often a starting member checks whether it is ready.
+const READY_POLL: Duration = Duration::from_millis(10);
+/// The delay before a failed join or write is retried.
+const RETRY: Duration = Duration::from_millis(100);
+/// How often a starting member logs what it is waiting for.
+const LOG_EVERY: Duration = Duration::from_secs(3);
+/// The first port that needs no privileges.
+const UNPRIVILEGED_PORT_MIN: u16 = 1024;
+
+/// Configures and starts a [`Member`]. Created by [`Member::builder`].
+///
+/// Only [`dir`](Self::dir) is required. A server that has an empty directory, and neither [`peers`](Self::peers) nor a
+/// [`join`](Self::join) token, founds a cluster of its own.
+#[derive(Clone, Debug, Default)]
+#[must_use = "a builder starts nothing until `start` is awaited"]
+pub struct MemberBuilder {
+    settings: MemberSettings,
+    app: App,
+}
+
+/// What a starting member is waiting for.
+pub(super) struct Progress(Mutex<(String, Instant)>);
+
+impl MemberBuilder {
+    /// Applies the fields of `settings` that are set. Later calls override earlier ones.
+    pub fn settings(mut self, settings: MemberSettings) -> Self {
+        self.settings = settings.or(self.settings);
+        self
+    }
+
+    /// Sets the node's name, which is unique in the cluster. Defaults to the name that the directory already has, or
+    /// else to the host name without its domain.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.settings.name = Some(name.into());
+        self
+    }
+
+    /// Sets the directory for the node's identity and state. It must survive restarts of the program.
+    pub fn dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.settings.dir = Some(dir.into());
+        self
+    }
+
+    /// Sets the role of a new member. Defaults to [`Role::Server`].
+    pub fn role(mut self, role: Role) -> Self {
+        self.settings.role = Some(role);
+        self
+    }
+
+    /// Sets the `IP:PORT` for connections from other nodes: UDP, and with [`peers`](Self::peers) also TCP.
+    ///
+    /// With peers, it defaults to `0.0.0.0:7443`. Otherwise a joining member uses the address from which it reaches the
+    /// cluster, and a founding one uses loopback.
+    pub fn listen(mut self, address: impl ToString) -> Self {
+        self.settings.listen = Some(address.to_string());
+        self
+    }
+
+    /// Sets the `IP:PORT` of a server's Kubernetes API, through which other nodes also join.
+    ///
+    /// Defaults to the [`listen`](Self::listen) address with a port that is 1000 lower (6443 for 7443), or with a free
+    /// port if that one is in use at the first start. Later starts keep the port.
+    pub fn api(mut self, address: impl ToString) -> Self {
+        self.settings.api = Some(address.to_string());
+        self
+    }
+
+    /// Sets the IP address at which other nodes reach this one, if that is not an address of this machine, as with NAT.
+    pub fn advertise(mut self, ip: impl ToString) -> Self {
+        self.settings.advertise = Some(ip.to_string());
+        self
+    }
+
+    /// Joins with a token from [`Member::create_token`] or `phalanx token create`. Only the first start needs it.
+    pub fn join(mut self, token: impl Into<String>) -> Self {
+        self.settings.join = Some(token.into());
+        self
+    }
+
+    /// Sets the `HOST:PORT` of each initial server. Requires a [`secret`](Self::secret).
+    ///
+    /// Give every machine the same list, in which each entry names one machine, and start them in any order. The
+    /// cluster is founded once all listed peers are running. From then on, one server is enough to join through, also
+    /// for a machine that is not listed.
+    pub fn peers(mut self, peers: impl IntoIterator<Item = impl ToString>) -> Self {
+        self.settings.peers = peers.into_iter().map(|peer| peer.to_string()).collect();
+        self
+    }
+
+    /// Sets the secret that the peers share: at least 16 random bytes, for example from `openssl rand -hex 32`.
+    /// Surrounding whitespace is ignored.
+    ///
+    /// Whoever knows the secret can join as a server, and then controls the cluster.
+    pub fn secret(mut self, secret: impl Into<String>) -> Self {
+        (self.settings.secret, self.settings.secret_file) = (Some(secret.into()), None);
+        self
+    }
+
+    /// Reads the [`secret`](Self::secret) from a file at the start.
+    pub fn secret_file(mut self, path: impl Into<PathBuf>) -> Self {
+        (self.settings.secret, self.settings.secret_file) = (None, Some(path.into()));
+        self
+    }
+
+    /// Sets the cluster's name, which must be the same on all peers. Defaults to `phalanx`.
+    pub fn cluster(mut self, name: impl Into<String>) -> Self {
+        self.settings.cluster = Some(name.into());
+        self
+    }
+
+    /// Sets the lease of this member's actors. With a shorter lease they move sooner after a failure, but also stop
+    /// after a shorter network outage. Defaults to 2 seconds; the minimum is 500 milliseconds.
+    pub fn actor_lease(mut self, lease: Duration) -> Self {
+        self.settings.actor_lease_ms = Some(millis(lease));
+        self
+    }
+
+    /// Sets how long [`start`](Self::start) waits for peers and a quorum. Defaults to 5 minutes.
+    pub fn start_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.start_timeout_ms = Some(millis(timeout));
+        self
+    }
+
+    /// Sets how long [`Member::drain`] waits for tasks and actors to stop. Defaults to 30 seconds.
+    pub fn shutdown_grace(mut self, grace: Duration) -> Self {
+        self.settings.shutdown_grace_ms = Some(millis(grace));
+        self
+    }
+
+    /// Sets the tasks, Deployments, actors and controllers that the member runs.
+    pub fn app(mut self, app: App) -> Self {
+        self.app = app;
+        self
+    }
+
+    /// Starts the member on the current tokio runtime, and returns once its node is Ready and its app is installed. The
+    /// member that founds the cluster also waits until all listed peers are voters.
+    ///
+    /// # Errors
+    /// Fails if a setting or the app is invalid, the cluster rejects the member, or the start timeout elapses. Nothing
+    /// is left running in that case.
+    pub async fn start(self) -> Result<Member, MemberError> {
+        self.start_boxed().await
+    }
+
+    /// Boxed, so that it is compiled here and not in each calling crate.
+    fn start_boxed(self) -> BoxFuture<'static, Result<Member, MemberError>> {
+        Box::pin(async move {
+            let (settings, app) = (self.settings.check()?, self.app);
+            let declared = app.declared().map_err(MemberError::App)?;
+            let (after, begun) = (settings.start_timeout, Instant::now());
+            let progress = Progress(Mutex::new((String::new(), begun)));
+            let timed_out = || MemberError::TimedOut { after, waiting_for: progress.0.lock().0.clone() };
+            let (member, voters) =
+                timeout(after, start(&settings, &app, &progress)).await.map_err(|_| timed_out())??;
+            let ready = async {
+                let has_secret = settings.secret.is_some();
+                until_ready(&member, &voters, has_secret, &progress).await;
+                declare(&member, &declared, &progress).await?;
+                progress.waiting_for("the actors' coordinator".into());
+                // Without actors, a member can also join servers of a version that has no coordinator.
+                if app.has_actors() {
+                    if has_secret || settings.role == Role::Server {
+                        app::until_admitted(&member.parts.host).await;
+                    } else if !member.parts.host.ready().await {
+                        tracing::warn!("this agent runs no actors until its Node has the label {ACCESS_LABEL}=true");
+                    }
+                }
+                Ok::<(), MemberError>(())
+            };
+            let left = after.saturating_sub(begun.elapsed());
+            let ready = tokio::select! {
+                ready = timeout(left, ready) => ready.unwrap_or_else(|_| Err(timed_out())),
+                health = member.stopped() => Err(member.failure(health)),
+            };
+            match ready {
+                Ok(()) => Ok(member),
+                Err(error) => {
+                    member.kill().await;
+                    Err(error)
+                }
+            }
+        })
+    }
+}
+
+impl Progress {
+    pub fn waiting_for(&self, what: String) {
+        let mut progress = self.0.lock();
+        if progress.1.elapsed() >= LOG_EVERY {
+            tracing::warn!("the member is not ready; waiting for {what}");
+            progress.1 = Instant::now();
+        }
+        progress.0 = what;
+    }
+}
+
+/// Starts the node and its app. Also returns the names of the listed peers, if this member has founded the cluster.
+async fn start(settings: &Checked, app: &App, progress: &Progress) -> Result<(Member, Vec<String>), MemberError> {
+    make_directory(&settings.dir.0).map_err(|error| MemberError::Start(Box::new(error)))?;
+    let registry = TaskRegistry::new();
+    app.register_tasks(&registry);
+    let tasks = Arc::new(TaskRuntime::new(registry, Handle::current()).only_tasks());
+    let mut children = Vec::new();
+    let (node, voters) = match settings.secret.clone().zip(settings.listen) {
+        None => start_node(settings, &tasks, None, progress).await?,
+        Some((secret, listen)) => {
+            let (me, key) =
+                ((settings.name.as_str(), settings.role, &settings.dir), (secret, settings.cluster.clone()));
+            let discovery = Discovery::bind(listen, me, settings.peers.clone(), key).await?;
+            let started = tokio::select! {
+                never = discovery.serve(None) => match never {},
+                started = start_node(settings, &tasks, Some(&*discovery), progress) => started?,
+            };
+            let state = (discovery.clone(), started.0.shared().clone());
+            children.push(tree::task("discovery", state, |(discovery, member)| async move {
+                match discovery.serve(Some(&member)).await {}
+            }));
+            if settings.role == Role::Agent {
+                let request = tree::task("actors-access", discovery, Discovery::request_actors);
+                children.push(request.restart(Restart::Transient));
+            }
+            started
+        }
+    };
+    let (actors, unfinished) = (Actors::default(), Unfinished::new(&node.shared().transport));
+    let installed = async {
+        node.supervise(children).await?;
+        let leader = app::connect(&node, &tasks).await?;
+        app.start_host(&node, leader, (actors.clone(), settings.actor_lease), Handle::current()).await
+    };
+    let installed = unfinished.over(installed.await).await;
+    match installed {
+        Ok(host) => Ok((Member::new(node, tasks, (host, actors), settings.shutdown_grace), voters)),
+        Err(error) => {
+            node.abort().await;
+            Err(MemberError::of_start(error))
+        }
+    }
+}
+
+/// Restarts the node from its directory, or else joins or founds a cluster.
+async fn start_node(
+    settings: &Checked,
+    tasks: &Arc<TaskRuntime>,
+    discovery: Option<&Discovery>,
+    progress: &Progress,
+) -> Result<(NodeMember, Vec<String>), MemberError> {
+    loop {
+        let known = settings.dir.load(&settings.name).map_err(|error| MemberError::Start(Box::new(error)))?;
+        let (mut join, mut voters) = (settings.join.clone(), Vec::new());
+        let mut advertised = Advertised { address: settings.advertise, ..Advertised::default() };
+        let discovery = discovery.filter(|_| known.is_none());
+        match discovery {
+            None => {}
+            Some(discovery) if join.is_some() => discovery.begin_joining()?,
+            Some(discovery) => match discovery.find(settings.role, progress).await? {
+                Outcome::Join(token) => join = Some(token),
+                Outcome::Found { names, address } => {
+                    // The interface of the default route, which a founder announces otherwise, may not reach the peers.
+                    let is_wildcard = settings.listen.is_some_and(|listen| listen.ip().is_unspecified());
+                    advertised.address = advertised.address.or(address.filter(|_| is_wildcard));
+                    voters = names;
+                }
+            },
+        }
+        progress.waiting_for("its node to start".into());
+        let config = config(settings, tasks, join, known.is_some());
+        match NodeMember::start_with(config, Some(advertised), system_clock()).await {
+            Ok(node) => return Ok((node, voters)),
+            Err(NodeError::Join(error @ JoinError::Unreachable { .. })) if discovery.is_some() => {
+                progress.waiting_for(format!("a server to join through ({error})"));
+            }
+            Err(error) => return Err(MemberError::of_start(error)),
+        }
+        sleep(RETRY).await;
+    }
+}
+
+fn config(settings: &Checked, tasks: &Arc<TaskRuntime>, join: Option<JoinToken>, is_known: bool) -> MemberConfig {
+    let default_api = |listen: SocketAddr| {
+        let below = listen.port().checked_sub(TRANSPORT_PORT - API_PORT).filter(|port| *port >= UNPRIVILEGED_PORT_MIN);
+        let free = below.filter(|port| !is_known && TcpListener::bind((listen.ip(), *port)).is_ok());
+        // Port 0 means the recorded port, or else any free one.
+        SocketAddr::new(listen.ip(), free.unwrap_or(0))
+    };
+    MemberConfig {
+        name: settings.name.clone(),
+        dir: settings.dir.clone(),
+        role: settings.role.into(),
+        join,
+        cluster: settings.cluster.clone(),
+        network: None,
+        transport: settings.listen,
+        api: settings.api.or_else(|| settings.listen.map(default_api)),
+        shared_api: None,
+        cni: None,
+        containerd: None,
+        containers: Containers::Given(Runtimes::new(tasks.clone())),
+        eviction: eviction::Settings::local(),
+        ingress: IngressPorts::Off,
+        kubelet_port: None,
+        manifests: None,
+        load_balancer: None,
+        round_trip: Duration::ZERO,
+        profiles: Vec::new(),
+        of_up: false,
+    }
+}
+
+async fn until_ready(member: &Member, voters: &[String], has_secret: bool, progress: &Progress) {
+    let begun = Instant::now();
+    progress.waiting_for("a leader with a quorum".into());
+    while let Some(what) = unmet(member, voters, has_secret).await {
+        progress.waiting_for(what);
+        sleep((begun.elapsed() / 10).clamp(READY_POLL, RETRY)).await;
+    }
+}
+
+/// Returns the first condition of readiness that is not met.
+async fn unmet(member: &Member, voters: &[String], has_secret: bool) -> Option<String> {
+    let shared = &member.parts.shared;
+    if *member.health().borrow() != Health::Healthy {
+        return Some("a leader with a quorum".into());
+    }
+    let Some(server) = &shared.server else {
+        return match member.parts.agent.labels().await {
+            None => Some("its Node to be registered".into()),
+            Some(labels) if has_secret && !labels.contains_key(ACCESS_LABEL) => {
+                Some("a peer to give it the right to take part in actors".into())
+            }
+            Some(_) => None,
+        };
+    };
+    let nodes = server.registry().api::<Node>();
+    if !nodes.get(None, shared.name()).await.is_ok_and(|node| is_ready(&node)) {
+        return Some("its Node to be Ready".into());
+    }
+    let members = server.store.status().members;
+    let missing = voters.iter().find(|name| !members.iter().any(|one| one.voter && one.name == **name))?;
+    Some(format!("{missing} to join as a voter"))
+}
+
+/// Applies the app's objects, on a server.
+async fn declare(member: &Member, declared: &[Intent], progress: &Progress) -> Result<(), MemberError> {
+    let Some(registry) = member.parts.shared.registry() else { return Ok(()) };
+    loop {
+        match app::apply(&registry, declared).await {
+            Err(status) if is_transient(&status) => progress.waiting_for(format!("the API ({status})")),
+            applied => return applied.map_err(|status| MemberError::App(status.to_string())),
+        }
+        sleep(RETRY).await;
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
