@@ -12,6 +12,8 @@ use phalanx::runtime::shim::files::SHIM_ERROR_FILE;
 use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 
 mod helm;
+mod member;
+mod member_app;
 mod released;
 mod tasks_api;
 mod types;
