@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use crate::chance::Chance;
 use crate::linear::{Action, Call, Value};
 use crate::pods::objects;
+use crate::program::RECORDS;
 use crate::world::World;
 
 /// The key that makes watchers exit.
@@ -21,12 +22,12 @@ pub const END: &str = "the end";
 /// Few keys, so that clients contend.
 const KEYS: u64 = 4;
 /// Between two requests of a client.
-const PAUSE_MS: std::ops::RangeInclusive<u64> = 5..=120;
+pub const PAUSE_MS: std::ops::RangeInclusive<u64> = 5..=120;
 /// How long a watcher stays with a server.
 const STAY_MS: std::ops::RangeInclusive<u64> = 50..=1_500;
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The additional pause in a calm period, which gives about a dozen requests per minute in total. A storm ends it.
-const CALM_PAUSE_MS: std::ops::RangeInclusive<u64> = 5_000..=60_000;
+pub const CALM_PAUSE_MS: std::ops::RangeInclusive<u64> = 5_000..=60_000;
 const CALM_STAY: Duration = Duration::from_secs(50);
 /// The time for a watcher to receive all earlier writes before it leaves a server in a calm period.
 const CALM_REST: Duration = Duration::from_secs(10);
@@ -230,8 +231,9 @@ pub async fn watch(world: Arc<World>, watcher: u64, mut chance: Chance) {
 
 /// Records a batch. Returns true if it contains [`END`].
 fn was_delivered(world: &World, watcher: u64, batch: &WatchBatch) -> bool {
-    // Skip the pod controller's keys, because it changes several in one revision, unlike the clients.
-    let events = batch.events.iter().filter(|event| !event.kv.key.starts_with(objects::KEYS)).map(|event| {
+    // Skip the keys of pods and actors, because several of them change in one revision, unlike those of the clients.
+    let is_skipped = |key: &str| key.starts_with(objects::KEYS) || key.starts_with(RECORDS);
+    let events = batch.events.iter().filter(|event| !is_skipped(&event.kv.key)).map(|event| {
         world.count("watch events");
         // A deletion has an empty value, which is no number.
         (event.kv.mod_revision, event.kv.key.to_string(), number(&event.kv.value))

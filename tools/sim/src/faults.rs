@@ -3,6 +3,7 @@
 //! One or all servers crash and restart from their disks. The network is partitioned, slow, lossy or stalled. Disks are
 //! slow or flip a bit in the log. Leadership is transferred, and servers are replaced. With nodes, processes also crash
 //! or restart gracefully while their containers keep running, machines are proven dead, and zones are partitioned.
+//! With actors, a graceful stop drains them first, and the machine or the leader may crash during that handover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,8 @@ use crate::world::World;
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=800;
 /// Between two replacements of a server.
 const REPLACEMENT_MS: std::ops::RangeInclusive<u64> = 1_000..=8_000;
+/// From the start of a drain to the crash that interrupts it. A handover takes a few round trips.
+const DRAIN_MS: std::ops::RangeInclusive<u64> = 1..=30;
 /// The timeouts of a whole membership change and of one attempt.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
 const TRY_MAX: Duration = Duration::from_secs(2);
@@ -66,7 +69,12 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
     let ids = world.up();
     let (Some(one), Some((other, store))) = (chance.pick(&ids), chance.pick(&running)) else { return Ok(()) };
     let weather = &world.servers.weather;
-    match chance.below(if world.nodes.is_some() { 21 } else { 15 }) {
+    let kinds = match (&world.nodes, world.program()) {
+        (None, _) => 15,
+        (Some(_), None) => 21,
+        (Some(_), Some(_)) => 24,
+    };
+    match chance.below(kinds) {
         0..=2 => {
             world.strike("crashes", format_args!("{} crashes", called(one)));
             world.crash(one).await;
@@ -138,6 +146,19 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
         20 => {
             world.strike("zone cuts", format_args!("the zone of {} is cut off", called(one)));
             weather.split(&world.machines(), |id| zone(id) == zone(one));
+        }
+        21..=23 => {
+            let Some(program) = world.program() else { return Ok(()) };
+            let leader = running.iter().find(|(_, store)| store.is_heard()).map(|(id, _)| *id);
+            let victim = leader.filter(|_| chance.below(2) == 0).unwrap_or(one);
+            world.strike(
+                "crashes during drains",
+                format_args!("{} drains, and {} crashes", called(one), called(victim)),
+            );
+            let _ = timeout(chance.ms(DRAIN_MS), program.drain(&name(one))).await;
+            world.stop(victim, End::Crash).await;
+            // A drained machine takes no shards until it restarts.
+            world.stop(one, End::Orderly).await;
         }
         _ => {
             let Some((heir, _)) = chance.pick(&running) else { return Ok(()) };

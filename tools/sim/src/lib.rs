@@ -26,9 +26,13 @@
 //! leave running, no fenced or stateful pod may run twice, and each workload must end up with exactly its pods.
 //! `--outages` replaces the storms with long outages, one at a time.
 //!
+//! With `--actors` as well, every machine hosts counters on the real `phalanx_sharding`, as entities and as a
+//! singleton, with the shortest lease. Clients increment them through all machines (see `program`). No key may have two
+//! live instances, and no acknowledged increment may be lost or applied twice (see `invariants::instances`).
+//!
 //! # Limits
 //!
-//! Not simulated: the gateway, the registry, the actors above the store, real containers, threads, clock skew, and
+//! Not simulated: the gateway, the registry, the control plane's actors, real containers, threads, clock skew, and
 //! process pauses (a stalled server is silent, but its own clock keeps running). `phalanx_failover` tests the last two
 //! against the lease cores. Snapshots are real files, and so is the log in one run of eight; otherwise the log is in
 //! memory and survives crashes.
@@ -71,6 +75,7 @@ mod plan;
 mod pods;
 #[cfg(feature = "processes")]
 pub mod processes;
+mod program;
 mod progress;
 mod report;
 mod servers;
@@ -90,11 +95,13 @@ use phalanx_store::{ServerId, StoreError};
 pub use plan::Plan;
 pub use progress::Progress;
 pub use report::Report;
+use tokio::runtime::{LocalOptions, LocalRuntime};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use chance::Chance;
 use invariants::converges::{agree, lose_leader, run_pods, take_writes};
+use invariants::instances::every_key_answers;
 use nodes::NODE_IDS;
 use pods::workloads::KINDS;
 use watched::Watched;
@@ -123,16 +130,21 @@ pub fn run(plan: Plan) -> io::Result<Report> {
 }
 
 fn run_here(plan: Plan, watched: &Watched) -> io::Result<Report> {
-    phalanx_store::chance_from(plan.seed);
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_time().start_paused(true);
     let on_others = watched.clone();
-    runtime.on_thread_start(move || on_others.enter());
-    #[cfg(tokio_unstable)]
-    runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(&plan.seed.to_le_bytes()));
-    let runtime = runtime.build()?;
-    runtime.spawn(watched.clone().count_seconds());
+    let runtime = runtime(plan.seed, move || on_others.enter())?;
+    runtime.spawn_local(watched.clone().count_seconds());
     runtime.block_on(simulate(plan))
+}
+
+/// Returns a runtime with virtual time, and seeds the current thread. It is local, so that any task can start a machine
+/// with an actor system.
+fn runtime(seed: u64, on_thread_start: impl Fn() + Send + Sync + 'static) -> io::Result<LocalRuntime> {
+    phalanx_store::chance_from(seed);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_time().start_paused(true).on_thread_start(on_thread_start);
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    builder.build_local(LocalOptions::default())
 }
 
 async fn simulate(plan: Plan) -> io::Result<Report> {
@@ -183,7 +195,8 @@ async fn play(world: &Arc<World>, plan: Plan) -> Result<(), String> {
     for (server, found) in agree(world).await? {
         world.invariants.lock().acknowledged.check(server, &found);
     }
-    lose_leader(world).await
+    lose_leader(world).await?;
+    every_key_answers(world).await
 }
 
 /// Alternates storms and calm periods until `end`. `next` is the first unused server ID.
@@ -200,6 +213,7 @@ async fn live_through(world: &Arc<World>, plan: Plan, mut next: ServerId, end: D
         next = ended("a membership change", replacing).await??;
         take_writes(world, "calm").await?;
         run_pods(world).await?;
+        every_key_answers(world).await?;
         sleep(CALM).await;
         let left = end.saturating_sub(world.elapsed());
         if left.is_zero() {
@@ -231,13 +245,14 @@ async fn found(world: &World, count: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Adds nodes and, once all machines hold their leases, workloads of all kinds.
+/// Adds nodes and, once all machines hold their leases, workloads of all kinds and the clients of the actors.
 async fn populate(world: &Arc<World>, count: u64) -> Result<(), String> {
     let Some(nodes) = &world.nodes else { return Ok(()) };
     for node in 1..=count {
         nodes.start(NODE_IDS + node)?;
     }
     run_pods(world).await?;
+    program::start_clients(world);
     tokio::spawn(outages::observe(Arc::downgrade(world), nodes.cluster.times));
     nodes.cluster.set_workloads(KINDS.len() * world.machines().len().div_ceil(MACHINES_PER_KIND));
     run_pods(world).await

@@ -49,6 +49,9 @@ struct Args {
     /// Evict pods after the default times, minutes, instead of a few seconds
     #[arg(long, requires = "nodes")]
     default_times: bool,
+    /// Run sharded entities and a singleton on all machines, and call them
+    #[arg(long, requires = "nodes")]
+    actors: bool,
     /// Test real processes instead, in a temporary cluster started by this `phalanx` binary
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["hours", "seconds", "calm", "far", "jobs", "transport", "witness", "nodes"])]
     processes: Option<PathBuf>,
@@ -82,6 +85,7 @@ fn main() -> ExitCode {
         nodes: args.nodes,
         outages: args.outages,
         default_times: args.default_times,
+        actors: args.actors,
         ..Plan::new(seed, Duration::from_secs(seconds))
     };
     let at_once = args.jobs.unwrap_or_else(|| available_parallelism().unwrap_or(NonZeroUsize::MIN));

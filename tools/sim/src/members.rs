@@ -31,11 +31,13 @@ use tokio::time::{Instant, sleep_until};
 use crate::nodes::is_node;
 use crate::notes::Notes;
 use crate::packets::addr;
+use crate::plan::Plan;
 use crate::pods::agent;
 use crate::pods::leader::{self, LeaderState, Term};
 use crate::pods::machine::Machine;
 use crate::pods::objects::{Objects, name_of};
 use crate::pods::workloads::{Times, Workload, workload_of};
+use crate::program::Program;
 use crate::servers::name;
 
 const ZONES: u64 = 3;
@@ -50,8 +52,8 @@ pub fn zone(id: ServerId) -> u64 {
 /// How a member's process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// SIGTERM: the member announces its restart, secures its lease and transfers leadership. Its containers keep
-    /// running.
+    /// SIGTERM: the member hands its actors over, announces its restart, secures its lease and transfers leadership.
+    /// Its containers keep running.
     Orderly,
     /// SIGKILL. The containers keep running.
     Crash,
@@ -66,6 +68,8 @@ pub struct Cluster {
     pub notes: Arc<Notes>,
     pub times: Times,
     pub settings: Mutex<Settings>,
+    /// In a run with actors.
+    pub program: Option<Program>,
     /// The latest objects that a leader has committed.
     pub objects: Mutex<Objects>,
     /// Wakes the leader when members, workloads or proofs change.
@@ -80,8 +84,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(notes: Arc<Notes>, times: Times) -> Cluster {
+    pub fn new(notes: Arc<Notes>, plan: &Plan) -> Cluster {
+        let times = plan.times();
         Cluster {
+            program: plan.actors.then(|| Program::new(notes.clone(), plan.seed)),
             notes,
             times,
             settings: Mutex::new(times.settings()),
@@ -209,6 +215,9 @@ impl Member {
         let mut tasks = JoinSet::new();
         tasks.spawn(boot.clone().meet_others());
         tasks.spawn(agent::run(boot.clone()));
+        if let Some(program) = &cluster.program {
+            program.start(&boot, store.clone(), &mut tasks);
+        }
         if let Some(store) = store {
             store.before_handover(boot.leases.giving_up());
             tasks.spawn(boot.clone().hold_office(store));
@@ -219,6 +228,9 @@ impl Member {
     /// Ends the process. For a graceful stop, call [`Boot::announce_restart`] first.
     pub async fn end(mut self, how: End) {
         self.tasks.abort_all();
+        if let Some(program) = &self.boot.cluster.program {
+            program.kill(self.boot.transport.node());
+        }
         if how == End::Orderly {
             self.boot.leases.step_down();
             self.boot.transport.close().await;
@@ -232,6 +244,9 @@ impl Member {
 impl Boot {
     /// Performs the first steps of a graceful stop, while the member is still running.
     pub async fn announce_restart(&self, store: Option<&ReplicatedStore>) {
+        if let Some(program) = &self.cluster.program {
+            program.stop(self.transport.node()).await;
+        }
         self.leases.leave();
         self.leases.secure_restart().await;
         if let Some(store) = store {

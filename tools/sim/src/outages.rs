@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::chance::Chance;
 use crate::invariants::converges::run_pods;
 use crate::invariants::harm::{NOTICED_AFTER, Truth};
+use crate::invariants::instances::every_key_answers;
 use crate::members::{End, zone};
 use crate::nodes::is_node;
 use crate::pace::Storms;
@@ -188,7 +189,7 @@ pub async fn recover(world: &World, times: Times) -> Result<(), String> {
     sleep(NOTICED_AFTER + times.own_lease / 10).await;
     run_pods(world).await?;
     world.invariants.lock().harm.spares_fenced = false;
-    Ok(())
+    every_key_answers(world).await
 }
 
 /// Returns a very short length, or one near a pod's own lease or an eviction timeout.

@@ -31,6 +31,8 @@ pub struct Plan {
     pub outages: bool,
     /// With nodes: the default times of eviction, instead of a few seconds.
     pub default_times: bool,
+    /// With nodes: all machines host sharded entities and a singleton, and clients call them.
+    pub actors: bool,
 }
 
 impl Plan {
@@ -46,6 +48,7 @@ impl Plan {
             nodes: 0,
             outages: false,
             default_times: false,
+            actors: false,
         }
     }
 
@@ -71,7 +74,8 @@ impl Plan {
 /// Formats the plan as command-line arguments.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Plan { seed, faults, calm, far, over_transport, with_witness, nodes, outages, default_times } = self;
+        let Plan { seed, faults, calm, far, over_transport, with_witness, nodes, outages, default_times, actors } =
+            self;
         write!(f, "--seed {seed} --seconds {}", faults.as_secs())?;
         if !calm.is_zero() {
             write!(f, " --calm {}", calm.as_secs())?;
@@ -85,6 +89,7 @@ impl fmt::Display for Plan {
             (*with_witness, " --witness"),
             (*outages, " --outages"),
             (*default_times, " --default-times"),
+            (*actors, " --actors"),
         ];
         options.into_iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| f.write_str(option))
     }
@@ -102,8 +107,8 @@ mod tests {
         assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --calm 300 --far --witness");
         let plan = Plan { nodes: 10, ..Plan::new(7, Duration::from_secs(30)) };
         assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10");
-        let plan = Plan { outages: true, default_times: true, ..plan };
-        assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10 --outages --default-times");
+        let plan = Plan { outages: true, default_times: true, actors: true, ..plan };
+        assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10 --outages --default-times --actors");
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl Report {
             story: world.story(),
             broken: failed.into_iter().chain(broken).collect(),
             undecided,
-            fingerprint: invariants.linearizable.fingerprint(),
+            fingerprint: invariants.linearizable.fingerprint() ^ invariants.instances.fingerprint,
         }
     }
 

@@ -13,6 +13,7 @@ use crate::notes::Notes;
 use crate::pace::{Pace, Storms};
 use crate::packets::Wires;
 use crate::plan::Plan;
+use crate::program::Program;
 use crate::servers::Servers;
 use crate::weather::Weather;
 
@@ -29,7 +30,7 @@ impl World {
     pub fn new(plan: &Plan) -> io::Result<World> {
         let (notes, weather) = (Arc::new(Notes::begin()), Weather::new(plan));
         let wires = plan.has_transport().then(|| Wires::new(weather.clone(), plan.seed));
-        let cluster = (plan.nodes > 0).then(|| Arc::new(Cluster::new(notes.clone(), plan.times())));
+        let cluster = (plan.nodes > 0).then(|| Arc::new(Cluster::new(notes.clone(), plan)));
         let nodes = wires.clone().zip(cluster.clone()).map(|(wires, cluster)| Nodes::new(wires, cluster));
         let servers = Servers::new(plan, weather, wires, cluster)?;
         Ok(World { servers, nodes, pace: Pace::default(), storms: Mutex::default(), notes })
@@ -44,6 +45,11 @@ impl World {
     /// Returns the number of the current calm period, if any.
     pub fn calm(&self) -> Option<u64> {
         self.pace.is_calm().then(|| self.storms.lock().count)
+    }
+
+    /// Returns the program, in a run with actors.
+    pub fn program(&self) -> Option<&Program> {
+        self.nodes.as_ref()?.cluster.program.as_ref()
     }
 
     /// All members of a cluster with nodes, whether or not they run.

@@ -1,12 +1,13 @@
 //! The invariants, one per module. Each records what clients observed, and describes any violation.
 //!
-//! All except `converges` are pure.
+//! Only `converges` and `instances::every_key_answers` send requests; the rest is pure.
 
 pub mod acknowledged;
 pub mod answered;
 pub mod converges;
 pub mod exclusive;
 pub mod harm;
+pub mod instances;
 pub mod leader;
 pub mod linearizable;
 pub mod revisions;
@@ -16,6 +17,7 @@ use acknowledged::Acknowledged;
 use answered::Answered;
 use exclusive::Exclusive;
 use harm::Harm;
+use instances::Instances;
 use leader::Leader;
 use linearizable::Linearizable;
 use revisions::Revisions;
@@ -27,6 +29,7 @@ pub struct Invariants {
     pub answered: Answered,
     pub exclusive: Exclusive,
     pub harm: Harm,
+    pub instances: Instances,
     pub leader: Leader,
     pub linearizable: Linearizable,
     pub revisions: Revisions,
@@ -43,6 +46,7 @@ impl Invariants {
             .chain(of("requests succeed in fault-free periods", self.answered.broken.clone()))
             .chain(of("exclusive pods run at most once", self.exclusive.broken.clone()))
             .chain(of("no container is stopped that Kubernetes would leave running", self.harm.broken.clone()))
+            .chain(of("each actor key behaves as one counter", self.instances.check()))
             .chain(of("at most one server leads", self.leader.broken.clone()))
             .chain(of("histories are linearizable", unordered))
             .chain(of("revisions increase and are unique", self.revisions.broken.clone()))
