@@ -1,7 +1,14 @@
 //! An actor-based container orchestrator: Kubernetes on the outside, Erlang/OTP on the inside, one binary.
 //!
-//! This crate runs a complete cluster inside your program: a replicated store, the Kubernetes API, the scheduler, the
-//! controllers, and nodes that run pods. It needs no root and no other software. Containers can be async functions:
+//! This crate runs a cluster inside your program: a replicated store, the Kubernetes API, the scheduler, the
+//! controllers, and nodes that run pods. It needs no root and no other software.
+//!
+//! - [`Member`] makes a service one node: the same binary on three machines is a self-healing cluster.
+//! - [`Cluster`] runs all nodes in one process, where a test can kill and partition them.
+//! - [`App`] lists what either of them runs: [tasks](TaskContext), [Deployments](TaskDeployment),
+//!   [controllers](App::controller), and [`actors`] as sharded entities, singletons or replicas.
+//!
+//! A task is an async function that pods run as a container:
 //!
 //! ```
 //! use std::time::Duration;
@@ -41,8 +48,8 @@
 //! }
 //! ```
 //!
-//! Start with [`Cluster`] for a cluster in one process, or with [`Member`] to make the program one node of a cluster
-//! that spans machines. Both run an [`App`]. The [`runtime`] module has the traits for custom container runtimes.
+//! In the repository, `docs/embedding.md` leads from `cargo new` to three machines, and `docs/actors.md` states the
+//! guarantees of actors. The [`runtime`] module has the traits for custom container runtimes.
 //! The supervision and transport layers are also available on their own, as `phalanx-actors` and `phalanx-transport`.
 //!
 //! # Features
@@ -140,5 +147,21 @@ pub use scheduler::profiles::Candidate;
 pub use scheduler::profiles::Offer;
 
 #[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+mod readme {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/controllers.md")]
+mod controllers_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/embedding.md")]
+mod embedding_guide {}
+
+#[cfg(doctest)]
 #[doc = include_str!("../docs/tasks.md")]
 mod tasks_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/testing.md")]
+mod testing_guide {}
