@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use phalanx::actors::{Actor, ActorRef, Ctx, Exit, Handler, Instance, Reply, ShardOptions};
 use phalanx::k8s_openapi::api::apps::v1::Deployment;
-use phalanx::k8s_openapi::api::core::v1::ConfigMap;
+use phalanx::k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Pod};
 use phalanx::kube::api::{Patch, PatchParams};
 use phalanx::kube::runtime::controller::Action;
 use phalanx::kube::{Api, Client, ResourceExt};
@@ -115,4 +115,19 @@ async fn a_restart_undoes_scaling_only_if_the_declaration_has_changed() {
         assert_eq!(web.spec.and_then(|spec| spec.replicas), Some(expected));
         cluster.shutdown().await.expect("shut down");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_task_on_the_host_network_is_an_endpoint_at_the_address_of_its_node() {
+    let web = TaskDeployment::new("web").port(8080).host_network();
+    let cluster = Cluster::builder().app(App::new().task("web", serve).deployment(web)).start().await.expect("started");
+    cluster.wait_for("default", "web", ready(1), WITHIN).await.expect("ready");
+    let pods: Vec<Pod> = cluster.list("default").await.expect("listed");
+    let host_ip = pods[0].status.as_ref().and_then(|status| status.host_ip.clone()).expect("an address");
+    let lists_node = |endpoints: &Endpoints| {
+        let addresses = endpoints.subsets.iter().flatten().flat_map(|subset| subset.addresses.iter().flatten());
+        addresses.map(|address| &address.ip).eq([&host_ip])
+    };
+    cluster.wait_for("default", "web", lists_node, WITHIN).await.expect("an endpoint");
+    cluster.shutdown().await.expect("shut down");
 }

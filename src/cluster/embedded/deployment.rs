@@ -24,6 +24,7 @@ pub struct TaskDeployment {
     service_account: Option<String>,
     reports_readiness: bool,
     spreads: bool,
+    host_network: bool,
 }
 
 impl TaskDeployment {
@@ -42,6 +43,7 @@ impl TaskDeployment {
             service_account: None,
             reports_readiness: false,
             spreads: false,
+            host_network: false,
         }
     }
 
@@ -79,6 +81,13 @@ impl TaskDeployment {
     /// Adds a TCP port on which the task listens, and exposes it through a Service with the Deployment's name.
     pub fn port(mut self, port: u16) -> Self {
         self.ports.push(port);
+        self
+    }
+
+    /// Gives the pods their node's address, so that other machines can reach their ports. The task should listen on the
+    /// unspecified address. A node then runs at most one of the pods, if they have a port.
+    pub fn host_network(mut self) -> Self {
+        self.host_network = true;
         self
     }
 
@@ -146,6 +155,11 @@ impl TaskDeployment {
         }
         let mut objects = vec![json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata,
             "spec": {"replicas": self.replicas, "selector": {"matchLabels": labels}, "template": pod}})];
+        if self.host_network {
+            objects[0]["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
+            // A new pod cannot start beside the old one, which has the port.
+            objects[0]["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+        }
         if !self.ports.is_empty() {
             let port = |port: &u16| json!({"name": format!("tcp-{port}"), "port": port});
             let ports: Vec<Value> = self.ports.iter().map(port).collect();

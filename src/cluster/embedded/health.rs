@@ -49,7 +49,7 @@ pub struct MemberInfo {
     pub name: String,
     /// The member's role.
     pub role: Role,
-    /// Whether this member has a connection to it, or is it. Agents connect to each other only when they need to.
+    /// Whether this member has a connection to it, or is it.
     pub connected: bool,
     /// Whether it is the leader, as far as this member knows.
     pub leader: bool,
