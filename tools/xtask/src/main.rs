@@ -17,7 +17,7 @@ Tasks:
   lint           Check formatting, clippy and the licenses of dependencies
   package        Build and document the packaged crates as a dependent crate would";
 
-const EXAMPLES: [&str; 6] = ["embedded", "task_pods", "operator", "pool", "pipeline", "connections"];
+const EXAMPLES: [&str; 7] = ["embedded", "task_pods", "operator", "shop", "pool", "pipeline", "connections"];
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -66,6 +66,8 @@ fn lint() -> Result {
     licenses::check()?;
     // In the whole workspace, other crates enable every feature.
     run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))?;
+    // Separately, because the dev-dependencies of an example enable features that a dependent crate does not get.
+    run(&mut cargo("clippy --locked --package phalanx --no-default-features --example shop -- -D warnings"))?;
     run(workspace("clippy --all-targets").args(["--", "-D", "warnings"]))
 }
 
