@@ -20,6 +20,8 @@ mod outages;
 mod plugins;
 mod postgres;
 mod resize;
+mod shop;
+mod shop_history;
 mod short;
 mod shutdown;
 mod storage;
