@@ -27,7 +27,6 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
-use phalanx::actors::LEASE_MIN;
 use serde_json::json;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -168,7 +167,15 @@ impl Shop {
             File::create(&file).expect("created");
             give_away(&file);
         }
+        File::create(program_file(&world)).expect("created");
+        let binary = std::env::current_exe().expect("this binary");
         for machine in MACHINES {
+            // The build directory may be closed to other users.
+            world.machines[machine].must(&format!(
+                "mount --bind '{}' '{}'",
+                binary.display(),
+                program_file(&world).display()
+            ));
             fs::create_dir(world.node_dir(machine)).expect("created");
             give_away(&world.node_dir(machine));
             // The node keeps its pods' tokens there. This way they end with the machine.
@@ -343,7 +350,7 @@ fn launch(world: &World, machine: usize, version: &str) -> Child {
     let log = world.dir().join(format!("{}.log", host.name));
     host.command("setpriv")
         .args(["--clear-groups", "--reuid", &user, "--regid", &user])
-        .arg(std::env::current_exe().expect("this binary"))
+        .arg(program_file(world))
         .args(["--exact", "shop::node_process", "--nocapture"])
         .env(HISTORY, history_file(world))
         .env("SHOP_NAME", &host.name)
@@ -353,7 +360,6 @@ fn launch(world: &World, machine: usize, version: &str) -> Child {
         .env("SHOP_LISTEN", &peers[machine])
         .env("SHOP_HTTP", HTTP.to_string())
         .env("SHOP_LEDGER", ledger_file(world))
-        .env("SHOP_ACTOR_LEASE_MS", LEASE_MIN.as_millis().to_string())
         .env("SHOP_VERSION", version)
         .stdout(append(&log))
         .stderr(append(&log))
@@ -402,6 +408,10 @@ fn others(machine: usize) -> Vec<usize> {
 
 fn history_file(world: &World) -> PathBuf {
     world.dir().join("history")
+}
+
+fn program_file(world: &World) -> PathBuf {
+    world.dir().join("shop")
 }
 
 fn ledger_file(world: &World) -> PathBuf {

@@ -263,6 +263,9 @@ async fn start(settings: &Checked, app: &App, progress: &Progress) -> Result<(Me
     };
     let (actors, unfinished) = (Actors::default(), Unfinished::new(&node.shared().transport));
     let installed = async {
+        if node.shared().server.is_some() {
+            node.shared().write_kubeconfig().map_err(|error| NodeError::Agent(error.into()))?;
+        }
         node.supervise(children).await?;
         let leader = app::connect(&node, &tasks).await?;
         app.start_host(&node, leader, (actors.clone(), settings.actor_lease), Handle::current()).await
