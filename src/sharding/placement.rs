@@ -110,16 +110,15 @@ impl Placement {
     /// Ends expired sessions, marks the shards that should move, and returns the next transaction. Its changes must be
     /// [applied](Self::apply) before the next call.
     pub fn plan(&mut self, now_ms: u64) -> Vec<Change> {
-        let mut changes = Vec::new();
-        for (node, host) in &mut self.hosts {
+        for host in self.hosts.values_mut() {
             host.has_ended |= now_ms >= host.until_ms;
-            if host.has_ended && !self.applicants.contains_key(node) {
-                changes.push(Change::Close(node.clone()));
-            }
         }
-        for (node, record) in &self.applicants {
-            if self.hosts.get(node).is_none_or(|host| host.has_ended) {
-                changes.push(Change::Open(node.clone(), record.clone()));
+        // One for each transaction, because its revision becomes the id of the session.
+        let opened = self.applicants.iter().find(|(node, _)| self.hosts.get(*node).is_none_or(|host| host.has_ended));
+        let mut changes = Vec::from_iter(opened.map(|(node, record)| Change::Open(node.clone(), record.clone())));
+        for (node, host) in &self.hosts {
+            if host.has_ended && opened.is_none_or(|(opened, _)| opened != node) {
+                changes.push(Change::Close(node.clone()));
             }
         }
         let offered = self.hosts.values().flat_map(|host| &host.record.kinds);

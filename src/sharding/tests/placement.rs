@@ -126,6 +126,17 @@ fn a_second_session_of_a_node_waits_for_the_end_of_the_first() {
 }
 
 #[test]
+fn sessions_that_are_requested_together_get_different_ids() {
+    let mut world = World::default();
+    for node in ["a", "b"] {
+        assert_eq!(world.placement.open(node, record(0), false, 0), None);
+    }
+    world.settle();
+    let hosts = world.placement.table().hosts;
+    assert_ne!(hosts["a"].session, hosts["b"].session);
+}
+
+#[test]
 fn a_release_counts_only_from_the_owner_and_with_the_current_token() {
     let mut world = World::with(&["a", "b"]);
     let before = world.placement.table();
