@@ -396,7 +396,7 @@ impl Member {
     pub async fn abort(self) {
         self.shared.transport.abort();
         if let Some(server) = &self.shared.server {
-            server.store.abort().await;
+            server.abort().await;
         }
         self.system().kill();
     }

@@ -344,7 +344,7 @@ impl Parts {
         }
         self.kill();
         if let Some(server) = &self.shared.server {
-            server.store.abort().await;
+            server.abort().await;
         }
         self.shared.transport.close().await;
         // The process lives on, so the file would keep another one from using the directory.

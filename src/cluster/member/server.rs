@@ -186,6 +186,12 @@ impl Server {
         server
     }
 
+    /// Stops the store abruptly. Also ends the agents' sessions, which a killed leader's actors leave open.
+    pub(crate) async fn abort(&self) {
+        self.sessions.close();
+        self.store.abort().await;
+    }
+
     /// Fills the feed of Services and endpoints from this server's replica. Never returns.
     pub(super) async fn feed(self: Arc<Self>) {
         self.feed.clone().run(Registry::new(Kinds::builtin(), Arc::new(self.store.clone()))).await;
