@@ -221,14 +221,16 @@ async fn a_pods_shim_is_small() {
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let container = node.start(node.spec("p", "c", "seq 100000; sleep 1000")).await;
     container.exec(&["true".into()], TIMEOUT).await.unwrap();
-    let text = std::fs::read_to_string(format!("/proc/{}/smaps_rollup", shim(&node, "p"))).unwrap();
-    let kib = |name: &str| -> u64 {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        line.split_whitespace().next().unwrap().parse().unwrap()
-    };
-    let private = kib("Private_Dirty:") + kib("Private_Clean:");
-    eprintln!("the shim of a pod has {private} KiB of its own, {} shared in proportion", kib("Pss:"));
-    // The test binary is unoptimized, and relocating it dirties many pages. `Private_Dirty` is unsuitable because it
-    // also counts pages of the binary that are not yet written to disk.
-    assert!(kib("Pss_Anon:") < 8 * 1024, "{text}");
+    let text = std::fs::read_to_string(format!("/proc/{}/smaps", shim(&node, "p"))).unwrap();
+    // The pages that the loader relocates are read-only afterwards. They grow with the unoptimized binary, whatever the
+    // shim does. `Private_Dirty` is unsuitable because it also counts pages of the binary that are not yet on disk.
+    let (mut is_writable, mut written_kib) = (false, 0);
+    for line in text.lines() {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["Anonymous:", kib, _] if is_writable => written_kib += kib.parse::<u64>().unwrap(),
+            [range, permissions, ..] if !range.ends_with(':') => is_writable = permissions.contains('w'),
+            _ => {}
+        }
+    }
+    assert!((1..1536).contains(&written_kib), "{written_kib} KiB of heap, stacks and data: {text}");
 }
