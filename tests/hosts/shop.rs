@@ -185,6 +185,10 @@ impl Shop {
         }
         world.wait_for("all nodes serving", |world| MACHINES.iter().all(|at| get(world, *at, "/healthz").is_some()));
 
+        for (node, machine) in world.list("nodes").iter().zip(&world.machines) {
+            assert_eq!(node["status"]["addresses"][0]["address"], machine.address, "it listens on 0.0.0.0");
+        }
+
         let (history, stop) = (history_file(&world), CancellationToken::new());
         let load = Load { history, request_timeout, attempts: Mutex::default(), is_restarting: Default::default() };
         let load = Arc::new(load);
@@ -357,7 +361,6 @@ fn launch(world: &World, machine: usize, version: &str) -> Child {
         .env("SHOP_DIR", world.node_dir(machine))
         .env("SHOP_PEERS", peers.join(","))
         .env("SHOP_SECRET", "0123456789abcdef")
-        .env("SHOP_LISTEN", &peers[machine])
         .env("SHOP_HTTP", HTTP.to_string())
         .env("SHOP_LEDGER", ledger_file(world))
         .env("SHOP_VERSION", version)

@@ -199,12 +199,18 @@ impl Discovery {
     /// Sends one request. Also returns the connection's local address, and whether `peer` may name several machines.
     async fn ask<T: DeserializeOwned>(&self, peer: &str, request: &Request) -> Result<(T, (IpAddr, bool)), String> {
         let exchange = async {
-            let addresses: BTreeSet<SocketAddr> = tokio::net::lookup_host(peer).await?.collect();
+            let mut addresses: BTreeSet<SocketAddr> = tokio::net::lookup_host(peer).await?.collect();
             if addresses.is_empty() {
                 return Err(io::Error::other("the name has no address"));
             }
             let count = |v4: bool| addresses.iter().filter(|at| at.is_ipv4() == v4 && !at.ip().is_loopback()).count();
             let is_ambiguous = count(true) > 1 || count(false) > 1;
+            // Debian resolves the machine's own name to 127.0.1.1, where this member may not listen.
+            let own = self.listener.local_addr()?;
+            let is_own_name = addresses.iter().all(|at| at.ip().is_loopback() && at.port() == own.port());
+            if is_own_name && !own.ip().is_loopback() && !own.ip().is_unspecified() {
+                addresses.insert(own);
+            }
             let attempts: Vec<_> = addresses.iter().map(|at| TcpStream::connect(*at).boxed()).collect();
             let (stream, _) = select_ok(attempts).await?;
             stream.set_nodelay(true)?;

@@ -183,7 +183,7 @@ impl MemberSettings {
             (None, Some(path)) => Some(read(&path)?),
             (secret, None) => secret,
         };
-        let secret = secret.map(|secret| secret.trim().to_owned());
+        let secret = secret.map(|secret| phalanx_yaml::plain(&secret).trim().to_owned());
         if secret.as_ref().is_some_and(|secret| secret.len() < SECRET_BYTES_MIN) {
             let why =
                 format!("the secret has fewer than {SECRET_BYTES_MIN} bytes; create one with `openssl rand -hex 32`");
@@ -200,6 +200,14 @@ impl MemberSettings {
         }
         let listen = parse("`listen`", self.listen, "IP:PORT, such as 0.0.0.0:7443")?;
         let default = secret.as_ref().map(|_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, TRANSPORT_PORT)));
+        let listen = listen.or(default);
+        if listen.is_some_and(|listen| listen.is_ipv4())
+            && let Some(peer) = peers.iter().find(|peer| peer.starts_with('['))
+        {
+            return Err(invalid(format!(
+                "the peer {peer} has an IPv6 address; set `listen` to one, such as [::]:7443"
+            )));
+        }
         let actor_lease = self.actor_lease_ms.map_or(LEASE_DEFAULT, Duration::from_millis);
         if !(LEASE_MIN..=LEASE_MAX).contains(&actor_lease) {
             return Err(invalid(format!(
@@ -210,7 +218,7 @@ impl MemberSettings {
             name,
             dir,
             role,
-            listen: listen.or(default),
+            listen,
             api: parse("`api`", self.api, "IP:PORT, such as 0.0.0.0:6443")?,
             advertise: parse("`advertise`", self.advertise, "an IP address without a port")?,
             join,
@@ -267,7 +275,7 @@ fn parse<T: FromStr>(setting: &str, text: Option<String>, expected: &str) -> Res
 }
 
 fn read(path: &Path) -> Result<String, MemberError> {
-    std::fs::read_to_string(path).map_err(|error| invalid(format!("cannot read {}: {error}", path.display())))
+    phalanx_yaml::file(path).map_err(|error| invalid(format!("cannot read {}: {error}", path.display())))
 }
 
 /// Returns the host name without its domain.
@@ -296,12 +304,28 @@ mod tests {
     }
 
     #[test]
+    fn a_secret_file_gives_the_same_secret_in_any_encoding() {
+        const SECRET: &str = "0123456789abcdef";
+        let dir = tempfile::tempdir().expect("tempdir");
+        let (path, marked) = (dir.path().join("secret"), format!("\u{feff}{SECRET}\r\n"));
+        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [SECRET.into(), marked.into_bytes(), utf16] {
+            std::fs::write::<_, Vec<u8>>(&path, bytes).expect("written");
+            let mut settings: MemberSettings =
+                phalanx_yaml::read("{name: a, dir: state, peers: ['a:1']}").expect("valid");
+            settings.secret_file = Some(path.clone());
+            assert_eq!(settings.check().expect("valid").secret.as_deref(), Some(SECRET));
+        }
+    }
+
+    #[test]
     fn invalid_settings_are_rejected_by_name() {
         assert!(phalanx_yaml::read::<MemberSettings>("peer: a:1").is_err());
         for (fields, expected) in [
             ("peers: ['a:1'], secret: short", "openssl rand"),
             ("peers: ['a:1']", "set together"),
             ("peers: [a], secret: abcdefghijklmnop", "HOST:PORT"),
+            ("peers: ['[fd00::1]:1'], secret: abcdefghijklmnop", "set `listen`"),
             ("role: agent", "cannot found"),
             ("listen: nowhere", "`listen` must be"),
         ] {

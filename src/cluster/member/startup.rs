@@ -101,7 +101,13 @@ pub(super) async fn appear(
     if matches!(config.containers, Containers::Own(_)) {
         predecessors::stop(&config.dir, &node).await?;
     }
-    node.member.transport = ports::announced(transport.local_addr(), &config.dir.members()?).to_string();
+    let mut announced = ports::announced(transport.local_addr(), &config.dir.members()?);
+    // An embedded founder knows which of its addresses reaches its peers, while the default route may use another.
+    let is_embedded_founder = entry == Entry::Founds && matches!(config.containers, Containers::Given(_));
+    if is_embedded_founder && transport.local_addr().ip().is_unspecified() {
+        announced.set_ip(advertised.address.filter(|ip| !ports::is_elsewhere(*ip)).unwrap_or(announced.ip()));
+    }
+    node.member.transport = announced.to_string();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
     let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
     Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned }, entry, transport))
