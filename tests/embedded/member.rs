@@ -35,13 +35,13 @@ impl Peers {
     }
 
     /// A member that knows neither the peers nor the secret.
-    fn stranger(&self, name: &str) -> MemberBuilder {
+    fn unlisted(&self, name: &str) -> MemberBuilder {
         let builder = Member::builder().name(name).dir(self.dir.path().join(name));
         builder.listen("127.0.0.1:0").api("127.0.0.1:0").start_timeout(WITHIN)
     }
 
     fn listed(&self, index: usize) -> MemberBuilder {
-        self.stranger(&format!("m{index}")).listen(&self.addresses[index]).peers(&self.addresses).secret(SECRET)
+        self.unlisted(&format!("m{index}")).listen(&self.addresses[index]).peers(&self.addresses).secret(SECRET)
     }
 
     /// Starts all peers, the founder last, and returns them in the order of the list.
@@ -82,11 +82,20 @@ async fn peers_form_one_cluster_and_a_wiped_founder_does_not_found_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn two_members_cannot_share_a_directory() {
+    let peers = Peers::new(0);
+    let (one, other) = tokio::join!(peers.unlisted("twin").start(), peers.unlisted("twin").start());
+    let ((Ok(member), Err(error)) | (Err(error), Ok(member))) = (one, other) else { panic!("exactly one starts") };
+    assert!(error.to_string().contains("another member is using it"), "{error}");
+    member.shutdown().await.expect("shut down");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_secret_is_named_in_the_error() {
     let peers = Peers::new(2);
-    let stranger = peers.listed(1).secret("fedcba9876543210").start();
+    let other = peers.listed(1).secret("fedcba9876543210").start();
     let error = tokio::select! {
-        started = stranger => panic!("{started:?}"),
+        started = other => panic!("{started:?}"),
         started = peers.listed(0).start_timeout(BRIEFLY).start() => started.expect_err("no cluster").to_string(),
     };
     assert!(error.contains(&peers.addresses[1]) && error.contains("different secret"), "{error}");
@@ -96,7 +105,7 @@ async fn a_wrong_secret_is_named_in_the_error() {
 async fn an_agent_takes_part_in_actors_only_with_the_secret_or_the_label() {
     let peers = Peers::new(1);
     let server = peers.start(&counters()).await.remove(0);
-    let agent = |name: &str| peers.stranger(name).role(Role::Agent).app(counters());
+    let agent = |name: &str| peers.unlisted(name).role(Role::Agent).app(counters());
     let counter = |member: &Member| member.actors().entity::<Counter>("counter", "a");
 
     let trusted = agent("trusted").peers(&peers.addresses).secret(SECRET).start().await.expect("joins");
@@ -138,6 +147,9 @@ async fn a_shutdown_moves_tasks_and_entities_and_the_next_start_takes_them_again
         let (value, host) = leaving.actors().entity::<Counter>("counter", key).ask(Raise(0)).await.expect("answered");
         assert!(value == key && host != node, "{value} on {host}");
     }
+    let pods = Api::<Pod>::default_namespaced(leaving.client().await.expect("a client"));
+    let stopped = ListParams::default().fields("status.phase=Failed");
+    eventually("its pod is deleted", async || pods.list(&stopped).await.is_ok_and(|all| all.items.is_empty())).await;
     leaving.shutdown().await.expect("shut down");
     eventually("the pod has moved", async || running_on(&members[0]).await.is_some_and(|on| on != node)).await;
 

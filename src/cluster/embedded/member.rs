@@ -9,13 +9,18 @@
 //! `member_builder` starts it.
 
 use std::fmt;
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
 use phalanx_actors::System;
+use phalanx_api::{FieldSelector, Status};
 use phalanx_node::{Agent, ShutdownGrace};
+use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 use phalanx_runtime::task::TaskRuntime;
 use phalanx_security::TokenRole;
 use phalanx_security::join::MemberRecord;
@@ -125,6 +130,7 @@ impl Member {
         tasks: Arc<TaskRuntime>,
         (host, actors): (Arc<Host>, Actors),
         grace: Duration,
+        lock: File,
     ) -> Self {
         let parts = Parts {
             shared: node.shared().clone(),
@@ -137,7 +143,11 @@ impl Member {
         };
         let ((set_health, health), (set_members, members)) = (watch::channel(Health::NoQuorum), watch::channel(vec![]));
         health::refresh(&parts.shared, &set_health, &set_members);
-        let driver = tokio::spawn(parts.clone().drive(node, set_health, set_members));
+        let drive = parts.clone().drive(node, set_health, set_members);
+        let driver = tokio::spawn(async move {
+            drive.await;
+            drop(lock);
+        });
         Self { parts, actors, health, members, grace, drained: OnceCell::new(), driver }
     }
 
@@ -191,7 +201,8 @@ impl Member {
         self.parts.shared.kubeconfig().map_err(MemberError::Unavailable)
     }
 
-    /// Returns an administrator's [`kube::Client`] that connects to this server.
+    /// Returns an administrator's [`kube::Client`] that connects to this server. Its certificate is not renewed, so
+    /// create a new one after a CA rotation, and before the certificate expires.
     ///
     /// # Errors
     /// Fails on an agent.
@@ -223,7 +234,15 @@ impl Member {
         let Parts { shared, agent, host, system, .. } = &self.parts;
         shared.shut_down.store(true, Ordering::Relaxed);
         let grace = ShutdownGrace { total_s: self.grace.as_secs_f64().ceil() as u64, critical_s: 0 };
-        let moved = futures::future::join(agent.shut_down(system, grace), host.drain());
+        let pods = async {
+            agent.shut_down(system, grace).await;
+            if let Some(registry) = shared.registry()
+                && let Err(status) = delete_terminated(&registry).await
+            {
+                tracing::warn!(%status, "cannot delete the pods that were stopped");
+            }
+        };
+        let moved = futures::future::join(pods, host.drain());
         tokio::select! {
             biased;
             _ = self.stopped() => {}
@@ -279,6 +298,25 @@ impl Member {
             _ => format!("{} was stopped", self.name()),
         })
     }
+}
+
+/// Deletes the task pods of ReplicaSets that a drain has stopped, or each upgrade would leave one for every replica.
+/// That includes those of agents, which may not delete pods.
+async fn delete_terminated(registry: &Registry) -> Result<(), Status> {
+    let pods = registry.api::<Pod>();
+    let kind = registry.kinds().by_kind("", "v1", "Pod").ok_or_else(Status::unknown_resource)?;
+    let field = FieldSelector::parse(kind, "status.phase=Failed")?;
+    for pod in pods.list(None, &ListOptions { field, ..ListOptions::default() }).await? {
+        let is_task = pod.spec.as_ref().is_some_and(|spec| spec.runtime_class_name.as_deref() == Some("task"));
+        let is_drained = pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Terminated"));
+        if is_task && is_drained && pod.owner_references().iter().any(|owner| owner.kind == "ReplicaSet") {
+            match pods.delete(pod.metadata.namespace.as_deref(), &pod.name_any(), &DeleteOptions::default()).await {
+                Err(status) if status.http_code() != 404 => return Err(status),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
 }
 
 impl fmt::Debug for Member {

@@ -1,7 +1,8 @@
 //! Configures an embedded member, and starts it: finds its cluster, starts its node, and waits until it is ready.
 
+use std::fs::{File, TryLockError};
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ use crate::layout::make_directory;
 use crate::member::containers::Containers;
 use crate::member::sharding::ACCESS_LABEL;
 use crate::member::{Member as NodeMember, MemberConfig, MemberError as NodeError, Unfinished, tree};
+use crate::retry::retry;
 
 /// How often a starting member checks whether it is ready.
 const READY_POLL: Duration = Duration::from_millis(10);
@@ -42,6 +44,8 @@ const READY_POLL: Duration = Duration::from_millis(10);
 const RETRY: Duration = Duration::from_millis(100);
 /// How often a starting member logs what it is waiting for.
 const LOG_EVERY: Duration = Duration::from_secs(3);
+/// How long a member that was just dropped or killed may still hold its directory.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first port that needs no privileges.
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
@@ -125,7 +129,7 @@ impl MemberBuilder {
         self
     }
 
-    /// Sets the secret that the peers share: at least 16 random bytes, for example from `openssl rand -hex 32`.
+    /// Sets the secret that the peers share: at least 16 random characters, for example from `openssl rand -hex 32`.
     /// Surrounding whitespace is ignored.
     ///
     /// Whoever knows the secret can join as a server, and then controls the cluster.
@@ -236,6 +240,7 @@ impl Progress {
 /// Starts the node and its app. Also returns the names of the listed peers, if this member has founded the cluster.
 async fn start(settings: &Checked, app: &App, progress: &Progress) -> Result<(Member, Vec<String>), MemberError> {
     make_directory(&settings.dir.0).map_err(|error| MemberError::Start(Box::new(error)))?;
+    let lock = lock(&settings.dir.0).await?;
     let registry = TaskRegistry::new();
     app.register_tasks(&registry);
     let tasks = Arc::new(TaskRuntime::new(registry, Handle::current()).only_tasks());
@@ -272,11 +277,23 @@ async fn start(settings: &Checked, app: &App, progress: &Progress) -> Result<(Me
     };
     let installed = unfinished.over(installed.await).await;
     match installed {
-        Ok(host) => Ok((Member::new(node, tasks, (host, actors), settings.shutdown_grace), voters)),
+        Ok(host) => Ok((Member::new(node, tasks, (host, actors), settings.shutdown_grace, lock), voters)),
         Err(error) => {
             node.abort().await;
             Err(MemberError::of_start(error))
         }
+    }
+}
+
+/// Locks the directory until the file is dropped. Two first starts would overwrite each other's keys.
+async fn lock(dir: &Path) -> Result<File, MemberError> {
+    let failed = |why: String| MemberError::Start(format!("cannot lock {}: {why}", dir.display()).into());
+    let file = File::open(dir).map_err(|error| failed(error.to_string()))?;
+    let is_held = |error: &TryLockError| matches!(error, TryLockError::WouldBlock);
+    match retry((LOCK_TIMEOUT, READY_POLL), is_held, || std::future::ready(file.try_lock())).await {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(failed("another member is using it; give each its own `dir`".into())),
+        Err(TryLockError::Error(error)) => Err(failed(error.to_string())),
     }
 }
 
