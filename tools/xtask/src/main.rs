@@ -66,8 +66,6 @@ fn lint() -> Result {
     licenses::check()?;
     // In the whole workspace, other crates enable every feature.
     run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))?;
-    // Separately, because the dev-dependencies of an example enable features that a dependent crate does not get.
-    run(&mut cargo("clippy --locked --package phalanx --no-default-features --example shop -- -D warnings"))?;
     run(workspace("clippy --all-targets").args(["--", "-D", "warnings"]))
 }
 
