@@ -30,7 +30,7 @@ use crate::coordinator::FOLLOW_WAIT;
 use crate::error::HostError;
 use crate::link::{Link, RETRY};
 use crate::registry::{Kind, Registrations};
-use crate::session::{self, DENIED_RETRY, Session};
+use crate::session::{self, Session};
 use crate::shard::{Permit, Shard, Site};
 use crate::table::Mode;
 use crate::wire::{Deliver, Denial, Follow, HOST_PATH, Locate, Refusal, ShardToken};
@@ -47,6 +47,8 @@ pub(crate) const ROOT: &str = "actors";
 const THREADS_MAX: usize = 8;
 /// How long [`Host::drain`] waits for the other nodes. The last nodes of a cluster have no quorum.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest delay before a denied request is repeated.
+const DENIED_RETRY_MAX: Duration = Duration::from_secs(1);
 /// How often a singleton or replica that failed to start is started again.
 const START_RETRY: Duration = Duration::from_secs(1);
 
@@ -97,6 +99,7 @@ pub(crate) struct Shared {
     replicas: RwLock<BTreeMap<String, Arc<Shard>>>,
     /// The number of threads in `system`.
     arbiters: usize,
+    started: Instant,
 }
 
 impl Host {
@@ -128,6 +131,7 @@ impl Host {
             is_leaving: watch::Sender::new(false),
             replicas: RwLock::default(),
             arbiters: system.arbiters().len(),
+            started: Instant::now(),
         });
         let host = Host { shared: shared.clone(), system };
 
@@ -233,7 +237,7 @@ async fn follow(host: Arc<Shared>) {
             Err(_) => {
                 known = (0, 0);
                 host.actors.set_forbidden();
-                sleep(DENIED_RETRY).await;
+                sleep(host.denied_delay()).await;
             }
         }
     }
@@ -280,6 +284,12 @@ pub(crate) async fn maintain(shard: Arc<Shard>) {
 }
 
 impl Shared {
+    /// Returns the delay before a denied request is repeated. It is short at first, because the leader learns of a new
+    /// node's rights a moment after the node has joined. Later denials need an administrator.
+    pub fn denied_delay(&self) -> Duration {
+        (self.started.elapsed() / 10).clamp(RETRY, DENIED_RETRY_MAX)
+    }
+
     pub async fn start_shard(&self, shard: ShardToken, parent: &SupervisorRef) -> Result<Arc<Shard>, ChildError> {
         let (at, kind) = (0..)
             .zip(self.kinds.values())

@@ -24,8 +24,6 @@ use crate::shard::Shard;
 use crate::table::{SessionId, Table};
 use crate::wire::{COORDINATOR_PATH, Close, Denial, Open, Renew, ShardToken};
 
-/// The delay before a session is requested again after a denial that needs an administrator.
-pub(crate) const DENIED_RETRY: Duration = Duration::from_secs(1);
 /// How often the keeper repeats what has failed, and notices shards whose supervisor has exited.
 const KEEPER_INTERVAL: Duration = Duration::from_millis(250);
 /// The fraction of the lease that is reserved for stopping the actors, and again for killing them.
@@ -98,7 +96,7 @@ impl Lease for SessionLease {
                 if let Denial::Failed(reason) = &denial {
                     tracing::warn!(reason, "this node cannot host actors");
                 }
-                LeaseError::Taken { retry: (!matches!(denial, Denial::Retry(_))).then_some(DENIED_RETRY) }
+                LeaseError::Taken { retry: (!matches!(denial, Denial::Retry(_))).then(|| host.denied_delay()) }
             })?;
             serial.fetch_add(1, Ordering::Relaxed);
             let state = State { valid_until, running: BTreeMap::new(), released: BTreeMap::new() };
