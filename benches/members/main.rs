@@ -12,9 +12,12 @@
 //!
 //! - `ask`: a follower sends 64 bytes to an entity on the other follower, which returns them. The *bare* ask goes to
 //!   the same actor through its `RemoteRef`. Between two Erlang nodes, each `gen_server:call` finds its process by a
-//!   `global` name, or picks it from a `pg` group. Phalanx encrypts its traffic, and Erlang does not. The four take
+//!   `global` name, or picks it from a `pg` group. Phalanx encrypts its traffic, and Erlang does not. All take
 //!   turns in rotating order, after one turn to warm up. Each caller waits for its reply before it sends again, and all
 //!   callers call one actor. Figures are medians over the turns, and ratios are those of the medians.
+//!   With `--ractor PATH`, two `ractor_cluster` nodes also take turns: each `call` picks its actor from a `pg` group,
+//!   has no timeout, and is not encrypted. `PATH` is `benches/peers/target/release/ractor-node`, built by
+//!   `cargo build --release --manifest-path benches/peers/Cargo.toml -p ractor-node`.
 //! - `failover`: with the shortest lease, a follower sends SIGKILL to another member, and at once asks an entity and a
 //!   singleton that ran there. It repeats each plain `ask` until another node answers. Rounds alternate between the
 //!   leader and a follower. Between them, the member is restarted and the shards are rebalanced; a random pause then
@@ -31,7 +34,9 @@ mod cluster;
 mod erlang;
 mod member;
 mod process;
+mod ractor;
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -42,6 +47,7 @@ use tokio::time::sleep;
 
 use cluster::Cluster;
 use erlang::Erlang;
+use ractor::Ractor;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// The measurements of one row of the table, each with its result.
@@ -89,14 +95,16 @@ const SMOKE: Sizes = Sizes {
 
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
-    let args: Vec<String> = std::env::args().skip(1).collect();
+    let mut args: Vec<String> = std::env::args().skip(1).collect();
+    let ractor = take_ractor(&mut args)?;
     let has = |word: &str| args.iter().any(|arg| arg == word);
     if has(member::FLAG) {
         return member::run().await.map(|()| ExitCode::SUCCESS);
     }
     let is_known = |arg: &str| ROWS.contains(&arg) || ["--bench", "--smoke"].contains(&arg);
     if let Some(unknown) = args.iter().find(|arg| !is_known(arg)) {
-        return Err(format!("unknown argument {unknown}; use --smoke, or any of {}", ROWS.join(", ")).into());
+        let rows = ROWS.join(", ");
+        return Err(format!("unknown argument {unknown}; use --smoke, --ractor PATH, or any of {rows}").into());
     }
     let named: Vec<&str> = ROWS.into_iter().filter(|row| has(row)).collect();
     let rows = if named.is_empty() { ROWS.to_vec() } else { named };
@@ -108,12 +116,24 @@ async fn main() -> Result<ExitCode> {
         biased;
         _ = interrupt.recv() => Ok(ExitCode::FAILURE),
         _ = terminate.recv() => Ok(ExitCode::FAILURE),
-        code = table(&rows, &sizes) => Ok(code),
+        code = table(&rows, &sizes, ractor.as_deref()) => Ok(code),
     }
 }
 
+/// Removes `--ractor PATH` from the arguments, and returns the absolute path.
+fn take_ractor(args: &mut Vec<String>) -> Result<Option<PathBuf>> {
+    let Some(at) = args.iter().position(|arg| arg == "--ractor") else { return Ok(None) };
+    args.remove(at);
+    // Cargo appends `--bench`, which is not a path.
+    if args.get(at).is_none_or(|path| path.starts_with("--")) {
+        return Err("--ractor needs the path of `ractor-node`; see benches/members/main.rs for how to build it".into());
+    }
+    let path = args.remove(at);
+    Ok(Some(std::fs::canonicalize(&path).map_err(|error| format!("--ractor {path}: {error}"))?))
+}
+
 /// Prints each row when it is complete. A row that fails keeps what it has measured, and the others still run.
-async fn table(rows: &[&str], sizes: &Sizes) -> ExitCode {
+async fn table(rows: &[&str], sizes: &Sizes, ractor: Option<&Path>) -> ExitCode {
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = load.split_whitespace().next().unwrap_or("unknown");
@@ -124,7 +144,7 @@ async fn table(rows: &[&str], sizes: &Sizes) -> ExitCode {
     for &row in rows {
         let mut lines = Lines::new();
         let outcome = match row {
-            "ask" => ask(sizes, &mut lines).await,
+            "ask" => ask(sizes, ractor, &mut lines).await,
             "failover" => failover(sizes, &mut lines).await,
             "entities" => entities(sizes, &mut lines).await,
             "idle" => idle(sizes, &mut lines).await,
@@ -141,7 +161,7 @@ async fn table(rows: &[&str], sizes: &Sizes) -> ExitCode {
     code
 }
 
-async fn ask(sizes: &Sizes, lines: &mut Lines) -> Result<()> {
+async fn ask(sizes: &Sizes, ractor: Option<&Path>, lines: &mut Lines) -> Result<()> {
     let mut cluster = Cluster::start(NODES, LEASE_DEFAULT).await?;
     let leader = cluster.balanced().await?.leader;
     let (caller, host) = ((leader + 1) % NODES, (leader + 2) % NODES);
@@ -155,12 +175,24 @@ async fn ask(sizes: &Sizes, lines: &mut Lines) -> Result<()> {
         }
         None => lines.push(("Erlang/OTP".into(), "skipped: `erlc` is not on the PATH".into())),
     }
+    let ractor_at = contestants.len();
+    let mut ractor = match ractor {
+        Some(program) => {
+            contestants.push(("ractor `pg`".to_owned(), "pg".to_owned()));
+            Some(Ractor::start(program).await?)
+        }
+        None => {
+            lines.push(("ractor".into(), "skipped: `--ractor PATH` is not given".into()));
+            None
+        }
+    };
     for (callers, asks) in [1, CALLERS].into_iter().zip(sizes.asks) {
         let mut samples: Vec<Vec<[f64; 3]>> = vec![Vec::new(); contestants.len()];
         for turn in 0..=sizes.turns {
             for at in (0..contestants.len()).map(|step| (turn + step) % contestants.len()) {
-                let process = match &mut erlang {
-                    Some(erlang) if at >= ours => &mut erlang.client,
+                let process = match (&mut erlang, &mut ractor) {
+                    (_, Some(ractor)) if at == ractor_at => &mut ractor.client,
+                    (Some(erlang), _) if at >= ours => &mut erlang.client,
                     _ => &mut cluster.members[caller],
                 };
                 let sample = process.numbers::<3>(&format!("ask {callers} {asks} {}", contestants[at].1)).await?;
