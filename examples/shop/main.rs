@@ -35,7 +35,7 @@ async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = match args.as_slice() {
         [] => demo::run().await,
-        [command] if command == "serve" => service::serve().await,
+        [command] if command == "serve" => async { service::serve(service::app()?).await }.await,
         _ => Err("usage: shop [serve]".into()),
     };
     match result {

@@ -28,12 +28,9 @@ use super::cart::{Add, Cart, List};
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 /// Runs one node until it gets SIGTERM or SIGINT, or stops by itself.
-pub async fn serve() -> Result<(), Box<dyn Error>> {
-    let ledger = Ledger(env::var_os("SHOP_LEDGER").ok_or("set SHOP_LEDGER to the path of the ledger")?.into());
+pub async fn serve(app: App) -> Result<(), Box<dyn Error>> {
     let http = env::var("SHOP_HTTP").unwrap_or_else(|_| "127.0.0.1:8080".into());
-    let version = env::var("SHOP_VERSION").unwrap_or_else(|_| env!("CARGO_PKG_VERSION").into());
-    let member =
-        Member::builder().settings(MemberSettings::from_env("SHOP")?).app(app(version, ledger)).start().await?;
+    let member = Member::builder().settings(MemberSettings::from_env("SHOP")?).app(app).start().await?;
 
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = TcpListener::bind(&http).await.map_err(|error| format!("cannot listen on {http}: {error}"))?;
@@ -58,14 +55,16 @@ pub async fn serve() -> Result<(), Box<dyn Error>> {
 }
 
 /// Returns what the shop runs. A test can pass the same value to `Cluster::builder().app(..)`.
-fn app(version: String, ledger: Ledger) -> App {
+pub fn app() -> Result<App, Box<dyn Error>> {
+    let ledger = Ledger(env::var_os("SHOP_LEDGER").ok_or("set SHOP_LEDGER to the path of the ledger")?.into());
+    let version = env::var("SHOP_VERSION").unwrap_or_else(|_| env!("CARGO_PKG_VERSION").into());
     let reported = ledger.clone();
-    App::new()
+    Ok(App::new()
         .version(version)
         .sharded("cart", Cart::new)
         .singleton("billing", move |instance| Billing::new(instance, ledger.clone()))
         .task("worker", move |context| worker(context, reported.clone()))
-        .deployment(TaskDeployment::new("worker").replicas(2).spread().reports_readiness())
+        .deployment(TaskDeployment::new("worker").replicas(2).spread().reports_readiness()))
 }
 
 /// Reports the revenue in its pod's log: `kubectl logs deployment/worker`.

@@ -22,6 +22,7 @@ mod postgres;
 mod resize;
 mod shop;
 mod shop_history;
+mod shop_probe;
 mod short;
 mod shutdown;
 mod storage;

@@ -40,6 +40,7 @@ use self::service::Receipt;
 use super::faults::{self, Fault};
 use super::ready;
 use super::shop_history::History;
+use super::shop_probe;
 use super::world::{TIMEOUT, World};
 
 const MACHINES: [usize; 3] = [0, 1, 2];
@@ -121,6 +122,11 @@ fn shop_is_upgraded_machine_by_machine_without_a_failed_request() {
             get(world, machine, "/healthz").is_some()
         });
         shop.load.is_restarting[machine].store(false, Ordering::SeqCst);
+        shop.world.wait_for("the new message handled by the new version, and rejected by the old", |world| {
+            let history = fs::read_to_string(history_file(world)).expect("the history");
+            let is_logged = |at: usize| history.contains(&shop_probe::outcome(shop.name(at), at <= machine));
+            MACHINES.into_iter().all(is_logged)
+        });
         shop.until_recovered();
     }
     shop.world.wait_for("version 2 everywhere, with both workers", |world| {
@@ -141,11 +147,14 @@ fn shop_is_upgraded_machine_by_machine_without_a_failed_request() {
 #[test]
 fn node_process() {
     let Some(history) = std::env::var_os(HISTORY) else { return };
+    // As a prefix, it also matches `shop_probe`.
     let instances = Targets::new().with_target(module_path!(), LevelFilter::DEBUG);
     let history = fmt::layer().json().flatten_event(true).with_writer(append(Path::new(&history)));
     let log = fmt::layer().with_ansi(false).with_writer(io::stderr).with_filter(LevelFilter::WARN);
     tracing_subscriber::registry().with(history.with_filter(instances)).with(log).init();
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(service::serve()).expect("a clean shutdown");
+    let is_new = std::env::var("SHOP_VERSION").is_ok_and(|version| version == "2");
+    let app = shop_probe::register(service::app().expect("the shop's settings"), is_new);
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(service::serve(app)).expect("a clean shutdown");
 }
 
 /// The shop's cluster, and its clients.
