@@ -25,8 +25,9 @@ pub const CALLS_WAITING_MAX: usize = 10_000;
 /// The maximum length of an entity's key.
 pub const KEY_BYTES_MAX: usize = 128;
 /// How many calls to one node are in flight; further ones wait. Raft and the lease share the transport's limit of 512
-/// requests for each peer, and must not queue behind slow actors.
-const CALLS_IN_FLIGHT_MAX: usize = 256;
+/// requests for each peer, and must not queue behind slow actors. Calls from actors have as many slots again, because
+/// the calls that hold the others may be waiting for them.
+const CALLS_IN_FLIGHT_MAX: usize = 128;
 
 /// The first and the longest delay before a refused call is repeated. A new table ends the delay.
 const RETRY_MIN: Duration = Duration::from_millis(1);
@@ -58,8 +59,8 @@ pub(crate) struct Routes {
     transport: Option<Transport>,
     pub table: Arc<Table>,
     pub is_forbidden: bool,
-    /// The free slots for calls to each node of the table.
-    slots: BTreeMap<String, Arc<Semaphore>>,
+    /// The free slots for calls to each node of the table: from the program, and from its actors.
+    slots: BTreeMap<String, Arc<[Semaphore; 2]>>,
     /// Why the table may be outdated.
     problem: Option<String>,
 }
@@ -139,7 +140,8 @@ impl Actors {
         self.shared.routes.send_modify(|routes| {
             routes.slots.retain(|node, _| table.hosts.contains_key(node));
             for node in table.hosts.keys() {
-                routes.slots.entry(node.clone()).or_insert_with(|| Arc::new(Semaphore::new(CALLS_IN_FLIGHT_MAX)));
+                let free = || Arc::new([CALLS_IN_FLIGHT_MAX; 2].map(Semaphore::new));
+                routes.slots.entry(node.clone()).or_insert_with(free);
             }
             (routes.table, routes.is_forbidden, routes.problem) = (Arc::new(table), false, None);
         });
@@ -231,7 +233,7 @@ struct Route {
     transport: Transport,
     node: String,
     session: SessionId,
-    slots: Arc<Semaphore>,
+    slots: Arc<[Semaphore; 2]>,
 }
 
 /// Why one attempt of a call returned no reply.
@@ -268,12 +270,13 @@ impl Target {
             let route = self.route(&routes.borrow_and_update(), turn);
             let attempt = async {
                 let route = route?;
-                let _slot = match route.slots.try_acquire() {
+                let slots = &route.slots[usize::from(self.actors.is_nested)];
+                let _slot = match slots.try_acquire() {
                     Ok(slot) => slot,
                     Err(_) => {
                         self.begin_waiting(&mut waiting)?;
                         let busy = || Attempt::Retry(format!("too many calls to node {} are in flight", route.node));
-                        let slot = timeout_at(deadline, route.slots.acquire()).await.ok().and_then(Result::ok);
+                        let slot = timeout_at(deadline, slots.acquire()).await.ok().and_then(Result::ok);
                         // The actor may have moved, or its node died, in the meantime.
                         let is_current = route.transport.is_connected(&route.node)
                             && self.actors.table().has_session(&route.node, route.session);
@@ -282,6 +285,9 @@ impl Target {
                 };
                 waiting = None;
                 let left = deadline.saturating_duration_since(Instant::now());
+                if left.is_zero() {
+                    return Err(Attempt::Retry("the timeout ended before the call was sent".into()));
+                }
                 set_timeout_ms(&mut request, left.as_millis() as u64);
                 let reply = route.transport.ask(&route.node, HOST_PATH, &request, left);
                 Ok((self.reply(&route, reply).await?, route.transport.clone()))

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,12 +34,20 @@ struct Inner {
     key: Arc<str>,
     /// The revision of the state that was last loaded or saved, or 0 if there was none. The lock orders the requests.
     revision: Mutex<u64>,
+    /// How many loads have found state that this instance did not know. A save from before such a load is outdated.
+    reloads: AtomicU64,
 }
 
 impl Instance {
     pub(crate) fn new(site: Arc<Site>, key: Arc<str>) -> Self {
         site.is_ready.store(true, Ordering::Relaxed);
-        Self(Arc::new(Inner { site, key, revision: Mutex::new(0) }))
+        Self(Arc::new(Inner { site, key, revision: Mutex::new(0), reloads: 0.into() }))
+    }
+
+    /// Returns the instance that a restart of the actor would get.
+    #[cfg(test)]
+    pub(crate) fn restarted(&self) -> Self {
+        Self::new(self.0.site.clone(), self.0.key.clone())
     }
 
     /// Returns the entity's key. It is empty for a singleton or a replica.
@@ -114,7 +122,10 @@ impl Instance {
         let loaded = self.request(Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() }).await?;
         let state = loaded.as_ref().map(|(_, value)| rmp_serde::from_slice(value)).transpose();
         let state = state.map_err(|error| StateError::Encoding(error.to_string()))?;
-        *revision = loaded.map_or(0, |(revision, _)| revision);
+        let found = loaded.map_or(0, |(revision, _)| revision);
+        if std::mem::replace(&mut *revision, found) != found {
+            self.0.reloads.fetch_add(1, Ordering::Relaxed);
+        }
         Ok(state)
     }
 
@@ -129,17 +140,20 @@ impl Instance {
             Ok(value) => Ok(Bytes::from(value)),
             Err(error) => Err(StateError::Encoding(error.to_string())),
         };
-        let instance = self.clone();
-        async move { instance.write(Some(value?)).await }
+        let (instance, reloads) = (self.clone(), self.0.reloads.load(Ordering::Relaxed));
+        async move { instance.write(Some(value?), reloads).await }
     }
 
     /// Deletes the saved state. It fails in the same cases as [`Instance::save`].
     pub async fn delete(&self) -> Result<(), StateError> {
-        self.write(None).await
+        self.write(None, self.0.reloads.load(Ordering::Relaxed)).await
     }
 
-    async fn write(&self, value: Option<Bytes>) -> Result<(), StateError> {
+    async fn write(&self, value: Option<Bytes>, reloads: u64) -> Result<(), StateError> {
         let (mut revision, site) = (self.0.revision.lock().await, &self.0.site);
+        if self.0.reloads.load(Ordering::Relaxed) != reloads {
+            return Err(StateError::Conflict);
+        }
         let (key, write) = (self.key().to_owned(), site.link.writes.fetch_add(1, Ordering::Relaxed));
         *revision = self.request(Save { shard: site.shard.clone(), key, expected: *revision, write, value }).await?;
         Ok(())

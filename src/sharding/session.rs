@@ -112,17 +112,20 @@ impl Lease for SessionLease {
             let renew = Renew { session: token, is_leaving: *host.is_leaving.borrow(), released: Vec::new() };
             match host.link.ask(&renew, host.lease).await {
                 Ok(()) => {}
-                Err(Denial::Ended) => return Err(LeaseError::Taken { retry: None }),
+                Err(Denial::Ended) => {
+                    set_valid_until(&host, token, Instant::now());
+                    return Err(LeaseError::Taken { retry: None });
+                }
                 Err(denial) => return Err(LeaseError::Unreachable(format!("{denial:?}"))),
             }
-            if let Some(session) = host.session.read().as_ref().filter(|session| session.id == token) {
-                session.state.write().valid_until = valid_until;
-            }
+            set_valid_until(&host, token, valid_until);
             Ok(Grant { token, ttl: host.lease })
         })
     }
 
     fn release(&self, token: u64) {
+        // The leader reassigns the shards at once, so a handler that is still blocked must not reply.
+        set_valid_until(&self.host, token, Instant::now());
         if let Some(leader) = &*self.host.link.leader.borrow() {
             // If this is lost, the lease expires.
             let _ = self.host.link.transport.tell(leader, COORDINATOR_PATH, &Close { session: token });
@@ -133,6 +136,12 @@ impl Lease for SessionLease {
 /// Returns until when calls may be admitted if a request that is sent now is granted.
 fn valid_until(host: &Shared) -> Instant {
     Instant::now() + host.lease - host.lease / MARGIN_DIVISOR
+}
+
+fn set_valid_until(host: &Shared, id: SessionId, time: Instant) {
+    if let Some(session) = host.session.read().as_ref().filter(|session| session.id == id) {
+        session.state.write().valid_until = time;
+    }
 }
 
 /// Runs the shards that the table assigns to the session, and releases those that should move.

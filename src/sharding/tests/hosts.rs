@@ -429,12 +429,39 @@ async fn slow_calls_leave_room_for_other_requests_to_their_node() {
     let counter = caller.counter("k");
     let calls = join_all((0..600).map(|_| counter.ask_timeout(Relay("other".into()), TIMEOUT)));
     let other = async {
-        until(|| world.census.relays.borrow().0 == 256).await;
+        until(|| world.census.relays.borrow().0 == 128).await;
         let lookup = caller.transport.lookup::<Counter>("a", "nothing").await;
         assert!(matches!(lookup, Err(AskError::NoProc { .. })), "{lookup:?}");
-        world.census.relays.send_modify(|(waiting, is_released)| *is_released = *waiting == 256);
+        world.census.relays.send_modify(|(waiting, is_released)| *is_released = *waiting == 128);
     };
     assert!(tokio::join!(calls, other).0.iter().all(|relayed| *relayed == Ok(true)));
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_from_actors_do_not_wait_for_the_slots_of_their_callers() {
+    let mut world = World::new().await;
+    let node = world.host("a").await;
+    let counter = node.counter("k");
+    let calls = join_all((0..600).map(|_| counter.ask_timeout(Relay("other".into()), TIMEOUT)));
+    let release = async {
+        until(|| world.census.relays.borrow().0 == 128).await;
+        world.census.relays.send_modify(|(_, is_released)| *is_released = true);
+    };
+    assert!(tokio::join!(calls, release).0.iter().all(|relayed| *relayed == Ok(true)));
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_save_from_before_the_load_does_not_replace_the_loaded_state() {
+    let mut world = World::new().await;
+    let node = world.host("a").await;
+    assert_eq!(node.counter("k").ask(Add(7)).await, Ok(7));
+    let fresh = world.census.instance("k").expect("it runs").restarted();
+    let early = fresh.save(&0_u64);
+    assert_eq!(fresh.load::<u64>().await, Ok(Some(7)));
+    assert_eq!(early.await, Err(StateError::Conflict));
+    assert_eq!(fresh.save(&8_u64).await, Ok(()));
     world.end().await;
 }
 
