@@ -511,6 +511,12 @@ impl Agent {
         shutdown::shut_down(system, grace, &self.node, &self.assignments, &self.board, &*self.control).await
     }
 
+    /// Like [`Agent::shut_down`], but first keeps the ready pods of ReplicaSets running until they are replaced, for at
+    /// most `handover`. That time is part of `grace`.
+    pub async fn drain(&self, system: &System, grace: Duration, handover: Duration) {
+        shutdown::drain(self, system, grace, handover).await;
+    }
+
     /// Removes unused images: all of them with `all`, otherwise only while the disk is too full.
     pub async fn collect_images(&self, all: bool) {
         self.images.collect(all).await;

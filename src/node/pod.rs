@@ -63,6 +63,14 @@ impl Message for Fail {
     type Reply = ();
 }
 
+/// Asks the pod's ReplicaSet, through the pod's status, to replace the pod and then delete it.
+pub(crate) struct AwaitReplacement {
+    pub uid: String,
+}
+impl Message for AwaitReplacement {
+    type Reply = ();
+}
+
 /// A container failed to start. Its status shows the reason for a while, and then the back-off until run `attempt`.
 pub(crate) struct BacksOff {
     pub container: String,
@@ -118,6 +126,8 @@ pub struct PodActor {
     blocked: Option<String>,
     /// Set if the pod was failed from outside, regardless of its containers.
     failed: Option<Failure>,
+    /// See [`AwaitReplacement`].
+    awaits_replacement: bool,
     /// Whether the pod's termination is being reported to the control plane.
     reporting_termination: bool,
     finishing: bool,
@@ -152,6 +162,7 @@ impl PodActor {
             writes_again: None,
             blocked: None,
             failed: None,
+            awaits_replacement: false,
             reporting_termination: false,
             finishing: false,
             resizing: Resizing::default(),
@@ -526,6 +537,16 @@ impl Handler<Fail> for PodActor {
                 self.failed = Some(order.failure);
             }
             self.stop_within(order.grace_seconds);
+            self.evaluate(ctx);
+        }
+        ().into()
+    }
+}
+
+impl Handler<AwaitReplacement> for PodActor {
+    fn handle(&mut self, AwaitReplacement { uid }: AwaitReplacement, ctx: &mut Ctx<Self>) -> Reply<()> {
+        if uid == self.uid {
+            self.awaits_replacement = true;
             self.evaluate(ctx);
         }
         ().into()

@@ -7,6 +7,9 @@
 //! Services before it is stopped, and is replaced elsewhere meanwhile. Must never delay the machine beyond the given
 //! time. Called by `cluster` when the machine is switched off. If it keeps running, the node admits pods again after
 //! the agent restarts.
+//!
+//! A *drain* adds a step before the pods stop: the node marks the pods of ReplicaSets as leaving, and runs them until
+//! their ReplicaSets have replaced and deleted them. So the node needs no right to read other nodes' pods.
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -15,11 +18,12 @@ use phalanx_sys::seconds;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::Agent;
 use super::control_plane::ControlPlane;
 use super::disk::{Assignment, Assignments};
 use super::leftovers::KILL_TIMEOUT;
 use super::node_info::NodeInfo;
-use super::pod::{Fail, PodActor, WhichUid};
+use super::pod::{AwaitReplacement, Fail, PodActor, WhichUid, ordered_grace};
 use super::report::StatusBoard;
 use super::status::Failure;
 use super::sync::{Close, SyncActor, own_grace};
@@ -79,14 +83,89 @@ pub(crate) async fn shut_down(
     board: &StatusBoard,
     control: &dyn ControlPlane,
 ) -> (usize, usize) {
+    close(system, node, control).await;
+    stop_pods(system, grace, assignments, board).await
+}
+
+/// See [`Agent::drain`].
+pub(crate) async fn drain(agent: &Agent, system: &System, grace: Duration, handover: Duration) {
+    let (began, assignments) = (Instant::now(), &agent.assignments);
+    if close(system, &agent.node, &*agent.control).await && !handover.is_zero() {
+        let left = handover.saturating_sub(began.elapsed());
+        if timeout(left, hand_over(system, assignments)).await.is_err() {
+            tracing::warn!("stopping pods whose replacements are not ready yet");
+        }
+    }
+    let mut running = assignments.all();
+    running.retain(|known| !assignments.layout().is_over(known.uid()));
+    let total_s = grace.saturating_sub(began.elapsed()).as_secs_f64().ceil() as u64;
+    stop_pods(system, divide(&running, total_s), assignments, &agent.board).await;
+    // A deleted pod stays `Terminating` until its node has confirmed that it stopped.
+    let is_unconfirmed = |known: &Assignment| {
+        let meta = &known.pod.metadata;
+        meta.deletion_timestamp.is_some() && meta.finalizers.as_ref().is_none_or(Vec::is_empty) && known.stop.is_none()
+    };
+    let confirmed = async {
+        while assignments.all().iter().any(is_unconfirmed) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(REPORT_TIMEOUT, confirmed).await;
+}
+
+/// Divides a drain's time: critical pods get a third, or all of it if there are no others.
+fn divide(pods: &[Assignment], total_s: u64) -> ShutdownGrace {
+    let critical_s = match pods.iter().filter(|known| is_critical(&known.pod)).count() {
+        0 => 0,
+        critical if critical == pods.len() => total_s,
+        _ => total_s.div_ceil(3),
+    };
+    ShutdownGrace { total_s, critical_s }
+}
+
+/// Has the ready pods that may overlap with their replacements replaced, and waits until they are deleted.
+async fn hand_over(system: &System, assignments: &Assignments) {
+    let layout = assignments.layout();
+    let mut pods = assignments.all();
+    pods.retain(|known| {
+        let mut owners = known.pod.metadata.owner_references.iter().flatten();
+        let conditions = layout.read_status(known.uid()).and_then(|status| status.conditions).unwrap_or_default();
+        owners.any(|owner| owner.controller == Some(true) && owner.kind == "ReplicaSet")
+            && !phalanx_pods::must_run_once(&known.pod)
+            && conditions.iter().any(|of| of.type_ == "Ready" && of.status == "True")
+    });
+    for known in &pods {
+        let order = AwaitReplacement { uid: known.uid().to_owned() };
+        let _ = system.named::<PodActor>(&format!("agent/pods/{}", known.key())).tell(order);
+    }
+    for known in &pods {
+        let uid = known.uid();
+        while assignments.find(uid).is_some_and(|now| ordered_grace(&now).is_none()) && !layout.is_over(uid) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Rejects new pods and reports the Node as not ready. Returns whether the control plane has received that.
+async fn close(system: &System, node: &NodeInfo, control: &dyn ControlPlane) -> bool {
     // After the reply, new pods are rejected and all earlier ones are in the assignments.
     if system.named::<SyncActor>("agent/sync").ask(Close).await.is_err() {
         node.begin_shutdown();
     }
     let reported = timeout(REPORT_TIMEOUT, control.node_status(node.name(), node.status())).await;
-    if !matches!(reported, Ok(Ok(()))) {
+    let is_reported = matches!(reported, Ok(Ok(())));
+    if !is_reported {
         tracing::warn!("cannot report this node's shutdown to the control plane");
     }
+    is_reported
+}
+
+async fn stop_pods(
+    system: &System,
+    grace: ShutdownGrace,
+    assignments: &Assignments,
+    board: &StatusBoard,
+) -> (usize, usize) {
     let (mut ended, mut late) = (0, 0);
     for group in groups(&assignments.all(), grace) {
         tracing::info!(pods = group.pods.len(), seconds = group.seconds, "stopping pods");
@@ -137,6 +216,13 @@ mod tests {
             resize: None,
             manifest: None,
         }
+    }
+
+    #[test]
+    fn a_drain_reserves_time_for_critical_pods_only_if_there_are_any() {
+        let pods = [assignment("dns", 2_000_000_000, 60), assignment("web", 0, 60)];
+        let critical_s = |pods: &[Assignment]| divide(pods, 30).critical_s;
+        assert_eq!((critical_s(&pods), critical_s(&pods[..1]), critical_s(&pods[1..])), (10, 30, 0));
     }
 
     #[test]

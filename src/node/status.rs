@@ -516,7 +516,10 @@ impl Conditions<'_> {
             self.push(DISRUPTION_TARGET, true, Some(why));
         }
         for Holding { kind, reason, message } in facts.holding {
-            self.push(kind, true, Some((reason.clone().unwrap_or_default(), message.clone())));
+            // A failure's `DisruptionTarget` takes precedence over that of a pod that awaits its replacement.
+            if self.list.iter().all(|known| known.type_ != *kind) {
+                self.push(kind, true, Some((reason.clone().unwrap_or_default(), message.clone())));
+            }
         }
 
         // Keep the conditions that other components set (readiness gates, `DisruptionTarget`).

@@ -43,6 +43,15 @@ pub fn is_leaving(pod: &Pod) -> bool {
     disruption(pod).is_some_and(|target| target.reason.as_deref() == Some("TerminationByKubelet"))
 }
 
+/// The message of the `DisruptionTarget` condition of a pod that [`awaits_replacement`]. Nodes and controllers of
+/// different versions compare it, so it must not change.
+pub const AWAITS_REPLACEMENT: &str = "The node is shutting down, and runs the pod until it is replaced.";
+
+/// Whether a leaving pod keeps running until its ReplicaSet has replaced and deleted it.
+pub fn awaits_replacement(pod: &Pod) -> bool {
+    is_leaving(pod) && disruption(pod).is_some_and(|target| target.message.as_deref() == Some(AWAITS_REPLACEMENT))
+}
+
 /// Whether a pod's containers failed, or never started, only because their node was stopped.
 pub fn is_stopped(status: &PodStatus) -> bool {
     let containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();

@@ -51,7 +51,7 @@ impl Peers {
     }
 }
 
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + WITHIN;
     while !holds().await {
         assert!(tokio::time::Instant::now() < deadline, "timed out: {what}");

@@ -1,18 +1,19 @@
-//! Tests an `App` in the in-process `Cluster`: actors across failures, and controllers.
+//! Tests an `App` in the in-process `Cluster`: actors across failures, and controllers. Also a task's handover.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use phalanx::actors::{Actor, ActorRef, Ctx, Exit, Handler, Instance, Reply, ShardOptions};
 use phalanx::k8s_openapi::api::apps::v1::Deployment;
-use phalanx::k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Pod};
+use phalanx::k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod};
 use phalanx::kube::api::{Patch, PatchParams};
 use phalanx::kube::runtime::controller::Action;
 use phalanx::kube::{Api, Client, ResourceExt};
-use phalanx::{App, Cluster, TaskDeployment};
+use phalanx::{App, Cluster, Member, Role, TaskContext, TaskDeployment};
 use serde::{Deserialize, Serialize};
 
-use super::{WITHIN, config_map, ready, serve};
+use super::member::eventually;
+use super::{WITHIN, config_map, is_ready, ready, serve};
 
 /// A saved counter.
 pub struct Counter {
@@ -130,4 +131,36 @@ async fn a_task_on_the_host_network_is_an_endpoint_at_the_address_of_its_node() 
     };
     cluster.wait_for("default", "web", lists_node, WITHIN).await.expect("an endpoint");
     cluster.shutdown().await.expect("shut down");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_replica_runs_throughout_the_shutdown_of_its_member() {
+    static RUNNING: AtomicUsize = AtomicUsize::new(0);
+    static HAD_GAP: AtomicBool = AtomicBool::new(false);
+    async fn counted(context: TaskContext) -> Result<(), String> {
+        RUNNING.fetch_add(1, Ordering::SeqCst);
+        context.set_ready(true);
+        context.stopped().await;
+        HAD_GAP.fetch_or(RUNNING.fetch_sub(1, Ordering::SeqCst) == 1, Ordering::SeqCst);
+        Ok(())
+    }
+    let dir = tempfile::tempdir().expect("tempdir");
+    let member = |name: &str| {
+        let app = App::new().task("web", counted).deployment(TaskDeployment::new("web").reports_readiness());
+        let builder = Member::builder().name(name).dir(dir.path().join(name)).app(app);
+        // The grace period is so long that only the replacement can end the wait in time.
+        builder.listen("127.0.0.1:0").api("127.0.0.1:0").start_timeout(WITHIN).shutdown_grace(WITHIN * 4)
+    };
+    let leaving = member("leaving").start().await.expect("started");
+    let client = leaving.client().await.expect("a client");
+    let (deployments, nodes) = (Api::<Deployment>::default_namespaced(client.clone()), Api::<Node>::all(client));
+    eventually("the pod is ready", async || deployments.get("web").await.is_ok_and(|web| ready(1)(&web))).await;
+    let token = leaving.create_token(Role::Agent).await.expect("a token");
+    let _staying = member("staying").role(Role::Agent).join(token).start().await.expect("joins");
+    eventually("the node is ready", async || nodes.get("staying").await.is_ok_and(|node| is_ready(&node))).await;
+    eventually("it is a known member", async || leaving.members().borrow().len() == 2).await;
+
+    tokio::time::timeout(WITHIN, leaving.shutdown()).await.expect("in time").expect("shut down");
+    assert!(!HAD_GAP.load(Ordering::SeqCst), "the task stopped before its replacement ran");
+    assert_eq!(RUNNING.load(Ordering::SeqCst), 1);
 }

@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use phalanx_actors::System;
 use phalanx_api::{FieldSelector, Status};
-use phalanx_node::{Agent, ShutdownGrace};
+use phalanx_node::Agent;
 use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 use phalanx_runtime::task::TaskRuntime;
 use phalanx_security::TokenRole;
@@ -224,8 +224,12 @@ impl Member {
     /// Moves this node's work to other nodes. Its pods are removed from their Services, stopped gracefully and
     /// replaced, and its actors are handed over. It accepts neither again until its next start.
     ///
-    /// Calls to actors keep working, so a program can drain, finish its own requests, and then shut down. The wait is
-    /// limited by [`MemberBuilder::shutdown_grace`], and is cut short without a quorum. Later calls return at once.
+    /// A ready pod of a Deployment keeps running until its replacement is ready or cannot be scheduled, for at most
+    /// half of the grace period. StatefulSet pods and exclusive pods stop before they are replaced.
+    ///
+    /// Calls to actors keep working, so a program can drain, finish its own requests, and then shut down. It takes at
+    /// most [`MemberBuilder::shutdown_grace`] plus 5 seconds, and is cut short without a quorum. Later calls return at
+    /// once.
     pub async fn drain(&self) {
         self.drained.get_or_init(|| self.hand_over()).await;
     }
@@ -233,9 +237,11 @@ impl Member {
     async fn hand_over(&self) {
         let Parts { shared, agent, host, system, .. } = &self.parts;
         shared.shut_down.store(true, Ordering::Relaxed);
-        let grace = ShutdownGrace { total_s: self.grace.as_secs_f64().ceil() as u64, critical_s: 0 };
+        let is_successor = |other: &MemberInfo| other.name != self.name() && other.role != Role::Witness;
+        let has_successor = self.members.borrow().iter().any(is_successor);
+        let handover = if has_successor { self.grace / 2 } else { Duration::ZERO };
         let pods = async {
-            agent.shut_down(system, grace).await;
+            agent.drain(system, self.grace, handover).await;
             if let Some(registry) = shared.registry()
                 && let Err(status) = delete_terminated(&registry).await
             {
@@ -270,7 +276,8 @@ impl Member {
     }
 
     /// Stops the member gracefully: calls [`Member::drain`], transfers leadership, and closes the store and all ports.
-    /// The member stays in the cluster, and takes pods and actors again at its next start.
+    /// The member stays in the cluster, and takes pods and actors again at its next start. If it has not stopped 30
+    /// seconds after the drain, it is stopped abruptly.
     ///
     /// # Errors
     /// Returns [`MemberError::Failed`] if the member had already failed or been removed. It is stopped in any case.

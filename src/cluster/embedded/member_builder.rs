@@ -163,7 +163,7 @@ impl MemberBuilder {
         self
     }
 
-    /// Sets how long [`Member::drain`] waits for tasks and actors to stop. Defaults to 30 seconds.
+    /// Sets how long [`Member::drain`] waits for tasks and actors to move and stop. Defaults to 30 seconds.
     pub fn shutdown_grace(mut self, grace: Duration) -> Self {
         self.settings.shutdown_grace_ms = Some(millis(grace));
         self

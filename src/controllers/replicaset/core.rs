@@ -88,7 +88,17 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
         }
     }
     plan.extras.truncate(BURST_REPLICAS);
+    plan.delete.extend(replaced(&plan.owned, wanted));
     plan
+}
+
+/// The pods of draining nodes that need not wait any longer, because their replacements are ready or have no node.
+fn replaced(owned: &[Arc<Pod>], wanted: usize) -> Vec<Arc<Pod>> {
+    let active = || owned.iter().filter(|pod| pods::is_active(pod));
+    let is_unschedulable = |pod: &Pod| pods::condition(pod, "PodScheduled").is_some_and(|of| of.status == "False");
+    let settled = active().filter(|pod| !pods::is_leaving(pod) && (pods::is_ready(pod) || is_unschedulable(pod)));
+    let needed = wanted.saturating_sub(settled.count());
+    active().filter(|pod| pods::awaits_replacement(pod)).skip(needed).take(BURST_REPLICAS).cloned().collect()
 }
 
 /// Whether the set's template names one node, so that an extra pod could run nowhere else.
@@ -318,6 +328,30 @@ mod tests {
         let waiting = Arc::new(waiting);
         assert_eq!(outcome(1, &[&silent_a, &waiting]), does(0, "", ""));
         assert_eq!(outcome(1, &[&waiting]), does(0, "", "x"), "its successor may use every node");
+    }
+
+    #[test]
+    fn a_pod_that_awaits_its_replacement_is_deleted_once_that_is_ready_or_unschedulable() {
+        let with = |uid: &str, condition: Value| {
+            let mut pod = (*mine(uid)).clone();
+            pod.status.as_mut().unwrap().conditions = Some(vec![serde_json::from_value(condition).unwrap()]);
+            Arc::new(pod)
+        };
+        let leaving = |message: &str| {
+            let reason = "TerminationByKubelet";
+            with("old", json!({"type": "DisruptionTarget", "status": "True", "reason": reason, "message": message}))
+        };
+        let outcome = |replicas: i32, pods: &[Arc<Pod>]| {
+            let plan = plan(&set(replicas), pods, &[]);
+            (plan.create, plan.delete.iter().filter_map(|pod| pod.metadata.name.clone()).collect::<String>())
+        };
+        let old = || leaving(pods::AWAITS_REPLACEMENT);
+        let new = |kind: &str| with("new", json!({"type": kind, "status": "False"}));
+        assert_eq!(outcome(1, &[old()]), (1, String::new()));
+        assert_eq!(outcome(2, &[old(), mine("a"), new("Ready")]), (0, String::new()));
+        assert_eq!(outcome(1, &[old(), mine("new")]), (0, "old".to_owned()));
+        assert_eq!(outcome(1, &[old(), new("PodScheduled")]), (0, "old".to_owned()));
+        assert_eq!(outcome(1, &[leaving("evicted"), mine("new")]), (0, String::new()), "it is kept for inspection");
     }
 
     #[test]

@@ -53,7 +53,12 @@ impl PodActor {
             reason: None,
             message: None,
         });
-        self.resize_conditions(assignment).into_iter().chain(restarting).collect()
+        let leaving = self.awaits_replacement.then(|| Holding {
+            kind: phalanx_pods::DISRUPTION_TARGET,
+            reason: Some("TerminationByKubelet".to_owned()),
+            message: Some(phalanx_pods::AWAITS_REPLACEMENT.to_owned()),
+        });
+        self.resize_conditions(assignment).into_iter().chain(restarting).chain(leaving).collect()
     }
 
     /// Restarts running containers whose image has changed. A waiting container with a changed image starts at once,
