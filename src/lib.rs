@@ -59,7 +59,7 @@
 //! | Feature | Default | Adds |
 //! |---|---|---|
 //! | `containers` | yes | Isolated containers: images, the `oci` runtime and rootless nodes; implies `networking` |
-//! | `networking` | yes | The cluster's DNS server; Services and Ingress work without it |
+//! | `networking` | yes | The DNS server and the network of isolated pods; Services and Ingress work without it |
 //! | `console` | yes | The web console, which the API server serves at `/console/` |
 //! | `s3` | yes | Backups to S3; backups to files work without it |
 //! | `cli` | yes | The `phalanx` binary, with the commands that run and administer a cluster; implies those above |

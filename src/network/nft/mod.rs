@@ -55,8 +55,10 @@ pub use connections::Connection;
 pub(crate) use rule::Listed;
 pub use rule::{Field, Ip, LOCAL, ORIGINAL, Rule, state, status};
 pub use set::{Data, Element, Gives, Set, TYPES_MAX, Type, Value, Verdict, bytes};
+#[cfg(feature = "networking")]
 pub(crate) use socket::{ACKNOWLEDGE, ROOT_AND_MATCH};
 pub use socket::{NftError, Socket};
+#[cfg(feature = "networking")]
 pub(crate) use wire::{Message, Writer};
 
 #[cfg(test)]

@@ -24,7 +24,8 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::netlink::{Netlink, Route};
+use super::links::Route;
+use super::netlink::Netlink;
 use super::{Attachment, Doing, NetworkError, Node, PodInterfaces, PodReach, PodSide, names};
 use crate::ListenerLink;
 use crate::nft::{Base, Batch, Family, Field, Hook, Ip, Kind, Rule, Socket, Table, Value};

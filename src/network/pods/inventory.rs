@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::Node;
+use super::links::{Link, Route};
 use super::names;
-use super::netlink::{Link, Route};
 use crate::nft::{Element, Ip};
 
 /// An element of the pods' tables, with its IP version and the name of its set.

@@ -22,11 +22,15 @@ mod egress;
 mod filter;
 mod firewall;
 mod inventory;
+mod links;
+#[cfg_attr(not(feature = "networking"), allow(dead_code))]
 mod names;
 mod namespace;
+#[cfg_attr(not(feature = "networking"), path = "netlink/disabled.rs")]
 pub(super) mod netlink;
 mod nodes;
 pub(crate) mod probe;
+#[cfg(feature = "networking")]
 mod rate;
 mod repair;
 
@@ -51,7 +55,8 @@ pub use self::nodes::NodeRoute;
 pub(crate) use self::nodes::Path;
 
 use self::inventory::{Known, Living};
-use self::netlink::{Link, Netlink, Route, is};
+use self::links::{Link, Route, is};
+use self::netlink::Netlink;
 use super::drift::Found;
 use super::nft::NftError;
 use super::plan::overlap;
@@ -662,7 +667,7 @@ async fn connect(
     }
     for (net, link, limit) in [(host, link.index, pod.ingress_bps), (inside, eth0.index, pod.egress_bps)] {
         if let Some(limit) = limit {
-            net.set_queue(rate::token_bucket(link, limit)).await.doing(|| format!("limit the bandwidth of {uid}"))?;
+            net.limit_rate(link, limit).await.doing(|| format!("limit the bandwidth of {uid}"))?;
         }
     }
 

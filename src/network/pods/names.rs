@@ -4,7 +4,6 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::Ipv4Net;
-use rtnetlink::packet_route::route::RouteProtocol;
 
 /// Linux limits interface names to 15 bytes.
 const NAME_BYTES_MAX: usize = 15;
@@ -15,8 +14,6 @@ pub(super) const POD_INTERFACE: &str = "eth0";
 /// The address of every host end, which is every pod's gateway. It is link-local, so it never leaves the machine.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-/// The route protocol that marks Phalanx's routes (`proto 80` in `ip route`). No routing daemon uses it.
-pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(80);
 /// VXLAN's port by RFC 7348.
 pub(crate) const VXLAN_PORT: u16 = 4789;
 /// The VXLAN overhead over IPv4: Ethernet 14, IP 20, UDP 8, VXLAN 8.

@@ -27,16 +27,18 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteLwEnCapType, RouteMessage, RouteMetric, RouteScope,
-    RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteLwEnCapType, RouteMessage, RouteMetric, RouteProtocol,
+    RouteScope, RouteType,
 };
-use rtnetlink::packet_route::tc::TcMessage;
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Request};
 use rtnetlink::{AddressMessageBuilder, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
-use super::names;
+use super::links::{Link, Route, Sources, TunnelEnd, is};
+use super::{names, rate};
 use crate::nft::{ACKNOWLEDGE, Message, NftError, ROOT_AND_MATCH, Socket, Writer};
 
+/// The route protocol that marks Phalanx's routes (`proto 80` in `ip route`). No routing daemon uses it.
+const PROTOCOL: RouteProtocol = RouteProtocol::Other(80);
 /// Creates the object, or replaces an existing one.
 const REPLACE: u16 = NLM_F_CREATE | NLM_F_REPLACE;
 /// Creates the object, and fails with `EEXIST` if it exists.
@@ -44,70 +46,6 @@ const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
 /// A route netlink socket in one network namespace.
 pub(crate) struct Netlink(Mutex<Socket>);
-
-/// The properties of an interface that the pod network uses.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Link {
-    pub index: u32,
-    pub name: String,
-    /// The index of the veth peer, in the peer's namespace.
-    pub peer: Option<u32>,
-    pub alias: Option<String>,
-    pub mtu: u32,
-    pub is_up: bool,
-    /// The source address of a tunnel, if it has a fixed one.
-    pub source: Option<IpAddr>,
-}
-
-/// The reverse path filtering mode (`rp_filter`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sources {
-    /// Strict: the route back to the source must use the same interface.
-    Answered = 1,
-    /// Loose: any route back to the source is enough.
-    Known = 2,
-}
-
-/// The properties of a route that the pod network uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Route {
-    pub to: IpNet,
-    /// The gateway. `None` if the destination is directly on the link.
-    pub via: Option<IpAddr>,
-    /// The outgoing interface. `None` for an unreachable route.
-    pub link: Option<u32>,
-    pub metric: u32,
-    /// The preferred source address of locally generated packets.
-    pub source: Option<IpAddr>,
-    /// The route's MTU, if it overrides the interface's.
-    pub mtu: Option<u32>,
-    /// Whether the destination addresses are local to this machine.
-    pub local: bool,
-    /// Whether an agent created the route.
-    pub ours: bool,
-}
-
-impl Route {
-    pub fn new(to: IpNet, link: Option<u32>) -> Self {
-        Self { to, via: None, link, metric: 0, source: None, mtu: None, local: false, ours: true }
-    }
-
-    /// A route to a single address.
-    pub fn host(to: IpAddr, link: u32) -> Self {
-        Self::new(to.into(), Some(link))
-    }
-}
-
-/// Another node at the other end of a tunnel.
-pub(crate) struct TunnelEnd {
-    pub node: u32,
-    /// The VXLAN network identifier of packets to the node.
-    pub id: u32,
-    /// The gateway address that represents the node. It resolves to the node's tunnel MAC, which is forwarded to
-    /// `machine`.
-    pub stand_in: IpAddr,
-    pub machine: IpAddr,
-}
 
 impl Netlink {
     /// Opens a socket in the calling thread's current network namespace.
@@ -320,9 +258,9 @@ impl Netlink {
         Ok(())
     }
 
-    /// Sets the queueing discipline of an interface.
-    pub async fn set_queue(&self, queue: TcMessage) -> io::Result<()> {
-        self.change(Request::NewQueueDiscipline(queue), REPLACE)
+    /// Limits the traffic that leaves an interface.
+    pub async fn limit_rate(&self, link: u32, bits_per_second: u64) -> io::Result<()> {
+        self.change(Request::NewQueueDiscipline(rate::token_bucket(link, bits_per_second)), REPLACE)
     }
 }
 
@@ -360,7 +298,7 @@ impl From<Route> for RouteMessage {
         let (header, attributes) = (&mut message.header, &mut message.attributes);
         header.address_family = family(route.to.addr());
         header.destination_prefix_length = route.to.prefix_len();
-        header.protocol = names::PROTOCOL;
+        header.protocol = PROTOCOL;
         (header.table, header.scope, header.kind) = match route.link {
             Some(_) if route.local => (libc::RT_TABLE_LOCAL, RouteScope::Host, RouteType::Local),
             Some(_) if route.via.is_none() => (RouteHeader::RT_TABLE_MAIN, RouteScope::Link, RouteType::Unicast),
@@ -456,12 +394,8 @@ fn route(body: &[u8]) -> Option<(u8, Route)> {
     }
     route.link = route.link.filter(|_| matches!(header.kind, RouteType::Unicast | RouteType::Local));
     route.local = header.kind == RouteType::Local;
-    route.ours = header.protocol == names::PROTOCOL;
+    route.ours = header.protocol == PROTOCOL;
     Some((header.table, route))
-}
-
-pub(super) fn is(error: &io::Error, errno: Errno) -> bool {
-    error.raw_os_error() == Some(errno as i32)
 }
 
 fn unless(result: io::Result<()>, fine: &[Errno]) -> io::Result<()> {

@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 
 use ipnet::IpNet;
 
-use super::netlink::{Netlink, Route, Sources, TunnelEnd};
+use super::links::{Route, Sources, TunnelEnd};
+use super::netlink::Netlink;
 use super::{Doing, NetworkError, Node, Overlay, names};
 
 /// The minimum MTU of IPv6 (RFC 8200).

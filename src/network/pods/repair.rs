@@ -10,7 +10,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use nix::errno::Errno;
 
 use super::inventory::Known;
-use super::netlink::{Link, Netlink, Route, Sources, is};
+use super::links::{Link, Route, Sources, is};
+use super::netlink::Netlink;
 use super::nodes::{self, NodeRoutes};
 use super::{Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names};
 use crate::drift::Found;

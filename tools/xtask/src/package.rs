@@ -29,6 +29,10 @@ const NOT_IN_LIBRARY: &[&str] = &[
     "seccompiler",
     // networking
     "hickory-proto",
+    "netlink-packet-core",
+    "netlink-packet-route",
+    "netlink-sys",
+    "rtnetlink",
     // console
     "phalanx-console",
     // s3

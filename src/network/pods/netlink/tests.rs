@@ -5,7 +5,6 @@ use std::os::unix::ffi::OsStrExt;
 use futures::FutureExt;
 
 use super::*;
-use crate::pods::rate;
 use crate::tests::namespace::Namespace;
 
 fn done<T>(call: impl Future<Output = io::Result<T>>) -> T {
@@ -147,7 +146,7 @@ fn a_multipath_route_is_read_as_its_first_next_hop() {
 #[test]
 fn a_bandwidth_limit_is_a_token_bucket() {
     let Some((host, net, index)) = host() else { return };
-    done(net.set_queue(rate::token_bucket(index, 8_000_000)));
+    done(net.limit_rate(index, 8_000_000));
     shows(&host, "tc", "qdisc show dev one", &["tbf 1: root", "rate 8Mbit"]);
 }
 
