@@ -24,8 +24,6 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// The delay before a controller that has ended is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// How long a controller runs before it is started again with a new certificate.
-const CLIENT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// Runs a controller with a client.
 pub(super) type Run = Arc<dyn Fn(Client) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -51,19 +49,12 @@ impl Actor for ControllerActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let (run, member, pid) = (self.run.clone(), self.member.clone(), ctx.pid());
         let running = spawn_linked(&self.runtime, async move {
-            let mut roots = member.me.credentials.trusted();
-            let why = loop {
-                roots.mark_unchanged();
-                let client = match async { super::client_of(&member.kubeconfig()?).await }.await {
-                    Ok(client) => client,
-                    Err(why) => break why,
-                };
-                // A client's certificate and roots are fixed, and kube would retry with outdated ones forever.
-                tokio::select! {
-                    () = run(client) => break "the controller has ended".to_owned(),
-                    Ok(()) = roots.changed() => {}
-                    () = tokio::time::sleep(CLIENT_LIFETIME) => {}
+            let why = match super::client::administrator(&member).await {
+                Ok(client) => {
+                    run(client).await;
+                    "the controller has ended".to_owned()
                 }
+                Err(why) => why,
             };
             tokio::time::sleep(RESTART_DELAY).await;
             pid.stop(Exit::Error(why));

@@ -201,13 +201,14 @@ impl Member {
         self.parts.shared.kubeconfig().map_err(MemberError::Unavailable)
     }
 
-    /// Returns an administrator's [`kube::Client`] that connects to this server. Its certificate is not renewed, so
-    /// create a new one after a CA rotation, and before the certificate expires.
+    /// Returns an administrator's [`kube::Client`] that connects to this server. It renews its certificate and
+    /// follows a CA rotation, so it works for as long as the member runs.
     ///
     /// # Errors
     /// Fails on an agent.
     pub async fn client(&self) -> Result<kube::Client, MemberError> {
-        super::client_of(&self.kubeconfig()?).await.map_err(MemberError::Unavailable)
+        self.parts.shared.as_server().map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
+        super::client::administrator(&self.parts.shared).await.map_err(MemberError::Unavailable)
     }
 
     /// Creates a token with which other members or nodes of the `phalanx` binary can join for an hour.

@@ -14,6 +14,7 @@ mod app;
 mod apply;
 mod builder;
 mod calls;
+mod client;
 mod controller;
 mod deployment;
 mod discovery;

@@ -1,7 +1,7 @@
 //! The API client of a task: the pod's service account token, over whichever API server responds.
 //!
-//! kube rereads the token and the CA certificate from their files, which the agent rotates. A request moves to the next
-//! server only if repeating it is safe: it is a `GET`, or no connection was established.
+//! The agent rotates the token and the CA certificate, and each request uses the current ones. A request moves to the
+//! next server only if repeating it is safe: it is a `GET`, or no connection was established.
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,10 +56,11 @@ struct Servers {
     current: Mutex<Option<Current>>,
 }
 
-/// The server that responded last. It is preferred until the list of servers changes.
+/// The server that responded last. It is preferred until the list of servers or the credentials change.
 #[derive(Clone)]
 struct Current {
     among: Vec<SocketAddr>,
+    credentials: Option<(Vec<u8>, Vec<u8>)>,
     address: SocketAddr,
     client: Client,
 }
@@ -68,7 +69,11 @@ impl Servers {
     async fn send(&self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let known = tokio::time::timeout(DISCOVERY_TIMEOUT, self.addresses()).await;
         let among = known.ok().flatten().ok_or(ClientError::NoServer)?;
-        let current = self.current.lock().clone().filter(|current| current.among == among);
+        // kube rereads the files only once a minute, but a replaced CA or token key is rejected at once.
+        let read = |file: &str| std::fs::read(self.account.join(file)).ok();
+        let credentials = read("token").zip(read("ca.crt"));
+        let is_valid = |current: &Current| credentials.is_none() || current.credentials == credentials;
+        let current = self.current.lock().clone().filter(is_valid).filter(|current| current.among == among);
         let mut order = among.clone();
         order.sort_by_key(|address| current.as_ref().is_none_or(|current| current.address != *address));
         let (head, mut body) = request.into_parts();
@@ -81,7 +86,7 @@ impl Servers {
             let copy = body.try_clone();
             let error = match client.send(Request::from_parts(head.clone(), body)).await {
                 Ok(response) => {
-                    *self.current.lock() = Some(Current { among, address, client });
+                    *self.current.lock() = Some(Current { among, credentials, address, client });
                     return Ok(response);
                 }
                 Err(error) => error,
