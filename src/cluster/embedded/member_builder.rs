@@ -16,7 +16,7 @@ use phalanx_runtime::Runtimes;
 use phalanx_runtime::task::{TaskRegistry, TaskRuntime};
 use phalanx_security::JoinToken;
 use phalanx_security::join::JoinError;
-use phalanx_security::renewal::system_clock;
+use phalanx_security::renewal::{now_s, system_clock};
 use phalanx_sharding::Actors;
 use phalanx_store::Store;
 use tokio::runtime::Handle;
@@ -36,6 +36,7 @@ use crate::layout::make_directory;
 use crate::member::containers::Containers;
 use crate::member::sharding::ACCESS_LABEL;
 use crate::member::{Member as NodeMember, MemberConfig, MemberError as NodeError, Unfinished, tree};
+use crate::membership::enroll::read_identity;
 use crate::retry::retry;
 
 /// How often a starting member checks whether it is ready.
@@ -308,10 +309,10 @@ async fn start_node(
         let known = settings.dir.load(&settings.name).map_err(|error| MemberError::Start(Box::new(error)))?;
         let (mut join, mut voters) = (settings.join.clone(), Vec::new());
         let mut advertised = Advertised { address: settings.advertise, ..Advertised::default() };
-        let discovery = discovery.filter(|_| known.is_none());
+        let discovery = discovery.filter(|_| known.is_none() || is_expired_agent(settings));
         match discovery {
             None => {}
-            Some(discovery) if join.is_some() => discovery.begin_joining()?,
+            Some(discovery) if join.is_some() && known.is_none() => discovery.begin_joining()?,
             Some(discovery) => match discovery.find(settings.role, progress).await? {
                 Outcome::Join(token) => join = Some(token),
                 Outcome::Found { names, address } => {
@@ -333,6 +334,12 @@ async fn start_node(
         }
         sleep(RETRY).await;
     }
+}
+
+/// Returns whether the member needs a token to return. A server renews an expired certificate with its own CA key.
+fn is_expired_agent(settings: &Checked) -> bool {
+    let life = read_identity(&settings.dir).ok().and_then(|identity| identity.life().ok());
+    settings.role == Role::Agent && life.is_some_and(|life| life.has_ended(now_s(&system_clock())))
 }
 
 fn config(settings: &Checked, tasks: &Arc<TaskRuntime>, join: Option<JoinToken>, is_known: bool) -> MemberConfig {
