@@ -205,12 +205,7 @@ impl Discovery {
             }
             let count = |v4: bool| addresses.iter().filter(|at| at.is_ipv4() == v4 && !at.ip().is_loopback()).count();
             let is_ambiguous = count(true) > 1 || count(false) > 1;
-            // Debian resolves the machine's own name to 127.0.1.1, where this member may not listen.
-            let own = self.listener.local_addr()?;
-            let is_own_name = addresses.iter().all(|at| at.ip().is_loopback() && at.port() == own.port());
-            if is_own_name && !own.ip().is_loopback() && !own.ip().is_unspecified() {
-                addresses.insert(own);
-            }
+            add_own(&mut addresses, self.listener.local_addr()?);
             let attempts: Vec<_> = addresses.iter().map(|at| TcpStream::connect(*at).boxed()).collect();
             let (stream, _) = select_ok(attempts).await?;
             stream.set_nodelay(true)?;
@@ -290,6 +285,15 @@ impl Discovery {
     }
 }
 
+/// Adds the listen address `own` if `addresses` are probably those of this machine's name. Debian resolves that name to
+/// 127.0.1.1, where this member may not listen.
+fn add_own(addresses: &mut BTreeSet<SocketAddr>, own: SocketAddr) {
+    let is_own_name = addresses.iter().all(|at| at.ip().is_loopback() && at.port() == own.port());
+    if is_own_name && !own.ip().is_loopback() && !own.ip().is_unspecified() {
+        addresses.insert(own);
+    }
+}
+
 async fn write_line(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
@@ -332,6 +336,21 @@ mod tests {
         tokio::select! {
             never = server.serve(None) => match never {},
             () = clients => {}
+        }
+    }
+
+    #[test]
+    fn a_member_reaches_itself_if_its_name_resolves_to_loopback() {
+        for (resolved, listen, is_added) in [
+            ("127.0.1.1:7443", "192.0.2.1:7443", true),
+            ("127.0.1.1:7443", "0.0.0.0:7443", false),
+            ("127.0.1.1:7444", "192.0.2.1:7443", false),
+            ("192.0.2.2:7443", "192.0.2.1:7443", false),
+        ] {
+            let [resolved, own] = [resolved, listen].map(|at| at.parse::<SocketAddr>().expect("an address"));
+            let mut addresses = BTreeSet::from([resolved]);
+            add_own(&mut addresses, own);
+            assert_eq!(addresses.contains(&own), is_added, "{resolved} on {own}");
         }
     }
 
