@@ -14,6 +14,7 @@ use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 mod helm;
 mod member;
 mod member_app;
+mod member_operations;
 mod released;
 mod tasks_api;
 mod types;

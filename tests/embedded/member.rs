@@ -14,18 +14,18 @@ use tempfile::TempDir;
 use super::member_app::{Counter, Raise, counters, raise};
 use super::{WITHIN, serve};
 
-const SECRET: &str = "0123456789abcdef";
+pub const SECRET: &str = "0123456789abcdef";
 /// The start timeout of a member that must not start.
 const BRIEFLY: Duration = Duration::from_secs(2);
 
 /// The directories and sorted addresses of a cluster's peers.
-struct Peers {
-    dir: TempDir,
-    addresses: Vec<String>,
+pub struct Peers {
+    pub dir: TempDir,
+    pub addresses: Vec<String>,
 }
 
 impl Peers {
-    fn new(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         let listeners = std::iter::repeat_with(|| TcpListener::bind("127.0.0.1:0").expect("a port"));
         let free = listeners.filter(|tcp| tcp.local_addr().and_then(UdpSocket::bind).is_ok());
         let reserved: Vec<TcpListener> = free.take(count).collect();
@@ -35,17 +35,17 @@ impl Peers {
     }
 
     /// A member that knows neither the peers nor the secret.
-    fn unlisted(&self, name: &str) -> MemberBuilder {
+    pub fn unlisted(&self, name: &str) -> MemberBuilder {
         let builder = Member::builder().name(name).dir(self.dir.path().join(name));
         builder.listen("127.0.0.1:0").api("127.0.0.1:0").start_timeout(WITHIN)
     }
 
-    fn listed(&self, index: usize) -> MemberBuilder {
+    pub fn listed(&self, index: usize) -> MemberBuilder {
         self.unlisted(&format!("m{index}")).listen(&self.addresses[index]).peers(&self.addresses).secret(SECRET)
     }
 
     /// Starts all peers, the founder last, and returns them in the order of the list.
-    async fn start(&self, app: &App) -> Vec<Member> {
+    pub async fn start(&self, app: &App) -> Vec<Member> {
         let starts = (0..self.addresses.len()).rev().map(|index| self.listed(index).app(app.clone()).start());
         try_join_all(starts).await.expect("started").into_iter().rev().collect()
     }
