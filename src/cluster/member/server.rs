@@ -401,12 +401,16 @@ pub(crate) async fn rejoin_raft(member: Shared) {
 
 /// Tries each server in turn until the leader has added this member to Raft.
 pub(crate) async fn enter_raft(me: &NodeIdentity, roster: &Roster, transport: &Transport) -> Result<(), MemberError> {
-    let (request, servers) = (AddServer { transport: me.record().transport }, roster.servers());
+    let (request, members) = (AddServer { transport: me.record().transport }, roster.members());
     let ask_all = || async {
         let mut last = Status::service_unavailable("no server is known", 1);
-        let servers = servers.borrow().clone();
+        let mut servers = members.borrow().clone();
+        servers.retain(|member| member.server_id.is_some());
+        // The oldest first, because a server that is itself still joining does not answer.
+        servers.sort_by_key(|server| server.index);
         // A sole server reports its new address to itself.
-        for server in servers.iter().filter(|server| *server != me.name() || servers.len() == 1) {
+        for server in servers.iter().map(|server| &server.name).filter(|name| *name != me.name() || servers.len() == 1)
+        {
             let asked = transport.ask(server, MEMBERSHIP_PATH, &request, ADD_SERVER_ATTEMPT);
             let added = async { asked.await.map_err(|error| unreachable(server, &error)) };
             match with_liveness_check(transport, server, added).await {
