@@ -93,6 +93,27 @@ pub fn write(volume: &Path, files: &Files, group: Option<u32>) -> io::Result<boo
     Ok(true)
 }
 
+/// Creates directories for the volumes that are mounted inside this one, which containers get read-only. `points` are
+/// relative and without `..`. Updates keep them, because they contain no files.
+pub fn make_mount_points(volume: &Path, points: &[PathBuf]) -> io::Result<()> {
+    for point in points {
+        let mut at = volume.to_owned();
+        for part in point {
+            at.push(part);
+            match fs::symlink_metadata(&at) {
+                Ok(found) if found.is_dir() => {}
+                // The volume's own content, which the next update replaces.
+                Ok(_) => break,
+                Err(_) => {
+                    fs::create_dir(&at)?;
+                    fs::set_permissions(&at, Permissions::from_mode(DIRECTORY_MODE))?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Whether a volume has been written completely at least once.
 pub fn is_written(volume: &Path) -> bool {
     volume.join(DATA).is_dir()
@@ -110,7 +131,7 @@ fn entries(directory: &Path) -> io::Result<Vec<String>> {
     fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Whether `name` is an empty directory that was created for a `subPath` mount.
+/// Whether `name` is an empty directory that was created for a `subPath` or as a mount point.
 fn is_place(volume: &Path, name: &str) -> bool {
     let path = volume.join(name);
     !name.starts_with("..")

@@ -618,6 +618,7 @@ impl Places {
             }
             "Memory" => {
                 directory(&path, POD_MODE, None).map_err(Cause::io(&path))?;
+                let mode = mode | 0o1000; // a kubelet leaves a tmpfs its sticky bit
                 let tmpfs = Tmpfs { path: path.clone(), size_bytes: memory_limit(pod, facts, of), mode, gid: group };
                 Ok(Made { is_empty_dir: true, inside: Some(Inside::Memory(tmpfs)), ..Made::at(path, false) })
             }
@@ -649,6 +650,7 @@ impl Places {
         let files = projection.files(pod, facts, &sources, &tokens)?;
         directory(&path, atomic::DIRECTORY_MODE, None).map_err(Cause::io(&path))?;
         atomic::write(&path, &files, fs_group(pod)).map_err(Cause::io(&path))?;
+        atomic::make_mount_points(&path, &mounts::nested(pod, volume)).map_err(Cause::io(&path))?;
         Ok(path)
     }
 

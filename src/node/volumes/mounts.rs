@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use k8s_openapi::api::core::v1::{Container, VolumeDevice, VolumeMount};
+use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
 
 use super::{AUTOMATIC, VolumeError, block};
 use crate::env::expand;
@@ -201,6 +201,24 @@ impl PodVolumes {
             propagation,
         })
     }
+}
+
+/// Returns the paths inside `volume` at which one of the pod's containers mounts another volume.
+pub(super) fn nested(pod: &Pod, volume: &str) -> Vec<PathBuf> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let regular = spec.containers.iter().chain(spec.init_containers.iter().flatten()).map(|of| &of.volume_mounts);
+    let ephemeral = spec.ephemeral_containers.iter().flatten().map(|of| &of.volume_mounts);
+    let path = |mount: &VolumeMount| Path::new("/").join(&mount.mount_path);
+    let is_whole = |mount: &VolumeMount| mount.sub_path.iter().chain(&mount.sub_path_expr).all(String::is_empty);
+    let mut points = Vec::new();
+    for mounts in regular.chain(ephemeral).flatten() {
+        for outer in mounts.iter().filter(|mount| mount.name == volume && is_whole(mount)).map(path) {
+            points.extend(mounts.iter().filter_map(|inner| Some(path(inner).strip_prefix(&outer).ok()?.to_owned())));
+        }
+    }
+    // Names that begin with `..` leave the volume, or belong to its updates.
+    points.retain(|point| point.iter().all(|part| !part.as_encoded_bytes().starts_with(b"..")));
+    points
 }
 
 fn refused(container: &Container, path: &str, why: impl Into<String>) -> VolumeError {

@@ -318,7 +318,7 @@ async fn memory_volume_uses_smallest_limit_and_is_mounted_by_sandbox() {
         tmpfs.remove(0)
     };
     let small = tmpfs(json!("1Mi"), json!({"memory": "64Mi"})).await;
-    assert_eq!((small.size_bytes, small.mode, small.path), (Some(1 << 20), 0o777, node.on_disk().join("u1/m")));
+    assert_eq!((small.size_bytes, small.mode, small.path), (Some(1 << 20), 0o1777, node.on_disk().join("u1/m")));
     assert_eq!(tmpfs(json!("1Gi"), json!({"memory": "64Mi"})).await.size_bytes, Some(64 << 20));
     assert_eq!(tmpfs(Value::Null, json!({})).await.size_bytes, Some(1 << 30));
 }
