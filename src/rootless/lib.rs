@@ -248,13 +248,18 @@ fn run_holder(dir: &Path) -> Result<(), String> {
     if io::stdin().read_line(&mut String::new()).map_err(to_error("read from the parent process"))? == 0 {
         return Err("the process that started the user namespace helper has exited".to_owned());
     }
+    // Ubuntu 24.04 allows the namespace, but denies writing its maps.
+    let unmapped = |error: io::Error| match error.kind() {
+        io::ErrorKind::PermissionDenied => explain_refusal(Errno::EPERM),
+        _ => format!("cannot become root in a user namespace: {error}"),
+    };
     for (map, own) in [("uid_map", uid.as_raw()), ("gid_map", gid.as_raw())] {
         let map = Path::new("/proc/self").join(map);
         if fs::read_to_string(&map).is_ok_and(|text| text.is_empty()) {
             if map.ends_with("gid_map") {
-                fs::write("/proc/self/setgroups", "deny").map_err(to_error("disable setgroups"))?;
+                fs::write("/proc/self/setgroups", "deny").map_err(unmapped)?;
             }
-            fs::write(&map, format!("0 {own} 1")).map_err(to_error("become root in a user namespace"))?;
+            fs::write(&map, format!("0 {own} 1")).map_err(unmapped)?;
         }
     }
     unshare(CloneFlags::CLONE_NEWNET).map_err(explain_refusal)?;
