@@ -66,6 +66,12 @@ pub fn hear_all() {
     }
 }
 
+/// Resets SIGPIPE, which [`hear_all`] leaves ignored, just before `execve`.
+#[cfg(feature = "containers")]
+pub(crate) fn hear_broken_pipes() {
+    set_disposition(libc::SIGPIPE, libc::SIG_DFL);
+}
+
 /// Sets a signal's disposition to `SIG_IGN` or `SIG_DFL`, if it can be changed. Uses the raw system call, because C
 /// libraries reserve signals 32 and 33 for threads and refuse to change them, so a program could inherit them as
 /// ignored.

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use phalanx::runtime::oci::{OciRuntime, cgroup::Cgroup, kill_node_sandboxes};
-use phalanx::runtime::{Container, ContainerSpec, Isolation, Runtime, RuntimeError, SandboxSpec};
+use phalanx::runtime::{Container, ContainerSpec, Isolation, Mount, Runtime, RuntimeError, SandboxSpec};
 
 const BUSYBOX: &str = "/bin/busybox";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -180,7 +180,11 @@ async fn oci_start_failure_reports_the_reason() {
     let Some(node) = node() else { return };
     let pod = node.pod("web");
     node.runtime.create_sandbox(pod.clone()).await.unwrap();
+    let foreign = node.dir.path().join("layer/foreign");
+    let made = Command::new("sh").args(["-c", "echo true > \"$0\"; chmod +x \"$0\""]).arg(foreign).status();
+    assert!(made.unwrap().success());
     let programs = [
+        ("foreign", "/foreign", "exec format error"),
         ("missing", "no-such-program", "executable file not found in $PATH"),
         ("text", "/etc/passwd", "permission denied"),
     ];
@@ -191,6 +195,12 @@ async fn oci_start_failure_reports_the_reason() {
         let told = format!("exec: {program:?}: {expected}");
         assert!(matches!(&started, Err(RuntimeError::Start(why)) if why.starts_with(&told)), "{started:?}");
     }
+    let mut spec = node.spec("web", "mount", "true");
+    let source = node.dir.path().join("layer/home");
+    spec.isolation.as_mut().unwrap().mounts =
+        vec![Mount { source, destination: "/etc/passwd".into(), ..Mount::default() }];
+    let why = node.runtime.start(spec).await.map(|_| ()).unwrap_err().to_string();
+    assert!(why.contains("cannot mount /etc/passwd: Not a directory"), "{why}");
     let mut spec = node.spec("web", "root", "true");
     spec.isolation.as_mut().unwrap().user.never_root = true;
     let Err(RuntimeError::Config(why)) = node.runtime.start(spec.clone()).await.map(|_| ()) else { panic!("root") };
@@ -205,6 +215,37 @@ async fn oci_start_failure_reports_the_reason() {
     let user = container.user().await.unwrap();
     assert_eq!((user.uid, user.gid, &user.groups[..]), (33, 34, &[34, 50][..]));
     assert_eq!(container.wait().await.code, 0);
+}
+
+#[tokio::test]
+async fn volumes_replace_devices_and_are_left_unchanged() {
+    let Some(node) = node() else { return };
+    // A stand-in for the machine's /dev.
+    let (dev, data) = (node.dir.path().join("dev"), node.dir.path().join("data"));
+    for dir in [&dev, &data] {
+        std::fs::create_dir(dir).unwrap();
+    }
+    std::fs::write(dev.join("ptmx"), "kept\n").unwrap();
+    let mount = |source: &Path, at: &str| Mount { source: source.into(), destination: at.into(), ..Mount::default() };
+    let file = dev.join("ptmx");
+    let cases = [
+        (vec![mount(&dev, "/dev")], "ls /dev; cat /dev/ptmx", "ptmx\nkept\n"),
+        (
+            vec![mount(&file, "/dev/random"), mount(&file, "/dev/kmsg")],
+            "head -qn1 /dev/random /dev/kmsg",
+            "kept\nkept\n",
+        ),
+        (vec![mount(&data, "/data")], "pwd", "/data/work\n"),
+    ];
+    for (mounts, script, expected) in cases {
+        let ran = node.run(script, |_, spec| {
+            spec.working_dir = Some("/data/work".into());
+            let isolation = spec.isolation.as_mut().unwrap();
+            (isolation.mounts, isolation.privileges.privileged) = (mounts, true);
+        });
+        assert_eq!(ran.await, (0, expected.to_owned()));
+    }
+    assert_eq!(std::fs::read_dir(&dev).unwrap().count(), 1);
 }
 
 #[tokio::test]

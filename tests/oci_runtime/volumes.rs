@@ -199,9 +199,10 @@ fn facts() -> NodeFacts {
 #[tokio::test]
 async fn containers_get_their_volumes_and_cannot_escape_them() {
     let Some(machine) = machine() else { return };
+    let nested = json!([{"name": "conf", "mountPath": "/conf"}, {"name": "hidden", "mountPath": "/conf/tls/x"}]);
     let pod: Pod = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "default", "uid": UID},
-        "spec": {"containers": [{"name": "a"}], "volumes": [
+        "spec": {"containers": [{"name": "a"}, {"name": "nested", "volumeMounts": nested}], "volumes": [
             {"name": "scratch", "emptyDir": {}}, {"name": "memory", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
             {"name": "conf", "configMap": {"name": "cm"}}, {"name": "hidden", "secret": {"secretName": "s"}}]},
     }))
@@ -229,6 +230,9 @@ async fn containers_get_their_volumes_and_cannot_escape_them() {
     assert!(machine.volumes.refresh(&pod, &facts).await.is_empty());
     assert_eq!(machine.ended("a", &first).await, "full\nread-only\n127.0.0.1\tlocalhost\nhush\nhello\nchanged\n");
 
+    let inner = machine.start(&volumes, "nested", nested, "cat /conf/greeting /conf/tls/x/key").await.unwrap();
+    assert_eq!(machine.ended("nested", &inner).await, "changed\nhush\n");
+
     // The first container left symlinks that would escape if they were resolved on the host.
     for trap in ["out/etc", "up", "out"] {
         let mounts = json!([{"name": "scratch", "mountPath": "/data", "subPath": trap}]);
@@ -246,7 +250,7 @@ async fn containers_get_their_volumes_and_cannot_escape_them() {
     assert!(disk.join("scratch/made/here/x").exists());
     assert_eq!(std::fs::read_dir(disk.join("memory")).unwrap().count(), 0, "memory is the sandbox's alone");
 
-    for container in [first, second] {
+    for container in [first, inner, second] {
         container.cleanup().await.unwrap();
     }
     machine.runtime.remove_sandbox(&machine.sandbox().dir).await.unwrap();

@@ -1,4 +1,4 @@
-//! Selects and loads the AppArmor profile of a container, if the machine has AppArmor and the pod requests a profile.
+//! Selects and loads the AppArmor profile of a container, if the machine has AppArmor.
 //!
 //! The machine's administrator loads `Localhost` profiles. This runtime loads its own default profile on first use,
 //! with `apparmor_parser`, which every machine with AppArmor has. libcontainer applies the profile to main processes,
@@ -43,6 +43,17 @@ pub fn profile(privileges: &Privileges) -> Option<&str> {
         AppArmor::RuntimeDefault => (!privileges.privileged).then_some(DEFAULT),
         AppArmor::Localhost(name) => Some(name),
     }
+}
+
+/// Whether a container gets the default profile where it is available, as with containerd. An unconfined program would
+/// get the machine's profile for its path instead.
+pub fn wants_default(privileges: &Privileges) -> bool {
+    privileges.apparmor == AppArmor::Unsaid && !privileges.privileged
+}
+
+/// Whether the default profile is loaded or could be loaded now. Blocks.
+pub fn has_default() -> bool {
+    !phalanx_rootless::is_rootless() && require(DEFAULT).is_ok()
 }
 
 /// Ensures that a profile is loaded. Blocks.

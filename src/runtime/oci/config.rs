@@ -9,9 +9,10 @@ use serde_json::{Value, json};
 use super::apparmor;
 use super::capabilities::Capabilities;
 use super::error::OciError;
-use super::sandbox::NO_CGROUP;
+use super::late;
+use super::sandbox::{CGROUPS, NO_CGROUP};
 use super::user::Identity;
-use crate::{ContainerSpec, Isolation, Propagation};
+use crate::{ContainerSpec, Isolation, Mount, Propagation};
 
 /// The `PATH` of a container that sets none, as in containerd.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -96,6 +97,28 @@ pub struct Disk {
     pub read_only: bool,
 }
 
+/// A bind mount of a staged path.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Bind {
+    pub source: PathBuf,
+    pub destination: PathBuf,
+    pub access: Access,
+    pub propagation: Propagation,
+    /// Whether submounts are included.
+    pub recursive: bool,
+    /// Every container gets it, whether or not the pod asks.
+    pub implicit: bool,
+}
+
+/// Whether a mount can be written to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Access {
+    #[default]
+    Writable,
+    ReadOnly,
+    RecursiveReadOnly,
+}
+
 /// Returns the content of `config.json`. libcontainer reads that file, so this module does not need its types.
 ///
 /// # Errors
@@ -122,10 +145,11 @@ pub fn config(
     }
     let masks = !privileges.privileged && !privileges.unmasked_proc;
     let read_only = READ_ONLY.iter().filter(|_| masks).map(PathBuf::from);
-    let groups = place.hierarchies.iter().filter(|_| !privileges.privileged).cloned();
+    let is_writable = |path: &Path| volume_over(isolation, path).is_some_and(|volume| !volume.read_only);
+    let groups = place.hierarchies.iter().filter(|path| !privileges.privileged && !is_writable(path)).cloned();
     let read_only: Vec<PathBuf> = read_only.chain(groups).collect();
     let mut linux = json!({
-        "namespaces": namespaces(place),
+        "namespaces": namespaces(place, privileges.privileged),
         "maskedPaths": if masks { &MASKED[..] } else { &[] },
         "readonlyPaths": read_only,
     });
@@ -145,8 +169,11 @@ pub fn config(
         // Otherwise libcontainer stops the container's mounts from propagating.
         linux["rootfsPropagation"] = json!("shared");
     }
-    if !place.devices.is_empty() {
-        linux["devices"] = place.devices.iter().map(device).collect();
+    // A volume shows its own nodes. libcontainer would fail on those that exist, and create the others in the volume.
+    let nodes = place.devices.iter().filter(|device| volume_over(isolation, &device.path).is_none());
+    let nodes: Vec<Value> = nodes.map(device).collect();
+    if !nodes.is_empty() {
+        linux["devices"] = Value::Array(nodes);
     }
     let mut config = json!({
         "ociVersion": "1.1.0",
@@ -176,9 +203,18 @@ pub fn config(
     Ok(config)
 }
 
+/// Returns the volume that the container sees at `path`.
+fn volume_over<'a>(isolation: &'a Isolation, path: &Path) -> Option<&'a Mount> {
+    isolation.mounts.iter().rfind(|mount| path.starts_with(&mount.destination))
+}
+
 /// The shim is already in the pod's network, IPC and UTS namespaces, so the container inherits them.
-fn namespaces(place: &Place) -> Value {
-    let mut namespaces = vec![json!({ "type": "mount" }), json!({ "type": "cgroup" })];
+fn namespaces(place: &Place, privileged: bool) -> Value {
+    let mut namespaces = vec![json!({ "type": "mount" })];
+    // As with containerd, privileged containers see the host's cgroups, which node agents rely on.
+    if !privileged {
+        namespaces.push(json!({ "type": "cgroup" }));
+    }
     match &place.processes {
         Processes::Own => namespaces.push(json!({ "type": "pid" })),
         Processes::Of(path) => namespaces.push(json!({ "type": "pid", "path": path })),
@@ -206,13 +242,42 @@ fn mounts(isolation: &Isolation, place: &Place) -> Result<Value, String> {
     // With cgroup v1, libcontainer looks itself up in the host's /proc, using its PID from the namespace that it
     // joined.
     let joins = matches!(place.processes, Processes::Of(_));
-    if place.cgroup.is_some() && (place.unified || !joins) {
-        mounts.push(system("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", changeable]));
+    let cgroups = Path::new(CGROUPS);
+    if place.cgroup.is_some() && (place.unified || !joins) && volume_over(isolation, cgroups).is_none() {
+        mounts.push(match place.unified && isolation.privileges.privileged {
+            // A new mount in the host's cgroup namespace would reset the host's mount options, such as nsdelegate.
+            true => bind(cgroups, cgroups, &["rbind", "rw"]),
+            false => system(CGROUPS, "cgroup", &["nosuid", "noexec", "nodev", "relatime", changeable]),
+        });
     }
-    mounts.push(bind(&place.shm, Path::new("/dev/shm"), &["rbind", "rw"]));
+    for early in late::split(binds(isolation, place)?).0 {
+        let access = match early.access {
+            Access::Writable => "rw",
+            Access::ReadOnly => "ro",
+            Access::RecursiveReadOnly => "rro",
+        };
+        let kind = if early.recursive { "rbind" } else { "bind" };
+        mounts.push(bind(&early.source, &early.destination, &[kind, access]));
+    }
+    Ok(Value::Array(mounts))
+}
+
+/// Returns a container's bind mounts in mount order.
+///
+/// # Errors
+/// A destination is invalid.
+pub fn binds(isolation: &Isolation, place: &Place) -> Result<Vec<Bind>, String> {
+    let file = |source: &Path, destination: &Path| Bind {
+        source: source.to_owned(),
+        destination: destination.to_owned(),
+        ..Bind::default()
+    };
+    let tree = |source: &Path, destination: &Path| Bind { recursive: true, ..file(source, destination) };
+    let shm = Path::new("/dev/shm");
+    let mut binds = vec![Bind { implicit: true, ..tree(&place.shm, shm) }];
     // Image volumes come first, since none of the pod's mounts is above them.
     for (inside, source) in isolation.image_volumes.iter().zip(&place.own) {
-        mounts.push(bind(source, inside, &["rbind", "rw"]));
+        binds.push(tree(source, inside));
     }
     let check = |inside: &Path| match inside.is_absolute() && inside != Path::new("/") {
         true => Ok(()),
@@ -221,21 +286,21 @@ fn mounts(isolation: &Isolation, place: &Place) -> Result<Value, String> {
     for (mount, source) in isolation.mounts.iter().zip(&place.volumes) {
         check(&mount.destination)?;
         let access = match (mount.read_only, mount.recursive_read_only) {
-            (_, true) => "rro",
-            (true, false) => "ro",
-            (false, false) => "rw",
+            (_, true) => Access::RecursiveReadOnly,
+            (true, false) => Access::ReadOnly,
+            (false, false) => Access::Writable,
         };
-        mounts.push(bind(source, &mount.destination, &["rbind", access]));
+        binds.push(Bind { access, propagation: mount.propagation, ..tree(source, &mount.destination) });
     }
     // libcontainer creates device nodes only below /dev, and none at all in a user namespace.
     for disk in &place.disks {
         check(&disk.device.path)?;
-        mounts.push(bind(&disk.node, &disk.device.path, &["bind", "rw"]));
+        binds.push(file(&disk.node, &disk.device.path));
     }
     if let Some(inside) = &isolation.termination_log {
-        mounts.push(bind(&place.termination_log, inside, &["bind", "rw"]));
+        binds.push(Bind { implicit: true, ..file(&place.termination_log, inside) });
     }
-    Ok(Value::Array(mounts))
+    Ok(binds)
 }
 
 /// The pod's variables override the defaults.
@@ -272,7 +337,7 @@ mod tests {
     use oci_spec::runtime::Spec;
 
     use super::*;
-    use crate::{Mount, Privileges};
+    use crate::Privileges;
 
     fn place() -> Place {
         Place {
@@ -338,7 +403,23 @@ mod tests {
         assert_eq!(config["linux"]["devices"][0]["type"], "b");
         assert_eq!(config["linux"]["resources"]["devices"][0]["allow"], true);
         assert!(options(&config, "/sys").contains(&"rw"));
-        assert_eq!(config["linux"]["namespaces"].as_array().unwrap().len(), 2);
+        assert_eq!(config["linux"]["namespaces"], json!([{ "type": "mount" }]));
+    }
+
+    #[test]
+    fn a_volume_replaces_the_devices_and_cgroups_below_it() {
+        let mut place = place();
+        place.devices =
+            vec![Device { path: "/dev/net/tun".into(), block: false, major: 10, minor: 200, mode: 0, uid: 0, gid: 0 }];
+        place.volumes = vec!["/c/mounts/0".into(), "/c/mounts/1".into()];
+        let mut spec = spec(Privileges::default());
+        let mount = |at: &str| Mount { destination: at.into(), ..Mount::default() };
+        spec.isolation.as_mut().unwrap().mounts = vec![mount("/dev/net"), mount("/sys/fs/cgroup")];
+        let config = written(&spec, &place);
+        assert_eq!(config["linux"]["devices"], Value::Null);
+        assert_eq!(config["linux"]["resources"]["devices"][1]["minor"], 200, "it may still be opened");
+        assert_eq!(options(&config, "/sys/fs/cgroup"), ["rbind", "rw"]);
+        assert_eq!(config["linux"]["readonlyPaths"], json!(READ_ONLY));
     }
 
     #[test]

@@ -22,13 +22,14 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::capabilities::{self, Capabilities};
 use super::cgroup::Cgroup;
-use super::config::{Place, Processes, config};
+use super::config::{Place, Processes, binds, config};
+use super::diagnosis::ErrorLog;
 use super::error::{Context, OciError};
 use super::root::{OPEN_DIR, Users};
 use super::sandbox::CGROUPS;
 use super::seccomp::{self, Filter};
 use super::wire::{SANDBOX_FILE, SHIM_FILE, Shim, TERMINATION_LOG_FILE, read_json, read_spec, write_json};
-use super::{SHM_DIR, exec, landlock, root, start, stdio, user};
+use super::{SHM_DIR, exec, landlock, late, root, start, stdio, user};
 use crate::{ContainerSpec, Isolation, Mount, Resources, SandboxSpec, Seccomp, proc};
 
 /// The outcome of the launch, read by the shim.
@@ -216,6 +217,15 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     if let Some(cwd) = &spec.working_dir {
         root::make_dir(&root, cwd, owner)
             .context(|| format!("cannot create the working directory {}", cwd.display()))?;
+        let mut staged = isolation.mounts.iter().zip(&volumes).rev();
+        let over = staged.find_map(|(volume, at)| Some((volume, at, cwd.strip_prefix(&volume.destination).ok()?)));
+        // As with runc, it is also created in a writable volume. If that fails, libcontainer reports the missing path.
+        if let Some((volume, at, below)) = over
+            && !volume.read_only
+            && volume.destination != Path::new("/dev")
+        {
+            let _ = root::make_dir(at, below, owner);
+        }
     }
     let group = cgroup(&pod.spec, &spec);
     if pod.shim.limited {
@@ -228,6 +238,11 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         true => root::devices(),
         false => isolation.devices.iter().map(root::device).collect::<Result<_, _>>().map_err(refused)?,
     };
+    // As CDI specifies, assigned devices belong to the container's user and group, unless that is root.
+    for device in devices.iter_mut().filter(|device| isolation.devices.iter().any(|own| own.path == device.path)) {
+        device.uid = if identity.uid == 0 { device.uid } else { identity.uid };
+        device.gid = if identity.gid == 0 { device.gid } else { identity.gid };
+    }
     let mut disks = root::disks(dir, &isolation.block_volumes, users.as_ref()).map_err(refused)?;
     let writable = disks.iter().find(|disk| disk.read_only && !root::is_read_only(&disk.device));
     if let Some(disk) = writable.filter(|_| !privileges.privileged && group.is_unified()) {
@@ -263,6 +278,12 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         confined: filter.is_some() || privileges.landlock.is_some(),
     };
     let config = config(&spec, &identity, &capabilities, &place).map_err(unmade)?;
+    let (_, late) = late::split(binds(spec.isolation.as_ref().unwrap_or(&isolation), &place).map_err(unmade)?);
+    // The kernel would not lock the flags of such a mount against the pod's own root.
+    if let Some(bind) = late.first().filter(|_| users.is_some()) {
+        let path = bind.destination.display();
+        return Err(refused(format!("cannot mount {path}: a pod with its own user namespace cannot replace it")));
+    }
     let (bundle, state) = (bundle_dir(dir, &spec), dir.join(STATE_DIR));
     fs::create_dir_all(&bundle)?;
     fs::create_dir_all(&state)?;
@@ -275,6 +296,9 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     let (mut failure, hears) = std::io::pipe()?;
     let main =
         start::Main { filter: filter.map(Arc::new), landlock: privileges.landlock.clone(), failure: Arc::new(hears) };
+    let log = ErrorLog::new()?;
+    let _logging = tracing::subscriber::set_default(log.clone());
+    let cwd = spec.working_dir.as_deref().unwrap_or(Path::new("/"));
     let built = ContainerBuilder::new(ID.to_owned(), SyscallType::default())
         .with_executor(main)
         .with_root_path(state)
@@ -285,18 +309,22 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         .with_detach(true)
         .as_sibling(true)
         .build();
-    let mut container = built.map_err(|error| in_one_line(&error))?;
+    let mut container = built.map_err(|error| log.explain(in_one_line(&error), cwd))?;
     let pid = container.pid().ok_or("the process exited before it was started")?.as_raw();
     // For a non-root user, libcontainer ignores a failure to join the cgroup.
     if pod.shim.limited && !group.processes().contains(&pid) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         return Err(format!("the process is not in its cgroup {}", group.path().display()).into());
     }
+    if let Err(error) = late::mount(pid, &late) {
+        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        return Err(error.into());
+    }
     // This process shares the container's pipes. Only the main process, which is waiting to be started, has the
     // terminal.
     let whose = if spec.tty { pid.to_string() } else { "self".to_owned() };
     stdio::give(&whose, identity.uid, users.as_ref().map(|users| users.ids));
-    container.start().map_err(|error| in_one_line(&error))?;
+    container.start().map_err(|error| log.explain(in_one_line(&error), cwd))?;
     // The pipe reaches EOF when the exec succeeds.
     let mut why = String::new();
     failure.read_to_string(&mut why)?;

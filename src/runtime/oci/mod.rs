@@ -20,10 +20,13 @@ mod container;
 mod copy;
 mod creation_lock;
 mod delegation;
+mod diagnosis;
 mod error;
 mod exec;
 mod held;
+mod kernel;
 mod landlock;
+mod late;
 mod launch;
 mod nfs;
 mod privileges;
@@ -43,7 +46,7 @@ use std::fs::{DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -54,6 +57,7 @@ use nix::unistd::Pid;
 use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;
+pub use self::kernel::check_kernel;
 use self::wire::*;
 #[doc(hidden)]
 pub use self::{
@@ -70,6 +74,17 @@ use phalanx_rootless::PodHost;
 /// Prepares the kernel for a cgroup migration while the process to be migrated is still starting.
 fn expect_moves() {
     drop(tokio::task::spawn_blocking(cgroup::expect_moves));
+}
+
+/// Logs, once per agent, that the kernel did not let the container process `pid` have its OOM score adjustment.
+fn check_oom_score(pid: i32, wanted: i32) {
+    static LOGGED: Once = Once::new();
+    let found = std::fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).ok();
+    if let Some(found) = found.and_then(|text| text.trim().parse::<i32>().ok()).filter(|found| *found > wanted) {
+        LOGGED.call_once(|| {
+            tracing::warn!(wanted, found, "cannot lower the oom_score_adj of containers, which needs CAP_SYS_RESOURCE");
+        });
+    }
 }
 
 /// This binary. The path works even if the file was replaced or is not visible in the mount namespace.
@@ -273,7 +288,7 @@ impl Runtime for OciRuntime {
         };
         expect_moves();
         isolation.sandbox = absolute(&isolation.sandbox)?;
-        let sandbox = isolation.sandbox.clone();
+        let (sandbox, oom_score_adj) = (isolation.sandbox.clone(), isolation.resources.oom_score_adj);
         if let Some(profile) = apparmor::profile(&isolation.privileges).map(str::to_owned) {
             if running_shim(&sandbox).is_some_and(|shim| !shim.apparmor) {
                 let why =
@@ -283,6 +298,11 @@ impl Runtime for OciRuntime {
             let loaded = tokio::task::spawn_blocking(move || apparmor::require(&profile));
             let loaded = loaded.await.unwrap_or_else(|error| Err(error.to_string()));
             loaded.map_err(RuntimeError::not_created)?;
+        } else if apparmor::wants_default(&isolation.privileges)
+            && running_shim(&sandbox).is_some_and(|shim| shim.apparmor)
+            && tokio::task::spawn_blocking(apparmor::has_default).await.unwrap_or(false)
+        {
+            isolation.privileges.apparmor = crate::AppArmor::RuntimeDefault;
         }
         if !isolation.block_volumes.is_empty() && running_shim(&sandbox).is_some_and(|shim| !shim.block_volumes) {
             let why = "the pod's shim is from an earlier version without support for block devices: delete and recreate the pod";
@@ -298,7 +318,10 @@ impl Runtime for OciRuntime {
         let dir = spec.dir.clone();
         let request = Request::Start { dir: dir.clone() };
         match client::ask(&sandbox, &request, Duration::from_millis(START_MS_MAX)).await? {
-            Answer::Running(main) => Ok(OciContainer::watch(spec, sandbox, main)),
+            Answer::Running(main) => {
+                check_oom_score(main.pid, oom_score_adj);
+                Ok(OciContainer::watch(spec, sandbox, main))
+            }
             // The container never started, so its directory can be reused once the pod spec or image is fixed.
             Answer::Refused(why) => {
                 remove_dir(&dir).await?;

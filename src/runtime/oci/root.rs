@@ -90,8 +90,14 @@ pub fn mount_root(
     let mounted = overlay(dir, layers, &root, flags, &[&format!("{own},volatile"), &own], users)?;
     match mounted {
         Ok(()) => Ok(root),
-        Err(Errno::ENODEV) if users.is_none() => Ok(copy_layers(layers, &root).map(|()| root)?),
-        Err(errno) => Err(errno).context(|| format!("cannot mount {} layers of an image as one root", layers.len())),
+        // The kernel lacks overlayfs, or cannot use this file system for it. The latter is the case inside a container.
+        Err(Errno::ENODEV | Errno::EINVAL) if users.is_none() => {
+            copy_layers(layers, &root).context(|| format!("cannot copy an image to {}", root.display()))?;
+            Ok(root)
+        }
+        Err(errno) => {
+            Err(errno).context(|| format!("cannot mount {} layers of an image on {}", layers.len(), root.display()))
+        }
     }
 }
 
@@ -113,7 +119,7 @@ pub fn lay(
     let noted = if shim.rootless { ",userxattr" } else { "" };
     match overlay(dir, &layers, &at, MsFlags::MS_NODEV | MsFlags::MS_RDONLY, &[noted], users)? {
         Ok(()) => Ok(at),
-        Err(Errno::ENODEV) if users.is_none() => Ok(copy_layers(&layers, &at).map(|()| at)?),
+        Err(Errno::ENODEV | Errno::EINVAL) if users.is_none() => Ok(copy_layers(&layers, &at).map(|()| at)?),
         Err(errno) => {
             Err(errno).context(|| format!("cannot mount {} layers of an image as a volume", layers.len() - 1))
         }

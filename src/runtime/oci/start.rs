@@ -4,22 +4,24 @@
 //! Runs inside the container, with the container's user and capabilities. Between the filter and exec, it makes only
 //! system calls that any program needs. libcontainer calls it for main processes (as its [`Executor`]), and `exec`
 //! calls it for all others.
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::CString;
 use std::io::{self, PipeWriter, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
+use nix::errno::Errno;
 use nix::sys::signal::Signal;
+use nix::unistd::execve;
 use oci_spec::runtime::{Process, Spec};
 
 use super::error::{Context, OciError};
 use super::landlock;
 use super::seccomp::{Filter, install::install};
-use crate::env_text;
+use crate::{env_text, signal};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::landlock::Landlock;
 
@@ -66,8 +68,14 @@ pub fn take_over(
     let path = program(process)?;
     let words = process.args().as_deref().unwrap_or_default();
     let env = process.env().as_deref().unwrap_or_default().iter().filter_map(|entry| entry.split_once('='));
-    let mut command = Command::new(path);
-    command.arg0(&words[0]).args(&words[1..]).env_clear().envs(env.map(|(name, value)| (name, env_text::os(value))));
+    // The last value of a variable wins.
+    let env: BTreeMap<&str, &str> = env.collect();
+    let text = |bytes: Vec<u8>| CString::new(bytes).context(|| "the command or its environment contains a NUL byte");
+    let variable = |(name, value): (&str, &str)| [name.as_bytes(), b"=", env_text::os(value).as_bytes()].concat();
+    let env = env.into_iter().map(variable).map(text).collect::<Result<Vec<_>, _>>()?;
+    let args = words.iter().map(|word| text(word.clone().into_bytes())).collect::<Result<Vec<_>, _>>()?;
+    let path = text(path.into_os_string().into_vec())?;
+    signal::hear_broken_pipes();
     // Landlock comes first, because the filter may deny its system calls.
     if let Some(rules) = rules {
         landlock::confine(rules)?;
@@ -78,10 +86,17 @@ pub fn take_over(
         }
     }
     // Exec drops the extra capability that confinement needed: the program gets only what its own sets allow.
-    let error = command.exec();
+    // `Command::exec` would pass a file of unknown format to a shell.
+    let Err(errno) = execve(&path, &args, &env);
+    let error = io::Error::from(errno);
     let denied = rules.is_some() && error.kind() == io::ErrorKind::PermissionDenied;
-    let hint = if denied { " (do the container's Landlock rules let it be read and executed?)" } else { "" };
-    let why = format!("exec: {:?}: {error}{hint}", words[0]);
+    let hint = match errno {
+        _ if denied => " (do the container's Landlock rules let it be read and executed?)",
+        Errno::ENOEXEC => " (is the image for another architecture, or is this a script without a #! line?)",
+        _ => "",
+    };
+    let cause = if errno == Errno::ENOEXEC { "exec format error".to_owned() } else { error.to_string() };
+    let why = format!("exec: {:?}: {cause}{hint}", words[0]);
     // For a script, the interpreter may be missing.
     Err(if error.kind() == io::ErrorKind::NotFound { OciError::Message(why) } else { OciError::NotExecutable(why) })
 }

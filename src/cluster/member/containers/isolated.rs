@@ -23,7 +23,7 @@ use phalanx_node::{Isolated, Layout, has_isolated, keep_cgroups_in};
 use phalanx_rootless::PodHost;
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::added::{self, AddedRuntime};
-use phalanx_runtime::oci::{OciRuntime, Privileges};
+use phalanx_runtime::oci::{OciRuntime, Privileges, check_kernel};
 use phalanx_runtime::process::ProcessRuntime;
 
 /// The number of isolation attempts on a node that has isolated pods before. A failure may be transient.
@@ -118,6 +118,7 @@ async fn isolate_as_before(
     node: &NodeFile,
     node_ip: IpAddr,
 ) -> Result<(IsolatedNetwork, Option<PodHost>), Refusal> {
+    check_kernel(&config.dir.0)?;
     let mut tries = if has_isolated(&config.dir.agent()) { ISOLATION_TRIES } else { 1 };
     loop {
         tries -= 1;

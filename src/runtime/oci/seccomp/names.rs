@@ -55,7 +55,7 @@ const ALL: &[(&str, i64)] = &[
     ("io_getevents", libc::SYS_io_getevents), ("io_setup", libc::SYS_io_setup), ("io_submit", libc::SYS_io_submit),
     ("io_uring_enter", libc::SYS_io_uring_enter), ("io_uring_register", libc::SYS_io_uring_register), ("io_uring_setup",
     libc::SYS_io_uring_setup), ("ioctl", libc::SYS_ioctl), ("ioprio_get", libc::SYS_ioprio_get), ("ioprio_set",
-    libc::SYS_ioprio_set), ("kcmp", libc::SYS_kcmp), ("kexec_file_load", libc::SYS_kexec_file_load), ("kexec_load",
+    libc::SYS_ioprio_set), ("kcmp", libc::SYS_kcmp), ("kexec_load",
     libc::SYS_kexec_load), ("keyctl", libc::SYS_keyctl), ("kill", libc::SYS_kill), ("landlock_add_rule",
     libc::SYS_landlock_add_rule), ("landlock_create_ruleset", libc::SYS_landlock_create_ruleset), ("landlock_restrict_self",
     libc::SYS_landlock_restrict_self), ("lgetxattr", libc::SYS_lgetxattr), ("linkat", libc::SYS_linkat), ("listen",
@@ -122,9 +122,10 @@ const ALL: &[(&str, i64)] = &[
     libc::SYS_write), ("writev", libc::SYS_writev),
 ];
 
-/// Calls that are newer than the C library's headers. Except for the first, their numbers are the same on all
+/// Calls that some C libraries' headers lack. Except for the first two, their numbers are the same on all
 /// architectures.
-const NEW: [(&str, i64); 17] = [
+const NEW: [(&str, i64); 18] = [
+    ("kexec_file_load", if cfg!(target_arch = "x86_64") { 320 } else { 294 }),
     ("io_pgetevents", if cfg!(target_arch = "x86_64") { 333 } else { 292 }),
     ("cachestat", 451),
     ("fchmodat2", 452),

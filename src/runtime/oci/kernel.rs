@@ -1,0 +1,58 @@
+//! Tests whether the kernel can mount containers. The agent calls this once at startup. Nothing is left mounted.
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use libcontainer::syscall::SyscallError;
+use libcontainer::syscall::linux::{
+    AT_EMPTY_PATH, FSCONFIG_CMD_CREATE, FSCONFIG_SET_FLAG, FSCONFIG_SET_STRING, MountAttr,
+};
+use libcontainer::syscall::syscall::create_syscall;
+
+/// The directory of the trial overlay.
+const TRIAL_DIR: &str = "overlay-trial";
+/// `FSOPEN_CLOEXEC` of `fsopen(2)`.
+const FSOPEN_CLOEXEC: u32 = 1;
+
+/// Checks that the kernel can run containers whose state is below `dir`. Logs a warning if their images will be copied
+/// instead of mounted.
+///
+/// # Errors
+/// The kernel is too old.
+pub fn check_kernel(dir: &Path) -> io::Result<()> {
+    let (root, nothing) = (File::open("/")?, MountAttr { attr_set: 0, attr_clr: 0, propagation: 0, userns_fd: 0 });
+    let size = size_of::<MountAttr>();
+    let set = create_syscall().mount_setattr(root.as_fd(), Path::new(""), AT_EMPTY_PATH, &nothing, size);
+    // A rootless agent may not mount, though its shims may. So other errors prove nothing.
+    if matches!(set, Err(SyscallError::Nix(errno)) if errno as i32 == nix::libc::ENOSYS) {
+        let why = "the system call mount_setattr is not available: containers need Linux 5.12 or newer";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+    }
+    if set.is_ok() {
+        let trial = dir.join(TRIAL_DIR);
+        if let Err(error) = try_overlay(&trial) {
+            tracing::warn!(
+                dir = %dir.display(),
+                %error,
+                "overlayfs does not work here, so images are copied for each container; use ext4 or XFS"
+            );
+        }
+        let _ = fs::remove_dir_all(trial);
+    }
+    Ok(())
+}
+
+/// Creates an overlay file system without attaching it anywhere.
+fn try_overlay(trial: &Path) -> Result<(), SyscallError> {
+    let kernel = create_syscall();
+    let overlay = kernel.fsopen(Some("overlay"), FSOPEN_CLOEXEC)?;
+    for option in ["lowerdir", "upperdir", "workdir"] {
+        let dir = trial.join(option);
+        fs::create_dir_all(&dir)?;
+        kernel.fsconfig(overlay.as_fd(), FSCONFIG_SET_STRING as u32, Some(option), dir.to_str(), 0)?;
+    }
+    // Otherwise closing it would sync the whole disk.
+    kernel.fsconfig(overlay.as_fd(), FSCONFIG_SET_FLAG as u32, Some("volatile"), None, 0)?;
+    kernel.fsconfig(overlay.as_fd(), FSCONFIG_CMD_CREATE as u32, None, None, 0)
+}
