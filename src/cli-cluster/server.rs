@@ -15,7 +15,7 @@ use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::{CniDirs, Containers, DefaultRuntime};
 use phalanx_cluster::member::pod_paths::PodPathArgs;
 use phalanx_cluster::member::witness::Witness;
-use phalanx_cluster::member::{Member, MemberConfig, MemberError};
+use phalanx_cluster::member::{KUBELET_PORT_AUTO, Member, MemberConfig, MemberError};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
@@ -158,8 +158,8 @@ pub struct MemberArgs {
     #[arg(long, value_name = "HTTP,HTTPS", default_value_t)]
     pub ingress_ports: IngressPorts,
 
-    /// Serve the kubelet API on this port, for monitoring tools that scrape each node (they expect 10250)
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    /// Port of the kubelet API for monitoring tools, or `off`. A node that runs as root uses 10250 if it is free
+    #[arg(long, value_name = "PORT", value_parser = parse_kubelet_port)]
     pub kubelet_port: Option<u16>,
 
     /// Directory of static pod manifests, which run independently of the control plane [default: DIR/manifests]
@@ -359,7 +359,7 @@ async fn run_to_its_end(
         eviction: args.eviction.settings().map_err(CliError::new)?,
         cni: args.cni.map(|networks| CniDirs { networks, plugins: args.cni_plugins }),
         ingress: args.ingress_ports,
-        kubelet_port: args.kubelet_port,
+        kubelet_port: kubelet_port(args.kubelet_port, args.own_session || role == TokenRole::Witness),
         manifests: args.manifests.map(std::path::absolute).transpose()?,
         #[cfg(feature = "containerd")]
         containerd: args.containerd,
@@ -415,6 +415,22 @@ async fn run_to_its_end(
         restarts.start_successor().await;
     }
     finish(why, moved, &mut interrupts, &program)
+}
+
+/// Parses `--kubelet-port`. `off` is 0.
+fn parse_kubelet_port(text: &str) -> Result<u16, &'static str> {
+    match text {
+        "off" => Ok(0),
+        _ => text.parse().ok().filter(|port| *port > 0).ok_or("expected a port from 1 to 65535, or `off`"),
+    }
+}
+
+/// The member's setting for the flag's value. Witnesses and the nodes of `up` have no port by default.
+fn kubelet_port(flag: Option<u16>, is_off_by_default: bool) -> Option<u16> {
+    match flag {
+        Some(port) => (port > 0).then_some(port),
+        None => (!is_off_by_default).then_some(KUBELET_PORT_AUTO),
+    }
 }
 
 fn print_ready(record: &MemberRecord) -> Result<(), CliError> {

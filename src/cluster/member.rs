@@ -108,7 +108,7 @@ pub struct MemberConfig {
     pub cni: Option<CniDirs>,
     /// The ports for Ingress traffic.
     pub ingress: IngressPorts,
-    /// The kubelet port, or `None` to disable it.
+    /// The kubelet port, [`KUBELET_PORT_AUTO`], or `None` to disable it.
     pub kubelet_port: Option<u16>,
     /// The directory of static pod manifests. Defaults to one in the member's directory.
     pub manifests: Option<PathBuf>,
@@ -123,6 +123,9 @@ pub struct MemberConfig {
     /// Whether `phalanx up` started the member, which is recorded as a label on its Node.
     pub of_up: bool,
 }
+
+/// As [`MemberConfig::kubelet_port`]: port 10250 if the member runs as root and the port is free, otherwise none.
+pub const KUBELET_PORT_AUTO: u16 = 0;
 
 /// A running member.
 pub struct Member {
@@ -204,7 +207,7 @@ impl Member {
     }
 
     async fn assemble(
-        config: MemberConfig,
+        mut config: MemberConfig,
         mut me: NodeIdentity,
         entry: Entry,
         transport: Transport,
@@ -215,9 +218,14 @@ impl Member {
             None => None,
         };
         let kubelet = match config.kubelet_port {
+            Some(KUBELET_PORT_AUTO) if nix::unistd::geteuid().is_root() && !phalanx_sys::is_rootless() => {
+                kubelet_port::bind_if_free(&me.node.member, kubelet_port::DEFAULT).await
+            }
+            Some(KUBELET_PORT_AUTO) | None => None,
             Some(port) => Some(kubelet_port::bind(&me.node.member, port, entry).await?),
-            None => None,
         };
+        // The Node reports only a port that is open.
+        config.kubelet_port = kubelet.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let startup = Startup::new(me, entry, transport)?;
         let (shared, removal_watcher) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;

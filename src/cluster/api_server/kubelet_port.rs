@@ -1,4 +1,4 @@
-//! The optional kubelet port (usually 10250), which monitoring tools scrape on each node.
+//! The kubelet port (usually 10250), which monitoring tools scrape on each node.
 //!
 //! ```text
 //! client ──TCP──▶ node ──transport stream──▶ server: `gateway::Kubelets` does TLS, authentication and authorization
@@ -24,6 +24,8 @@ use crate::member::{MemberError, Shared};
 use crate::membership::enroll::Entry;
 use crate::retry::retry;
 
+/// The port at which monitoring tools expect a kubelet.
+pub(crate) const DEFAULT: u16 = 10_250;
 const KUBELETS_PATH: &str = "server/kubelets";
 /// The maximum number of concurrent connections. Others wait in the listen backlog. This is at most half of the
 /// transport's streams to one server, because the agent's session and feed need streams too.
@@ -61,6 +63,17 @@ pub(crate) async fn bind(member: &MemberRecord, port: u16, entry: Entry) -> Resu
     let is_taken = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
     let bound = retry((retry_for, LISTEN_RETRY), is_taken, || TcpListener::bind(addr)).await;
     bound.map_err(|source| MemberError::Listen { addr, what: "kubelet", source, flag: "--kubelet-port" })
+}
+
+/// Binds a port that the user did not ask for. Another node or a kubelet may have it, which must not stop this node.
+pub(crate) async fn bind_if_free(member: &MemberRecord, port: u16) -> Option<TcpListener> {
+    // No retries: they would delay every restart of a node that shares its machine.
+    let bound = bind(member, port, Entry::Joins).await;
+    let warn = |error: &MemberError| {
+        let error = phalanx_sys::errors::in_one_line(error);
+        tracing::warn!(%error, "starting without a kubelet port, so monitoring tools cannot scrape this node directly");
+    };
+    bound.inspect_err(warn).ok()
 }
 
 /// Also binds the port on the address at which pods reach the node, if that differs. In-cluster monitoring uses it.
@@ -181,6 +194,8 @@ mod tests {
         config.kubelet_port = Some(address.port());
         let taken = Member::start_by(config, world.clock()).await.err().expect("the port is taken").to_string();
         assert!(taken.contains("choose another with --kubelet-port"), "{taken}");
+        assert!(bind_if_free(worker.record(), address.port()).await.is_none());
+        assert!(bind_if_free(worker.record(), 0).await.is_some());
         let listening = tokio::spawn(listen(worker.shared().clone(), Arc::new(listener)));
 
         // The same certificates, with another address.
