@@ -27,7 +27,7 @@ use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-/// The timeout of a call to a driver or device plugin. The kubelet uses the same for DRA drivers.
+/// The timeout of a call to a DRA driver or device plugin. The kubelet uses the same for DRA drivers.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Makes one call to the server at a Unix socket, with the default timeout.

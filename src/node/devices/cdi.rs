@@ -80,12 +80,11 @@ impl Edits {
         self.additional_gids.extend(&more.additional_gids);
     }
 
-    /// Applies the edits. The pod's own environment variables take precedence.
+    /// Applies the edits. As CDI specifies, its variables replace those of the image and the pod.
     pub fn apply(&self, isolation: &mut Isolation, env: &mut Vec<(String, String)>) {
         for (name, value) in self.env.iter().filter_map(|line| line.split_once('=')) {
-            if env.iter().all(|(known, _)| known != name) {
-                env.push((name.to_owned(), value.to_owned()));
-            }
+            env.retain(|(known, _)| known != name);
+            env.push((name.to_owned(), value.to_owned()));
         }
         let nodes = self.device_nodes.iter().map(|node| DeviceNode {
             source: node.host_path.clone().unwrap_or_else(|| node.path.clone()),
@@ -177,7 +176,7 @@ mod tests {
         let both = edits(&dirs, &["example.com/gpu=0".to_owned(), "example.com/gpu=1".to_owned()]).unwrap();
         let (mut isolation, mut env) = (Isolation::default(), vec![("HOME".to_owned(), "/mine".to_owned())]);
         both.apply(&mut isolation, &mut env);
-        assert_eq!(env[1..], [("GPU".to_owned(), "0".to_owned())]);
+        assert_eq!(env, [("GPU".to_owned(), "0".to_owned()), ("HOME".to_owned(), "/gpu".to_owned())]);
         assert_eq!((isolation.mounts.len(), isolation.mounts[0].read_only), (1, true));
         let nodes: Vec<_> = isolation.devices.iter().map(|of| (of.source.to_str(), of.path.to_str())).collect();
         assert_eq!(nodes, [(Some("/dev/gpu0"), Some("/dev/gpu0")), (Some("/dev/gpu1"), Some("/dev/gpu"))]);

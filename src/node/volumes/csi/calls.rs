@@ -1,8 +1,9 @@
 //! Client for the `Node` service of the Container Storage Interface, version 1. Every call is idempotent.
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
-use crate::grpc::call;
+use crate::grpc::call_with_timeout;
 use crate::grpc::generated::csi::node_client::NodeClient;
 use crate::grpc::generated::csi::volume_capability::AccessType;
 use crate::grpc::generated::csi::{
@@ -10,6 +11,9 @@ use crate::grpc::generated::csi::{
     RpcType, StageRequest, UnmountRequest, VolumeCapability,
 };
 use phalanx_agent_api::storage::StorageDriver;
+
+/// The kubelet's timeout for a CSI call, which may have to format or check a disk.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The type of volume contexts and secrets.
 pub type StringMap = BTreeMap<String, String>;
@@ -86,7 +90,12 @@ fn text(path: &Path) -> String {
 /// Returns the driver's ID, volume limit and topology for this node.
 pub async fn info(socket: &Path, name: &str) -> Result<StorageDriver, String> {
     node_info(
-        call(socket, |channel| async move { NodeClient::new(channel).node_get_info(Empty {}).await }).await?,
+        call_with_timeout(
+            TIMEOUT,
+            socket,
+            |channel| async move { NodeClient::new(channel).node_get_info(Empty {}).await },
+        )
+        .await?,
         name,
     )
 }
@@ -105,7 +114,7 @@ fn node_info(info: NodeInfo, name: &str) -> Result<StorageDriver, String> {
 
 pub async fn capabilities(socket: &Path) -> Result<Capabilities, String> {
     let rpc = |channel| async move { NodeClient::new(channel).node_get_capabilities(Empty {}).await };
-    Ok(Capabilities::of(&call(socket, rpc).await?))
+    Ok(Capabilities::of(&call_with_timeout(TIMEOUT, socket, rpc).await?))
 }
 
 /// Mounts a volume once for the node.
@@ -118,7 +127,13 @@ pub async fn stage(socket: &Path, volume: &VolumeParams, staging: &Path, secrets
         secrets: secrets.clone(),
         volume_context: volume.context.clone(),
     };
-    call(socket, |channel| async move { NodeClient::new(channel).node_stage_volume(request).await }).await.map(drop)
+    call_with_timeout(
+        TIMEOUT,
+        socket,
+        |channel| async move { NodeClient::new(channel).node_stage_volume(request).await },
+    )
+    .await
+    .map(drop)
 }
 
 /// Mounts a volume for a pod. `staging` is set if the volume is staged.
@@ -140,7 +155,13 @@ pub async fn publish(
         secrets: secrets.clone(),
         volume_context: volume.context.clone(),
     };
-    call(socket, |channel| async move { NodeClient::new(channel).node_publish_volume(request).await }).await.map(drop)
+    call_with_timeout(
+        TIMEOUT,
+        socket,
+        |channel| async move { NodeClient::new(channel).node_publish_volume(request).await },
+    )
+    .await
+    .map(drop)
 }
 
 /// Grows the file system of a mounted volume to `bytes`.
@@ -160,17 +181,33 @@ pub async fn expand(
         volume_capability: Some(volume.capability.clone()),
         secrets: secrets.clone(),
     };
-    call(socket, |channel| async move { NodeClient::new(channel).node_expand_volume(request).await }).await.map(drop)
+    call_with_timeout(
+        TIMEOUT,
+        socket,
+        |channel| async move { NodeClient::new(channel).node_expand_volume(request).await },
+    )
+    .await
+    .map(drop)
 }
 
 pub async fn unpublish(socket: &Path, handle: &str, target: &Path) -> Result<(), String> {
     let request = UnmountRequest { volume_id: handle.to_owned(), path: text(target) };
-    call(socket, |channel| async move { NodeClient::new(channel).node_unpublish_volume(request).await }).await.map(drop)
+    call_with_timeout(TIMEOUT, socket, |channel| async move {
+        NodeClient::new(channel).node_unpublish_volume(request).await
+    })
+    .await
+    .map(drop)
 }
 
 pub async fn unstage(socket: &Path, handle: &str, staging: &Path) -> Result<(), String> {
     let request = UnmountRequest { volume_id: handle.to_owned(), path: text(staging) };
-    call(socket, |channel| async move { NodeClient::new(channel).node_unstage_volume(request).await }).await.map(drop)
+    call_with_timeout(
+        TIMEOUT,
+        socket,
+        |channel| async move { NodeClient::new(channel).node_unstage_volume(request).await },
+    )
+    .await
+    .map(drop)
 }
 
 #[cfg(test)]
