@@ -8,7 +8,7 @@ use phalanx_actors::{Exit, Restart};
 
 use super::run::Part;
 use crate::status::RestartPolicy;
-use phalanx_runtime::ExitStatus;
+use phalanx_runtime::{ExitStatus, SIGKILL_EXIT_CODE};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Follows {
@@ -80,6 +80,19 @@ impl Restarts {
     }
 }
 
+/// Interprets a successful exit after the OOM kill of a child process. As in Kubernetes, an init container has then
+/// failed, because its work may be incomplete. Any other container has recovered.
+pub(super) fn after_oom_kill(part: Part, exit: ExitStatus) -> ExitStatus {
+    if !exit.success() || exit.reason.as_deref() != Some("OOMKilled") {
+        return exit;
+    }
+    if part != Part::Init {
+        return ExitStatus { reason: None, ..exit };
+    }
+    let message = "The container exited with code 0, but one of its processes was killed for lack of memory";
+    ExitStatus { code: SIGKILL_EXIT_CODE, message: Some(message.to_owned()), ..exit }
+}
+
 fn matches(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     let Some(codes) = &rule.exit_codes else { return false };
     let is_listed = codes.values.iter().flatten().any(|code| *code == exit_code);
@@ -106,6 +119,19 @@ mod tests {
 
     fn rule(action: &str, operator: &str, values: &[i32]) -> Value {
         json!({"action": action, "exitCodes": {"operator": operator, "values": values}})
+    }
+
+    #[test]
+    fn init_container_fails_if_a_child_was_oom_killed() {
+        let after = |part, exit| {
+            let exit = after_oom_kill(part, exit);
+            (exit.code, exit.reason.is_some())
+        };
+        let killed = |code| ExitStatus::exited(code).because("OOMKilled", "");
+        assert_eq!(after(Part::Init, killed(0)), (137, true));
+        assert_eq!(after(Part::Init, ExitStatus::exited(0)), (0, false));
+        assert_eq!(after(Part::Main, killed(0)), (0, false));
+        assert_eq!(after(Part::Main, killed(1)), (1, true));
     }
 
     #[test]

@@ -105,6 +105,7 @@ impl Slot {
     /// Adds the reason to an exit if the run was killed because the node lost its lease. The killer is either this
     /// agent or the shim, which checks the lease itself and may be faster. The message does not mention the shim.
     pub(super) fn explain(&self, exit: ExitStatus) -> ExitStatus {
+        let exit = super::restarts::after_oom_kill(self.part, exit);
         let was_killed = exit.code == SIGKILL_EXIT_CODE && exit.reason.is_none();
         // This does not apply to a container that was found dead: it may have ended with an earlier agent.
         let was_watched = self.run.lock().running().is_some();

@@ -560,7 +560,7 @@ impl Shim {
             root::release(&dir);
             // Prefer the cgroup's value, which covers all processes.
             exit.memory_peak_bytes = memory_peak_bytes.or(exit.memory_peak_bytes);
-            if killed_for_memory && !exit.success() {
+            if killed_for_memory {
                 exit.reason = Some("OOMKilled".to_owned());
             }
             if let Some(refusal) = refusal {
