@@ -255,6 +255,11 @@ impl Container for CriContainer {
         read.await.map_err(|error| RuntimeError::Start(error.to_string()))
     }
 
+    async fn cgroup_counters(&self) -> Option<phalanx_runtime::CgroupCounters> {
+        let group = self.group.clone();
+        tokio::task::spawn_blocking(move || group.counters()).await.ok()
+    }
+
     async fn oom_kills(&self) -> Option<u64> {
         (!self.has_ended()).then(|| self.group.oom_kills())
     }

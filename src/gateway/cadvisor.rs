@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::kubelet::{number, second};
 
 /// Name, help text, type, and the JSON pointer into a container's summary.
-const CONTAINER_METRICS: [(&str, &str, &str, &str); 5] = [
+const CONTAINER_METRICS: [(&str, &str, &str, &str); 14] = [
     ("container_cpu_usage_seconds_total", "CPU time used, in seconds", "counter", "/cpu/usageCoreNanoSeconds"),
     ("container_memory_rss", "Anonymous memory, in bytes", "gauge", "/memory/rssBytes"),
     ("container_memory_usage_bytes", "Memory including caches, in bytes", "gauge", "/memory/usageBytes"),
@@ -22,6 +22,22 @@ const CONTAINER_METRICS: [(&str, &str, &str, &str); 5] = [
         "/memory/workingSetBytes",
     ),
     ("container_start_time_seconds", "Start time, in seconds since the epoch", "gauge", "/startTime"),
+    ("container_cpu_cfs_periods_total", "Elapsed periods of the CPU limit", "counter", "/cgroup/periods"),
+    ("container_cpu_cfs_throttled_periods_total", "Throttled periods", "counter", "/cgroup/throttledPeriods"),
+    ("container_cpu_cfs_throttled_seconds_total", "Time spent throttled", "counter", "/cgroup/throttledNanoSeconds"),
+    ("container_memory_cache", "Page cache, in bytes", "gauge", "/cgroup/cacheBytes"),
+    ("container_memory_mapped_file", "Memory-mapped files, in bytes", "gauge", "/cgroup/mappedFileBytes"),
+    ("container_fs_usage_bytes", "Size of the writable layer", "gauge", "/rootfs/usedBytes"),
+    ("container_fs_limit_bytes", "Size of the writable layer's file system", "gauge", "/rootfs/capacityBytes"),
+    ("container_fs_inodes_free", "Free inodes of that file system", "gauge", "/rootfs/inodesFree"),
+    ("container_fs_inodes_total", "Inodes of that file system", "gauge", "/rootfs/inodes"),
+];
+/// Name, help text and JSON pointer for a container's I/O on a block device.
+const DEVICE_METRICS: [(&str, &str, &str); 4] = [
+    ("container_fs_reads_total", "Completed reads", "/reads"),
+    ("container_fs_reads_bytes_total", "Bytes read", "/readBytes"),
+    ("container_fs_writes_total", "Completed writes", "/writes"),
+    ("container_fs_writes_bytes_total", "Bytes written", "/writeBytes"),
 ];
 /// Name, help text and JSON pointer for a pod's network interface.
 const INTERFACE_METRICS: [(&str, &str, &str); 4] = [
@@ -53,11 +69,22 @@ pub fn metrics(summary: &Value, pods: &[Object]) -> String {
     for (name, help, kind, place) in CONTAINER_METRICS {
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         // cAdvisor's label for the sum over all CPUs.
-        let more = if name.starts_with("container_cpu") { ",cpu=\"total\"" } else { "" };
+        let more = if name.starts_with("container_cpu_usage") { ",cpu=\"total\"" } else { "" };
         for (labels, of) in &containers {
             let at = of.pointer("/cpu/time").and_then(second).unwrap_or_default() * 1_000;
             if let Some(value) = number(of, place) {
                 let _ = writeln!(text, "{name}{{{labels}{more}}} {value} {at}");
+            }
+        }
+    }
+    for (name, help, place) in DEVICE_METRICS {
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
+        for (labels, of) in &containers {
+            let at = of.pointer("/cpu/time").and_then(second).unwrap_or_default() * 1_000;
+            for (device, counters) in of.pointer("/cgroup/devices").and_then(Value::as_object).into_iter().flatten() {
+                if let Some(value) = number(counters, place) {
+                    let _ = writeln!(text, "{name}{{{labels},device={}}} {value} {at}", quoted(device));
+                }
             }
         }
     }
@@ -93,6 +120,8 @@ mod tests {
         let time = "1970-01-01T00:00:07Z";
         let container = json!({
             "name": "web", "cpu": {"time": time, "usageCoreNanoSeconds": 1_500_000_000_u64}, "memory": {"workingSetBytes": 4096},
+            "cgroup": {"throttledNanoSeconds": 500_000_000, "cacheBytes": 8, "devices": {"/dev/sda": {"readBytes": 3}}},
+            "rootfs": {"usedBytes": 9},
         });
         let network = json!({"time": time, "interfaces": [{"name": "eth0", "rxBytes": 5, "txBytes": 6}]});
         let of = json!({"name": "p", "namespace": "d", "uid": "u"});
@@ -103,6 +132,10 @@ mod tests {
         for line in [
             format!("container_cpu_usage_seconds_total{{{labels},cpu=\"total\"}} 1.5 7000"),
             format!("container_memory_working_set_bytes{{{labels}}} 4096 7000"),
+            format!("container_cpu_cfs_throttled_seconds_total{{{labels}}} 0.5 7000"),
+            format!("container_memory_cache{{{labels}}} 8 7000"),
+            format!("container_fs_usage_bytes{{{labels}}} 9 7000"),
+            format!("container_fs_reads_bytes_total{{{labels},device=\"/dev/sda\"}} 3 7000"),
             "container_network_transmit_bytes_total{interface=\"eth0\",namespace=\"d\",pod=\"p\"} 6 7000".to_owned(),
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");

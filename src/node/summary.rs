@@ -193,13 +193,14 @@ impl Summaries {
     }
 }
 
-/// A container's summary without its disk usage. `pid`, the host PID of its main process, is an extension to the
-/// kubelet's format.
+/// A container's summary without its disk usage. `pid`, the host PID of its main process, and `cgroup` are
+/// extensions to the kubelet's format.
 fn container_summary(name: &str, run: &Run, rate: Option<Usage>) -> Value {
     let (stats, at) = (&run.stats, time(run.stats.at));
     json!({
         "name": name,
         "pid": run.pid,
+        "cgroup": run.cgroup,
         "startTime": time(run.started_at),
         "cpu": cpu(&at, rate.map(|of| of.cpu_nanocores), stats.cpu_ns, &stats.pressures[0]),
         "memory": {

@@ -19,7 +19,7 @@ use super::node_info::meminfo_bytes;
 use super::streams::RunningContainers;
 pub use phalanx_agent_api::usage::{ContainerUsage, NodeUsage, PastUsage, Usage};
 use phalanx_runtime::process::procfs::NS_PER_TICK;
-use phalanx_runtime::{Container, Stats};
+use phalanx_runtime::{CgroupCounters, Container, Stats};
 
 /// How long a result is cached. A rate over a shorter time is not meaningful.
 const FRESH: Duration = Duration::from_secs(1);
@@ -55,6 +55,7 @@ pub(super) struct Run {
     pub started_at: Timestamp,
     counters: Counters,
     pub stats: Stats,
+    pub cgroup: Option<CgroupCounters>,
 }
 
 /// A sample of all counters.
@@ -224,7 +225,8 @@ impl Meter {
             let seen = async move {
                 let stats = container.stats().await.ok()?;
                 let (id, pid, started_at) = (container.id().to_owned(), container.pid(), container.started_at());
-                Some((of, Run { id, pid, started_at, counters: counters(&stats)?, stats }))
+                let cgroup = container.cgroup_counters().await;
+                Some((of, Run { id, pid, started_at, counters: counters(&stats)?, stats, cgroup }))
             };
             seen.boxed()
         };
@@ -248,7 +250,7 @@ mod tests {
     fn sample(at: i64, id: &str, started: i64, cpu_ms: u64) -> Sample {
         let counters = Counters { cpu_ns: cpu_ms * 1_000_000, memory_bytes: MIB };
         let stats = Stats { at: second(at), ..Stats::default() };
-        let run = Run { id: id.to_owned(), started_at: second(started), counters, stats, pid: None };
+        let run = Run { id: id.to_owned(), started_at: second(started), counters, stats, ..Run::default() };
         let containers = BTreeMap::from([(("uid".to_owned(), "c".to_owned()), run)]);
         Sample { at: second(at), machine: counters, containers }
     }

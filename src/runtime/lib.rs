@@ -67,7 +67,7 @@ pub use isolation::{
     Resources, Sandbox, SandboxSpec, Seccomp, Tmpfs, User, WRITABLE_LAYER,
 };
 pub use session::{ExecRequest, Input, Output, Session, SessionControl, TerminalSize};
-pub use stats::Stats;
+pub use stats::{CgroupCounters, DeviceCounters, Stats};
 
 /// The exit code of a container that could not be started, as containerd reports it.
 pub const START_ERROR_EXIT_CODE: i32 = 128;
@@ -348,6 +348,11 @@ pub trait Container: Send + Sync {
     /// Returns the current resource usage.
     async fn stats(&self) -> Result<Stats, RuntimeError> {
         Err(RuntimeError::Unsupported { runtime: self.runtime(), what: "measure its containers" })
+    }
+
+    /// Returns throttling, cache and I/O counters, if the container has a cgroup.
+    async fn cgroup_counters(&self) -> Option<CgroupCounters> {
+        None
     }
 
     /// Returns how many of the container's processes were OOM-killed, if the runtime counts that.

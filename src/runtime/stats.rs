@@ -1,4 +1,6 @@
 //! A container's resource usage, as its runtime reads it from the kernel.
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -18,4 +20,32 @@ pub struct Stats {
     /// Pressure stall information for CPU, memory and I/O, in the format of `/proc/pressure`. Cgroup v2 only.
     #[serde(default)]
     pub pressures: [Option<String>; 3],
+}
+
+/// What a container's cgroup reports in addition to [`Stats`]. The CPU values are `None` without a CPU limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct CgroupCounters {
+    /// The periods of the CPU limit in which the container ran.
+    pub periods: Option<u64>,
+    /// The periods in which it reached the limit.
+    pub throttled_periods: Option<u64>,
+    pub throttled_nano_seconds: Option<u64>,
+    /// The page cache.
+    pub cache_bytes: Option<u64>,
+    pub mapped_file_bytes: Option<u64>,
+    /// Block I/O, by the device's path.
+    pub devices: BTreeMap<String, DeviceCounters>,
+}
+
+/// A container's I/O on one block device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct DeviceCounters {
+    pub reads: u64,
+    pub writes: u64,
+    pub read_bytes: u64,
+    pub write_bytes: u64,
 }

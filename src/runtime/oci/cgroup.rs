@@ -1,8 +1,8 @@
 //! Cgroups addressed by a single path, whether the machine mounts cgroup v1, v2 or both.
 //!
 //! Sets limits, reads usage and OOM kills, and kills all processes in a cgroup. Never changes an ancestor cgroup,
-//! except to enable controllers for its children. The shim, its helpers and the agent all use this module and see the
-//! same files.
+//! except to enable controllers for its children and to weigh those that hold only pods. The shim, its helpers and the
+//! agent all use this module and see the same files.
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -14,8 +14,9 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
 use procfs::process::MountInfo;
+use procfs::{CurrentSI, KernelStats};
 
-use crate::{Resources, Stats, proc};
+use crate::{CgroupCounters, Resources, Stats, proc};
 use phalanx_rootless as rootless;
 
 /// The period of `cpu_quota_us`.
@@ -33,6 +34,8 @@ const CPU_SHARES_MIN: u64 = 2;
 const CPU_SHARES_MAX: u64 = 262_144;
 /// How many times to recompute the weight of a QoS class while its pods keep changing.
 const WEIGHINGS_MAX: usize = 10;
+/// The cgroup that holds the pods of all nodes.
+const ALL_PODS: &str = "phalanx";
 /// The v1 value for no limit.
 const V1_UNLIMITED: &str = "-1";
 /// The v2 value for no limit.
@@ -267,6 +270,16 @@ impl Cgroup {
         }
     }
 
+    /// Weighs the ancestor that holds all pods by the number of CPUs, as the kubelet does with `kubepods`. Otherwise
+    /// all pods together would get as much CPU time as one busy service of the machine.
+    pub fn weigh_all_pods(&self) {
+        let Some(all) = self.path.ancestors().find(|path| path.ends_with(ALL_PODS)) else { return };
+        let Some((dir, v2)) = Self { path: all.to_owned(), ..self.clone() }.dir("cpu") else { return };
+        let Ok(machine) = KernelStats::current() else { return };
+        let (file, value) = weight_of_cpus(machine.cpu_time.len() as u64, v2);
+        let _ = fs::write(dir.join(file), value.to_string());
+    }
+
     /// Makes an OOM kill take the whole cgroup instead of one process (v2 only).
     pub fn end_together(&self) {
         if let Some((dir, true)) = self.dir("memory") {
@@ -360,12 +373,20 @@ impl Cgroup {
         fs::read_to_string(file).ok()?.trim().parse().ok()
     }
 
+    /// Reads a controller's file, given its names in v1 and v2.
+    fn read(&self, controller: &str, v1: &str, v2: &str) -> Option<String> {
+        let (dir, unified) = self.dir(controller)?;
+        fs::read_to_string(dir.join(if unified { v2 } else { v1 })).ok()
+    }
+
+    /// Returns the throttling, cache and I/O counters.
+    pub fn counters(&self) -> CgroupCounters {
+        super::cgroup_counters::counters(|controller, v1, v2| self.read(controller, v1, v2))
+    }
+
     /// Returns the current resource usage.
     pub fn stats(&self) -> Stats {
-        let text = |controller: &str, v1: &str, v2: &str| {
-            let (dir, unified) = self.dir(controller)?;
-            fs::read_to_string(dir.join(if unified { v2 } else { v1 })).ok()
-        };
+        let text = |controller: &str, v1: &str, v2: &str| self.read(controller, v1, v2);
         let number = |text: Option<String>| text?.trim().parse::<u64>().ok();
         let cpu_ns = match self.dir("cpuacct") {
             Some((_, false)) => number(text("cpuacct", "cpuacct.usage", "")),
@@ -440,6 +461,12 @@ fn set_memory(file: &Path, value: &str) -> io::Result<()> {
     fs::write(&soft, UNLIMITED).and(set)
 }
 
+/// Returns the file and value that give a cgroup the weight of `cpus` CPUs, but never less than the default.
+fn weight_of_cpus(cpus: u64, v2: bool) -> (&'static str, u64) {
+    let shares = (cpus * 1024).clamp(1024, CPU_SHARES_MAX);
+    if v2 { ("cpu.weight", weight(shares).max(100)) } else { ("cpu.shares", shares) }
+}
+
 /// Converts v1 shares to a v2 weight (1 to 10,000), as the OCI runtimes do.
 fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(CPU_SHARES_MIN, CPU_SHARES_MAX) - CPU_SHARES_MIN) * 9999 / (CPU_SHARES_MAX - CPU_SHARES_MIN)
@@ -451,7 +478,7 @@ fn shares(weight: u64) -> u64 {
 }
 
 /// Returns the value of `name` in a file of `name number` lines.
-fn field(text: &str, name: &str) -> Option<u64> {
+pub(super) fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
@@ -548,6 +575,12 @@ mod tests {
         assert_eq!(settings(&Resources::default(), false)[3].2, "-1");
         assert_eq!((weight(0), weight(2), weight(262_144)), (1, 1, 10_000));
         assert!([1, 4, 39, 10_000].iter().all(|of| weight(shares(*of)) == *of));
+    }
+
+    #[test]
+    fn all_pods_together_weigh_as_much_as_the_machines_cpus() {
+        assert_eq!(weight_of_cpus(16, false), ("cpu.shares", 16_384));
+        assert_eq!([1, 16, 512].map(|cpus| weight_of_cpus(cpus, true).1), [100, 625, 10_000]);
     }
 
     #[test]

@@ -14,6 +14,7 @@
 mod apparmor;
 mod capabilities;
 pub mod cgroup;
+mod cgroup_counters;
 mod client;
 mod config;
 mod container;

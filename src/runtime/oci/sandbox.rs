@@ -121,6 +121,7 @@ pub fn enter(dir: &Path, spec: &SandboxSpec) -> Result<Held, OciError> {
     if limited {
         cgroup.limit(&spec.resources)?;
         cgroup.weigh_class();
+        cgroup.weigh_all_pods();
     } else if spec.host_pid || spec.share_processes && !rootless {
         // With a private PID namespace, all of a container's processes die with its first process.
         let why = "without them, the processes of each container cannot be tracked";
