@@ -171,10 +171,14 @@ impl ContainerActor {
                 {
                     slot.run.lock().runs_as(user);
                 }
+                if outcome.is_ok() {
+                    crate::log_links::add(&slot.agent.layout, &slot.log_path(attempt));
+                }
                 if let (Ok(_), Some(old)) = (&outcome, attempt.checked_sub(2)) {
                     // Kubernetes keeps one dead run of each container.
                     let _ = tokio::fs::remove_dir_all(slot.dir(old)).await;
                     let log = slot.log_path(old);
+                    crate::log_links::remove(&slot.agent.layout, &log);
                     for (_, rotated) in phalanx_runtime::container_log::rotated(&log) {
                         let _ = tokio::fs::remove_file(rotated).await;
                     }

@@ -11,6 +11,8 @@
 //!       containers/<uid>/<container>/<attempt>/          state of a run, owned by the runtime
 //!       containers/<uid>/.sandbox/                       state of the pod's sandbox, owned by the runtime
 //!       logs/<namespace>_<pod>_<uid>/<container>/<attempt>.log
+//!       log/                                             links to the logs, see `log_links`
+//!       kubelet-pods/<uid>/                              links to the volumes, see `volumes::node_paths`
 //!       work/<uid>/<container>/                          working directory of a container that names none
 //!       volumes/<uid>/                                   see `volumes`
 //!       storage/<uid>/<volume>                           a volume that a driver has mounted, see `volumes::csi`
@@ -190,6 +192,7 @@ impl Layout {
                 tracing::warn!(dir = %dir.display(), %error, "cannot remove a directory of a pod");
             }
         }
+        super::log_links::prune(self);
     }
 
     /// Removes the state of a pod's containers, so that all of them start from scratch. Logs and working directories

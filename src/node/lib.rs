@@ -41,6 +41,7 @@ mod ingress;
 mod isolation;
 mod leftovers;
 mod limits;
+mod log_links;
 pub mod logs;
 pub mod manifests;
 mod metrics;

@@ -11,6 +11,7 @@ use super::EventType;
 use super::devices;
 use super::disk::Assignments;
 use super::images::Images;
+use super::log_links;
 use super::report::Recorder;
 use super::streams::RunningContainers;
 use super::usage::Past;
@@ -82,7 +83,7 @@ impl Rounds {
             self.past.keep();
             let (assignments, images) = (self.assignments.clone(), self.images.clone());
             let walk = tokio::task::spawn_blocking(move || {
-                compress_logs(&assignments);
+                maintain_logs(&assignments);
                 images.list();
             });
             let _ = walk.await;
@@ -115,12 +116,15 @@ impl Rounds {
     }
 }
 
-fn compress_logs(assignments: &Assignments) {
+/// Compresses rotated logs, and adds missing links, such as those of containers that an earlier version started.
+fn maintain_logs(assignments: &Assignments) {
+    log_links::prune(assignments.layout());
     for known in assignments.all() {
         let logs = assignments.layout().pod_logs(known.namespace(), known.name(), known.uid());
         let containers = std::fs::read_dir(logs).into_iter().flatten().flatten();
         let files = containers.flat_map(|of| std::fs::read_dir(of.path()).into_iter().flatten().flatten());
         for log in files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|end| end == "log")) {
+            log_links::add(assignments.layout(), &log);
             if let Err(error) = container_log::compress(&log) {
                 tracing::debug!(log = %log.display(), %error, "cannot rotate a log");
             }

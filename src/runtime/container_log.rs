@@ -229,7 +229,8 @@ pub fn compress(path: &Path) -> io::Result<()> {
     let mut full = rotated(path);
     full.pop();
     for (_, plain) in full.into_iter().filter(|(_, file)| file.extension().is_none_or(|end| end != "gz")) {
-        let (whole, begun) = (with_end(&plain, COMPRESSED), with_end(&plain, ".new"));
+        // Log collectors skip the kubelet's suffix for unfinished files.
+        let (whole, begun) = (with_end(&plain, COMPRESSED), with_end(&plain, ".tmp"));
         let mut from = match File::open(&plain) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             from => from?,

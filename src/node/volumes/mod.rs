@@ -22,7 +22,9 @@ pub mod csi;
 mod host_path;
 mod leftovers;
 pub mod memory;
+mod memory_size;
 mod mounts;
+mod node_paths;
 mod projection;
 mod provisioned;
 mod quota;
@@ -51,6 +53,7 @@ pub use self::mounts::{PodVolumes, is_automatic};
 pub use self::refresher::Refresher;
 pub use self::tree::{DiskUse, remove as remove_tree, usage};
 
+use self::memory_size::memory_limit;
 use self::mounts::{Inside, Made, WantedImage};
 use self::projection::{Projection, fs_group};
 use self::token::{TokenKey, Tokens};
@@ -214,11 +217,17 @@ impl Volumes {
         let projections = volumes.filter(|volume| Projection::of(volume).is_some());
         let asked = projections.map(|volume| async move { (volume.name.clone(), self.ask(pod, volume).await) });
         let asked = join_all(asked).await;
+        // A pod that an earlier version started has no links yet.
+        let is_unlinked = self.is_prepared(uid_of(pod)) && !self.places.is_linked(uid_of(pod));
+        let claimed = if is_unlinked { Some(self.claimed(pod).await) } else { None };
         let (places, pod, facts) = (self.places.clone(), pod.clone(), facts.clone());
         blocking(move || {
             let _lock = places.lock(uid_of(&pod));
             if !places.is_prepared(uid_of(&pod)) {
                 return Vec::new();
+            }
+            if let Some(claimed) = claimed {
+                places.link(&pod, claimed.values().map(|(_, path)| path.as_path()));
             }
             let write = |(volume, asked): (String, Asked)| match asked {
                 Asked::Projection(projection, inputs) => {
@@ -523,6 +532,7 @@ impl Places {
             let one = self.make_one(pod, facts, volume, asked, &home).map_err(failed(&volume.name))?;
             made.insert(volume.name.clone(), one);
         }
+        self.link(pod, made.values().map(|volume| volume.path.as_path()));
         Ok(PodVolumes::new(made, etc))
     }
 
@@ -535,10 +545,7 @@ impl Places {
         home: &Path,
     ) -> Result<Made, Cause> {
         let host = |path: &str, type_: &str, read_only: bool| {
-            host_path::check(Path::new(path), type_)?;
-            // Resolve the host's own symlinks (`/var/run`) once, here.
-            let path = Path::new(path).canonicalize().map_err(Cause::io(Path::new(path)))?;
-            Ok(Made { is_persistent: true, ..Made::at(path, read_only) })
+            node_paths::machine(Path::new(path), type_).map(|made| Made { read_only, ..made })
         };
         match asked {
             Asked::Projection(projection, inputs) => {
@@ -598,7 +605,7 @@ impl Places {
             Asked::Nothing => {}
         }
         if let Some(of) = &volume.host_path {
-            return host(&of.path, of.type_.as_deref().unwrap_or_default(), false);
+            return self.host_volume(Path::new(&of.path), of.type_.as_deref().unwrap_or_default());
         }
         if let Some(of) = &volume.nfs {
             return nfs(volume, of, false, Vec::new(), home);
@@ -685,6 +692,7 @@ impl Places {
         let mut gone = Vec::new();
         {
             let _lock = self.lock(uid);
+            self.unlink(uid);
             for place in [&self.disk, self.secret()] {
                 // Rename it first, because the removal may take long.
                 let (from, to) = (place.join(uid), place.join(format!("{REMOVED}{uid}")));
@@ -763,24 +771,6 @@ fn pod_files(etc: &Path, files: &PodFiles) -> Result<Vec<(PathBuf, &'static str)
         made.push((path, inside));
     }
     Ok(made)
-}
-
-/// As in the kubelet: the smallest of the volume's limit, the pod's limit and the node's memory.
-fn memory_limit(pod: &Pod, facts: &NodeFacts, of: &EmptyDirVolumeSource) -> Option<u64> {
-    let spec = pod.spec.as_ref();
-    let limits = |containers: Option<&Vec<k8s_openapi::api::core::v1::Container>>| -> Option<Vec<u64>> {
-        let limit = |of: &k8s_openapi::api::core::v1::Container| {
-            bytes(&of.resources.as_ref()?.limits.as_ref()?.get("memory")?.0)
-        };
-        containers.into_iter().flatten().map(limit).collect()
-    };
-    let of_pod = limits(spec.map(|spec| &spec.containers)).and_then(|all| {
-        let init = limits(spec.and_then(|spec| spec.init_containers.as_ref()))?;
-        Some(all.into_iter().sum::<u64>().max(init.into_iter().max().unwrap_or(0)))
-    });
-    let of_volume = of.size_limit.as_ref().and_then(|limit| bytes(&limit.0));
-    let of_node = facts.allocatable.get("memory").and_then(|memory| bytes(&memory.0));
-    [of_pod, of_volume, of_node].into_iter().flatten().filter(|bytes| *bytes > 0).min()
 }
 
 /// Whether `fsGroupChangePolicy` requires changing ownership even if the volume's root already matches.

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
 
+use super::node_paths::{self, Shown};
 use super::{AUTOMATIC, VolumeError, block};
 use crate::env::expand;
 use phalanx_runtime::{BlockVolume, Mount, NfsMount, Propagation, Tmpfs};
@@ -27,6 +28,7 @@ pub(super) struct Made {
     pub(super) is_block: bool,
     /// Whether `path` exists independently of the pod. It can disappear while the pod runs, if its disk does.
     pub(super) is_persistent: bool,
+    pub(super) shown: Shown,
 }
 
 impl Made {
@@ -40,6 +42,7 @@ impl Made {
             is_unlimited: false,
             is_block: false,
             is_persistent: false,
+            shown: Shown::new(),
         }
     }
 }
@@ -128,6 +131,8 @@ impl PodVolumes {
         for wanted in container.volume_mounts.iter().flatten() {
             mounts.push(self.mount(container, wanted, env).map_err(|why| refused(container, &wanted.mount_path, why))?);
         }
+        let volumes = container.volume_mounts.iter().flatten().filter_map(|wanted| self.volumes.get(&wanted.name));
+        node_paths::show(&mut mounts, &volumes.map(|volume| &volume.shown).collect::<Vec<_>>());
         for (source, inside) in &self.files {
             let inside = Path::new(inside);
             // No mount point can be created inside one of the pod's read-only volumes.
