@@ -50,9 +50,13 @@ pub fn is_ours(service: &Service) -> bool {
     service.metadata.deletion_timestamp.is_none() && service.spec.as_ref().is_some_and(ours)
 }
 
-/// The address that a service was given.
+/// The address that a service was given. Its status still has it after a client has replaced the annotations.
 pub fn address(service: &Service) -> Option<Ipv4Addr> {
-    service.metadata.annotations.as_ref()?.get(BALANCED)?.parse().ok()
+    let noted = service.metadata.annotations.as_ref().and_then(|all| all.get(BALANCED)?.parse().ok());
+    noted.or_else(|| {
+        let status = service.status.as_ref().filter(|_| is_ours(service))?;
+        status.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.as_ref()?.parse().ok()
+    })
 }
 
 /// Whether a node can announce addresses: it is ready, and its pods have an isolated network.
@@ -194,6 +198,17 @@ mod tests {
         refused(plan_with(none.clone(), none.clone(), &[], None), "--load-balancer-addresses");
         let other = json!({"loadBalancerClass": "example.com/other"});
         assert_eq!(plan_with(other, has(1), &[], some), Err(String::new()), "it is not ours, and nothing is said");
+    }
+
+    #[test]
+    fn an_address_survives_the_removal_of_its_annotation() {
+        let (pool, all) = ("192.168.1.1-192.168.1.3".parse::<AddressPool>().unwrap(), nodes(&["n1"]));
+        let view = View { pool: Some(&pool), taken: BTreeSet::new(), nodes: &all, local: BTreeSet::new() };
+        let mut replaced = service(json!({}), json!({}));
+        replaced.status = Some(status(&replaced, &Plan { address: Some(ip(3)), ..Plan::default() }));
+        assert_eq!(plan(&replaced, &view).address, Some(ip(3)));
+        replaced.spec.as_mut().unwrap().load_balancer_class = Some("example.com/other".to_owned());
+        assert_eq!(address(&replaced), None, "another controller wrote that status");
     }
 
     #[test]
