@@ -108,11 +108,11 @@ fn cni_plugins_create_pod_interfaces() {
     });
     assert_eq!(taken(&leases(&world, "h2")), 4);
 
-    // A plugin error becomes a pod event, and the failed attempt is cleaned up.
+    // A capability that no plugin declares becomes a pod event.
     let limited = json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": "limited", "annotations": {"kubernetes.io/egress-bandwidth": "1M"}},
-        "spec": {"nodeName": "h2", "containers": [
+        "spec": {"nodeName": "h2", "terminationGracePeriodSeconds": 1, "containers": [
             {"name": "c", "image": "busybox", "imagePullPolicy": "IfNotPresent", "command": ["sleep", "7001"]}]},
     });
     world.apply(&limited.to_string());

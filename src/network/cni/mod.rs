@@ -41,7 +41,7 @@ pub enum CniError {
         #[source]
         why: Cause,
     },
-    #[error("no plugin of the network {network:?} has the capability {capability}, which the pod needs")]
+    #[error("no plugin of the network {network:?} has the capability {capability}, so it may have no effect")]
     Missing { network: String, capability: String },
     #[error("plugin {plugin} of the network {network:?} failed to {verb}: {why}")]
     Plugin {
@@ -87,7 +87,7 @@ pub struct PluginPod {
 pub struct Attached {
     /// At most one of each family.
     pub ips: Vec<IpAddr>,
-    /// The error of a failed `CHECK` on an existing attachment.
+    /// The error of a failed `CHECK` on an existing attachment, or a capability that no plugin declares.
     pub complaint: Option<CniError>,
 }
 
@@ -171,9 +171,9 @@ impl PluginNetworks {
         }
         let network = self.network()?;
         let wants = wants(&pod.host_ports, pod.ingress_bps, pod.egress_bps);
-        if let Some(capability) = network.missing(&wants) {
-            return Err(CniError::Missing { network: network.name, capability: capability.to_owned() });
-        }
+        // As with libcni, the pod starts anyway: Cilium, for one, serves host ports without declaring the capability.
+        let missing = network.missing(&wants).map(str::to_owned);
+        let complaint = missing.map(|capability| CniError::Missing { network: network.name.clone(), capability });
         let PluginPod { uid, namespace, name, .. } = pod;
         // Kubernetes' convention, by which plugins find the pod.
         let args = format!(
@@ -186,7 +186,7 @@ impl PluginNetworks {
         let made = self.add(uid, &mut record, &sandbox).await;
         let made = made.and_then(|ips| self.keep(uid, &record).map(|()| ips));
         match made {
-            Ok(ips) => Ok(Attached { ips, complaint: None }),
+            Ok(ips) => Ok(Attached { ips, complaint }),
             Err(error) => {
                 // If the rollback fails, the record is kept.
                 if let Err(error) = self.undo(uid, &record, &sandbox).await {
