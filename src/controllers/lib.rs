@@ -148,6 +148,7 @@ const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
             endpoints::ApiService::new(writer, watches, servers.clone())
         })
     },
+    |scope| scope.controller("dns-controller", endpoints::DnsService::new),
     |scope| scope.controller("resourcequota-controller", quotas::Quotas::new),
     |scope| scope.controller("ingress-controller", ingress::Ingresses::new),
     |scope| scope.controller("service-controller", loadbalancers::LoadBalancers::new),

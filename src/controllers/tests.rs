@@ -31,6 +31,7 @@ use phalanx_store::{ReplicatedStore, Store, store_of_one};
 mod attachments;
 mod autoscaler;
 mod definitions;
+mod dns;
 mod failover;
 mod garbage;
 mod job;
@@ -554,7 +555,8 @@ async fn pods_find_the_api_and_its_certificate_in_every_namespace() {
     cluster.servers.send_replace(servers(&["192.0.2.2:6443"]));
     cluster.until::<EndpointSlice>("one server", |all| ready_endpoints(all, "kubernetes") == ["192.0.2.2"]).await;
     cluster.delete::<Service>("kubernetes", None).await;
-    cluster.until::<Service>("it is made again", |all| !all.is_empty()).await;
+    let is_api = |service: &Service| service.metadata.name.as_deref() == Some("kubernetes");
+    cluster.until::<Service>("it is made again", |all| all.iter().any(is_api)).await;
     cluster.until::<ServiceAccount>("an account each", |all| all.len() == 4).await;
     let whole =
         |all: &[ConfigMap]| all.len() == 4 && all.iter().all(|map| map.data.as_ref().unwrap()["ca.crt"] == "root");

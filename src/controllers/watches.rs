@@ -42,6 +42,7 @@ use super::reconcile::{Feed, Key, Ready};
 use super::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE, SECRET_TYPE};
 use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
 use phalanx_api::{FieldSelector, LabelSelector};
+use phalanx_network::dns::settings;
 use phalanx_objects::{
     AnyEvent, AnyInformer, ApiObject, BOOTSTRAP_TOKEN_NAMESPACE, BOOTSTRAP_TOKEN_TYPE, Informer, InformerEvent,
     InformerEvents, InformerOptions, ReadAhead, Registry,
@@ -105,6 +106,8 @@ pub struct Watches {
     pub scheduler_profiles: Hub<ConfigMap>,
     /// The ConfigMap with the failover settings, and no other.
     pub failover_settings: Hub<ConfigMap>,
+    /// The ConfigMap with the DNS settings, and no other.
+    pub(crate) dns_settings: Hub<ConfigMap>,
     pub budgets: Hub<PodDisruptionBudget>,
     /// Wakes objects whose writes a quota rejected.
     pub(crate) room: Room,
@@ -159,6 +162,7 @@ impl Watches {
             balancer_pools: Hub::start_named(registry, runtime, POOL),
             scheduler_profiles: Hub::start_with(registry, runtime, one(profiles::CONFIG_NAMESPACE, profiles::CONFIG)),
             failover_settings: Hub::start_with(registry, runtime, one(SETTINGS_NAMESPACE, SETTINGS_NAME)),
+            dns_settings: Hub::start_with(registry, runtime, one(settings::NAMESPACE, settings::NAME)),
             budgets: Hub::start(registry, runtime),
             room: Room::default(),
             others: Arc::new(Others { registry: registry.clone(), runtime: runtime.clone(), hubs: Mutex::default() }),

@@ -21,7 +21,9 @@ const AFFINITY_SECONDS: u32 = 10_800;
 /// The label with a node's zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// A Service with this label is handled by another proxy.
-const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+pub const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+/// An EndpointSlice with this label is only for clients that connect to endpoints directly.
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// A change for the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -202,9 +204,11 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     tidy(&mut source_ranges);
     let external_local =
         (exposed || !external_ips.is_empty()) && spec.external_traffic_policy.as_deref() == Some("Local");
+    let mut slices = slices.to_vec();
+    slices.retain(|slice| slice.metadata.labels.as_ref().is_none_or(|labels| !labels.contains_key(HEADLESS_LABEL)));
     let mut ports = Vec::new();
     for port in spec.ports.iter().flatten() {
-        let Some((leading, near)) = leading(key, spec, port, slices, at) else { continue };
+        let Some((leading, near)) = leading(key, spec, port, &slices, at) else { continue };
         let mut port = ServicePort {
             cluster_ips: cluster_ips.clone(),
             external_ips: external_ips.clone(),

@@ -387,6 +387,11 @@ impl Agent {
         self.services.dns()
     }
 
+    /// Whether a Service at the cluster's DNS address has endpoints, which pods must use instead of the node's server.
+    pub fn is_dns_replaced(&self) -> bool {
+        self.services.is_dns_replaced()
+    }
+
     /// The filter that enforces NetworkPolicies on the node's pods.
     pub fn policies(&self) -> Option<&PolicyFilter> {
         self.config.policies.as_ref()

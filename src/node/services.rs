@@ -39,6 +39,7 @@ use super::addresses::PodAddresses;
 use super::disk::{Layout, UNWRITTEN_RETRY};
 use super::{Agent, AgentConfig, AgentError, ControlPlane, Feed, FeedEvent, Retry};
 use phalanx_network::catalog::{Catalog, ServiceKey, Touched};
+use phalanx_network::dns::settings::is_replaced;
 use phalanx_network::health::Health;
 use phalanx_network::ingress::IngressProxy;
 use phalanx_network::nft::NftError;
@@ -168,6 +169,11 @@ impl Services {
     #[cfg(not(feature = "networking"))]
     pub fn dns(&self) -> Option<std::net::SocketAddr> {
         None
+    }
+
+    /// Whether a user's DNS server replaces this node's.
+    pub(super) fn is_dns_replaced(&self) -> bool {
+        self.look(|catalog| is_replaced(catalog, &self.config.cluster_dns.addresses, &self.config.node))
     }
 
     /// The proxy for Ingresses.

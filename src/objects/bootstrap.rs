@@ -49,7 +49,7 @@ impl Registry {
             Err(status) if status.http_code() == 404 => true,
             found => found.map(|_| false)?,
         };
-        let mut wanted = vec![self.service_range()];
+        let mut wanted = vec![self.service_cidr()];
         // Older clusters get these on their next start.
         wanted.extend(priority::system_classes());
         wanted.extend(NAMESPACES.iter().copied().map(namespace));
@@ -77,7 +77,7 @@ impl Registry {
     }
 
     /// The ServiceCIDR for the cluster's initial Service range.
-    fn service_range(&self) -> Object {
+    fn service_cidr(&self) -> Object {
         let ranges = [Some(self.services.to_string()), self.services_v6.map(|range| range.to_string())];
         json!({
             "apiVersion": "networking.k8s.io/v1",

@@ -247,6 +247,11 @@ impl Registry {
         Registry { runtime, ..self }
     }
 
+    /// The cluster's first IPv4 Service range.
+    pub fn service_range(&self) -> Ipv4Net {
+        self.services
+    }
+
     /// The address of the service `default/kubernetes`: the first of its range, as in Kubernetes.
     pub fn api_address(&self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.services.network()).wrapping_add(1))

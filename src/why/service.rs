@@ -53,7 +53,9 @@ fn mistakes(one: &str, other: &str) -> usize {
 }
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
-    if object["spec"]["type"] == "ExternalName" {
+    // The built-in `kube-dns` needs no endpoints: each node answers at its address.
+    let proxy = &object["metadata"]["labels"]["service.kubernetes.io/service-proxy-name"];
+    if object["spec"]["type"] == "ExternalName" || proxy == "dns.phalanx.dev" {
         return Vec::new();
     }
     let selector = text::pairs(&object["spec"]["selector"], "=").join(",");

@@ -19,7 +19,7 @@ use super::containers::Refusal;
 use super::tree::{retrying, subtree, task};
 use super::{Shared, pod_paths};
 
-/// How often to check whether the resolver has restarted on another port.
+/// How often to check whether the resolver has restarted on another port, or has been replaced.
 const RESOLVER_POLL: Duration = Duration::from_millis(500);
 /// How often to check which pods have host ports.
 const HOST_PORTS_POLL: Duration = Duration::from_millis(250);
@@ -120,13 +120,13 @@ impl PodNetwork {
         Ok(Keeper::start(self.isolated.interfaces().await?.clone(), self.filter.clone(), policies.clone())?)
     }
 
-    /// Redirects the pods' DNS queries to the node's resolver.
+    /// Redirects the pods' DNS queries to the node's resolver, unless a user's DNS server replaces it.
     async fn redirect_dns(self: Arc<Self>) {
         self.adopt().await;
         let mut known = None;
         loop {
-            let resolver = self.agent.resolver();
-            if resolver.is_some() && resolver != known {
+            let resolver = self.agent.resolver().filter(|_| !self.agent.is_dns_replaced());
+            if resolver != known {
                 match self.filter.answer_dns(resolver).await {
                     Ok(()) => known = resolver,
                     Err(error) => tracing::warn!(%error, "cannot redirect the pods' DNS queries to this node"),

@@ -23,7 +23,7 @@ use phalanx_objects::InformerEvent;
 
 const NAMESPACE: &str = "default";
 const NAME: &str = "kubernetes";
-const KEY: &str = "default/kubernetes";
+pub(super) const KEY: &str = "default/kubernetes";
 const PORT: u16 = 443;
 
 /// The HTTPS addresses of the servers.

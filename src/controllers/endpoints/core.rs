@@ -30,6 +30,8 @@ const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// The manager of slices that mirror Endpoints.
 pub const MIRROR: &str = "endpointslicemirroring-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
+/// The annotations that request automatic topology hints, in order of precedence.
+const TOPOLOGY_MODES: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 pub const LEGACY_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 
@@ -189,10 +191,16 @@ fn endpoint(
     }
 }
 
-/// An endpoint's topology hints, from its Service's `trafficDistribution` (Kubernetes' `trafficdist`).
+/// An endpoint's topology hints, from its Service's `trafficDistribution` (Kubernetes' `trafficdist`). The
+/// annotation for automatic hints takes precedence, and means `PreferSameZone`.
 fn hints(service: &Service, endpoint: &Endpoint) -> Option<EndpointHints> {
     let is_ready = endpoint.conditions.as_ref().and_then(|of| of.ready) == Some(true);
-    let for_nodes = match service.spec.as_ref()?.traffic_distribution.as_deref()? {
+    let mode = TOPOLOGY_MODES.iter().find_map(|key| service.metadata.annotations.as_ref()?.get(*key));
+    let distribution = match mode.map(String::as_str) {
+        Some("Auto" | "auto") => "PreferSameZone",
+        _ => service.spec.as_ref()?.traffic_distribution.as_deref()?,
+    };
+    let for_nodes = match distribution {
         "PreferClose" | "PreferSameZone" => None,
         "PreferSameNode" => endpoint.node_name.clone().map(|name| vec![ForNode { name }]),
         _ => return None,
@@ -218,7 +226,7 @@ fn labels(service: &Service) -> Labels {
     labels
 }
 
-fn is_headless(service: &Service) -> bool {
+pub(super) fn is_headless(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None")
 }
 

@@ -1,6 +1,10 @@
-//! Forwards queries for names outside the cluster to the host's DNS servers, and caches the responses for their TTL.
+//! Forwards queries for names outside the cluster to upstream servers, and caches the responses for their TTL.
+//!
+//! Servers are asked in their order, as by the C library: a later one sees a name only if the earlier ones fail or time
+//! out. Each has its own resolver, because hickory's pool spends its whole timeout on a first server that is down.
 //!
 //! Must never forward to itself, so the cluster DNS addresses are excluded from the upstream list. Used by `server`.
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,20 +18,28 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::files::{NAMESERVERS_MAX, ResolvConf};
+use super::settings::Settings;
+use super::zone::dotted;
 
 /// The limit of concurrent forwarded queries. Further ones fail at once with `SERVFAIL`.
 const FORWARDED_MAX: usize = 1_024;
-/// The size of the cache.
+/// The size of each server's cache.
 const CACHE_ANSWERS_MAX: u64 = 8_192;
 /// The timeout of one attempt, and the number of retries.
 const ATTEMPT_MS: u64 = 2_000;
 const RETRIES: u64 = 1;
 /// The default `timeout` in resolv.conf. Clients must get a failure response before it expires.
 const CLIENT_MS: u64 = 5_000;
-const _: () = assert!((1 + RETRIES) * ATTEMPT_MS < CLIENT_MS);
+/// The timeout of a query, which its servers share equally.
+const QUERY_MS: u64 = (1 + RETRIES) * ATTEMPT_MS;
+const _: () = assert!(QUERY_MS < CLIENT_MS);
+/// After a timeout, a server is still asked first, but for `SUSPECT_MS` it gets only `SUSPECT_QUERY_MS` to respond. A
+/// server that is down then delays few queries by its whole share.
+const SUSPECT_MS: u64 = 30_000;
+const SUSPECT_QUERY_MS: u64 = 250;
 /// How often the host's file is checked for changes, as when a laptop changes networks.
 const FILE_POLL_MS: u64 = 5_000;
 
@@ -68,51 +80,93 @@ pub(super) struct Forwarder {
 }
 
 struct Present {
+    settings: Arc<Settings>,
     servers: Vec<SocketAddr>,
-    resolver: Option<Arc<TokioResolver>>,
+    default: Arc<[Server]>,
+    stubs: BTreeMap<String, Arc<[Server]>>,
     checked_at: Instant,
+}
+
+struct Server {
+    resolver: TokioResolver,
+    /// When it last timed out, unless it has responded since.
+    timed_out_at: Mutex<Option<Instant>>,
 }
 
 impl Forwarder {
     pub fn new(upstreams: Upstreams, never: Vec<IpAddr>) -> Self {
         let servers = read(&upstreams, &never);
-        let present = Present { resolver: resolver(&servers), servers, checked_at: Instant::now() };
+        let (settings, stubs) = (Arc::default(), BTreeMap::new());
+        let present = Present { settings, default: resolvers(&servers), servers, stubs, checked_at: Instant::now() };
         // Each query holds its own sockets, so leave enough file descriptors for the node.
         let permits = usize::try_from(phalanx_sys::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
         Self { upstreams, never, present: Mutex::new(present), permits: Semaphore::new(permits) }
     }
 
-    pub async fn ask(&self, name: &Name, kind: RecordType) -> Forwarded {
-        let (Ok(_permit), Some(resolver)) = (self.permits.try_acquire(), self.resolver()) else {
-            return Forwarded::failed(ResponseCode::ServFail);
-        };
-        match resolver.lookup(name.clone(), kind).await {
-            Ok(lookup) => {
-                Forwarded { code: ResponseCode::NoError, answers: lookup.answers().to_vec(), authority: Vec::new() }
-            }
-            Err(NetError::Dns(DnsError::NoRecordsFound(none))) => {
-                let authority = none.soa.map(|soa| soa.into_record_of_rdata()).into_iter().collect();
-                Forwarded { code: none.response_code, answers: Vec::new(), authority }
-            }
-            Err(error) => {
-                tracing::debug!(%name, %kind, %error, "an upstream DNS query failed");
-                Forwarded::failed(ResponseCode::ServFail)
+    pub async fn ask(&self, name: &Name, kind: RecordType, settings: &Arc<Settings>) -> Forwarded {
+        let Ok(_permit) = self.permits.try_acquire() else { return Forwarded::failed(ResponseCode::ServFail) };
+        let servers = self.servers(name, settings);
+        let end = Instant::now() + Duration::from_millis(QUERY_MS);
+        for (index, server) in servers.iter().enumerate() {
+            let (now, remaining) = (Instant::now(), (servers.len() - index) as u32);
+            let is_recent = |at: Instant| at.elapsed() < Duration::from_millis(SUSPECT_MS);
+            let is_suspect = remaining > 1 && server.timed_out_at.lock().is_some_and(is_recent);
+            let share = if is_suspect { Duration::from_millis(SUSPECT_QUERY_MS) } else { (end - now) / remaining };
+            match timeout_at(now + share, server.ask(name, kind)).await {
+                Ok(Some(forwarded)) => {
+                    *server.timed_out_at.lock() = None;
+                    return forwarded;
+                }
+                Err(_) if !is_suspect => *server.timed_out_at.lock() = Some(Instant::now()),
+                Ok(None) | Err(_) => {}
             }
         }
+        Forwarded::failed(ResponseCode::ServFail)
     }
 
-    fn resolver(&self) -> Option<Arc<TokioResolver>> {
+    /// The servers of the longest stub domain that contains `name`, or else the default ones.
+    fn servers(&self, name: &Name, settings: &Arc<Settings>) -> Arc<[Server]> {
         let mut present = self.present.lock();
-        if present.checked_at.elapsed() >= Duration::from_millis(FILE_POLL_MS) {
+        let is_changed = !Arc::ptr_eq(&present.settings, settings);
+        if is_changed {
+            present.settings = settings.clone();
+            present.stubs = settings.stubs.iter().map(|(domain, list)| (domain.clone(), resolvers(list))).collect();
+        }
+        if is_changed || present.checked_at.elapsed() >= Duration::from_millis(FILE_POLL_MS) {
             present.checked_at = Instant::now();
-            let servers = read(&self.upstreams, &self.never);
+            let servers = match settings.upstreams.as_slice() {
+                [] => read(&self.upstreams, &self.never),
+                these => these.to_vec(),
+            };
             if servers != present.servers {
                 tracing::info!(?servers, "the upstream DNS servers changed");
-                present.resolver = resolver(&servers);
+                present.default = resolvers(&servers);
                 present.servers = servers;
             }
         }
-        present.resolver.clone()
+        let name = dotted(name);
+        let mut domains = std::iter::successors(Some(name.as_str()), |&name| Some(name.split_once('.')?.1));
+        domains.find_map(|domain| present.stubs.get(domain)).unwrap_or(&present.default).clone()
+    }
+}
+
+impl Server {
+    /// Returns `None` if the server fails or refuses the query. "No such name" is a response.
+    async fn ask(&self, name: &Name, kind: RecordType) -> Option<Forwarded> {
+        match self.resolver.lookup(name.clone(), kind).await {
+            Ok(lookup) => {
+                let answers = lookup.answers().to_vec();
+                Some(Forwarded { code: ResponseCode::NoError, answers, authority: Vec::new() })
+            }
+            Err(NetError::Dns(DnsError::NoRecordsFound(none))) => {
+                let authority = none.soa.map(|soa| soa.into_record_of_rdata()).into_iter().collect();
+                Some(Forwarded { code: none.response_code, answers: Vec::new(), authority })
+            }
+            Err(error) => {
+                tracing::debug!(%name, %kind, %error, "an upstream DNS query failed");
+                None
+            }
+        }
     }
 }
 
@@ -128,19 +182,17 @@ fn read(upstreams: &Upstreams, never: &[IpAddr]) -> Vec<SocketAddr> {
     all.into_iter().take(NAMESERVERS_MAX).collect()
 }
 
-fn resolver(servers: &[SocketAddr]) -> Option<Arc<TokioResolver>> {
-    if servers.is_empty() {
-        return None;
-    }
-    let servers = servers.iter().map(|server| {
-        let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()];
-        let connections = connections.map(|mut connection| {
-            connection.port = server.port();
-            connection
-        });
-        NameServerConfig::new(server.ip(), true, connections.to_vec())
+fn resolvers(servers: &[SocketAddr]) -> Arc<[Server]> {
+    servers.iter().filter_map(resolver).map(|resolver| Server { resolver, timed_out_at: Mutex::default() }).collect()
+}
+
+fn resolver(server: &SocketAddr) -> Option<TokioResolver> {
+    let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
+        connection.port = server.port();
+        connection
     });
-    let config = ResolverConfig::from_name_servers(servers.collect());
+    let server = NameServerConfig::new(server.ip(), true, connections.to_vec());
+    let config = ResolverConfig::from_name_servers(vec![server]);
     let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
     let options = builder.options_mut();
     options.timeout = Duration::from_millis(ATTEMPT_MS);
@@ -150,9 +202,5 @@ fn resolver(servers: &[SocketAddr]) -> Option<Arc<TokioResolver>> {
     options.use_hosts_file = ResolveHosts::Never;
     // Clients need the intermediate CNAME records.
     options.preserve_intermediates = true;
-    builder
-        .build()
-        .map(Arc::new)
-        .inspect_err(|error| tracing::warn!(%error, "cannot create the upstream DNS resolver"))
-        .ok()
+    builder.build().inspect_err(|error| tracing::warn!(%error, "cannot create the upstream DNS resolver")).ok()
 }

@@ -5,12 +5,14 @@
 //!                                                                    └─▶ forward    all others, cached
 //! ```
 //! `files` generates `/etc/resolv.conf` and `/etc/hosts`. This module must never contact the control plane: the agent's
-//! `services` actor starts the server and provides the zone. Only `files` is built without the feature `networking`.
+//! `services` actor starts the server and provides the zone. Only `files` and `settings` are built without the feature
+//! `networking`.
 pub mod files;
 #[cfg(feature = "networking")]
 mod forward;
 #[cfg(feature = "networking")]
 mod server;
+pub mod settings;
 #[cfg(feature = "networking")]
 pub mod zone;
 

@@ -166,9 +166,9 @@ impl Handler {
         let mut reply = Reply { code: ResponseCode::NoError, ours: false, answers: Vec::new(), authority: Vec::new() };
         let mut name = name.clone();
         for step in 0..ALIASES_MAX {
-            let (answer, authority) = {
+            let (answer, authority, settings) = {
                 let zone = self.zone.read();
-                (zone.answer(&name, kind), zone.authority())
+                (zone.answer(&name, kind), zone.authority(), zone.settings.clone())
             };
             reply.ours |= step == 0 && answer != Answer::Foreign;
             match answer {
@@ -184,7 +184,8 @@ impl Handler {
                     }
                 }
                 Answer::NoData => {
-                    reply.authority = vec![authority];
+                    // A host entry is outside the zone that the SOA record describes.
+                    reply.authority.extend(authority.name.zone_of(&name).then_some(authority));
                     return reply;
                 }
                 Answer::NoName => {
@@ -192,7 +193,7 @@ impl Handler {
                     return reply;
                 }
                 Answer::Foreign => {
-                    let forwarded = self.forwarder.ask(&name, kind).await;
+                    let forwarded = self.forwarder.ask(&name, kind, &settings).await;
                     reply.answers.extend(forwarded.answers);
                     (reply.code, reply.authority) = (forwarded.code, forwarded.authority);
                     return reply;

@@ -25,6 +25,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 pub use super::DomainError;
+use super::settings::{self, Settings};
 use crate::Protocol;
 use crate::catalog::{Catalog, ServiceKey, endpoints};
 use crate::ports::{is_ready, protocol};
@@ -43,7 +44,7 @@ pub enum Answer {
     NoData,
     /// There is no such name.
     NoName,
-    /// The name is outside the cluster domain and is not the reverse name of a cluster address.
+    /// The name is outside the cluster domain and is neither a host entry nor the reverse name of a known address.
     Foreign,
 }
 
@@ -56,6 +57,8 @@ pub struct Zone {
     services: BTreeMap<Arc<ServiceKey>, Held>,
     /// The Services that each address belongs to, as a cluster IP or as an endpoint.
     holders: BTreeSet<(IpAddr, Arc<ServiceKey>)>,
+    /// Replaced only when its content changes, because the forwarder then drops its caches.
+    pub(super) settings: Arc<Settings>,
 }
 
 /// The data of one Service.
@@ -73,7 +76,13 @@ impl Zone {
     pub fn new(domain: &str) -> Result<Self, DomainError> {
         let bad = || DomainError(domain.to_owned());
         let apex = absolute(domain).filter(|apex| !apex.is_root()).ok_or_else(bad)?;
-        Ok(Self { domain: labels(&apex), apex, services: BTreeMap::new(), holders: BTreeSet::new() })
+        Ok(Self {
+            domain: labels(&apex),
+            apex,
+            services: BTreeMap::new(),
+            holders: BTreeSet::new(),
+            settings: Arc::default(),
+        })
     }
 
     /// Updates these Services from the catalog. `address` overrides where this node's pods reach a Service.
@@ -84,6 +93,12 @@ impl Zone {
         address: impl Fn(&ServiceKey) -> Option<IpAddr>,
     ) {
         for key in touched {
+            if key.namespace == settings::NAMESPACE && key.name == settings::NAME {
+                let settings = catalog.service(key).and_then(|service| Settings::of(service)).unwrap_or_default();
+                if settings != *self.settings {
+                    self.settings = Arc::new(settings);
+                }
+            }
             if let Some((key, held)) = self.services.remove_entry(key) {
                 for ip in held.addresses() {
                     self.holders.remove(&(ip, key.clone()));
@@ -101,7 +116,12 @@ impl Zone {
         let labels = labels(name);
         let Some(inner) = labels.strip_prefix(self.domain.as_slice()) else {
             let range = name.parse_arpa_name().ok().filter(|range| range.prefix_len() == range.max_prefix_len());
-            let found = range.map(|range| self.back(range.addr())).unwrap_or_default();
+            let found = match range {
+                Some(range) => self.back(range.addr()),
+                None => {
+                    self.settings.hosts.get(&dotted(name)).into_iter().flatten().copied().map(RData::from).collect()
+                }
+            };
             return if found.is_empty() { Answer::Foreign } else { select(name, found, kind) };
         };
         let inner: Vec<&str> = inner.iter().map(String::as_str).collect();
@@ -161,7 +181,10 @@ impl Zone {
                 services.push(RData::PTR(PTR(host)));
             }
         }
-        [services, headless, others].into_iter().find(|names| !names.is_empty()).unwrap_or_default()
+        let hosts = self.settings.hosts.iter().filter(|(_, addresses)| addresses.contains(&ip));
+        let hosts: Vec<RData> =
+            hosts.filter_map(|(name, _)| absolute(name)).map(|name| RData::PTR(PTR(name))).collect();
+        [services, headless, others, hosts].into_iter().find(|names| !names.is_empty()).unwrap_or_default()
     }
 }
 
@@ -309,6 +332,13 @@ pub(super) fn absolute(text: &str) -> Option<Name> {
     let mut name = Name::from_ascii(text).ok()?;
     name.set_fqdn(true);
     Some(name)
+}
+
+/// A name as [`Settings`] has it: in lower case, without the trailing dot.
+pub(super) fn dotted(name: &Name) -> String {
+    let mut labels = labels(name);
+    labels.reverse();
+    labels.join(".")
 }
 
 /// The labels of a name, in lower case and in reverse order.

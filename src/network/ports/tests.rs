@@ -213,3 +213,13 @@ fn endpoints_that_pod_traffic_cannot_reach_are_avoided_while_there_are_others() 
     node.change([endpoints(false)]);
     assert_eq!(addresses(&node.only().endpoints), ["10.244.2.7:8080"]);
 }
+
+#[test]
+fn a_slice_with_the_headless_label_gets_no_traffic() {
+    let labels = json!({"kubernetes.io/service-name": "web", HEADLESS_LABEL: ""});
+    let labeled = json!({"metadata": {"name": "a", "namespace": "shop", "labels": labels}, "addressType": "IPv4",
+        "endpoints": [ready("10.244.0.2")], "ports": [{"name": "http", "port": 8080}]});
+    let web = service("web", json!({"clusterIP": "10.96.0.20", "ports": [{"name": "http", "port": 80}]}));
+    let node = Node::with([web, applied("EndpointSlice", labeled), slice("b", "web", json!([ready("10.244.0.3")]))]);
+    assert_eq!(node.only().endpoints, [SocketAddr::from(([10, 244, 0, 3], 8080))]);
+}

@@ -113,6 +113,14 @@ impl ServiceFilter {
             }
             tables.remake().and_then(|()| tables.name()).inspect_err(|_| tables.dns = before)?;
             tables.forget_other_resolvers();
+            // A client that reuses its source port would never reach the Service's endpoints.
+            let dns = tables.dns_service();
+            let is_stale = |asked: &Connection| asked.to == dns && Some(asked.answers) == before;
+            if resolver.is_none()
+                && let Err(error) = tables.socket.forget_connections(number(Protocol::Udp), is_stale)
+            {
+                tracing::warn!(%error, "cannot clear DNS flows; some clients may keep using the built-in server");
+            }
             Ok::<_, NftError>(())
         })
         .await

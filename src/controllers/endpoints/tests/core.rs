@@ -249,12 +249,16 @@ fn endpoints_written_by_hand_become_slices_of_one_family_each() {
 #[test]
 fn endpoint_hints_follow_the_traffic_distribution() {
     let hints = |distribution: &str, changes: &[(&str, Value)]| {
-        let service = service(json!({"trafficDistribution": distribution}));
+        let mut service = service(json!({"trafficDistribution": distribution}));
+        if distribution == "Auto" {
+            let mode = ("service.kubernetes.io/topology-mode".to_owned(), distribution.to_owned());
+            service.metadata.annotations = Some([mode].into());
+        }
         let plan = plan(&service, &[pod(1, changes)], &zone, &[]);
         serde_json::to_value(&plan.create[0].endpoints.as_ref().unwrap()[0].hints).unwrap()
     };
     let zone = json!([{"name": "z1"}]);
-    for distribution in ["PreferClose", "PreferSameZone"] {
+    for distribution in ["Auto", "PreferClose", "PreferSameZone"] {
         assert_eq!(hints(distribution, &[]), json!({"forZones": zone}), "{distribution}");
     }
     assert_eq!(hints("PreferSameNode", &[]), json!({"forNodes": [{"name": "n1"}], "forZones": zone}));

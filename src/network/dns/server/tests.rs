@@ -181,3 +181,54 @@ async fn tcp_connections_beyond_the_limit_wait_until_one_closes() {
     drop(first);
     assert_eq!(response_code(&mut third).await, ResponseCode::NXDomain);
 }
+
+/// A server for `example.org` in which the Service `web` has this address, if any.
+async fn upstream(address: Option<&str>) -> DnsServer {
+    let (mut zone, mut catalog) = (Zone::new("example.org").unwrap(), Catalog::default());
+    let touched = catalog.apply(address.map(web));
+    zone.update(&catalog, &touched.services, |_| None);
+    let (addr, zone) = ("127.0.0.1:0".parse().unwrap(), Arc::new(RwLock::new(zone)));
+    DnsServer::start(addr, zone, Upstreams::These(Vec::new()), Vec::new()).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_later_name_server_is_asked_only_if_the_earlier_ones_fail() {
+    let (name, knows) = ("web.shop.svc.example.org", upstream(Some("192.0.2.80")).await);
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let node = Node::start(vec![knows.addr(), silent.local_addr().unwrap()], []).await;
+    assert_eq!(said(&node.udp(name, RecordType::A, None).await).1, ["192.0.2.80"]);
+    assert_eq!(said(&node.udp("no.example.org", RecordType::A, None).await).0, ResponseCode::NXDomain);
+    assert!(silent.recv(&mut [0; 512]).is_err(), "a name has leaked");
+
+    let fails = Node::start(Vec::new(), []).await;
+    let node = Node::start(vec![silent.local_addr().unwrap(), fails.server.addr(), knows.addr()], []).await;
+    assert_eq!(said(&node.udp(name, RecordType::A, None).await).1, ["192.0.2.80"]);
+}
+
+#[tokio::test]
+async fn settings_select_upstreams_stub_domains_and_host_entries() {
+    let (machine, chosen) = (upstream(None).await, upstream(Some("192.0.2.1")).await);
+    let stub = upstream(Some("192.0.2.2")).await;
+    let mut node = Node::start(vec![machine.addr()], []).await;
+    let settings = |namespace: &str, data: serde_json::Value| {
+        let annotations = json!({crate::dns::settings::ANNOTATION: data.to_string()});
+        let metadata = json!({"name": "kube-dns", "namespace": namespace, "annotations": annotations});
+        applied("Service", json!({"metadata": metadata, "spec": {}}))
+    };
+    let (name, upstreams) = ("web.shop.svc.example.org", json!([chosen.addr()]).to_string());
+    let stubs = json!({"org": [chosen.addr()], "Svc.Example.org.": [stub.addr()]}).to_string();
+    let hosts = json!({"hosts": format!("192.0.2.3 {name} # pinned")});
+    for (namespace, data, expected) in [
+        ("shop", hosts.clone(), ""),
+        ("kube-system", json!({"upstreamNameservers": upstreams}), "192.0.2.1"),
+        ("kube-system", json!({"upstreamNameservers": upstreams, "stubDomains": stubs}), "192.0.2.2"),
+        ("kube-system", json!({}), ""),
+        ("kube-system", hosts, "192.0.2.3"),
+    ] {
+        node.change([settings(namespace, data)]);
+        assert_eq!(said(&node.udp(name, RecordType::A, None).await).1.concat(), expected);
+    }
+    assert_eq!(said(&node.udp(name, RecordType::AAAA, None).await), (ResponseCode::NoError, vec![]));
+    assert_eq!(said(&node.udp("3.2.0.192.in-addr.arpa", RecordType::PTR, None).await).1, [format!("{name}.")]);
+}
