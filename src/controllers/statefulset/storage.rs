@@ -102,7 +102,8 @@ pub fn owned_as_wanted(
     };
     let owners = claim.metadata.owner_references.clone().unwrap_or_default();
     let (ours, mut others): (Vec<OwnerReference>, Vec<OwnerReference>) = owners.into_iter().partition(is_ours);
-    if ours.iter().map(|owner| &owner.uid).eq(owner.iter().map(|owner| &owner.uid)) {
+    let role = |owner: &OwnerReference| (owner.uid.clone(), owner.controller);
+    if ours.iter().map(role).eq(owner.iter().map(role)) {
         return None;
     }
     others.extend(owner);
@@ -183,5 +184,14 @@ mod tests {
         let other = ObjectMeta { name: Some("o".to_owned()), uid: Some("o".to_owned()), ..ObjectMeta::default() };
         claim.metadata.owner_references = Some(vec![controller_reference("v1", "Other", &other)]);
         assert_eq!(owned_as_wanted(&set, &Pod::default(), true, &claim), None);
+    }
+
+    #[test]
+    fn a_removed_controller_flag_is_restored() {
+        let set = set("Delete", "Retain");
+        let claim = claims_of(&set, 1).next().unwrap();
+        let mut changed = claim.clone();
+        changed.metadata.owner_references = Some(vec![OwnerReference { controller: None, ..of_set(&set) }]);
+        assert_eq!(owned_as_wanted(&set, &Pod::default(), true, &changed), Some(claim));
     }
 }
