@@ -19,6 +19,8 @@ const RESERVED_PREFIX: &str = "system:";
 const CLIENT_AUTH: &str = "client auth";
 const DIGITAL_SIGNATURE: &str = "digital signature";
 const KEY_ENCIPHERMENT: &str = "key encipherment";
+/// How long before its issue a requested certificate becomes valid, as in Kubernetes.
+const BACKDATE: Duration = Duration::from_secs(300);
 
 impl Authority {
     /// Like [`sign_client_for`](Self::sign_client_for), with the usages `client auth` and `digital signature`.
@@ -55,6 +57,7 @@ impl Authority {
         let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_s(&self.clock).unsigned_abs());
         request.params = self.leaf(&user, &groups, &[], &[])?;
         request.params.key_usages = key_usages;
+        request.params.not_before = now - BACKDATE;
         if let Some(life_s) = life_s {
             request.params.not_after = request.params.not_after.min(now + Duration::from_secs(life_s));
         }
@@ -120,6 +123,8 @@ mod tests {
         let leaf = &certificates(&issued.chain_pem).expect("a chain")[0];
         let left_s = certificate_life(leaf).expect("a validity period").ends_s - jiff::Timestamp::now().as_second();
         assert!((3_000..=3_600).contains(&left_s), "{left_s}");
+        let life = certificate_life(leaf).expect("a validity period");
+        assert_eq!(life.ends_s - life.begins_s, 3_900);
         let (_, leaf) = x509_parser::parse_x509_certificate(leaf).expect("a certificate");
         assert!(leaf.subject_alternative_name().expect("parsed").is_none(), "alternative names are ignored");
         for (user, group) in
