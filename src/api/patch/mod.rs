@@ -5,7 +5,9 @@
 mod strategic;
 pub mod three_way;
 
-use json_patch::jsonptr::Pointer;
+use std::borrow::Cow;
+
+use json_patch::jsonptr::{Pointer, PointerBuf};
 use json_patch::{AddOperation, PatchOperation};
 use serde_json::Value;
 
@@ -120,8 +122,51 @@ fn lacks(object: &Object, path: &Pointer) -> bool {
     parent.is_some_and(Value::is_object) && object.pointer(path.as_str()).is_none()
 }
 
+/// Replaces the negative list indexes in a path, which count from the end. If the operation `inserts`, a final -1
+/// appends. An index that is out of range stays, and fails the operation.
+fn count_from_end(object: &Object, path: &mut PointerBuf, inserts: bool) {
+    let mut resolved = String::new();
+    let mut tokens = path.as_str().split('/').skip(1).peekable();
+    while let Some(token) = tokens.next() {
+        let room = usize::from(inserts && tokens.peek().is_none());
+        let back = token.strip_prefix('-').and_then(|digits| digits.parse::<usize>().ok()).filter(|back| *back > 0);
+        let index = back.and_then(|back| (object.pointer(&resolved)?.as_array()?.len() + room).checked_sub(back));
+        resolved.push('/');
+        resolved.push_str(&index.map_or_else(|| token.to_owned(), |index| index.to_string()));
+    }
+    if let Ok(resolved) = PointerBuf::parse(resolved) {
+        *path = resolved;
+    }
+}
+
+/// The operation without negative list indexes.
+fn with_plain_indexes<'a>(object: &Object, operation: &'a PatchOperation) -> Cow<'a, PatchOperation> {
+    let has_source = matches!(operation, PatchOperation::Copy(_) | PatchOperation::Move(_));
+    if !has_source && !operation.path().as_str().contains("/-") {
+        return Cow::Borrowed(operation);
+    }
+    let mut operation = operation.clone();
+    match &mut operation {
+        PatchOperation::Add(add) => count_from_end(object, &mut add.path, true),
+        PatchOperation::Remove(remove) => count_from_end(object, &mut remove.path, false),
+        PatchOperation::Replace(replace) => count_from_end(object, &mut replace.path, false),
+        PatchOperation::Test(test) => count_from_end(object, &mut test.path, false),
+        PatchOperation::Copy(copy) => {
+            count_from_end(object, &mut copy.from, false);
+            count_from_end(object, &mut copy.path, true);
+        }
+        PatchOperation::Move(moved) => {
+            count_from_end(object, &mut moved.from, false);
+            // A move within one list keeps its length.
+            let inserts = moved.from.parent() != moved.path.parent();
+            count_from_end(object, &mut moved.path, inserts);
+        }
+    }
+    Cow::Owned(operation)
+}
+
 /// Applies a JSON patch in order. As in Kubernetes, and unlike RFC 6902, a missing member can be tested against null
-/// and can be replaced.
+/// and can be replaced, and a list index can be negative.
 ///
 /// # Errors
 /// 422 if an operation fails, 413 if too much is copied, and 400 if the result is nested deeply enough to risk a stack
@@ -130,6 +175,8 @@ fn operate(object: &mut Object, operations: &[PatchOperation]) -> Result<(), Sta
     // An operation deepens the object by at most the length of its path.
     let (mut copied, mut steps) = (0, 0);
     for operation in operations {
+        let plain = with_plain_indexes(object, operation);
+        let operation = &*plain;
         if let PatchOperation::Copy(copy) = operation
             && let Some(source) = object.pointer(copy.from.as_str())
         {
@@ -226,6 +273,25 @@ mod tests {
             json!([{"op": "replace", "path": "/data/a", "value": "1"}]),
         ] {
             assert_eq!(after(unfit.clone()), Err(422), "{unfit}");
+        }
+    }
+
+    #[test]
+    fn negative_indexes_count_from_the_end() {
+        for (operation, list) in [
+            (json!({"op": "add", "path": "/-1/-1", "value": 3}), Some(json!([1, 2, 3]))),
+            (json!({"op": "add", "path": "/-1/-3", "value": 3}), Some(json!([3, 1, 2]))),
+            (json!({"op": "replace", "path": "/-1/-2", "value": 3}), Some(json!([3, 2]))),
+            (json!({"op": "test", "path": "/-1/-1", "value": 2}), Some(json!([1, 2]))),
+            (json!({"op": "move", "from": "/-1/-2", "path": "/-1/-1"}), Some(json!([2, 1]))),
+            (json!({"op": "copy", "from": "/-1/-2", "path": "/-1/-1"}), Some(json!([1, 2, 1]))),
+            (json!({"op": "remove", "path": "/-1/-1"}), Some(json!([1]))),
+            (json!({"op": "remove", "path": "/-1/-3"}), None),
+        ] {
+            // In an object, -1 is an ordinary key.
+            let mut object = json!({"-1": [1, 2]});
+            let done = operate(&mut object, &[serde_json::from_value(operation.clone()).expect("good")]);
+            assert_eq!(done.ok().map(|()| object["-1"].take()), list, "{operation}");
         }
     }
 
