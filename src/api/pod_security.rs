@@ -81,7 +81,15 @@ impl Policy {
         };
         let enforce = standard("enforce", Level::Restricted);
         let audit = standard("audit", Level::Privileged);
-        let warn = standard("warn", Level::Privileged);
+        let mut warn = standard("warn", Level::Privileged);
+        // Without a level of their own, warnings are as strict as a valid `enforce`.
+        let given = |name: &str| labels?.get(&format!("{PREFIX}{name}"))?.as_str();
+        if given("warn").is_none() && given("enforce").and_then(level).is_some_and(|level| level > warn.level) {
+            warn.level = enforce.level;
+            if given("warn-version").is_none() {
+                warn.version = enforce.version;
+            }
+        }
         (Policy { enforce, warn, audit }, causes.into_list())
     }
 }

@@ -82,6 +82,11 @@ fn namespace_labels_set_the_policy_and_invalid_labels_are_strict() {
         ("baseline:v1.30", "restricted:latest")
     );
     assert!(causes.is_empty());
+    let mut labels = json!({"pod-security.kubernetes.io/enforce": "baseline",
+        "pod-security.kubernetes.io/enforce-version": "v1.30"});
+    assert_eq!(policy(labels.clone()).0.warn.to_string(), "baseline:v1.30");
+    labels["pod-security.kubernetes.io/warn"] = "privileged".into();
+    assert_eq!(policy(labels).0.warn, none);
 
     let (found, causes) = policy(
         json!({"pod-security.kubernetes.io/enforce": "strict", "pod-security.kubernetes.io/warn-version": "v1.01"}),
