@@ -280,7 +280,10 @@ fn kind_paths(kind: &Kind, paths: &mut BTreeMap<String, Value>) {
             collection.insert(method.to_owned(), operation(kind, verb, verb, answer, &[]));
         }
     }
-    collection.insert("parameters".to_owned(), Value::Array(place.clone()));
+    // Go omits empty lists, so a document that has them changes when Go reads and writes it.
+    if !place.is_empty() {
+        collection.insert("parameters".to_owned(), Value::Array(place.clone()));
+    }
     paths.insert(base.clone(), Value::Object(collection));
     place.insert(0, parameter("name", "path", "string", &format!("name of the {}", kind.kind)));
     let mut item = item_operations(kind, &kind.verbs, &object, "");
@@ -352,11 +355,13 @@ fn operation(kind: &Kind, verb: &str, id: &str, answer: &str, extra: &[Value]) -
     let mut operation = json!({
         "tags": [group_version(&kind.group, &kind.version).replace('/', "_")],
         "operationId": format!("{id}{}{}{}", capital(kind.group.split('.').next().unwrap_or_default()), capital(&kind.version), kind.kind),
-        "parameters": parameters,
         "responses": {"200": {"description": "OK", "content": {"application/json": {"schema": reference(answer)}}}},
         "x-kubernetes-action": action,
         GVK: {"group": kind.group, "version": kind.version, "kind": kind.kind},
     });
+    if !parameters.is_empty() {
+        operation["parameters"] = parameters.into();
+    }
     let body = match verb {
         "create" | "update" => json!({"*/*": {"schema": reference(answer)}}),
         "patch" => {
@@ -405,6 +410,8 @@ mod tests {
         let names: Vec<&str> =
             patch["parameters"].as_array().expect("a list").iter().filter_map(|p| p["name"].as_str()).collect();
         assert!(names.contains(&"fieldValidation") && names.contains(&"dryRun"));
+        let core = document(&kinds, "api/v1").expect("served");
+        assert!(!core.to_string().contains("\"parameters\":[]"));
         let schemas = &apps["components"]["schemas"];
         assert_eq!(
             schemas["io.k8s.api.apps.v1.Deployment"]["x-kubernetes-group-version-kind"],

@@ -170,7 +170,8 @@ impl Authorizer {
             self.by_roles(user, &instead(ask, "create"), &why).await?;
         }
         let roles = self.roles.known().await?;
-        let may_create = request.verb != Verb::Patch || roles.read().allows(user, &instead(ask, "create")).is_some();
+        let may_create = !matches!(request.verb, Verb::Update | Verb::Patch)
+            || roles.read().allows(user, &instead(ask, "create")).is_some();
         let namespace = request.namespace.clone().unwrap_or_default();
         let registry = self.registry_with_user(user, request);
         let user = user.clone();

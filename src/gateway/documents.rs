@@ -6,8 +6,11 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::aggregation::Others;
@@ -194,8 +197,8 @@ pub fn answer(
             });
         }
         ["apis", group] => return Some(found(discovery::api_group(kinds, group))),
-        ["api", version] => return Some(found(discovery::api_resource_list(kinds, "", version))),
-        ["apis", group, version] => return Some(found(discovery::api_resource_list(kinds, group, version))),
+        ["api", version] => return Some(found(resource_list(gate, kinds, "", version))),
+        ["apis", group, version] => return Some(found(resource_list(gate, kinds, group, version))),
         ["openapi", "v3"] => {
             return Some(tagged(&gate.documents.index(&gate.registry.served(), others), respond::JSON, headers));
         }
@@ -302,6 +305,34 @@ fn of_hash(text: Bytes, is_its_hash: bool, headers: &HeaderMap) -> Response {
         response.headers_mut().insert(header::CACHE_CONTROL, forever);
     }
     response
+}
+
+/// The resources of a group version, with a `storageVersionHash` for those that this cluster stores.
+fn resource_list(gate: &Gate, kinds: &Kinds, group: &str, version: &str) -> Option<Value> {
+    let mut list = discovery::api_resource_list(kinds, group, version)?;
+    let stored = gate.registry.served();
+    for entry in list["resources"].as_array_mut()? {
+        let kind = stored.by_resource(group, version, entry["name"].as_str().unwrap_or_default());
+        if let Some(hash) = kind.and_then(|kind| storage_version_hash(&stored, kind)) {
+            entry["storageVersionHash"] = hash.into();
+        }
+    }
+    Some(list)
+}
+
+/// Identifies the version in which a kind is stored, with the hash that Kubernetes uses.
+fn storage_version_hash(kinds: &Kinds, kind: &Kind) -> Option<String> {
+    let name = match &kind.custom {
+        Some(custom) => format!("{}/{}/{}", kind.group, custom.storage_version, kind.kind),
+        // Reviews and component statuses are not stored.
+        None if !kind.allows("watch") => return None,
+        None => {
+            let prefix = kind.storage_prefix();
+            let stored = kinds.iter().find(|other| !other.is_another_version() && other.storage_prefix() == prefix)?;
+            format!("{}/{}/{}", stored.group, stored.version, stored.kind)
+        }
+    };
+    Some(STANDARD.encode(&digest(&SHA256, name.as_bytes()).as_ref()[..8]))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! The Kubernetes defaults apply until the cluster's objects have been read. Called by `routes` for everyone except
 //! administrators.
 
+mod measured;
 mod schema;
 mod seats;
 
@@ -16,12 +17,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::HeaderValue;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::measured::{Measured, Present};
 use self::schema::Schemas;
 use self::seats::{Found, Seats, Ticket};
 use super::long_running::Stay;
@@ -29,6 +32,7 @@ use super::user::User;
 use phalanx_api::rbac::Ask;
 use phalanx_api::{Object, Status, flowcontrol, meta};
 use phalanx_objects::{ApiObject, Informer, InformerEvent, InformerOptions, Registry, WriteOptions};
+use phalanx_sys::metrics::Metrics;
 
 /// Concurrent requests of non-administrators. Kubernetes allows 400 reads and 200 writes.
 const SEATS: usize = 600;
@@ -42,6 +46,8 @@ const RETRY_AFTER_S: u32 = 1;
 const RESTORE_PAUSE: Duration = Duration::from_secs(5);
 /// The priority level of requests that no FlowSchema matches.
 const CATCH_ALL: &str = "catch-all";
+/// The response headers that identify a request's FlowSchema and priority level.
+pub const UID_HEADERS: [&str; 2] = ["x-kubernetes-pf-flowschema-uid", "x-kubernetes-pf-prioritylevel-uid"];
 
 /// A 429 with the message of Kubernetes.
 pub fn full() -> Status {
@@ -53,6 +59,7 @@ pub fn full() -> Status {
 pub struct Place {
     _permit: Option<OwnedSemaphorePermit>,
     _seat: Option<Seat>,
+    _executing: Option<Present>,
     _stream: Option<Stream>,
     stay: Option<Stay>,
 }
@@ -86,6 +93,7 @@ struct Shared {
     seats: Mutex<Seats<Waiting>>,
     /// The number of streams per user.
     streams: Mutex<HashMap<String, usize>>,
+    metrics: Metrics,
 }
 
 /// The flow control state of one server.
@@ -136,50 +144,65 @@ impl Drop for Stream {
     }
 }
 
-impl Default for Flow {
-    fn default() -> Flow {
-        let mut seats = Seats::new(SEATS);
-        seats.arrange(&flowcontrol::levels());
-        Flow(Arc::new(Shared {
-            schemas: RwLock::new(Schemas::of(&flowcontrol::schemas())),
-            seats: Mutex::new(seats),
-            streams: Mutex::default(),
-        }))
-    }
-}
-
 impl Flow {
+    pub fn new(metrics: &Metrics) -> Flow {
+        measured::describe(metrics);
+        let flow = Flow(Arc::new(Shared {
+            schemas: RwLock::default(),
+            seats: Mutex::new(Seats::new(SEATS)),
+            streams: Mutex::default(),
+            metrics: metrics.clone(),
+        }));
+        flow.arrange(&flowcontrol::schemas(), &flowcontrol::levels());
+        flow
+    }
+
+    /// The values of [`UID_HEADERS`] for a request.
+    pub fn uids(&self, user: &User, ask: &Ask<'_>) -> Option<[HeaderValue; 2]> {
+        self.0.schemas.read().classify(user, ask).and_then(|(schema, _)| schema.uids.clone())
+    }
+
     /// Acquires a permit for a short request, waiting if necessary.
     ///
     /// # Errors
     /// 429 if the queue is full or the wait times out.
     pub async fn seat(&self, user: &User, ask: &Ask<'_>) -> Result<Place, Status> {
-        let classified = self.0.schemas.read().classify(user, ask).map(|(level, flow)| (level.to_owned(), flow));
-        let (mut level, flow) = classified.unwrap_or_else(|| (CATCH_ALL.to_owned(), 0));
-        let waiting = {
+        let (schema, mut level, flow) = match self.0.schemas.read().classify(user, ask) {
+            Some((schema, flow)) => (schema.name.clone(), schema.level().to_owned(), flow),
+            None => (CATCH_ALL.to_owned(), CATCH_ALL.to_owned(), 0),
+        };
+        let (found, waiting) = {
             let mut seats = self.0.seats.lock();
             // The level may just have been deleted.
             if !seats.has(&level) {
                 CATCH_ALL.clone_into(&mut level);
             }
             match seats.take(&level, flow) {
-                Found::Exempt => return Ok(Place::default()),
-                Found::Seat => {
-                    let seat = Seat { of: Arc::clone(&self.0), level, flow };
-                    return Ok(Place { _seat: Some(seat), ..Place::default() });
-                }
                 Found::Full => {
                     let (ticket, waiting) = oneshot::channel();
-                    if !seats.wait(&level, flow, Waiting(ticket)) {
-                        return Err(full());
-                    }
-                    waiting
+                    (Found::Full, seats.wait(&level, flow, Waiting(ticket)).then_some(waiting))
                 }
+                found => (found, None),
             }
         };
-        match tokio::time::timeout(WAIT_MAX, waiting).await {
-            Ok(Ok(seat)) => Ok(Place { _seat: Some(seat), ..Place::default() }),
-            _ => Err(full()),
+        let measured = Measured::new(&self.0.metrics, schema, level.clone());
+        let seat = match (found, waiting) {
+            (Found::Exempt, _) => Ok(None),
+            (Found::Seat, _) => Ok(Some(Seat { of: Arc::clone(&self.0), level, flow })),
+            (Found::Full, None) => Err("queue-full"),
+            (Found::Full, Some(waiting)) => {
+                let (_queued, began) = (measured.queued(), Instant::now());
+                let seat = tokio::time::timeout(WAIT_MAX, waiting).await.ok().and_then(Result::ok);
+                measured.waited(began.elapsed(), seat.is_some());
+                seat.map(Some).ok_or("time-out")
+            }
+        };
+        match seat {
+            Ok(seat) => Ok(Place { _seat: seat, _executing: Some(measured.dispatched()), ..Place::default() }),
+            Err(reason) => {
+                measured.rejected(reason);
+                Err(full())
+            }
         }
     }
 
@@ -211,8 +234,10 @@ impl Flow {
             levels.iter().any(|known| level == meta::name(known))
         };
         let schemas: Vec<Object> = schemas.iter().filter(leads).cloned().collect();
-        *self.0.schemas.write() = Schemas::of(&schemas);
-        self.0.seats.lock().arrange(&levels);
+        *self.0.schemas.write() = Schemas::of(&schemas, &levels);
+        let mut seats = self.0.seats.lock();
+        seats.arrange(&levels);
+        measured::limits(&self.0.metrics, seats.nominal());
     }
 }
 
@@ -335,7 +360,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn flooding_client_is_queued_and_others_are_not() {
-        let (flow, flood, other) = (Flow::default(), user("flood"), user("other"));
+        let (flow, flood, other) = (Flow::new(&Metrics::default()), user("flood"), user("other"));
         let mut places = Vec::new();
         // A request without a seat waits until one is released, which never happens here.
         while let Ok(place) = tokio::time::timeout(Duration::from_millis(1), flow.seat(&flood, &LIST)).await {
@@ -354,14 +379,36 @@ mod tests {
         // Requests that gave up waiting leave nothing in the queues.
         let again = tokio::time::timeout(Duration::from_millis(1), flow.seat(&flood, &LIST)).await;
         assert!(again.is_ok_and(|place| place.is_ok()));
+        let text = flow.0.metrics.text();
+        for gauge in ["executing", "inqueue"] {
+            let labels = "flow_schema=\"global-default\",priority_level=\"global-default\"";
+            assert!(text.contains(&format!("_current_{gauge}_requests{{{labels}}} 0\n")), "{text}");
+        }
+        assert!(text.contains("_nominal_limit_seats{priority_level=\"catch-all\"} "), "{text}");
+    }
+
+    #[test]
+    fn request_is_labeled_with_uids_of_its_schema_and_level() {
+        let flow = Flow::new(&Metrics::default());
+        assert_eq!(flow.uids(&user("jane"), &LIST), None);
+        let (mut schemas, mut levels) = (flowcontrol::schemas(), flowcontrol::levels());
+        for (objects, prefix) in [(&mut schemas, "schema"), (&mut levels, "level")] {
+            for object in objects {
+                let uid = format!("{prefix}-{}", meta::name(object));
+                meta::set_text(object, "uid", &uid);
+            }
+        }
+        flow.arrange(&schemas, &levels);
+        assert_eq!(flow.uids(&user("jane"), &LIST).unwrap(), ["schema-global-default", "level-global-default"]);
     }
 
     #[test]
     fn flow_schema_with_missing_priority_level_is_ignored() {
-        let (flow, mut schemas) = (Flow::default(), flowcontrol::schemas());
+        let (flow, mut schemas) = (Flow::new(&Metrics::default()), flowcontrol::schemas());
         let level = |schemas: &[Object]| {
             flow.arrange(schemas, &flowcontrol::levels());
-            let classified = flow.0.schemas.read().classify(&user("jane"), &LIST).map(|(level, _)| level.to_owned());
+            let classified =
+                flow.0.schemas.read().classify(&user("jane"), &LIST).map(|(schema, _)| schema.level().to_owned());
             classified.unwrap()
         };
         assert_eq!(level(&schemas), "global-default");
@@ -390,7 +437,7 @@ mod tests {
 
     #[test]
     fn streams_per_user_are_limited_by_free_capacity() {
-        let (flow, flood, other) = (Flow::default(), user("flood"), user("other"));
+        let (flow, flood, other) = (Flow::new(&Metrics::default()), user("flood"), user("other"));
         let places: Vec<Place> = std::iter::from_fn(|| flow.stream(&flood).ok()).collect();
         assert_eq!(places.len(), STREAMS_MAX / 2);
         assert!(flow.stream(&other).is_ok());

@@ -1,5 +1,6 @@
 //! `/livez`, `/readyz` and `/healthz`, served without authentication. Each check has its own subpath (`/readyz/store`),
-//! and `?verbose` lists all of them in kube-apiserver's format, which scripts parse.
+//! and `?verbose` lists all of them in kube-apiserver's format, which scripts parse. `/metrics/slis` has their
+//! results for Prometheus, and requires a role that names the path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,12 +8,19 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
+use phalanx_api::Status;
 use phalanx_store::Leadership;
+use phalanx_sys::metrics::MEDIA_TYPE;
 use tokio::sync::watch::Receiver;
 
 use super::request::Query;
 use super::respond;
 use super::routes::Gate;
+use super::user::User;
+
+pub const METRICS_PATH: &str = "/metrics/slis";
+const LAST_RESULT: &str = "kubernetes_healthcheck";
+const RESULTS: &str = "kubernetes_healthchecks_total";
 
 /// How long a check waits for a leader. An election ends within this time, so it does not make a server unready. A
 /// server without a quorum notices when its lease expires, and fails the check within about a second. Kubernetes probes
@@ -24,15 +32,46 @@ const LEADER: &str = "no leader can be reached (one needs more than half of the 
 const PAST: &str = "this server has just started, and has not caught up with earlier writes yet";
 
 pub async fn answer(State(gate): State<Arc<Gate>>, uri: Uri) -> Response {
-    // Liveness depends on no other server, and must be reported at once.
-    let lacks = match uri.path().starts_with("/livez") {
-        true => None,
-        false => lacks(gate.registry.store().leadership(), gate.cluster_view.in_touch(), gate.has_caught_up()).await,
-    };
+    let of = ["livez", "healthz"].into_iter().find(|of| uri.path().trim_start_matches('/').starts_with(of));
+    let lacks = check(&gate, of.unwrap_or("readyz")).await;
     match report(uri.path(), &Query::parse(uri.query()), lacks) {
         Some((code, text)) => respond::of(code, respond::TEXT, text),
         None => respond::page_not_found(),
     }
+}
+
+/// Serves [`METRICS_PATH`].
+///
+/// # Errors
+/// 403 if the user lacks permission.
+pub async fn metrics(gate: &Gate, user: &User) -> Result<Response, Status> {
+    gate.authorizer.path(user, "get", METRICS_PATH).await?;
+    // Unlike kube-apiserver, a server is not always probed by something else.
+    check(gate, "readyz").await;
+    gate.health.record(|| {
+        ::metrics::describe_gauge!(LAST_RESULT, "The last result of a health check: 1 if it passed");
+        ::metrics::describe_counter!(RESULTS, "Health checks, by result");
+    });
+    Ok(respond::of(200, MEDIA_TYPE, gate.health.text()))
+}
+
+/// Runs the checks of an endpoint and records their results. Returns why the server is not ready, if so.
+async fn check(gate: &Gate, of: &'static str) -> Option<&'static str> {
+    let record = |name: &'static str, passed: bool| {
+        let status = if passed { "success" } else { "error" };
+        gate.health.record(|| {
+            ::metrics::gauge!(LAST_RESULT, "name" => name, "type" => of).set(f64::from(u8::from(passed)));
+            ::metrics::counter!(RESULTS, "name" => name, "status" => status, "type" => of).increment(1);
+        });
+    };
+    record("ping", true);
+    // Liveness depends on no other server, and must be reported at once.
+    if of == "livez" {
+        return None;
+    }
+    let lacks = lacks(gate.registry.store().leadership(), gate.cluster_view.in_touch(), gate.has_caught_up()).await;
+    record("store", lacks.is_none());
+    lacks
 }
 
 /// Why the server is not ready, if so. Without a leader it can serve nothing. A new or returning server that has not

@@ -1,7 +1,7 @@
 //! Content negotiation.
 //!
 //! Nearly all responses are JSON, which clients that prefer protobuf also accept. YAML, Tables and bare metadata are
-//! served on request. The `protobuf` module converts JSON responses for clients that accept only protobuf.
+//! served on request. The `protobuf` module converts JSON responses for clients that need protobuf.
 
 use axum::http::{HeaderMap, header};
 use serde_json::{Value, json};
@@ -199,7 +199,7 @@ impl Form {
         })
     }
 
-    /// A bookmark in this form. It contains only a revision.
+    /// A bookmark in this form. It contains only a revision, and may mark the end of the initial events.
     pub fn bookmark(&self, kind: &Kind, bookmark: Object) -> Value {
         match self.view {
             View::Whole => bookmark,
@@ -207,7 +207,9 @@ impl Form {
             View::Table { .. } => {
                 let version = meta::resource_version(&bookmark).unwrap_or(0).to_string();
                 let list = ListMeta { resource_version: &version, ..ListMeta::default() };
-                self.rows(kind, &[], &list)
+                // Only a row can carry the annotation that marks the end of the initial events.
+                let marked = meta::annotations(&bookmark).map(|_| &bookmark);
+                self.rows(kind, marked.as_slice(), &list)
             }
         }
     }

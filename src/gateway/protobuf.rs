@@ -21,11 +21,13 @@ pub const EVENTS: &str = "application/vnd.kubernetes.protobuf;stream=watch";
 #[derive(Clone)]
 struct Proxied;
 
-/// Whether the client accepts no other served media type.
+/// Whether the client accepts no other served media type, or prefers protobuf for bare metadata. From JSON, Go's
+/// metadata client would decode the same object differently in a list and on its own.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
     let mut is_named = false;
     for clause in clauses(accept(headers)) {
         match clause.media_type {
+            MEDIA_TYPE if clause.kind.starts_with("PartialObjectMetadata") => return true,
             MEDIA_TYPE => is_named = true,
             "application/json" | "application/yaml" | "application/*" | "*/*" => return false,
             _ => {}
@@ -74,10 +76,11 @@ mod tests {
     const MAP: &str = "{\"apiVersion\":\"v1\",\"kind\":\"ConfigMap\",\"metadata\":{}}";
 
     #[tokio::test]
-    async fn protobuf_is_used_only_if_client_accepts_nothing_else() {
+    async fn protobuf_is_used_only_if_client_needs_it() {
         for (accept, wanted) in [
             (MEDIA_TYPE, true),
             ("application/vnd.kubernetes.protobuf;as=PartialObjectMetadata;g=meta.k8s.io;v=v1", true),
+            ("application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList,application/json", true),
             ("application/vnd.kubernetes.protobuf,application/json", false),
             ("application/vnd.kubernetes.protobuf, */*", false),
             ("", false),

@@ -11,6 +11,7 @@ use hyper::{Method, Uri};
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::percent;
 
+use phalanx_api::kinds::go_duration;
 use phalanx_api::validate::not_supported;
 use phalanx_api::{FieldSelector, FieldValidation, Kind, Kinds, LabelSelector, Status};
 use phalanx_objects::{ListOptions, VersionMatch, WriteOptions, requested_uid};
@@ -299,6 +300,19 @@ pub fn dry_run(of: &str, text: &str) -> Result<bool, Status> {
             let cause = not_supported("dryRun", other, &["All"]);
             Err(Status::invalid_kind("meta.k8s.io", of, "", vec![cause]))
         }
+    }
+}
+
+/// Checks the syntax of the `timeout` parameter. Clients enforce the timeout themselves.
+///
+/// # Errors
+/// 400 unless it is empty or a Go duration.
+pub fn check_timeout(query: &Query) -> Result<(), Status> {
+    match query.text("timeout") {
+        "" => Ok(()),
+        text => go_duration(text)
+            .map(drop)
+            .map_err(|why| Status::bad_request(format!("invalid timeout specified in the request URL - time: {why}"))),
     }
 }
 

@@ -13,11 +13,11 @@ use phalanx_api::decode::{decode_as, decode_delete_options};
 use phalanx_api::table::ListMeta;
 use phalanx_api::validate::not_supported;
 use phalanx_api::{
-    Cause, Decoded, FieldValidation, Object, Patch, Reason, Status, check_patch_type, decode, meta, parse_patch,
+    Cause, Decoded, FieldValidation, Kind, Object, Patch, Reason, Status, check_patch_type, decode, meta, parse_patch,
 };
 use phalanx_objects::{
-    Binding, DeleteOptions, Deleted, ListOptions, ObjectList, Propagation, Registry, check_continue_age, continue_now,
-    parse_resource_version,
+    Binding, DeleteOptions, Deleted, ListOptions, ObjectList, Propagation, Registry, VersionMatch, check_continue_age,
+    continue_now, parse_resource_version,
 };
 
 /// The options type whose `dryRun` applies to a POST to a subresource.
@@ -108,7 +108,11 @@ async fn get(registry: &Registry, wanted: &ResourceRequest, query: &Query, form:
 }
 
 async fn list(registry: &Registry, wanted: &ResourceRequest, query: &Query, form: &Form) -> Result<Response, Status> {
-    let options = request::list_options(&wanted.kind, query)?;
+    let mut options = request::list_options(&wanted.kind, query)?;
+    // In Kubernetes, a version together with a limit means exactly that version.
+    if options.limit > 0 && options.resource_version.parse::<u64>().is_ok_and(|version| version != 0) {
+        options.version_match.get_or_insert(VersionMatch::Exact);
+    }
     let answer = match check_continue_age(&options.continue_token, Timestamp::now()) {
         Ok(()) => listed(registry, wanted, &options, form).await,
         Err(status) => Err(status),
@@ -229,8 +233,43 @@ async fn update(
     let Decoded { object: new, warnings } = decoded(registry, wanted, headers, &body, options.field_validation)?;
     let namespace = wanted.namespace.as_deref();
     let sub = subresource(wanted);
-    let updated = registry.update_with_text(&wanted.kind, namespace, &wanted.name, sub, new, &options).await?;
-    Ok(respond::warn(written(200, form, wanted, updated.0, &updated.1), &warnings))
+    let (kind, name) = (&wanted.kind, wanted.name.as_str());
+    let (code, (stored, text)) = match registry.update_with_text(kind, namespace, name, sub, new, &options).await {
+        Err(status) if sub.is_none() && is_created_by_update(kind) && status == Status::not_found(kind, name) => {
+            // Decoding again saves every other update a copy.
+            let new = decoded(registry, wanted, headers, &body, options.field_validation)?.object;
+            (201, registry.create_with_text(kind, namespace, as_new(kind, name, new)?, &options).await?)
+        }
+        updated => (200, updated?),
+    };
+    Ok(respond::warn(written(code, form, wanted, stored, &text), &warnings))
+}
+
+/// Whether a PUT creates a missing object of this kind, as in Kubernetes.
+fn is_created_by_update(kind: &Kind) -> bool {
+    matches!(
+        (kind.group.as_str(), kind.kind.as_str()),
+        ("", "Endpoints" | "Event" | "LimitRange" | "Service")
+            | ("coordination.k8s.io", "Lease")
+            | ("events.k8s.io", "Event")
+            | ("node.k8s.io", "RuntimeClass")
+            | ("rbac.authorization.k8s.io", _)
+    )
+}
+
+/// Prepares the body of a PUT for creation. Its UID is a precondition, so a deleted object is not written back.
+fn as_new(kind: &Kind, name: &str, mut object: Object) -> Result<Object, Status> {
+    if meta::name(&object).is_empty() {
+        let why = format!("the name of the object ({name} based on URL) was undeterminable: name must be provided");
+        return Err(Status::bad_request(why));
+    }
+    let uid = meta::uid(&object);
+    if !uid.is_empty() {
+        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: ");
+        return Err(Status::conflict(kind, name, &why));
+    }
+    meta::metadata_mut(&mut object).remove("resourceVersion");
+    Ok(object)
 }
 
 async fn patch(

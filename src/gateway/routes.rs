@@ -42,6 +42,7 @@ use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
 use phalanx_objects::{Registry, request_step};
 use phalanx_store::Consistency;
+use phalanx_sys::metrics::Metrics;
 
 /// Concurrent requests of administrators, plus concurrent token and permission lookups. `flow` limits everything else.
 const IN_FLIGHT_MAX: usize = 600;
@@ -67,6 +68,8 @@ pub struct Gate {
     pub aggregation: Aggregation,
     /// Request metrics.
     requests: Requests,
+    /// The results of health checks, which have their own endpoint.
+    pub health: Metrics,
     /// The audit log, if configured.
     pub audit: Option<Arc<Audit>>,
     /// The trusted OIDC issuers, if any.
@@ -105,6 +108,8 @@ impl Gate {
             issuers: None,
             authorizer: Authorizer::new(registry.clone()),
             requests: Requests::of(registry.metrics()),
+            flow: Flow::new(registry.metrics()),
+            health: Metrics::default(),
             registry,
             node_access,
             cluster_view,
@@ -113,7 +118,6 @@ impl Gate {
             stopping,
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             in_flight_of_administrators: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
-            flow: Flow::default(),
             long_running,
             joins: Arc::new(Semaphore::new(JOINS_MAX)),
             join_timeout: Patience::default().join,
@@ -297,8 +301,12 @@ async fn answer(gate: Arc<Gate>, peer: Peer, request: Request) -> Response {
     let (id, as_protobuf) = (audit::id_of(request.headers()), protobuf::is_wanted(request.headers()));
     let packing = compress::is_wanted(request.method(), request.headers()).then(|| Arc::clone(&gate.packing));
     let for_people = pretty::is_wanted(request.headers(), request.uri());
-    let response = serve(gate, peer, request, &id, &mut record, &mut counted).await;
-    let response = response.unwrap_or_else(|status| respond::status(&status));
+    let mut flow_uids: Option<[HeaderValue; 2]> = None;
+    let response = serve(gate, peer, request, &id, &mut record, &mut counted, &mut flow_uids).await;
+    let mut response = response.unwrap_or_else(|status| respond::status(&status));
+    for (name, uid) in flow::UID_HEADERS.into_iter().zip(flow_uids.into_iter().flatten()) {
+        response.headers_mut().insert(name, uid);
+    }
     counted.end(response.status());
     let mut response = match record {
         Some(record) => Box::pin(record.end(response)).await,
@@ -328,6 +336,7 @@ async fn serve(
     id: &str,
     record: &mut Option<Record>,
     counted: &mut Counted,
+    flow_uids: &mut Option<[HeaderValue; 2]>,
 ) -> Result<Response, Status> {
     let (mut head, body) = request.into_parts();
     if peer.client.is_some() {
@@ -364,9 +373,16 @@ async fn serve(
         *record = Record::begin(audit, &Came { id, by, user, ask, version, uri, headers, client: peer.address });
     }
     let user = effective?;
+    // A long-running request has no timeout, and the parameter may be meant for a proxied backend.
+    if let Err(status) = request::check_timeout(&query)
+        && !matches!(target(), Ok((Target::Resource(wanted), _)) if wanted.verb == Verb::Watch || wanted.connects())
+    {
+        return Err(status);
+    }
     if head.method == Method::GET
         && let Some(page) = page(&gate, &user, &head, &query, &served, &others, past.is_none()).await?
     {
+        *flow_uids = gate.flow.uids(&user, &Ask::Path { verb: "get", path });
         return Ok(page);
     }
     let (wanted, api) = match target()? {
@@ -380,6 +396,7 @@ async fn serve(
             });
         }
     };
+    *flow_uids = gate.flow.uids(&user, &asked(&wanted, &wanted.name));
     counted.asks(&wanted, api.is_none(), &head.headers, &query);
     let registry = authorized_registry(&gate, &user, &wanted, path, &query).await?;
     if let Some(record) = record {
@@ -421,6 +438,9 @@ async fn page(
     }
     if let Some(response) = process::answer(gate, user, path).await? {
         return Ok(Some(response));
+    }
+    if path == health::METRICS_PATH {
+        return Box::pin(health::metrics(gate, user)).await.map(Some);
     }
     if is_now && path == state::PATH {
         let _place = gate.place(user, &Ask::Path { verb: "get", path }).await?;

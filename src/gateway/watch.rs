@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::flow::Place;
 use super::messages::Messages;
-use super::negotiate::{Form, form};
+use super::negotiate::{Form, View, form};
 use super::request::{self, Query, ResourceRequest};
 use super::routes::Gate;
 use super::{protobuf, respond};
@@ -36,6 +36,8 @@ struct Stream {
     until: Instant,
     stopping: CancellationToken,
     bookmarks: bool,
+    /// An object has been sent, and with it a table's column definitions.
+    has_columns: bool,
     ended: bool,
     _permit: Place,
 }
@@ -48,8 +50,9 @@ pub async fn serve(
     permit: Place,
 ) -> Result<Response, Status> {
     let form = form(&head.headers, query)?;
-    // Custom kinds have no protobuf schema, and stay JSON.
-    let as_protobuf = protobuf::is_wanted(&head.headers) && wanted.kind.custom.is_none();
+    // Of a custom kind, only the metadata has a protobuf schema.
+    let has_schema = wanted.kind.custom.is_none() || matches!(form.view, View::Metadata { .. });
+    let as_protobuf = protobuf::is_wanted(&head.headers) && has_schema;
     let options = options(&gate, &wanted, query)?;
     let seconds = match query.number("timeoutSeconds")? {
         // A negative timeout expires at once, as in Kubernetes.
@@ -66,8 +69,18 @@ pub async fn serve(
     };
     let messages = Messages::of_lines(head).await?;
     let stopping = permit.end(&gate.stopping);
-    let stream =
-        Stream { watch, first, request: wanted, form, until, stopping, bookmarks, ended: false, _permit: permit };
+    let stream = Stream {
+        watch,
+        first,
+        request: wanted,
+        form,
+        until,
+        stopping,
+        bookmarks,
+        has_columns: false,
+        ended: false,
+        _permit: permit,
+    };
     let lines = futures::stream::unfold(stream, |mut stream| async move {
         let chunk = stream.chunk().await?;
         Some((chunk, stream))
@@ -156,7 +169,7 @@ impl Stream {
     fn push(&mut self, lines: &mut Vec<u8>, event: ObjectEvent) {
         self.form.now = jiff::Timestamp::now();
         let kind = &self.request.kind;
-        let (word, object) = match event {
+        let (word, mut object) = match event {
             ObjectEvent::Added(object) => ("ADDED", self.form.object(kind, object)),
             ObjectEvent::Modified(object) => ("MODIFIED", self.form.object(kind, object)),
             ObjectEvent::Deleted(object) => ("DELETED", self.form.object(kind, object)),
@@ -166,6 +179,12 @@ impl Stream {
                 ("ERROR", status.to_value())
             }
         };
+        if matches!(self.form.view, View::Table { .. }) && word != "ERROR" {
+            if self.has_columns {
+                object["columnDefinitions"] = Value::Null;
+            }
+            self.has_columns |= word != "BOOKMARK";
+        }
         self.line(lines, &json!({ "type": word, "object": object }));
     }
 

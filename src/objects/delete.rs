@@ -22,6 +22,9 @@ const IMMORTAL_NAMESPACES: &[&str] = &["default", "kube-system", "kube-public"];
 const COLLECTION_PAGE: usize = 500;
 /// The number of concurrent deletions in a deletecollection.
 const COLLECTION_CONCURRENCY: usize = 64;
+/// Kubernetes' warning for a Job that is deleted without a propagation policy.
+const PODS_PRESERVED: &str = "child pods are preserved by default when jobs are deleted; set \
+    propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
 
 /// The finalizer that orphans an object's dependents.
 pub const ORPHAN: &str = "orphan";
@@ -116,10 +119,11 @@ impl Registry {
         let (mut attempt, mut asked) = (1, false);
         loop {
             let write = Write { kind, subresource: "", old: Some(&current.object), new: None };
+            let orphaning = self.orphaning(kind, &current.object, options);
             let step = self
                 .ask_guard(&write)
                 .and_then(|()| check(kind, &current.object, options))
-                .map(|()| decide(kind, &current.object, options, Timestamp::now()));
+                .map(|()| decide(kind, &current.object, orphaning.as_ref().unwrap_or(options), Timestamp::now()));
             let (mut txn, next) = match step {
                 Ok(Step::Remove) => (Txn::remove(key.clone(), current.revision), None),
                 Ok(Step::Mark(next)) => {
@@ -192,6 +196,23 @@ impl Registry {
                 _ => return Err(Status::not_found(kind, name)),
             };
         }
+    }
+
+    /// The options that apply instead if an API client deletes a Job or ReplicationController without a propagation
+    /// policy: Kubernetes then orphans the pods. For callers within the process, the default is the same for all kinds.
+    fn orphaning(&self, kind: &Kind, object: &Object, options: &DeleteOptions) -> Option<DeleteOptions> {
+        let is_job = kind.is("batch", "Job");
+        if self.user.is_none() || options.propagation.is_some() || !(is_job || kind.is("", "ReplicationController")) {
+            return None;
+        }
+        // The object's own finalizer takes precedence over the default.
+        if meta::finalizers(object).contains(&FOREGROUND) {
+            return None;
+        }
+        if is_job {
+            self.warn(PODS_PRESERVED.to_owned());
+        }
+        Some(DeleteOptions { propagation: Some(Propagation::Orphan), ..options.clone() })
     }
 
     /// Deletes all objects that a list would return, and returns their previous states. An object that is already gone

@@ -93,13 +93,10 @@ impl Registry {
         &self,
         kind: &Kind,
         namespace: Option<&str>,
-        mut object: Object,
+        object: Object,
         options: &WriteOptions,
         author: Option<&Author<'_>>,
     ) -> Result<(Object, Bytes), Status> {
-        if !meta::metadata_mut(&mut object).get("resourceVersion").is_none_or(is_empty_text) {
-            return Err(Status::server_error("resourceVersion should not be set on objects to be created"));
-        }
         let namespace = self.namespace_of(kind, namespace, &object)?;
         if !meta::name(&object).is_empty() || meta::generate_name(&object).is_empty() {
             return self.create_named(kind, &namespace, object, options, author).await;
@@ -183,10 +180,12 @@ impl Registry {
         &self,
         kind: &Kind,
         namespace: &str,
-        object: Object,
+        mut object: Object,
         options: &WriteOptions,
         author: Option<&Author<'_>>,
     ) -> Result<(Object, Bytes), Status> {
+        let has_version = meta::resource_version(&object).is_some_and(|version| version != 0);
+        meta::metadata_mut(&mut object).remove("resourceVersion");
         let (mut object, step) = self.complete_new(kind, namespace, object, options, author).await?;
         let name = meta::name(&object).to_owned();
         let key = kind.storage_key(namespace, &name);
@@ -221,6 +220,10 @@ impl Registry {
                     Some(_) => Err(Status::already_exists(kind, &name)),
                     None => Ok((object, Bytes::new())),
                 };
+            }
+            // Kubernetes leaves this check to its storage, so validation and admission report their errors first.
+            if has_version {
+                return Err(Status::server_error("resourceVersion should not be set on objects to be created"));
             }
             let mut txn = Txn::create(key.clone(), value.clone());
             if let Some(revision) = guard {
@@ -339,10 +342,6 @@ fn complete_defaults(kind: &Kind, object: &mut Object) {
     if !kind.is("", "Pod") {
         set_defaults(kind, object);
     }
-}
-
-fn is_empty_text(value: &Value) -> bool {
-    value.is_null() || value == ""
 }
 
 /// The field manager that a write records as the owner of its changes.

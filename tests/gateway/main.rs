@@ -3,6 +3,7 @@
 mod browser;
 mod clients;
 mod custom;
+mod details;
 mod fixture;
 mod http;
 mod kinds;

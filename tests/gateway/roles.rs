@@ -286,7 +286,7 @@ async fn bootstrap_token_authenticates_while_it_exists() {
     let groups = ["system:bootstrappers", "system:authenticated"];
     let user = json!({"username": "system:bootstrap:abcdef", "groups": groups});
     assert_eq!(me.json()["status"]["userInfo"], user, "{}", me.text);
-    for path in [secrets, "/metrics", "/api/v1/nodes/n1/proxy/metrics"] {
+    for path in [secrets, "/metrics", "/metrics/slis", "/api/v1/nodes/n1/proxy/metrics"] {
         assert_eq!(machine.send("GET", path, &bearer, "").await.code, 403, "{path}");
     }
     let counted = admin.get("/metrics").await.text;

@@ -62,6 +62,7 @@ fn kind_of(definition: &Object, version: &Value, source: &Source) -> Kind {
     };
     let status = has_status.then(|| sub("status", (group, name, kind)));
     let scaled = scale.is_some().then(|| sub("scale", ("autoscaling", "v1", "Scale")));
+    let stored = items(&spec["versions"]).iter().find(|version| version["storage"] == Value::Bool(true));
     let mut served = Kind {
         singular: text(names, "singular").to_owned(),
         short_names: strings(&names["shortNames"]),
@@ -78,6 +79,7 @@ fn kind_of(definition: &Object, version: &Value, source: &Source) -> Kind {
         custom: Some(Arc::new(Custom {
             source: Arc::clone(source),
             version: name.to_owned(),
+            storage_version: stored.map_or(name, |stored| text(stored, "name")).to_owned(),
             list_kind: text(names, "listKind").to_owned(),
             columns: PrinterColumn::all(&version["additionalPrinterColumns"]),
             scale,

@@ -56,6 +56,8 @@ const BEFORE_RULES: [&str; 5] =
 pub struct Custom {
     source: Source,
     version: String,
+    /// The version in which new objects are stored.
+    pub storage_version: String,
     pub list_kind: String,
     columns: Vec<PrinterColumn>,
     pub scale: Option<Scale>,

@@ -204,7 +204,10 @@ fn descriptor(text: &str) -> Result<Times, String> {
 }
 
 /// Parses a Go duration such as `1h30m` or `1.5s`. A negative duration counts as zero.
-fn duration(text: &str) -> Result<Duration, String> {
+///
+/// # Errors
+/// Go's message for an invalid duration.
+pub fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("invalid duration {text:?}");
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {

@@ -90,7 +90,7 @@ mod webhooks;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-pub use cron_schedule::{Schedule, ZoneError, time_zone};
+pub use cron_schedule::{Schedule, ZoneError, duration as go_duration, time_zone};
 pub use definition::Rules;
 pub(crate) use definition::{Access, KindDef};
 use definition::{Part, Stored, SubDef};

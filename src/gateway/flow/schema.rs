@@ -2,6 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use axum::http::HeaderValue;
 use serde::Deserialize;
 
 use crate::user::{ACCOUNT_USER, User};
@@ -69,8 +70,17 @@ struct Paths {
 /// A FlowSchema.
 #[derive(Clone, Debug)]
 pub struct Schema {
-    name: String,
+    pub name: String,
+    /// The UIDs of the schema and of its priority level. The built-in defaults have none.
+    pub uids: Option<[HeaderValue; 2]>,
     spec: Spec,
+}
+
+impl Schema {
+    /// The name of its priority level.
+    pub fn level(&self) -> &str {
+        &self.spec.priority_level_configuration.name
+    }
 }
 
 /// All FlowSchemas, in matching order.
@@ -78,10 +88,13 @@ pub struct Schema {
 pub struct Schemas(Vec<Schema>);
 
 impl Schemas {
-    pub fn of(objects: &[Object]) -> Schemas {
+    pub fn of(objects: &[Object], levels: &[Object]) -> Schemas {
+        let uid = |object: &Object| HeaderValue::from_str(meta::uid(object)).ok().filter(|uid| !uid.is_empty());
         let read = |object: &Object| {
             let spec = Spec::deserialize(&object["spec"]).ok()?;
-            Some(Schema { name: meta::name(object).to_owned(), spec })
+            let level = levels.iter().find(|level| meta::name(level) == spec.priority_level_configuration.name);
+            let uids = uid(object).zip(level.and_then(uid)).map(<[HeaderValue; 2]>::from);
+            Some(Schema { name: meta::name(object).to_owned(), uids, spec })
         };
         let mut schemas: Vec<Schema> = objects.iter().filter_map(read).collect();
         schemas.sort_by(|a, b| {
@@ -90,8 +103,8 @@ impl Schemas {
         Schemas(schemas)
     }
 
-    /// The priority level of a request, and its flow; `None` when no schema matches.
-    pub fn classify(&self, user: &User, ask: &Ask<'_>) -> Option<(&str, u64)> {
+    /// The schema of a request, and its flow; `None` when no schema matches.
+    pub fn classify(&self, user: &User, ask: &Ask<'_>) -> Option<(&Schema, u64)> {
         let matches = |schema: &&Schema| schema.spec.rules.iter().any(|rule| rule.matches(user, ask));
         let schema = self.0.iter().find(matches)?;
         let whose = match (schema.spec.distinguisher_method.as_ref().map(|of| of.r#type.as_str()), *ask) {
@@ -102,7 +115,7 @@ impl Schemas {
         // The hash is local to this process, so servers need not agree on it.
         let mut flow = DefaultHasher::new();
         (&schema.name, whose).hash(&mut flow);
-        Some((schema.spec.priority_level_configuration.name.as_str(), flow.finish()))
+        Some((schema, flow.finish()))
     }
 }
 
@@ -159,14 +172,14 @@ mod tests {
 
     #[test]
     fn requests_get_kubernetes_default_priority_levels() {
-        let schemas = Schemas::of(&flowcontrol::schemas());
+        let schemas = Schemas::of(&flowcontrol::schemas(), &[]);
         let user = |name: &str, group: &str| {
             User { name: name.to_owned(), groups: vec![group.to_owned()], ..User::default() }.known()
         };
         let of = |user: &User, verb: &str, group: &str, whole: &str, namespace: &str| {
             let (resource, subresource) = whole.split_once('/').unwrap_or((whole, ""));
             let ask = Ask::Resource { verb, group, resource, subresource, namespace, name: "" };
-            schemas.classify(user, &ask).map(|(level, flow)| (level.to_owned(), flow)).unwrap()
+            schemas.classify(user, &ask).map(|(schema, flow)| (schema.level().to_owned(), flow)).unwrap()
         };
         let node = user("system:node:n1", "system:nodes");
         assert_eq!(of(&node, "update", "", "nodes/status", "").0, "node-high");
@@ -182,7 +195,7 @@ mod tests {
         assert_eq!(of(&jane, "list", "", "pods", ""), of(&jane, "get", "apps", "deployments", "b"));
         assert_ne!(of(&jane, "list", "", "pods", ""), of(&john, "list", "", "pods", ""));
         let path = schemas.classify(&jane, &Ask::Path { verb: "get", path: "/readyz" }).unwrap();
-        assert_eq!(path.0, "exempt");
+        assert_eq!(path.0.level(), "exempt");
         assert!(Schemas::default().classify(&jane, &Ask::Path { verb: "get", path: "/readyz" }).is_none());
     }
 }

@@ -107,6 +107,11 @@ impl<T: Ticket> Seats<T> {
         }
     }
 
+    /// Each level's name and its own seats.
+    pub fn nominal(&self) -> impl Iterator<Item = (&str, usize)> {
+        self.levels.iter().map(|(name, level)| (name.as_str(), level.nominal))
+    }
+
     pub fn has(&self, level: &str) -> bool {
         self.levels.contains_key(level)
     }

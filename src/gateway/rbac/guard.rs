@@ -25,7 +25,7 @@ pub struct RoleGuard {
     pub roles: Arc<RwLock<Index>>,
     /// The request's namespace, which a new object may omit; empty for cluster-scoped objects.
     pub namespace: String,
-    /// Whether a patch may create a missing object, which is a separate permission.
+    /// Whether an update or a patch may create a missing object, which is a separate permission.
     pub may_create: bool,
     /// Set if the user is a node.
     pub node: Option<NodeRestriction>,
