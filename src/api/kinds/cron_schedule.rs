@@ -1,12 +1,12 @@
 //! Parses a CronJob's schedule, with the error messages of Kubernetes' parser (`ParseStandard` of `robfig/cron`), and
 //! computes its times.
 //!
-//! Pure: the caller supplies the time zone. As with that parser, times in an hour that daylight saving time skips do
-//! not occur, and times in a repeated hour occur twice.
+//! Pure: the caller supplies the time zone. Daylight saving time is handled as in classic cron, not as in Kubernetes: a
+//! fixed time of day occurs once, even if the clock skips or repeats it. Other schedules follow the clock.
 
 use std::time::Duration;
 
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp, ToSpan, Zoned};
 
 /// One of the five fields: its range, and names for the numbers starting at `first_name`.
@@ -86,6 +86,8 @@ struct Numbers {
     bits: u64,
     /// Given as `*`.
     is_any: bool,
+    /// Given as `*`, with or without a step.
+    is_periodic: bool,
 }
 
 impl Numbers {
@@ -94,7 +96,11 @@ impl Numbers {
     }
 
     fn with(self, other: Numbers) -> Numbers {
-        Numbers { bits: self.bits | other.bits, is_any: self.is_any || other.is_any }
+        Numbers {
+            bits: self.bits | other.bits,
+            is_any: self.is_any || other.is_any,
+            is_periodic: self.is_periodic || other.is_periodic,
+        }
     }
 }
 
@@ -111,6 +117,7 @@ impl Schedule {
     pub fn next(&self, moment: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         match &self.0 {
             Times::Every(pause) => moment.checked_add(*pause).ok(),
+            Times::At(fields) if is_fixed(fields) => next_fixed(fields, moment, zone),
             Times::At(fields) => next(fields, moment, zone),
         }
     }
@@ -133,6 +140,27 @@ impl Schedule {
             }
         }
         None
+    }
+}
+
+/// Whether the schedule names times of day, rather than an interval.
+fn is_fixed([minutes, hours, ..]: &[Numbers; 5]) -> bool {
+    !minutes.is_periodic && !hours.is_periodic && hours.bits.count_ones() < 24
+}
+
+/// Searches in local time. A repeated time occurs at its first instance, and a skipped one at the end of the gap.
+fn next_fixed(fields: &[Numbers; 5], moment: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+    let utc = TimeZone::UTC;
+    let mut local = utc.to_timestamp(zone.to_datetime(moment)).ok()?;
+    loop {
+        local = next(fields, local, &utc)?;
+        let candidates = zone.to_ambiguous_timestamp(utc.to_datetime(local));
+        let is_skipped = matches!(candidates.offset(), AmbiguousOffset::Gap { .. });
+        let earlier = candidates.earlier().ok()?;
+        let time = if is_skipped { zone.following(earlier).next()?.timestamp() } else { earlier };
+        if time > moment {
+            return Some(time);
+        }
     }
 }
 
@@ -275,11 +303,12 @@ impl Field {
         if step == 0 {
             return Err(format!("step of range should be a positive number: {text}"));
         }
-        let is_any = step == 1 && matches!(ends[0], "*" | "?");
+        let is_periodic = matches!(ends[0], "*" | "?");
+        let is_any = step == 1 && is_periodic;
         let bits = (start..=end)
             .step_by(usize::try_from(step).unwrap_or(usize::MAX))
             .fold(0u64, |bits, at| bits | (1u64 << at));
-        Ok(Numbers { bits, is_any })
+        Ok(Numbers { bits, is_any, is_periodic })
     }
 
     fn number(&self, text: &str) -> Result<u64, String> {
@@ -353,13 +382,22 @@ mod tests {
     }
 
     #[test]
-    fn times_follow_the_time_zone_and_skip_the_dst_gap() {
+    fn fixed_times_occur_once_when_the_clock_changes() {
         let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("a zone");
         let schedule = Schedule::parse("30 2 * * *").expect("a schedule");
         let next = |after| schedule.next(at(after), &berlin);
         assert_eq!(next("2026-01-01T12:00:00Z"), Some(at("2026-01-02T01:30:00Z")));
         assert_eq!(next("2026-07-01T12:00:00Z"), Some(at("2026-07-02T00:30:00Z")));
-        assert_eq!(next("2026-03-28T12:00:00Z"), Some(at("2026-03-30T00:30:00Z")), "the clock goes from 2:00 to 3:00");
+        assert_eq!(next("2026-03-28T12:00:00Z"), Some(at("2026-03-29T01:00:00Z")), "the clock goes from 2:00 to 3:00");
+        assert_eq!(next("2026-03-29T01:00:00Z"), Some(at("2026-03-30T00:30:00Z")));
+        assert_eq!(next("2026-10-24T12:00:00Z"), Some(at("2026-10-25T00:30:00Z")));
+        for after in ["2026-10-25T00:30:00Z", "2026-10-25T01:10:00Z"] {
+            assert_eq!(next(after), Some(at("2026-10-26T01:30:00Z")), "the clock goes from 3:00 to 2:00");
+        }
+        for interval in ["30 * * * *", "30 */2 * * *", "30 0-23 * * *"] {
+            let found = Schedule::parse(interval).expect("a schedule").next(at("2026-10-25T00:30:00Z"), &berlin);
+            assert_eq!(found, Some(at("2026-10-25T01:30:00Z")), "{interval}");
+        }
     }
 
     #[test]
