@@ -47,6 +47,12 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
     // A Job that was created manually (`kubectl create job --from`) neither blocks the schedule nor is replaced.
     let running: Vec<&Arc<Job>> = jobs.iter().filter(|job| over(job).is_none() && made_for(job).is_some()).collect();
     plan.status = status(cron, jobs, &running);
+    for active in cron.status.iter().flat_map(|status| status.active.iter().flatten()) {
+        if !jobs.iter().any(|job| job.metadata.name == active.name && job.metadata.uid == active.uid) {
+            let message = format!("Active job went missing: {}", active.name.as_deref().unwrap_or_default());
+            plan.notes.push((EventType::Normal, "MissingJob", message));
+        }
+    }
     if cron.metadata.deletion_timestamp.is_some() || cron.spec.suspend == Some(true) {
         return plan;
     }
@@ -89,6 +95,8 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
         Some("Replace") => {
             let replaced = running.into_iter().filter(|job| job.metadata.deletion_timestamp.is_none());
             plan.delete.extend(replaced.cloned());
+            // Otherwise the next pass would report them as missing.
+            plan.status.active = None;
         }
         _ => {}
     }
@@ -235,6 +243,7 @@ mod tests {
         assert_eq!(next.status.active.as_ref().map(Vec::len), Some(1));
         cron.status = Some(next.status);
         let gone = plan(&cron, &[], at("2026-01-01T00:10:02Z"));
+        assert_eq!(gone.notes, [(EventType::Normal, "MissingJob", "Active job went missing: c-29453770".to_owned())]);
         assert_eq!((gone.create, gone.status.active), (None, None));
     }
 
