@@ -101,6 +101,18 @@ pub fn accepted<'a>(
     (!same).then_some(status)
 }
 
+/// The conditions of a definition whose objects remain after a sweep; `None` if they are up to date.
+pub fn terminating(definition: &Object, failure: Option<&str>, now: Timestamp) -> Option<Vec<Value>> {
+    let old = definition["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    let (reason, message) = match failure {
+        Some(why) => ("InstanceDeletionFailed", format!("could not delete all instances: {why}")),
+        None => ("InstanceDeletionInProgress", "CustomResource deletion is in progress".to_owned()),
+    };
+    let mut conditions = old.clone();
+    set(&mut conditions, ["Terminating", "True", reason, &message], now);
+    (conditions != old).then_some(conditions)
+}
+
 /// Sets a condition by type, status, reason and message. Its time changes only with its status.
 fn set(conditions: &mut Vec<Value>, [kind, status, reason, message]: [&str; 4], now: Timestamp) {
     let old = conditions.iter().position(|condition| condition["type"] == kind);

@@ -127,7 +127,15 @@ impl Definitions {
         Ok(())
     }
 
-    /// Deletes all objects of the kind. Returns whether none is left, so that the definition can be removed.
+    /// Deletes all objects of a kind. Returns whether none is left.
+    async fn sweep(&self, kind: &Kind) -> Result<bool, Status> {
+        let (registry, all) = (self.writer.registry(), ListOptions::default());
+        registry.delete_collection(kind, None, &all, &DeleteOptions::default()).await?;
+        Ok(registry.list(kind, None, &ListOptions { limit: 1, ..all }).await?.items.is_empty())
+    }
+
+    /// Deletes a definition's objects and then removes its finalizer, or reports in a condition why objects remain.
+    /// Returns whether it is done.
     async fn clean(&self, name: &str) -> Result<bool, Status> {
         let (registry, kind) = (self.writer.registry(), self.kind()?);
         let definition = registry.get(&kind, None, name).await?;
@@ -135,10 +143,15 @@ impl Definitions {
             return Ok(true);
         }
         if let Some(objects) = stored_kind_of(&definition) {
-            let all = ListOptions::default();
-            registry.delete_collection(&objects, None, &all, &DeleteOptions::default()).await?;
-            if !registry.list(&objects, None, &ListOptions { limit: 1, ..all }).await?.items.is_empty() {
-                return Ok(false);
+            let swept = self.sweep(&objects).await;
+            if !matches!(swept, Ok(true)) {
+                let failure = swept.as_ref().err().map(|status| status.message.as_str());
+                if let Some(conditions) = core::terminating(&definition, failure, Timestamp::now()) {
+                    let metadata = json!({"resourceVersion": definition["metadata"]["resourceVersion"]});
+                    let patch = Patch::Merge(json!({"metadata": metadata, "status": {"conditions": conditions}}));
+                    registry.patch(&kind, None, name, Some("status"), &patch, &self.writer.options()).await?;
+                }
+                return swept;
             }
         }
         let kept: Vec<&str> = meta::finalizers(&definition).into_iter().filter(|own| *own != CLEANUP).collect();

@@ -23,6 +23,8 @@ use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 
 /// The polling interval for a namespace with remaining objects of kinds that this controller does not watch.
 const SWEEP_AGAIN: Duration = Duration::from_millis(500);
+/// The interval after a failure, such as a webhook that is down.
+const SWEEP_AFTER_FAILURE: Duration = Duration::from_secs(2);
 
 /// The controller of namespaces.
 pub struct Namespaces {
@@ -36,8 +38,9 @@ impl Namespaces {
         Namespaces { writer, watches, namespaces: Mutex::default() }
     }
 
-    /// Deletes the objects of the namespace that are due, and returns what remains.
-    async fn sweep(&self, namespace: &str) -> Result<Remains, Status> {
+    /// Deletes the objects of the namespace that are due, and returns what remains. A kind that fails does not stop the
+    /// others, except that all wait for the pods.
+    async fn sweep(&self, namespace: &str) -> Remains {
         let registry = self.writer.registry();
         let served = registry.served();
         let mut kinds: Vec<_> =
@@ -48,12 +51,17 @@ impl Namespaces {
         let mut remains = Remains::default();
         let mut finalizers: BTreeMap<String, usize> = BTreeMap::new();
         for kind in kinds {
-            if let Err(status) =
-                registry.delete_collection(&kind, Some(namespace), &ListOptions::default(), &options).await
-            {
+            let all = ListOptions::default();
+            let deleted = registry.delete_collection(&kind, Some(namespace), &all, &options).await;
+            let listed = registry.list(&kind, Some(namespace), &all).await;
+            if let Some(status) = deleted.as_ref().err().or(listed.as_ref().err()) {
                 remains.failures.push(format!("{}: {}", kind.group_resource(), status.message));
             }
-            let left = registry.list(&kind, Some(namespace), &ListOptions::default()).await?.items;
+            let left = match listed {
+                Ok(list) => list.items,
+                Err(_) if Turn::of(&kind) == Turn::Pods => break,
+                Err(_) => continue,
+            };
             if left.is_empty() {
                 continue;
             }
@@ -68,7 +76,7 @@ impl Namespaces {
             }
         }
         remains.finalizers = finalizers;
-        Ok(remains)
+        remains
     }
 
     async fn finalize(&self, namespace: &Namespace) -> Result<(), Status> {
@@ -133,7 +141,7 @@ impl Reconciler for Namespaces {
         if core::next(&namespace) == core::Next::Nothing {
             return Ok(Next::Settled);
         }
-        let remains = self.sweep(&key).await.map_err(ReconcileError::from)?;
+        let remains = self.sweep(&key).await;
         match core::after_sweep(&namespace, &remains, Timestamp::now()) {
             AfterSweep::Finalize => {
                 match self.finalize(&namespace).await {
@@ -149,7 +157,7 @@ impl Reconciler for Namespaces {
                     let written = self.writer.update_status(&update).await.map_err(ReconcileError::from)?;
                     self.namespaces.lock().wrote(Arc::new(written), Instant::now());
                 }
-                Ok(Next::After(SWEEP_AGAIN))
+                Ok(Next::After(if remains.failures.is_empty() { SWEEP_AGAIN } else { SWEEP_AFTER_FAILURE }))
             }
         }
     }

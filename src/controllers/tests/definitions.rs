@@ -131,3 +131,55 @@ async fn custom_objects_have_the_same_lifecycle_as_builtin_ones() {
     assert_eq!(tokio::time::timeout(WITHIN, answered).await.expect("both are answered"), ["False", "True"]);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kind_that_cannot_be_converted_is_reported_and_blocks_no_other() {
+    let cluster = Cluster::start(0).await;
+    let (registry, options) = (&cluster.registry, WriteOptions::default());
+    let definitions = registry.kinds().by_any_name("crd").expect("served").clone();
+    let namespaces = registry.kinds().by_any_name("ns").expect("served").clone();
+    cluster.make(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "other"}})).await;
+    for group in ["a.example.org", "b.example.org"] {
+        cluster.make(definition(group)).await;
+        let (kind, object) = (cluster.widgets(group).await, widget(group, json!({"name": "w"})));
+        registry.create(&kind, Some("other"), object, &options).await.expect("created");
+    }
+    let name = "widgets.a.example.org";
+    let mut old = definition("a.example.org")["spec"]["versions"][0].clone();
+    let mut new = old.clone();
+    (old["served"], old["storage"], new["name"]) = (json!(false), json!(false), json!("v2"));
+    let client = json!({"service": {"name": "gone", "namespace": "default"}});
+    let conversion =
+        json!({"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": client}});
+    let patch = Patch::Merge(json!({"spec": {"versions": [old, new], "conversion": conversion}}));
+    registry.patch(&definitions, None, name, None, &patch, &options).await.expect("patched");
+    let converted = async {
+        let mut served = registry.served();
+        while served.by_kind("a.example.org", "v2", "Widget").is_none() {
+            served = registry.served_after(&served).await;
+        }
+    };
+    tokio::time::timeout(WITHIN, converted).await.expect("the new version is served");
+
+    for (kind, name, reason) in
+        [(&namespaces, "other", "ContentDeletionFailed"), (&definitions, name, "InstanceDeletionFailed")]
+    {
+        registry.delete(kind, None, name, &DeleteOptions::default()).await.expect("marked");
+        let reported = async {
+            loop {
+                let mut changes = registry.store().watch("/registry/".to_owned(), String::new(), 0).expect("open");
+                let object = registry.get(kind, None, name).await.expect("still there");
+                let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+                if let Some(condition) = conditions.find(|condition| condition["reason"] == reason) {
+                    return condition["message"].to_string();
+                }
+                drop(changes.next().await);
+            }
+        };
+        let message = tokio::time::timeout(WITHIN, reported).await.expect(reason);
+        assert!(message.contains("conversion webhook for a.example.org/v1"), "{message}");
+    }
+    let others = cluster.widgets("b.example.org").await;
+    cluster.gone(&others, Some("other"), "w").await;
+    cluster.stop().await;
+}
