@@ -414,6 +414,10 @@ async fn a_higher_priority_pod_preempts_one_whose_disruption_budget_allows_it() 
     };
     cluster.until::<Pod>("high in the place of low", replaced).await;
     cluster.event("Preempted", "on node node-0").await;
+    let mut critical = pod("critical", 2_000_001_000);
+    critical["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "3".into();
+    cluster.create::<Pod>(critical).await;
+    cluster.until::<Pod>("the critical pod alone", |all: &[Pod]| all.len() == 1 && pods::is_ready(&all[0])).await;
     cluster.stop().await;
 }
 

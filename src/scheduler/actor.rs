@@ -33,7 +33,7 @@ use super::devices::DeviceView;
 use super::evictions::evict;
 use super::fit::{Causes, Unschedulable};
 use super::gangs::{GangId, GangWaits};
-use super::preemption::{Fruitless, Preemption, Victim};
+use super::preemption::{Fruitless, Preemption, Victim, is_critical};
 pub use super::profiles::SCHEDULER_NAME;
 use super::profiles::{Profile, Profiles};
 use super::queue::Queue;
@@ -407,7 +407,10 @@ impl Scheduler {
     /// Evicts the victims of a pod or gang. It is retried when they are gone, or soon if an eviction is rejected.
     fn make_room(&mut self, plans: Vec<(PodInfo, Preemption)>, causes: Causes, ctx: &mut Ctx<Self>) {
         self.evicting += 1;
-        let victims: Vec<Victim> = plans.iter().flat_map(|(_, plan)| plan.victims.iter().cloned()).collect();
+        let victims: Vec<(Victim, bool)> = plans
+            .iter()
+            .flat_map(|(pod, plan)| plan.victims.iter().map(move |victim| (victim.clone(), is_critical(pod))))
+            .collect();
         self.attempts.preempts(victims.len());
         let registry = self.deps.registry.clone();
         let evicted = async move { evict(&registry, &victims, SCHEDULER_NAME).await };

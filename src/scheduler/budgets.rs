@@ -1,7 +1,8 @@
 //! How many pods preemption may evict under each PodDisruptionBudget.
 //!
 //! Pure. The allowance comes from a budget's status; a budget without one allows one pod at a time. The registry
-//! recounts before each eviction, so nothing here can violate a budget: this module only avoids futile requests.
+//! recounts before each eviction, so this module only avoids futile requests. The victims of critical pods are deleted
+//! without that recount.
 
 use std::collections::HashMap;
 

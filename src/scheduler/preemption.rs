@@ -7,11 +7,13 @@
 //! ```
 //!
 //! Pure: it simulates on the snapshot itself with the normal plugins, and then restores it. Follows Kubernetes'
-//! DefaultPreemption, except that it never violates a budget, which Kubernetes does as a last resort. The actor evicts
-//! through the registry, which checks the budgets again.
+//! DefaultPreemption, except that only a critical pod violates a budget as a last resort; in Kubernetes any pod does.
+//! For other pods, the actor evicts through the registry, which checks the budgets again.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+
+use phalanx_api::priority::SYSTEM_CLASSES;
 
 use super::affinity_index::SortId;
 use super::budgets::Spent;
@@ -82,6 +84,13 @@ struct Search {
     pod: PodInfo,
     next: NodeIndex,
     nodes_left: usize,
+    /// Set for a critical pod's second search, after one within the budgets has failed.
+    violates_budgets: bool,
+}
+
+/// Whether the pod has a system-critical priority, so that no budget keeps it from running.
+pub(super) fn is_critical(pod: &PodInfo) -> bool {
+    SYSTEM_CLASSES.iter().any(|(_, value, _)| i64::from(pod.priority) >= *value)
 }
 
 /// A reservation on one node for one pod.
@@ -246,33 +255,15 @@ impl Snapshot {
         let nodes = self.admitting(pod);
         let known = self.promises.searches.iter().position(|search| search.pod.is_like(pod));
         let known = known.and_then(|at| self.promises.searches.remove(at));
-        let (from, nodes_left) =
-            known.map_or((self.promises.from, nodes.len()), |search| (search.next, search.nodes_left));
-        let start = nodes.partition_point(|&node| node < from);
-        let mut best: Option<(Loss, Preemption)> = None;
-        let mut found = 0;
-        for (seen, &node) in nodes[start..].iter().chain(&nodes[..start]).take(nodes_left).enumerate() {
-            let Some(lower) = self.in_the_way(pod, node) else { continue };
-            if self.promises.trials >= TRIALS_MAX {
-                self.promises.from = node;
-                if best.is_none() {
-                    self.go_on_later(Search { pod: pod.clone(), next: node, nodes_left: nodes_left - seen });
-                    return Err(Fruitless::Unfinished);
-                }
-                break;
-            }
-            self.promises.trials += 1;
-            let Some((loss, victims)) = self.victims_on(pod, node, lower) else { continue };
-            if best.as_ref().is_none_or(|(least, _)| loss < *least) {
-                best = Some((loss, Preemption { node, victims }));
-            }
-            found += 1;
-            if found == CANDIDATES_MAX {
-                self.promises.from = node + 1;
-                break;
-            }
+        let (next, nodes_left) = (self.promises.from, nodes.len());
+        let whole = |violates_budgets: bool| Search { pod: pod.clone(), next, nodes_left, violates_budgets };
+        let search = known.unwrap_or_else(|| whole(false));
+        let has_last_resort = is_critical(pod) && !search.violates_budgets;
+        let mut best = self.search_victims(pod, &nodes, search)?;
+        if best.is_none() && has_last_resort {
+            best = self.search_victims(pod, &nodes, whole(true))?;
         }
-        let Some((_, plan)) = best else {
+        let Some(plan) = best else {
             let hopeless = &mut self.promises.hopeless;
             if hopeless.len() >= HOPELESS_MAX {
                 hopeless.pop_front();
@@ -345,6 +336,40 @@ impl Snapshot {
         Ok(plans)
     }
 
+    /// Continues a search of `nodes`. Returns the plan with the smallest loss, or `None` if no node has victims.
+    fn search_victims(
+        &mut self,
+        pod: &PodInfo,
+        nodes: &[NodeIndex],
+        search: Search,
+    ) -> Result<Option<Preemption>, Fruitless> {
+        let start = nodes.partition_point(|&node| node < search.next);
+        let mut best: Option<(Loss, Preemption)> = None;
+        let mut found = 0;
+        for (seen, &node) in nodes[start..].iter().chain(&nodes[..start]).take(search.nodes_left).enumerate() {
+            let Some(lower) = self.in_the_way(pod, node) else { continue };
+            if self.promises.trials >= TRIALS_MAX {
+                self.promises.from = node;
+                if best.is_none() {
+                    self.go_on_later(Search { next: node, nodes_left: search.nodes_left - seen, ..search });
+                    return Err(Fruitless::Unfinished);
+                }
+                break;
+            }
+            self.promises.trials += 1;
+            let Some((loss, victims)) = self.victims_on(pod, node, lower, search.violates_budgets) else { continue };
+            if best.as_ref().is_none_or(|(least, _)| loss < *least) {
+                best = Some((loss, Preemption { node, victims }));
+            }
+            found += 1;
+            if found == CANDIDATES_MAX {
+                self.promises.from = node + 1;
+                break;
+            }
+        }
+        Ok(best.map(|(_, plan)| plan))
+    }
+
     fn go_on_later(&mut self, search: Search) {
         let searches = &mut self.promises.searches;
         if searches.len() >= SEARCHES_MAX {
@@ -406,17 +431,23 @@ impl Snapshot {
         pod: &PodInfo,
         node: NodeIndex,
         mut lower: Vec<(i32, Arc<str>)>,
+        violates_budgets: bool,
     ) -> Option<(Loss, Vec<Victim>)> {
         lower.sort_unstable();
         let (mut spent, mut leaving, mut out) = (self.promises.spent.clone(), Vec::new(), Vec::new());
+        let mut protected = Vec::new();
         for (_, uid) in lower {
             let peer = &self.pods[&uid].peer;
             let goes_anyway = peer.leaving;
             if goes_anyway || self.budgets.spend(peer, &mut spent) {
                 let taken = self.take(&uid);
                 if goes_anyway { leaving.extend(taken) } else { out.extend(taken) }
+            } else if violates_budgets {
+                protected.push(uid);
             }
         }
+        // Last in the list, so that they are reprieved first.
+        out.extend(protected.iter().filter_map(|uid| self.take(uid)));
         let fits = self.fits_on(pod, node);
         let mut victims = Vec::new();
         while let Some((uid, other)) = out.pop() {
@@ -426,6 +457,7 @@ impl Snapshot {
             }
         }
         let loss = Loss {
+            violations: victims.iter().filter(|(uid, _)| protected.contains(uid)).count(),
             highest: victims.iter().map(|(_, other)| other.priority).max(),
             sum: victims.iter().map(|(_, other)| i64::from(other.priority) - i64::from(i32::MIN) + 1).sum(),
             number: self.room[node as usize].number,
@@ -448,6 +480,8 @@ impl Snapshot {
 /// The cost of preempting on a node, compared in Kubernetes' order. The smallest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Loss {
+    /// The number of victims that their budgets do not allow.
+    violations: usize,
     /// The highest priority of any victim. `None`, for no victims, is the smallest.
     highest: Option<i32>,
     /// The sum of the victims' priorities, each offset from the minimum so that more victims cost more.

@@ -186,6 +186,20 @@ fn budget_protected_pods_are_spared_and_others_preempted() {
     assert_eq!(preempt(&mut snapshot, &high), Some(("a".to_owned(), vec!["kept".to_owned()])));
 }
 
+#[test]
+fn critical_pod_violates_a_budget_only_as_a_last_resort() {
+    let mut snapshot = cluster(&[node("a", "2", 9), node("b", "2", 9)]);
+    running(&mut snapshot, of_app(asking("kept", "1"), "db"), "a");
+    running(&mut snapshot, worth(of_app(asking("kept-too", "1"), "db"), 1), "a");
+    running(&mut snapshot, worth(asking("dear", "2"), 5), "b");
+    snapshot.upsert_budget(&budget("db", 0));
+    let critical = |name: &str| worth(asking(name, "1500m"), 2_000_000_000);
+    assert_eq!(preempt(&mut snapshot, &critical("first")), Some(("b".to_owned(), vec!["dear".to_owned()])));
+    assert_eq!(preempt(&mut snapshot, &worth(asking("high", "1"), 1_000_000_000)), None);
+    let second = worth(asking("second", "1"), 2_000_000_000);
+    assert_eq!(preempt(&mut snapshot, &second), Some(("a".to_owned(), vec!["kept".to_owned()])));
+}
+
 proptest! {
     /// For any running pods: victims have a lower priority, no budget is violated, the pod fits once they are gone, and
     /// until then the snapshot is unchanged.
