@@ -46,6 +46,18 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
             .helped_by(
                 "delete these Services (see `phalanx get ipaddresses`), or create another ServiceCIDR that covers them",
             ),
+        "customresourcecleanup.apiextensions.k8s.io" => {
+            let cleanup = condition(object, "Terminating");
+            let finding = match cleanup.filter(|cleanup| cleanup["reason"] == "InstanceDeletionFailed") {
+                Some(failed) => {
+                    let why = str_at(failed, "/message");
+                    held(text::sentence(why)).helped_by(failure_help(why))
+                }
+                None => held("its objects must be deleted first.".to_owned())
+                    .helped_by(format!("run `phalanx why` on the objects in `phalanx get {} -A`", text::name(object))),
+            };
+            finding.by(cleanup.map(written))
+        }
         _ => {
             let by = setter(object, first).map_or_else(String::new, |manager| format!(", which {manager} set"));
             let all = finalizers.join(", ");
@@ -57,6 +69,17 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
     };
     let since = str_at(object, "/metadata/deletionTimestamp");
     Some(found.by([format!("deleted at {since}, finalizers {}", finalizers.join(", "))]))
+}
+
+/// Advice for objects that the cluster cannot delete, chosen by the error.
+fn failure_help(why: &str) -> &'static str {
+    if why.contains("conversion webhook") {
+        "start that conversion webhook, or set spec.conversion to {strategy: None} in the CustomResourceDefinition"
+    } else if why.contains("failed calling webhook") {
+        "start that webhook, or delete its configuration"
+    } else {
+        "delete these objects, or find out why their deletion fails"
+    }
 }
 
 /// The field manager that added a finalizer, according to `managedFields`.
@@ -76,9 +99,10 @@ pub fn namespace(object: &Value) -> Vec<Finding> {
         let rest = condition(object, "NamespaceContentRemaining").map(written);
         Some(finding.by([written(cause)]).by(rest))
     };
+    let failure = condition(object, "NamespaceDeletionContentFailure").map_or("", |cause| str_at(cause, "/message"));
     let causes = [
         ("NamespaceDeletionDiscoveryFailure", "check that this API is available, or delete its APIService"),
-        ("NamespaceDeletionContentFailure", "delete these objects, or find out why their deletion fails"),
+        ("NamespaceDeletionContentFailure", failure_help(failure)),
         (
             "NamespaceFinalizersRemaining",
             "check that the controllers for these finalizers are running; if they were uninstalled, remove the finalizers with `phalanx edit`",

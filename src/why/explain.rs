@@ -9,7 +9,8 @@ use serde_json::Value;
 use crate::facts::{Facts, Finding, Told, named};
 use crate::text::{counted, str_at};
 use crate::{
-    autoscaler, disk_space, ending, history, ingress, limits, node, pod, schedule, service, storage, webhook, workload,
+    autoscaler, conditions, disk_space, ending, history, ingress, limits, node, pod, schedule, service, storage,
+    webhook, workload,
 };
 
 /// Returns all findings, the object's own first. The result is empty for a healthy object.
@@ -31,12 +32,16 @@ pub fn explain(facts: &Facts) -> Vec<Told> {
         let found = match str_at(object, "/kind") {
             "Pod" | "PersistentVolumeClaim" => Vec::new(),
             "Node" => pod::held_on_node(pod, facts).into_iter().collect(),
-            _ if pod::is_well(pod) => Vec::new(),
+            _ if pod::is_well(pod) => pod::reported(pod),
             _ => pod::findings(pod, facts),
         };
         for finding in found {
             add_finding(pod, finding);
         }
+    }
+    if all.is_empty() {
+        let told = |finding| Told { objects: vec![named(object)], finding };
+        all.extend(conditions::findings(object).into_iter().map(told));
     }
     all
 }

@@ -8,12 +8,15 @@ use std::fmt::Display;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
+use phalanx_api::meta;
 use phalanx_sys::percent;
 use serde_json::{Value, json};
 
 use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
-use crate::{container, daemonset, disk_space, events, history, ingress, placement, pod, service, storage, workload};
+use crate::{
+    container, daemonset, deadlock, disk_space, events, history, ingress, placement, pod, service, storage, workload,
+};
 
 /// The API path of the cluster status that `phalanx status` shows.
 pub const STATUS_PATH: &str = "/phalanx/v1/status";
@@ -130,7 +133,11 @@ impl<A: Api> Seen<'_, A> {
                 }
             }
         }
-        let waits = |pod: &&Value| str_at(pod, "/spec/nodeName").is_empty() && pod::claims(pod).next().is_some();
+        let would_preempt = troubled.iter().copied().any(placement::would_preempt);
+        let waits = |pod: &&Value| {
+            let is_pending = str_at(pod, "/spec/nodeName").is_empty() || str_at(pod, "/status/phase") == "Pending";
+            is_pending && pod::claims(pod).next().is_some()
+        };
         let claims = match troubled.iter().copied().find(waits) {
             Some(pod) => {
                 let path = format!("/api/v1{}/persistentvolumeclaims", within(text::namespace(pod)));
@@ -146,6 +153,10 @@ impl<A: Api> Seen<'_, A> {
         }
         facts.logs.extend(logs);
         facts.others.extend(claims.map(|claims| ("PersistentVolumeClaim", claims)));
+        if would_preempt {
+            let all = self.seen("/apis/policy/v1/poddisruptionbudgets", "PodDisruptionBudget").await?;
+            facts.others.extend(all.map(|all| ("PodDisruptionBudget", all)));
+        }
         if workload::was_over_quota(&object, &events) {
             let path = format!("/api/v1{}/resourcequotas", within(text::namespace(&object)));
             let quotas = self.seen(&path, "ResourceQuota").await?;
@@ -154,6 +165,15 @@ impl<A: Api> Seen<'_, A> {
         facts.past = self.past(&object).await?;
         self.others(&object, &mut facts).await?;
         let mut facts = Facts { object, events, nodes, knows_nodes, budgets, ..facts };
+        let is_unexplained = |claim: &Value| {
+            claim["kind"] == "PersistentVolumeClaim"
+                && str_at(claim, "/status/phase") == "Pending"
+                && facts.events_of(claim).next().is_none()
+        };
+        if facts.others("PersistentVolumeClaim").unwrap_or_default().iter().chain([&facts.object]).any(is_unexplained) {
+            let classes = self.seen("/apis/storage.k8s.io/v1/storageclasses", "StorageClass").await?;
+            facts.others.extend(classes.map(|classes| ("StorageClass", classes)));
+        }
         // Few users may read the server status, and it is not needed if a rejection already explains the missing pods.
         let is_refused = facts.object["kind"] != "CronJob" && workload::refusal(&facts.object, &facts).is_some();
         if !is_refused && disk_space::lacks_some(&facts.object, &facts.pods, facts.now) {
@@ -172,6 +192,12 @@ impl<A: Api> Seen<'_, A> {
                 ("NetworkPolicy", format!("/apis/networking.k8s.io/v1{within}/networkpolicies"))
             }
             "Service" => ("EndpointSlice", slices(text::namespace(object), text::name(object))),
+            "Pod" if !pod::is_well(object) => {
+                if let Some((set, pods)) = self.workload_of(object).await {
+                    facts.others.extend([(deadlock::WORKLOAD, vec![set]), (deadlock::SIBLINGS, pods)]);
+                }
+                return Ok(());
+            }
             "Ingress" => return self.behind_ingress(object, facts).await,
             "PersistentVolumeClaim" => return self.behind_claim(object, facts).await,
             "CronJob" => ("Job", format!("/apis/batch/v1{within}/jobs")),
@@ -186,6 +212,24 @@ impl<A: Api> Seen<'_, A> {
             facts.others.insert(kind, all);
         }
         Ok(())
+    }
+
+    /// The workload whose rollout may block a pod, and its pods. They only refine a finding, so errors are ignored.
+    async fn workload_of(&self, pod: &Value) -> Option<(Value, Vec<Value>)> {
+        let owner = meta::controller(pod)?;
+        let (name, is_scheduled) = (str_at(owner, "/name"), !str_at(pod, "/spec/nodeName").is_empty());
+        let (resource, name) = match (str_at(owner, "/kind"), is_scheduled) {
+            ("StatefulSet", true) => ("statefulsets", name),
+            ("DaemonSet", false) => ("daemonsets", name),
+            ("ReplicaSet", false) => {
+                ("deployments", name.strip_suffix(meta::label(pod, deadlock::TEMPLATE_HASH)?)?.strip_suffix('-')?)
+            }
+            _ => return None,
+        };
+        let path = format!("/apis/apps/v1{}/{resource}/{}", within(text::namespace(pod)), percent::encode(name));
+        let set = self.api.get(&path).await.ok()?;
+        let pods = self.pods(&set).await.ok()?;
+        Some((set, pods))
     }
 
     /// Fetches an Ingress's candidate classes, backend Services and their EndpointSlices.

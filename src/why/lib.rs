@@ -4,9 +4,9 @@
 //!   Api ──gather──▶ Facts ──explain──▶ Told ──▶ lines, JSON
 //!                              │
 //!                              ├── pod, placement, container
-//!                              ├── workload, daemonset, schedule, autoscaler
+//!                              ├── workload, daemonset, deadlock, schedule, autoscaler
 //!                              ├── service, ingress, webhook
-//!                              └── storage, node, limits, disk_space, ending
+//!                              └── storage, node, limits, disk_space, ending, conditions
 //! ```
 //! [`Facts`] holds the object with its pods, events, nodes, policies, log tails and history. A [`Told`] is one finding.
 //!
@@ -16,8 +16,10 @@
 #![forbid(unsafe_code)]
 
 mod autoscaler;
+mod conditions;
 mod container;
 mod daemonset;
+mod deadlock;
 mod disk_space;
 mod ending;
 pub mod events;

@@ -3,17 +3,18 @@
 //!
 //! Pure. Unknown reasons are passed through unchanged.
 
+use phalanx_api::priority::SYSTEM_CLASSES;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, stated, written};
 use crate::pod::claims;
-use crate::text::{self, because, list_at, str_at};
+use crate::text::{self, because, int_at, list_at, listed, str_at};
 use crate::{node, storage};
 
 /// Separates the reasons from the advice in a message from the scheduler or a node.
 pub const ADVICE: &str = " What would help: ";
 /// In a scheduler message, introduces the only node that the pod can run on, and why it does not fit there.
-const TIE: &str = " It is tied to ";
+pub const TIE: &str = " It is tied to ";
 /// The scheduler's reason when a claim must be bound before the pod can be scheduled.
 const UNBOUND: &str = "unbound immediate PersistentVolumeClaims";
 /// The taint of nodes without a pod network. Their `NetworkUnavailable` condition has the cause.
@@ -22,6 +23,8 @@ const NO_NETWORK: &str = "node.kubernetes.io/network-unavailable";
 const LOST: &str = "node(s) had untolerated taint {node.kubernetes.io/unreachable: }";
 /// The scheduler's reason for nodes that are not ready, including lost ones.
 const NOT_READY: &str = "node(s) were not ready";
+/// The maximum number of budgets that a finding names.
+const BUDGETS_MAX: usize = 3;
 /// Each scheduler reason, with our phrase for one node and for several.
 const REFUSALS: [(&str, &str, &str); 15] = [
     ("Too many pods", "has reached its pod limit", "have reached their pod limit"),
@@ -86,6 +89,16 @@ pub fn lacks_network(pod: &Value) -> bool {
     stated(pod, "PodScheduled").is_some_and(|condition| str_at(condition, "/message").contains(NO_NETWORK))
 }
 
+/// Whether the pod lacks capacity, and has a raised priority that lets it preempt only within budgets.
+pub fn would_preempt(pod: &Value) -> bool {
+    let priority = int_at(pod, "/spec/priority");
+    priority > 0
+        && SYSTEM_CLASSES.iter().all(|(_, critical, _)| priority < *critical)
+        && pod["spec"]["preemptionPolicy"] != "Never"
+        && str_at(pod, "/status/nominatedNodeName").is_empty()
+        && stated(pod, "PodScheduled").is_some_and(|condition| str_at(condition, "/message").contains("Insufficient "))
+}
+
 /// The name of the only node that the pod can run on, if the scheduler could not place it there.
 pub fn tied_to(pod: &Value) -> Option<&str> {
     let (_, tie) = str_at(stated(pod, "PodScheduled")?, "/message").split_once(TIE)?;
@@ -136,6 +149,20 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     if !nominated.is_empty() {
         finding.obstacle.push_str(&format!(" Pods are being preempted for it on {nominated}."));
     }
+    let budgets = facts.others("PodDisruptionBudget").unwrap_or_default().iter();
+    let spent: Vec<String> = budgets
+        .filter(|budget| {
+            int_at(budget, "/status/expectedPods") > 0 && int_at(budget, "/status/disruptionsAllowed") <= 0
+        })
+        .map(|budget| format!("{}/{}", text::namespace(budget), text::name(budget)))
+        .take(BUDGETS_MAX)
+        .collect();
+    if !spent.is_empty() && would_preempt(pod) {
+        let budgets = listed(&spent);
+        finding.obstacle.push_str(&format!(
+            " It may not preempt pods whose PodDisruptionBudget allows no evictions, such as {budgets}."
+        ));
+    }
     let idle = facts.nodes.iter().find_map(|node| Some((node, condition(node, "NetworkUnavailable")?)));
     if let Some((node, why)) = idle.filter(|_| reasons.contains(NO_NETWORK)) {
         let sentence = because(&format!(" {} reports", text::name(node)), str_at(why, "/message"));
@@ -168,7 +195,7 @@ fn lost(reasons: &str) -> Option<&str> {
 }
 
 /// The claims of the pod that have no volume yet.
-fn unbound<'a>(pod: &Value, facts: &'a Facts) -> Vec<&'a Value> {
+pub fn unbound<'a>(pod: &Value, facts: &'a Facts) -> Vec<&'a Value> {
     let known = facts.others("PersistentVolumeClaim").unwrap_or_default();
     let named = |name: String| {
         known.iter().find(|claim| text::name(claim) == name && text::namespace(claim) == text::namespace(pod))
@@ -177,11 +204,9 @@ fn unbound<'a>(pod: &Value, facts: &'a Facts) -> Vec<&'a Value> {
 }
 
 /// Rewrites the claim's finding (`It has no volume yet: ...`) as a finding about the pod.
-fn without_volume(pod: &Value, facts: &Facts) -> Option<Finding> {
+pub fn without_volume(pod: &Value, facts: &Facts) -> Option<Finding> {
     // A claim that waits for its first consumer does not block scheduling.
-    let is_late =
-        |claim: &Value| facts.events_of(claim).last().is_some_and(|last| last["reason"] == "WaitForFirstConsumer");
-    let claim = unbound(pod, facts).into_iter().find(|claim| !is_late(claim))?;
+    let claim = unbound(pod, facts).into_iter().find(|claim| !storage::is_late(claim, facts))?;
     let mut finding = storage::claim(claim, facts)?;
     let sentence = finding.obstacle.strip_prefix("It ")?;
     finding.obstacle = format!("Its claim {} {sentence}", text::name(claim));

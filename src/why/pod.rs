@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, is_ready, stated, written};
 use crate::text::{self, because, counted, int_at, list_at, str_at};
-use crate::{container, ending, events, node, placement};
+use crate::{conditions, container, deadlock, ending, events, node, placement, storage};
 
 /// Whether the pod is healthy: running and ready, or succeeded, and not being deleted.
 pub fn is_well(pod: &Value) -> bool {
@@ -99,17 +99,39 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         _ => {}
     }
     if str_at(pod, "/spec/nodeName").is_empty() {
-        return vec![placement::finding(pod, facts)];
+        return vec![deadlock::surge(pod, facts).unwrap_or_else(|| placement::finding(pod, facts))];
     }
     let mut found = Vec::new();
     found.extend(lost_node(pod, facts));
-    found.extend(container::findings(pod, facts));
+    if found.is_empty() && str_at(pod, "/status/phase") == "Pending" {
+        let unbound = placement::unbound(pod, facts);
+        let bypassed = unbound.into_iter().find_map(|claim| storage::bypassed(claim, pod, facts));
+        if let Some(finding) = bypassed.or_else(|| placement::without_volume(pod, facts)) {
+            return vec![finding];
+        }
+    }
+    let mut containers = container::findings(pod, facts);
+    if found.is_empty()
+        && let Some(outdated) = deadlock::outdated(pod, facts)
+    {
+        found.push(outdated);
+        // Their advice is about a template that has already been changed.
+        for finding in &mut containers {
+            finding.help = None;
+        }
+    }
+    found.extend(containers);
     found.extend(resize(pod));
     if found.is_empty() && !is_well(pod) {
         found.push(begins(pod, facts));
     }
     found.extend(held_on_node(pod, facts));
     found
+}
+
+/// The errors in the conditions of a pod that is otherwise healthy.
+pub fn reported(pod: &Value) -> Vec<Finding> {
+    resize(pod).filter(|_| !is_over(pod)).map_or_else(|| conditions::findings(pod), |finding| vec![finding])
 }
 
 /// The finding for a terminating pod.
@@ -231,8 +253,14 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     }
 }
 
-/// Returns a finding if an in-place resize is pending.
+/// Returns a finding if an in-place resize has failed or is pending.
 fn resize(pod: &Value) -> Option<Finding> {
+    if let Some(failed) = condition(pod, "PodResizeInProgress").filter(|progress| progress["reason"] == "Error") {
+        let finding = Finding::new(because("Its resize has failed and is being retried", str_at(failed, "/message")));
+        return Some(
+            finding.helped_by("revert the resize, or recreate the pod with the new resources").by([written(failed)]),
+        );
+    }
     let pending = condition(pod, "PodResizePending")?;
     let why = because("Its resize is pending", str_at(pending, "/message"));
     let finding = Finding::new(why).by([written(pending)]);

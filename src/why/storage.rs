@@ -3,6 +3,8 @@
 //! Pure. Reads the events of the binding controller, the claim status written by the CSI sidecars, and the container
 //! states reported by nodes.
 
+use phalanx_api::meta;
+use phalanx_pods::volumes::SELECTED_NODE;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, named, stated, written};
@@ -21,6 +23,16 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
     if phase == "Lost" {
         return Some(Finding::new(format!("Its volume {} no longer exists.", str_at(object, "/spec/volumeName"))));
     }
+    if is_late(object, facts) {
+        let finding = facts.pods.iter().find_map(|pod| bypassed(object, pod, facts));
+        let finding = finding.unwrap_or_else(|| match facts.pods.first().map(named) {
+            Some(pod) => Finding::new(format!("Its volume will be provisioned when {pod} is scheduled."))
+                .helped_by(format!("run `phalanx why {pod}`")),
+            None => Finding::new("Its volume will be provisioned when the first pod uses it.")
+                .helped_by("start a pod that uses it"),
+        });
+        return Some(finding.by(facts.events_of(object).last().map(|event| events::describe(event, facts.now))));
+    }
     let Some(event) = facts.events_of(object).last() else {
         return Some(
             Finding::new("It has no volume yet.")
@@ -30,8 +42,6 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
     let (reason, message) = (str_at(event, "/reason"), str_at(event, "/message"));
     let class = str_at(object, "/spec/storageClassName");
     let finding = match reason {
-        "WaitForFirstConsumer" => Finding::new("Its volume will be provisioned when the first pod uses it.")
-            .helped_by("start a pod that uses it"),
         "ProvisioningFailed"
             if !class.is_empty() && message.contains("storageclass") && message.ends_with("not found") =>
         {
@@ -50,6 +60,33 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
         _ => Finding::new(because("It has no volume yet", message)),
     };
     Some(finding.by([events::describe(event, facts.now)]))
+}
+
+/// Whether an unbound claim waits for its first consumer. Events expire, so without any its class decides.
+pub fn is_late(claim: &Value, facts: &Facts) -> bool {
+    if let Some(last) = facts.events_of(claim).last() {
+        return last["reason"] == "WaitForFirstConsumer";
+    }
+    let mut classes = facts.others("StorageClass").unwrap_or_default().iter();
+    let class = classes.find(|class| text::name(class) == str_at(claim, "/spec/storageClassName"));
+    class.is_some_and(|class| class["volumeBindingMode"] == "WaitForFirstConsumer")
+}
+
+/// Returns a finding if an unbound claim waits for the scheduler, which never sees its pod.
+pub fn bypassed(claim: &Value, pod: &Value, facts: &Facts) -> Option<Finding> {
+    let node = str_at(pod, "/spec/nodeName");
+    if node.is_empty() || meta::annotation(claim, SELECTED_NODE).is_some() || !is_late(claim, facts) {
+        return None;
+    }
+    let (claim, pod) = (text::name(claim), named(pod));
+    let obstacle = format!(
+        "The claim {claim} gets its volume when the scheduler places a pod, but {pod} bypasses the \
+         scheduler with nodeName."
+    );
+    Some(
+        Finding::new(obstacle)
+            .helped_by(format!("recreate the pod with the nodeSelector {HOSTNAME}: {node} instead of nodeName")),
+    )
 }
 
 /// Returns a finding, with the node's advice, if a pod's node does not have the claim's data.

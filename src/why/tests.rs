@@ -1,1 +1,2 @@
+mod stuck;
 mod troubles;

@@ -9,8 +9,8 @@ use serde_json::Value;
 use crate::daemonset;
 use crate::events;
 use crate::facts::{Facts, Finding, condition, named, written};
-use crate::text::{self, because, counted, int_at, list_at, sentence, str_at};
-use crate::{disk_space, pod};
+use crate::text::{self, because, counted, int_at, list_at, str_at};
+use crate::{conditions, disk_space, pod};
 
 /// The condition reason of a Deployment whose rollout has made no progress for too long.
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
@@ -35,7 +35,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
         found.push(finding.helped_by(format!("`phalanx scale {shown} --replicas 1`")));
     }
     if found.is_empty() && facts.pods.is_empty() {
-        found.extend(lacking(object));
+        found.extend(conditions::findings(object));
         found.extend(daemonset::nowhere(object, facts));
         if int_at(object, "/spec/replicas") > 0 {
             found.push(Finding::new("It has no pods yet."));
@@ -46,21 +46,6 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
 
 pub fn suspended(obstacle: &str, shown: &str) -> Finding {
     Finding::new(obstacle).helped_by(format!("`phalanx patch {shown} -p '{{\"spec\":{{\"suspend\":false}}}}'`"))
-}
-
-/// Findings from the conditions of an object without pods, such as a CustomResourceDefinition or an APIService.
-fn lacking(object: &Value) -> Vec<Finding> {
-    let good = ["Available", "Established", "NamesAccepted", "Ready"];
-    let missing = list_at(object, "/status/conditions").iter().filter(|condition| {
-        condition["status"] == "False"
-            && good.contains(&str_at(condition, "/type"))
-            && !str_at(condition, "/message").is_empty()
-    });
-    let findings = missing.map(|c| {
-        let why = sentence(str_at(c, "/message"));
-        Finding::new(format!("It is not {}: {why}", str_at(c, "/type"))).by([written(c)])
-    });
-    findings.collect()
 }
 
 /// The finding for a Job that has failed permanently.
@@ -130,7 +115,7 @@ fn awaited<'a>(object: &Value, facts: &'a Facts, wanted: i64) -> Option<&'a Valu
 }
 
 /// The number in the name of a StatefulSet's pod.
-fn ordinal(pod: &Value) -> Option<i64> {
+pub fn ordinal(pod: &Value) -> Option<i64> {
     text::name(pod).rsplit('-').next()?.parse().ok()
 }
 

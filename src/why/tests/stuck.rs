@@ -1,0 +1,119 @@
+//! Deadlocks are named, and an error in a condition is never hidden.
+
+use serde_json::{Value, json};
+
+use crate::{Facts, Told, explain};
+
+fn said(facts: &Facts) -> String {
+    explain(facts).iter().map(Told::line).collect::<Vec<_>>().join("\n")
+}
+
+fn of(object: Value) -> Facts {
+    Facts { object, ..Facts::default() }
+}
+
+fn pod(name: &str, revision: &str, spec: Value, phase: &str, conditions: Value) -> Value {
+    let metadata = json!({"name": name, "labels": {"controller-revision-hash": revision}});
+    json!({"kind": "Pod", "metadata": metadata, "spec": spec, "status": {"phase": phase, "conditions": conditions}})
+}
+
+fn ready() -> Value {
+    json!({"type": "Ready", "status": "True"})
+}
+
+#[test]
+fn error_in_a_condition_is_reported_for_every_kind() {
+    for (kind, status, reason, is_error) in [
+        ("Synced", "False", "", true),
+        ("Degraded", "True", "", true),
+        ("KernelDeadlock", "True", "", true),
+        ("NonStructuralSchema", "True", "", true),
+        ("Issuing", "False", "RequestFailed", true),
+        ("Degraded", "False", "ErrorResolved", false),
+        ("Issuing", "False", "NoErrors", false),
+        ("Progressing", "True", "Failover", false),
+    ] {
+        let condition = json!({"type": kind, "status": status, "reason": reason, "message": "boom"});
+        let status = json!({"phase": "Bound", "conditions": [ready(), condition]});
+        for of_kind in ["Widget", "Node", "PersistentVolumeClaim", "PodDisruptionBudget"] {
+            let told = said(&of(json!({"kind": of_kind, "metadata": {"name": "x"}, "status": status})));
+            assert_eq!(told.contains("boom"), is_error, "{of_kind} {condition}: {told}");
+        }
+    }
+}
+
+#[test]
+fn failed_resize_is_reported_for_the_pod_and_its_workload() {
+    let failed = json!({"type": "PodResizeInProgress", "status": "True", "reason": "Error", "message": "in use"});
+    let pod = pod("p", "a", json!({"nodeName": "n1"}), "Running", json!([ready(), failed]));
+    let workload = Facts { pods: vec![pod.clone()], ..of(json!({"kind": "Deployment", "metadata": {"name": "d"}})) };
+    for told in [said(&of(pod)), said(&workload)] {
+        assert!(told.starts_with("pod/p: Its resize has failed and is being retried: in use."), "{told}");
+    }
+}
+
+#[test]
+fn unready_pod_of_an_abandoned_template_should_be_deleted() {
+    let told = |update: &str| {
+        let set = json!({"kind": "StatefulSet", "metadata": {"name": "db"}, "status": {"updateRevision": update}});
+        said(&Facts { pods: vec![pod("db-0", "bad", json!({"nodeName": "n1"}), "Running", json!([]))], ..of(set) })
+    };
+    assert!(told("good").contains("`phalanx delete pod db-0`"), "{}", told("good"));
+    assert!(!told("bad").contains("delete"), "{}", told("bad"));
+}
+
+#[test]
+fn surge_names_the_old_pod_that_has_the_host_port() {
+    let containers = json!([{"ports": [{"hostPort": 80}]}]);
+    let message = "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports.";
+    let unscheduled = json!([{"type": "PodScheduled", "status": "False", "message": message}]);
+    let pods = [
+        pod("old", "a", json!({"nodeName": "n1", "containers": containers}), "Running", json!([ready()])),
+        pod("new", "b", json!({"containers": containers}), "Pending", unscheduled),
+    ];
+    let told = |kind: &str, replicas: u32| {
+        let rolling = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": "25%"}});
+        let spec = json!({"replicas": replicas, "strategy": rolling, "updateStrategy": rolling});
+        said(&Facts { pods: pods.to_vec(), ..of(json!({"kind": kind, "metadata": {"name": "x"}, "spec": spec})) })
+    };
+    for (kind, setting) in [("DaemonSet", "(maxSurge)"), ("Deployment", "(maxUnavailable")] {
+        let told = told(kind, 1);
+        assert!(told.contains("the old pod/old uses the host port 80") && told.contains(setting), "{told}");
+    }
+    assert!(!told("Deployment", 4).contains("deadlocked"));
+}
+
+#[test]
+fn node_name_is_blamed_for_a_claim_that_waits_for_the_scheduler() {
+    let volumes = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
+    let pod = pod("p", "a", json!({"nodeName": "n1", "volumes": volumes}), "Pending", json!([]));
+    let claim = json!({"kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
+        "spec": {"storageClassName": "local"}, "status": {"phase": "Pending"}});
+    let class = json!({"metadata": {"name": "local"}, "volumeBindingMode": "WaitForFirstConsumer"});
+    for object in [&pod, &claim] {
+        let others = [("PersistentVolumeClaim", vec![claim.clone()]), ("StorageClass", vec![class.clone()])].into();
+        let told = said(&Facts { pods: vec![pod.clone()], others, ..of(object.clone()) });
+        assert!(told.contains("pod/p bypasses the scheduler with nodeName") && told.contains("nodeSelector"), "{told}");
+    }
+}
+
+#[test]
+fn budget_that_limits_preemption_is_named() {
+    let message = "0/1 nodes are available: 1 Insufficient cpu.";
+    let unscheduled = json!([{"type": "PodScheduled", "status": "False", "message": message}]);
+    let budget = json!({"metadata": {"name": "db", "namespace": "shop"}, "status": {"expectedPods": 1}});
+    let others = [("PodDisruptionBudget", vec![budget])].into();
+    let told = said(&Facts { others, ..of(pod("p", "a", json!({"priority": 9}), "Pending", unscheduled)) });
+    assert!(told.contains("allows no evictions, such as shop/db."), "{told}");
+}
+
+#[test]
+fn deleted_definition_names_the_webhook_instead_of_its_finalizer() {
+    let metadata = json!({"name": "x", "deletionTimestamp": "2026-01-01T00:00:00Z",
+        "finalizers": ["customresourcecleanup.apiextensions.k8s.io"]});
+    let failed = json!({"type": "Terminating", "status": "True", "reason": "InstanceDeletionFailed",
+        "message": "conversion webhook for example.org/v1, Kind=Gadget failed"});
+    let status = json!({"conditions": [failed]});
+    let told = said(&of(json!({"kind": "CustomResourceDefinition", "metadata": metadata, "status": status})));
+    assert!(told.contains("start that conversion webhook") && !told.contains("finalizer"), "{told}");
+}
