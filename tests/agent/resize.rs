@@ -61,3 +61,20 @@ async fn deferred_resize_survives_agent_restart_and_honors_resize_policy() {
     node.control.container("u1", "started again with more memory", |of| of.restart_count == 1 && of.ready).await;
     assert!(node.control.event("u1", "Killing").await.ends_with("resize requires restart"));
 }
+
+#[tokio::test]
+async fn running_init_container_is_resized_in_place() {
+    let node = Node::start().await;
+    for cpu in ["100m", "200m"] {
+        let mut spec = sh_with(SLEEP, json!({}));
+        let resources = json!({"requests": {"cpu": cpu}});
+        spec["initContainers"] = json!([{"name": "init", "command": ["sleep", "1000"], "resources": resources}]);
+        node.control.apply("web", "u1", spec);
+        let resized = node.control.until("it runs with its resources", |control| {
+            let status = control.status("u1")?.init_container_statuses?.into_iter().next()?;
+            let runs = status.state.as_ref()?.running.is_some();
+            (runs && requests(&status) == (cpu.to_owned(), cpu.to_owned())).then_some(status.restart_count)
+        });
+        assert_eq!(resized.await, 0);
+    }
+}

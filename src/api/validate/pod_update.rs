@@ -166,11 +166,11 @@ pub fn resize(old: &Object, new: &Object, causes: &mut Causes) {
     }
     for list in ["initContainers", "containers"] {
         for (at, (before, after)) in items(&old["spec"][list]).iter().zip(items(&new["spec"][list])).enumerate() {
-            if list == "initContainers" && text(before, "restartPolicy") != "Always" {
-                if before != after {
-                    causes.forbidden("spec", "resources for non-sidecar init containers are immutable");
-                }
-                continue;
+            let is_init = list == "initContainers" && text(before, "restartPolicy") != "Always";
+            let restarts = |policy: &Value| policy["restartPolicy"] == "RestartContainer";
+            if is_init && before != after && items(&after["resizePolicy"]).iter().any(restarts) {
+                let why = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+                causes.forbidden(format!("spec.{list}[{at}]"), why);
             }
             kept(&before["resources"], &after["resources"], &format!("spec.{list}[{at}].resources"), causes);
             if without_cpu_and_memory(before) != without_cpu_and_memory(after) {
@@ -178,6 +178,7 @@ pub fn resize(old: &Object, new: &Object, causes: &mut Causes) {
                     "spec",
                     match list {
                         "containers" => "only cpu and memory resources are mutable",
+                        _ if is_init => "only cpu and memory resources for init containers are mutable",
                         _ => "only cpu and memory resources for sidecar containers are mutable",
                     },
                 );

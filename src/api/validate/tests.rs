@@ -322,10 +322,17 @@ fn a_resize_changes_cpu_and_memory_and_nothing_else() {
     assert_eq!(refused("/spec/initContainers/1/resources", resources("200m")), none);
     assert_eq!(refused("/spec/containers/0/image", json!("other")), none, "what is no resource is left as it was");
     let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
-    assert_eq!(refused("/spec/containers/0/resizePolicy", policy), none);
+    assert_eq!(refused("/spec/containers/0/resizePolicy", policy.clone()), none);
+    assert_eq!(refused("/spec/initContainers/0/resources", resources("200m")), none);
     assert_eq!(
-        refused("/spec/initContainers/0/resources", resources("200m")),
-        ["spec: Forbidden: resources for non-sidecar init containers are immutable"]
+        refused("/spec/initContainers/0/resizePolicy", policy),
+        [
+            "spec.initContainers[0]: Forbidden: non-sidecar init containers with a resize policy of RestartContainer cannot be resized"
+        ]
+    );
+    assert_eq!(
+        refused("/spec/initContainers/0/resources/requests/ephemeral-storage", json!("1Gi")),
+        ["spec: Forbidden: only cpu and memory resources for init containers are mutable"]
     );
     assert_eq!(
         refused("/spec/containers/0/resources/requests/ephemeral-storage", json!("1Gi")),
