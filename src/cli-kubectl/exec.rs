@@ -105,6 +105,9 @@ pub async fn attach(args: AttachArgs, global: &Global) -> Result<(), CliError> {
     let container = pod::container(&pod, &args.container, args.quiet)?;
     let path = session::path(&client.namespace, text::name(&pod), container, None, &wanted);
     session::interactive(&client, &path, &wanted).await?;
+    if wanted.stdin && !wanted.tty && pod::keeps_stdin_open(&pod, container) {
+        return Ok(());
+    }
     // The attach protocol does not report the exit code.
     let reported = tokio::time::timeout(EXIT_CODE_TIMEOUT, exit_code(&client, &pod, container)).await;
     let code = reported.unwrap_or_else(|_| {

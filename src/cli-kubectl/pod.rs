@@ -116,6 +116,12 @@ pub fn container<'a>(pod: &'a Value, named: &'a str, is_quiet: bool) -> Result<&
     }
 }
 
+/// Whether a container runs on when the input of an attached client ends, which then ends the session.
+pub fn keeps_stdin_open(pod: &Value, container: &str) -> bool {
+    let mut all = CONTAINERS.into_iter().flat_map(|(list, _)| text::list_at(pod, list));
+    all.any(|of| of["name"] == container && of["stdin"] == true && (of["stdinOnce"] != true || of["tty"] == true))
+}
+
 /// Reports a remote command's exit code and makes it this program's.
 ///
 /// # Errors

@@ -176,6 +176,7 @@ async fn attached(client: &ApiClient, args: &RunArgs) -> Result<(), CliError> {
             Err(CliError::Server { message, .. }) => {
                 warn(&format!("warning: couldn't attach to pod/{}, falling back to its log: {message}", args.name));
             }
+            ended if wanted.stdin && !wanted.tty && crate::pod::keeps_stdin_open(&pod, container) => return ended,
             ended => {
                 ended?;
                 return outcome_soon(client, &path, args, container).await;

@@ -5,7 +5,7 @@
 //!        ── WebSocket with SPDY/3.1 in it, or plain ── tunnel ─────┴─ relay ── NodeAccess::open ──▶ the pod's node
 //! ```
 //! Every check happens before the upgrade, and later failures are reported in the client's protocol. A stalled client
-//! blocks only itself. When a client disconnects, whatever was started for it is stopped.
+//! blocks only itself. When a client disconnects, the node still receives all input that it sent.
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use axum::response::Response;
 use futures::{Sink, SinkExt, Stream, StreamExt};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tokio_util::codec::{BytesCodec, FramedRead, FramedWrite};
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
@@ -58,6 +59,8 @@ const FIRST_SIZE: Duration = Duration::from_millis(250);
 const PING: Duration = Duration::from_secs(2);
 /// How long a client gets to close the connection. Closing it from our side may lose the last output.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the input of a disconnected client is kept for a command that has not read it yet.
+const INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The container streams that a client requests.
 #[derive(Clone, Copy)]
@@ -265,9 +268,11 @@ impl Connection {
                 // A command that has exited reads no more input. Its status arrives in the other direction.
                 let _ = to_node.send(frame).await;
             }
-            false
+            // Dropping the stream unfinished would discard the input that the node has not read yet.
+            let _ = to_node.get_mut().shutdown().await;
         };
-        let down = async {
+        // Owns `from_node`, so that the node notices when the client no longer takes output.
+        let down = async move {
             loop {
                 let frame = match from_node.next().await {
                     Some(Ok(frame)) => frame,
@@ -288,8 +293,16 @@ impl Connection {
                 }
             }
         };
+        let down = async {
+            let finished = down.await;
+            if !finished {
+                // `up` goes on with the input that the client sent before it disconnected.
+                tokio::time::sleep(INPUT_DRAIN_TIMEOUT).await;
+            }
+            finished
+        };
         tokio::select! {
-            finished = up => finished,
+            () = up => false,
             finished = down => finished,
             () = self.stopping.cancelled() => false,
         }

@@ -131,6 +131,17 @@ impl RunningContainers {
 }
 
 impl Agent {
+    /// Whether a container's stdin stays open when the input of an attached client ends.
+    pub fn keeps_stdin_open(&self, pod: &PodRef, name: &str) -> bool {
+        let uid = self.running_containers.mirrors.local_uid(&pod.uid);
+        let Some(known) = self.running_containers.assignments.find(&uid) else { return false };
+        let Some(spec) = &known.pod.spec else { return false };
+        let ephemeral = spec.ephemeral_containers.iter().flatten().map(|of| (&of.name, of.stdin_once, of.tty));
+        let others = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        let mut all = others.map(|of| (&of.name, of.stdin_once, of.tty)).chain(ephemeral);
+        all.any(|(of, once, tty)| of == name && (once != Some(true) || tty == Some(true)))
+    }
+
     /// Connects to a port at the pod's address, like any client in the cluster. This does not reach servers that listen
     /// only on the pod's loopback interface.
     ///

@@ -50,6 +50,9 @@ pub struct Session {
 pub trait SessionControl: Send + Sync {
     /// Resizes the terminal. Does nothing if there is none.
     async fn resize(&self, size: TerminalSize) -> Result<(), RuntimeError>;
+    /// Releases the terminal of an exec, if there is one. The process gets a hangup once the session's streams are
+    /// dropped too.
+    fn hang_up(&self) {}
     /// Resolves when the process has exited. May be called any number of times.
     async fn wait(&self) -> ExitStatus;
 }

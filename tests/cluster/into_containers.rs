@@ -1,13 +1,11 @@
 //! Tests exec, attach, cp, port-forward, run and debug on a real cluster, with both kubectl and `phalanx`.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use phalanx::cluster::launcher::processes;
 use phalanx::k8s_openapi::api::core::v1::Pod;
 use phalanx::kube;
 use phalanx::kube::config::{KubeConfigOptions, Kubeconfig};
@@ -118,13 +116,6 @@ fn with_pod() -> Cluster {
     cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}).to_string());
     cluster.settled(1);
     cluster
-}
-
-/// Returns whether any process on the machine has `word` in its command line.
-fn runs(word: &str) -> bool {
-    processes::table()
-        .into_values()
-        .any(|p| p.args.first().is_some_and(|a| a == "sleep") && p.args.iter().any(|a| a == word))
 }
 
 fn exit_codes_and_streams(client: &Client) {
@@ -248,19 +239,35 @@ fn attached(client: &Client) {
     child.0.stdin.as_mut().expect("piped").write_all(b"this\n").expect("written");
     let mut said = BufReader::new(child.0.stdout.take().expect("piped")).lines().map_while(Result::ok);
     assert!(said.any(|line| line == "got this"));
+    drop(child.0.stdin.take());
+    assert!(child.0.wait().expect("ended").success(), "the session ends with its input");
 }
 
-fn a_killed_client_leaves_nothing(client: &Client, cluster: &Cluster) {
+/// Kills the client of a command, which must get EOF and go on, or a hangup if it has a terminal.
+fn a_command_outlives_its_client(client: &Client, cluster: &Cluster) {
     static BEGUN: AtomicU32 = AtomicU32::new(0);
-    // A unique duration that identifies the process.
-    let seconds = format!("{}{}", 7_000_000 + std::process::id(), BEGUN.fetch_add(1, Ordering::Relaxed));
-    let mut command = client.command(&format!("exec -i web -- sleep {seconds}"), "");
-    // Send more input than the command ever reads: buffered data must not hide the client's disconnect.
-    let endless = File::open("/dev/zero").expect("zeros");
-    let child = Running(command.stdin(endless).stdout(Stdio::null()).spawn().expect("run"));
-    cluster.wait_for("the command runs", || runs(&seconds));
-    drop(child);
-    cluster.wait_for("the command ends with its client", || !runs(&seconds));
+    for tty in [false, true] {
+        let file = cluster.dir().join(format!("outlives-{}", BEGUN.fetch_add(1, Ordering::Relaxed)));
+        let (began, path) = (file.with_extension("began"), file.display());
+        let (_master, process) = terminal::open(Some(TerminalSize { width: 80, height: 25 })).expect("a terminal");
+        let (line, script, stdin) = match tty {
+            // More output than a pipe holds, after the client is gone.
+            false => (
+                "exec -i web",
+                format!("touch {path}.began; cat && head -c 300000 /dev/zero && touch {path}"),
+                Stdio::piped(),
+            ),
+            true => (
+                "exec -it web",
+                format!("trap 'touch {path}; exit' HUP; touch {path}.began; sleep 1000 & wait"),
+                Stdio::from(process.try_clone().expect("cloned")),
+            ),
+        };
+        let child = Running(client.command(line, &script).stdin(stdin).stdout(process).spawn().expect("run"));
+        cluster.wait_for("the command runs", || began.exists());
+        drop(child);
+        cluster.wait_for("the command goes on without its client", || file.exists());
+    }
 }
 
 fn a_stalled_reader_stalls_itself(client: &Client) {
@@ -332,7 +339,7 @@ fn kubectl_exec_attach_and_port_forward_work() {
             forwarded_ports(&older, echo);
         });
         for client in [&kubectl, &older] {
-            scope.spawn(move || a_killed_client_leaves_nothing(client, cluster));
+            scope.spawn(move || a_command_outlives_its_client(client, cluster));
         }
         scope.spawn(|| runs_once(&kubectl));
     });
@@ -355,7 +362,7 @@ fn phalanx_exec_attach_and_port_forward_work() {
             much_both_ways(&phalanx);
             forwarded_ports(&phalanx, echo);
         });
-        scope.spawn(|| a_killed_client_leaves_nothing(&phalanx, cluster));
+        scope.spawn(|| a_command_outlives_its_client(&phalanx, cluster));
         scope.spawn(|| {
             looks_beside(&phalanx);
             ends_alike(&phalanx, cluster);

@@ -6,18 +6,20 @@
 //!                which carries the exit code for exec only
 //! port           one `Status` frame; on success, the connection's bytes follow, with half-close
 //! ```
-//! Nodes accept streams only from servers, which authorize the client. If the stream breaks, the node stops what it
-//! started for the session. Every member calls `serve`; the gateway calls `open`.
+//! Nodes accept streams only from servers, which authorize the client. A command outlives its client, as under
+//! containerd: it gets the input that was sent and then EOF, or a hangup if it has a terminal, and its output is
+//! discarded. Every member calls `serve`; the gateway calls `open`.
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join, maybe_done};
 use futures::{SinkExt, StreamExt};
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{RecvStream, SendStream, Transport};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::{unreachable, with_liveness_check};
@@ -36,13 +38,34 @@ const SESSIONS_MAX: usize = 1_000;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The idle timeout for output after the command has exited. Its child processes may keep the pipes open.
 const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The maximum number of commands per node that run without a client for as long as they like. Each holds one of the
+/// 256 connections of its pod's shim, which probes need too.
+const DETACHED_MAX: usize = 128;
+/// How long a command beyond [`DETACHED_MAX`] may run, and how long a terminal or a main process gets to accept the
+/// input of a disconnected client.
+const DETACHED_GRACE: Duration = Duration::from_secs(60);
+/// How long a process gets to read and answer its last input before a hangup or the end of an attach.
+const LINGER: Duration = Duration::from_millis(500);
+/// The pause between reads of discarded output, so that an endless writer does not keep the agent busy.
+const DISCARD_PAUSE: Duration = Duration::from_millis(10);
+
+/// Decides what follows the end of a session's input, or a disconnect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Exec,
+    ExecWithTerminal,
+    Attach,
+    /// The container's stdin stays open, so the end of the input ends the session instead.
+    AttachUntilEof,
+}
 
 /// Serves exec, attach and port-forward sessions for this member's pods to servers.
 pub fn serve(transport: &Transport, agent: &Arc<Agent>, servers: watch::Receiver<Vec<String>>) {
     let agent = agent.clone();
     let permits = Arc::new(Semaphore::new(SESSIONS_MAX));
+    let detached = Arc::new(Semaphore::new(DETACHED_MAX));
     transport.serve_stream(STREAMS_PATH, move |peer, header, send, recv| {
-        let (agent, permits) = (agent.clone(), permits.clone());
+        let (agent, permits, detached) = (agent.clone(), permits.clone(), detached.clone());
         let allowed = servers.borrow().iter().any(|server| **server == *peer.node);
         async move {
             if !allowed {
@@ -63,35 +86,49 @@ pub fn serve(transport: &Transport, agent: &Arc<Agent>, servers: watch::Receiver
                 }
                 return;
             };
-            if let Err(error) = answer(&agent, &header, send, recv).await {
+            if let Err(error) = answer(&agent, &header, send, recv, &detached).await {
                 tracing::debug!(node = %peer.node, %error, "a connection to a pod was interrupted");
             }
         }
     });
 }
 
-async fn answer(agent: &Agent, header: &[u8], send: SendStream, recv: RecvStream) -> io::Result<()> {
+async fn answer(
+    agent: &Agent,
+    header: &[u8],
+    send: SendStream,
+    recv: RecvStream,
+    detached: &Semaphore,
+) -> io::Result<()> {
     let way: Way = serde_json::from_slice(header)?;
     let pod = PodRef { namespace: way.namespace, name: way.pod, uid: way.uid };
     let mut to_server = FramedWrite::new(send, Frames);
-    let is_attached = matches!(way.to, Destination::Attach { .. });
-    let opened = match way.to {
-        Destination::Exec { container, request } => agent.open_exec(&pod, &container, request).await,
-        Destination::Attach { container, stdin } => agent.attach(&pod, &container).await.map(|mut session| {
-            session.stdin = session.stdin.filter(|_| stdin);
-            session
-        }),
+    let (kind, opened) = match way.to {
+        Destination::Exec { container, request } => {
+            let kind = if request.tty { Kind::ExecWithTerminal } else { Kind::Exec };
+            (kind, agent.open_exec(&pod, &container, request).await)
+        }
+        Destination::Attach { container, stdin } => {
+            let kind = if agent.keeps_stdin_open(&pod, &container) { Kind::AttachUntilEof } else { Kind::Attach };
+            let opened = agent.attach(&pod, &container).await;
+            (kind, opened.map(|session| Session { stdin: session.stdin.filter(|_| stdin), ..session }))
+        }
         Destination::Port(port) => return answer_port(agent.dial(&pod, port).await, to_server, recv).await,
         Destination::Address(port) => return answer_port(agent.dial_address(&pod, port).await, to_server, recv).await,
     };
     match opened {
-        Ok(session) => forward_session(session, is_attached, &mut to_server, FramedRead::new(recv, Frames)).await?,
-        Err(error) => {
-            let status = Status::internal(error);
-            to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&status)?)).await?;
+        Ok(session) => {
+            forward_session(session, kind, to_server, FramedRead::new(recv, Frames), detached).await;
+            Ok(())
         }
+        Err(error) => send_status(&mut to_server, Status::internal(error)).await,
     }
-    to_server.into_inner().finish().await
+}
+
+/// Sends the last frame of a session.
+async fn send_status(to_server: &mut FramedWrite<impl AsyncWrite + Unpin, Frames>, status: Status) -> io::Result<()> {
+    to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&status)?)).await?;
+    to_server.get_mut().shutdown().await
 }
 
 /// Reports whether the port accepted the connection, then forwards it.
@@ -110,18 +147,77 @@ async fn answer_port(
     forward_port(connection, send, recv).await
 }
 
-/// Forwards a session's streams until its process has exited and all output is sent, or the client disconnects.
+/// Forwards a session's streams until its process has exited and all output is sent. If the client disconnects first,
+/// holds the session of a command until it exits, because dropping the session would kill it.
 async fn forward_session(
     session: Session,
-    is_attached: bool,
-    to_server: &mut FramedWrite<SendStream, Frames>,
-    from_server: FramedRead<RecvStream, Frames>,
-) -> io::Result<()> {
-    let Session { stdin, stdout, stderr, control } = session;
-    tokio::select! {
-        gone = take_input(from_server, stdin, &*control) => Err(gone),
-        sent = send_output(to_server, stdout, stderr, &*control, is_attached) => sent,
+    kind: Kind,
+    mut to_server: FramedWrite<impl AsyncWrite + Unpin, Frames>,
+    from_server: FramedRead<impl AsyncRead + Unpin, Frames>,
+    detached: &Semaphore,
+) {
+    let Session { stdin, mut stdout, mut stderr, control } = session;
+    let is_attached = matches!(kind, Kind::Attach | Kind::AttachUntilEof);
+    let eof = Notify::new();
+    let mut input = Box::pin(maybe_done(take_input(from_server, stdin, &*control, &eof)));
+    let output = async {
+        let after_eof = async {
+            eof.notified().await;
+            tokio::time::sleep(LINGER).await;
+        };
+        let status = tokio::select! {
+            status = send_output(&mut to_server, &mut stdout, &mut stderr, &*control, is_attached) => status?,
+            () = after_eof, if kind == Kind::AttachUntilEof => Status::of_exit_code(0),
+        };
+        send_status(&mut to_server, status).await
+    };
+    let is_over = tokio::select! {
+        () = &mut input => false,
+        sent = output => sent.is_ok(),
+    };
+    if is_over {
+        return;
     }
+    drop(to_server);
+    let discarding = join(discard(stdout), discard(stderr));
+    if kind == Kind::Exec {
+        tokio::select! {
+            _ = join(input, discarding) => {}
+            () = wait_detached(&*control, detached) => {}
+        }
+        return;
+    }
+    let delivered = async move {
+        let _ = tokio::time::timeout(DETACHED_GRACE, input).await;
+        tokio::time::sleep(LINGER).await;
+    };
+    tokio::select! {
+        _ = discarding => {}
+        () = delivered => {}
+    }
+    if kind == Kind::ExecWithTerminal {
+        control.hang_up();
+        wait_detached(&*control, detached).await;
+    }
+}
+
+/// Waits for the exit of a command that has no client. Gives up after a grace period if there are too many of them.
+async fn wait_detached(control: &dyn SessionControl, detached: &Semaphore) {
+    let permit = detached.try_acquire();
+    if permit.is_ok() {
+        control.wait().await;
+    } else if tokio::time::timeout(DETACHED_GRACE, control.wait()).await.is_err() {
+        tracing::warn!("stopping an exec command: {DETACHED_MAX} others already run without a client on this node");
+    }
+}
+
+/// Reads output that nobody receives, so that the process neither blocks nor gets SIGPIPE. Never resolves.
+async fn discard(mut from: Option<Output>) {
+    let mut bytes = vec![0; FRAME_BYTES_MAX];
+    while let Ok(1..) = read(&mut from, &mut bytes).await {
+        tokio::time::sleep(DISCARD_PAUSE).await;
+    }
+    std::future::pending::<()>().await;
 }
 
 /// Forwards a connection until the pod closes it or the client disconnects.
@@ -166,18 +262,15 @@ async fn forward_port(mut connection: TcpStream, mut send: SendStream, mut recv:
     }
 }
 
-/// Forwards the client's input. Returns only when the client disconnects.
+/// Forwards the client's input, and notifies `eof` if the client closes it. Returns when the client has disconnected
+/// and all of its input is written, which closes stdin.
 async fn take_input(
-    mut frames: FramedRead<RecvStream, Frames>,
+    mut frames: FramedRead<impl AsyncRead + Unpin, Frames>,
     mut stdin: Option<Input>,
     control: &dyn SessionControl,
-) -> io::Error {
-    loop {
-        let frame = match frames.next().await {
-            Some(Ok(frame)) => frame,
-            Some(Err(error)) => return error,
-            None => return io::ErrorKind::UnexpectedEof.into(),
-        };
+    eof: &Notify,
+) {
+    while let Some(Ok(frame)) = frames.next().await {
         match frame.channel {
             Channel::Stdin => {
                 if let Some(open) = &mut stdin {
@@ -194,6 +287,7 @@ async fn take_input(
             Channel::Close if frame.ends(Channel::Stdin) => {
                 if let Some(mut open) = stdin.take() {
                     let _ = open.shutdown().await;
+                    eof.notify_one();
                 }
             }
             Channel::Resize => {
@@ -207,20 +301,21 @@ async fn take_input(
     }
 }
 
+/// Sends output until the process has exited, and returns the session's final status.
 async fn send_output(
-    to_server: &mut FramedWrite<SendStream, Frames>,
-    mut stdout: Option<Output>,
-    mut stderr: Option<Output>,
+    to_server: &mut FramedWrite<impl AsyncWrite + Unpin, Frames>,
+    stdout: &mut Option<Output>,
+    stderr: &mut Option<Output>,
     control: &dyn SessionControl,
     is_attached: bool,
-) -> io::Result<()> {
+) -> io::Result<Status> {
     let (mut out, mut err) = (vec![0; FRAME_BYTES_MAX], vec![0; FRAME_BYTES_MAX]);
     let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
     let mut exit = None;
     while exit.is_none() || stdout.is_some() || stderr.is_some() {
         let frame = tokio::select! {
-            read = read(&mut stdout, &mut out) => piece(Channel::Stdout, &mut stdout, &out, read),
-            read = read(&mut stderr, &mut err) => piece(Channel::Stderr, &mut stderr, &err, read),
+            read = read(stdout, &mut out) => piece(Channel::Stdout, stdout, &out, read),
+            read = read(stderr, &mut err) => piece(Channel::Stderr, stderr, &err, read),
             status = control.wait(), if exit.is_none() => {
                 exit = Some(status);
                 None
@@ -232,7 +327,7 @@ async fn send_output(
             to_server.send(frame).await?;
         }
     }
-    to_server.send(Frame::new(Channel::Status, serde_json::to_vec(&end(exit, is_attached))?)).await
+    Ok(end(exit, is_attached))
 }
 
 /// Returns the final status of a session. As with a kubelet, attach reports only connection failures. On any other
@@ -294,7 +389,45 @@ pub async fn open(transport: &Transport, node: &str, way: &Way) -> Result<Stream
 
 #[cfg(test)]
 mod tests {
+    use phalanx_runtime::{RuntimeError, TerminalSize};
+
     use super::*;
+
+    /// A process that never exits.
+    struct Endless;
+
+    #[async_trait::async_trait]
+    impl SessionControl for Endless {
+        async fn resize(&self, _: TerminalSize) -> Result<(), RuntimeError> {
+            Ok(())
+        }
+
+        async fn wait(&self) -> ExitStatus {
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_detached_command_gets_its_input_and_is_stopped_only_beyond_the_limit() {
+        for permits in [1, 0] {
+            let (stdin, mut process) = tokio::io::duplex(1);
+            let session =
+                Session { stdin: Some(Box::pin(stdin)), stdout: None, stderr: None, control: Arc::new(Endless) };
+            // The client is gone before the session begins.
+            let (gone, _) = tokio::io::duplex(1);
+            let (to, from) = (FramedWrite::new(gone, Frames), FramedRead::new(&b"\0\0\0\0\x04sent"[..], Frames));
+            let (detached, mut received) = (Semaphore::new(permits), String::new());
+            let held =
+                tokio::time::timeout(DETACHED_GRACE * 2, forward_session(session, Kind::Exec, to, from, &detached));
+            let began = tokio::time::Instant::now();
+            let reading = async {
+                process.read_to_string(&mut received).await.unwrap();
+                assert!(began.elapsed() < DETACHED_GRACE, "EOF follows the input");
+            };
+            let (stopped, ()) = tokio::join!(held, reading);
+            assert_eq!((received.as_str(), stopped.is_ok()), ("sent", permits == 0));
+        }
+    }
 
     #[test]
     fn exec_reports_an_exit_code_but_attach_does_not() {

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::websocket::resize;
-use super::{CLOSE_TIMEOUT, Connection, PING, Wanted};
+use super::{CLOSE_TIMEOUT, Connection, INPUT_DRAIN_TIMEOUT, PING, Wanted};
 use crate::{Destination, Streams, Way};
 use phalanx_api::Status;
 use phalanx_runtime::attach::{self, Channel};
@@ -61,11 +61,13 @@ impl SpdyStream {
     }
 }
 
-/// Runs the SPDY session until the client disconnects, and passes new streams to `accept`.
+/// Runs the SPDY session until the client disconnects, and passes new streams to `accept`. Once writing fails,
+/// what the client has already sent is still read for up to `drain`.
 async fn run_session(
     mut from: impl Stream<Item = io::Result<Bytes>> + Unpin,
     mut to: impl Sink<Bytes> + Unpin,
     accept: mpsc::Sender<SpdyStream>,
+    drain: Duration,
 ) {
     let (output, mut waiting) = mpsc::channel::<Frame>(FRAMES_WAITING);
     let write = async {
@@ -94,18 +96,19 @@ async fn run_session(
                     Ok(None) => break,
                     Err(error) => return tracing::debug!(%error, "the client sent invalid SPDY"),
                 };
-                if let Some(reply) = reply
-                    && output.send(reply).await.is_err()
-                {
-                    return;
+                if let Some(reply) = reply {
+                    let _ = output.send(reply).await;
                 }
             }
         }
     };
+    let mut read = std::pin::pin!(read);
     tokio::select! {
         () = write => {}
-        () = read => {}
+        () = &mut read => return,
     }
+    drop(waiting);
+    let _ = tokio::time::timeout(drain, read).await;
 }
 
 /// Handles a frame and returns the reply, if any.
@@ -191,7 +194,7 @@ pub async fn forward_ports(
         }
     };
     tokio::select! {
-        () = run_session(from, to, accept) => {}
+        () = run_session(from, to, accept, Duration::ZERO) => {}
         () = serve => {}
         () = connection.stopping.cancelled() => {}
     }
@@ -255,7 +258,7 @@ pub async fn remote_command(
     wanted: Wanted,
 ) {
     let (accept, mut accepted) = mpsc::channel::<SpdyStream>(1);
-    let mut speaking = std::pin::pin!(run_session(from, to, accept));
+    let mut speaking = std::pin::pin!(run_session(from, to, accept, INPUT_DRAIN_TIMEOUT));
     let serve = async {
         let expected = [true, wanted.stdin, wanted.stdout, wanted.stderr, wanted.tty];
         let expected = expected.into_iter().filter(|is| *is).count();
@@ -266,8 +269,9 @@ pub async fn remote_command(
                 streams.insert(stream.header("streamtype").to_owned(), stream);
             }
         };
-        let in_time = tokio::time::timeout(STREAMS_DEADLINE, gathered).await.is_ok();
-        let Some(error) = streams.remove("error").filter(|_| in_time) else { return };
+        let _ = tokio::time::timeout(STREAMS_DEADLINE, gathered).await;
+        let is_complete = streams.len() == expected;
+        let Some(error) = streams.remove("error").filter(|_| is_complete) else { return };
         let (stdout, stderr) = (streams.remove("stdout"), streams.remove("stderr"));
         let stdin = pieces(streams.remove("stdin")).flat_map(|piece| {
             let Some(bytes) = piece else { return futures::stream::iter(vec![attach::Frame::end_of(Channel::Stdin)]) };
@@ -277,7 +281,8 @@ pub async fn remote_command(
         });
         let sizes = pieces(streams.remove("resize"))
             .filter_map(|piece| std::future::ready(piece.and_then(|json| last_size(&json))));
-        let from_client = futures::stream::select(Box::pin(stdin), Box::pin(sizes)).chain(futures::stream::pending());
+        let disconnected = futures::stream::once(error.output.closed()).filter_map(|()| std::future::ready(None));
+        let from_client = futures::stream::select(Box::pin(stdin), Box::pin(sizes)).chain(disconnected);
         let (out, err, end) = (stdout.as_ref(), stderr.as_ref(), &error);
         let to_client = futures::sink::unfold((), |(), frame: attach::Frame| async move {
             let stream = match frame.channel {
@@ -296,12 +301,13 @@ pub async fn remote_command(
             stream.finish().await;
         }
     };
-    tokio::select! {
-        () = &mut speaking => return,
-        () = serve => {}
-    }
-    // The client closes the connection after reading everything.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, speaking).await;
+    let mut serve = std::pin::pin!(serve);
+    let _ = tokio::select! {
+        // The client has disconnected, but its last input may still be buffered.
+        () = &mut speaking => tokio::time::timeout(INPUT_DRAIN_TIMEOUT, serve).await,
+        // The client closes the connection after reading everything.
+        () = &mut serve => tokio::time::timeout(CLOSE_TIMEOUT, speaking).await,
+    };
 }
 
 /// The data that a client sends on a stream; empty if it did not open the stream.

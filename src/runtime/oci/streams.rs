@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -45,7 +46,7 @@ impl Terminal {
 /// Controls an exec session. Dropping it kills the command.
 pub struct ExecControl {
     exit: watch::Receiver<Option<ExitStatus>>,
-    terminal: Option<Terminal>,
+    terminal: Mutex<Option<Terminal>>,
     /// The task that owns the connection to the shim. Closing the connection kills the command.
     link: AbortHandle,
 }
@@ -62,7 +63,7 @@ impl ExecControl {
             };
             let _ = exit_tx.send(Some(status));
         });
-        Self { exit, terminal, link: waits.abort_handle() }
+        Self { exit, terminal: Mutex::new(terminal), link: waits.abort_handle() }
     }
 }
 
@@ -75,7 +76,11 @@ impl Drop for ExecControl {
 #[async_trait]
 impl SessionControl for ExecControl {
     async fn resize(&self, size: TerminalSize) -> Result<(), RuntimeError> {
-        self.terminal.as_ref().map_or(Ok(()), |terminal| terminal.resize(size))
+        self.terminal.lock().as_ref().map_or(Ok(()), |terminal| terminal.resize(size))
+    }
+
+    fn hang_up(&self) {
+        *self.terminal.lock() = None;
     }
 
     async fn wait(&self) -> ExitStatus {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use phalanx_sys::open_files;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -153,6 +154,7 @@ pub async fn open(
     let (exited, exit) = watch::channel(None);
     let over = CancellationToken::new();
     tokio::spawn(hold(child, spec.dir.clone(), over.clone(), container, exited));
+    let terminal = Mutex::new(terminal);
     Ok(Session { stdin, stdout, stderr, control: Arc::new(Control { exit, terminal, _over: over.drop_guard() }) })
 }
 
@@ -217,7 +219,7 @@ fn kill_session(leader: &Stat) {
 
 struct Control {
     exit: watch::Receiver<Option<ExitStatus>>,
-    terminal: Option<File>,
+    terminal: Mutex<Option<File>>,
     /// Kills the command when the session is dropped.
     _over: DropGuard,
 }
@@ -225,10 +227,14 @@ struct Control {
 #[async_trait]
 impl SessionControl for Control {
     async fn resize(&self, size: TerminalSize) -> Result<(), RuntimeError> {
-        match &self.terminal {
+        match &*self.terminal.lock() {
             Some(terminal) => terminal::resize(terminal, size).map_err(|_| RuntimeError::NotRunning),
             None => Ok(()),
         }
+    }
+
+    fn hang_up(&self) {
+        *self.terminal.lock() = None;
     }
 
     async fn wait(&self) -> ExitStatus {
