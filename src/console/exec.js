@@ -106,7 +106,7 @@ export function exec(pod, signal) {
   container.value = all[0]?.name ?? '';
   const line = h('input', { class: 'command', 'aria-label': 'Command', placeholder: 'ls -l /', autocomplete: 'off', spellcheck: 'false',
     required: true });
-  const stop = h('button', { type: 'button', hidden: true, onclick: () => running?.close() }, 'Stop');
+  const stop = h('button', { type: 'button', hidden: true, onclick: () => running?.close() }, 'Disconnect');
   const output = h('pre', { class: 'logs', tabindex: 0, 'aria-label': 'Output of the command', 'aria-live': 'polite' });
   const place = h('div');
   const image = h('input', { class: 'command', 'aria-label': 'Image', value: DEBUG_IMAGE, autocomplete: 'off', spellcheck: 'false' });
