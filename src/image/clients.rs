@@ -4,6 +4,9 @@
 
 use std::time::Duration;
 
+use phalanx_security::proxy::Proxies;
+use phalanx_security::trust::Trust;
+
 use super::ImageError;
 use super::failure::root_cause;
 use super::registries::Endpoint;
@@ -17,52 +20,21 @@ const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError> {
     // reqwest uses the process-wide crypto provider, and this program has only one.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let unusable = |error: reqwest::Error| ImageError::Setting {
-        what: format!("registry {}", endpoint.host),
-        why: root_cause(&error),
-    };
-    let client = |alone: bool| -> reqwest::Result<reqwest::Client> {
-        let authorities: Vec<reqwest::Certificate> =
-            authorities(endpoint).map(|der| reqwest::Certificate::from_der(&der)).collect::<Result<_, _>>()?;
-        let builder = reqwest::Client::builder();
-        let mut builder = match alone {
-            true => builder.tls_certs_only(authorities),
-            false => builder.tls_certs_merge(authorities),
-        }
-        .danger_accept_invalid_certs(endpoint.unverified)
+    let unusable = |why: String| ImageError::Setting { what: format!("registry {}", endpoint.host), why };
+    let proxies = Proxies::from_env().map_err(unusable)?;
+    let builder = reqwest::Client::builder()
+        .proxy(reqwest::Proxy::custom(move |url| proxies.select(url)))
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
         .user_agent(USER_AGENT);
-        let but = || proxy("NO_PROXY").and_then(|hosts| reqwest::NoProxy::from_string(&hosts));
-        if let Some(url) = proxy("HTTPS_PROXY") {
-            builder = builder.proxy(reqwest::Proxy::https(url)?.no_proxy(but()));
+    let builder = match endpoint.unverified {
+        true => builder.danger_accept_invalid_certs(true),
+        false => {
+            let trust = Trust::system_reloaded().with_bundle(endpoint.authorities.as_deref().unwrap_or_default());
+            let trust = trust.map_err(|why| unusable(format!("ca_file: {why}")))?;
+            builder.tls_backend_preconfigured(trust.client_config().map_err(unusable)?)
         }
-        if let Some(url) = proxy("HTTP_PROXY") {
-            builder = builder.proxy(reqwest::Proxy::http(url)?.no_proxy(but()));
-        }
-        builder.build()
     };
-    match client(false) {
-        // Plain HTTP needs no root certificates, and a minimal machine may have none.
-        Err(_) if endpoint.plain => client(true),
-        made => made,
-    }
-    .map_err(unusable)
-}
-
-/// Splits the CA bundle into single certificates, because the client reads only the first one of a file.
-fn authorities(endpoint: &Endpoint) -> impl Iterator<Item = Vec<u8>> {
-    endpoint.authorities.iter().flat_map(|pem| {
-        let all = x509_parser::pem::Pem::iter_from_buffer(pem).flatten();
-        all.filter(|pem| pem.label == "CERTIFICATE").map(|pem| pem.contents)
-    })
-}
-
-/// Reads a proxy environment variable in upper or lower case.
-fn proxy(name: &str) -> Option<String> {
-    [name.to_owned(), name.to_lowercase()]
-        .iter()
-        .find_map(|name| std::env::var(name).ok())
-        .filter(|url| !url.is_empty())
+    builder.build().map_err(|error| unusable(root_cause(&error)))
 }

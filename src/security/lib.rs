@@ -6,6 +6,7 @@
 //! requests, kubeconfig    client certificates and kubeconfig files
 //! service_account         service account tokens; `account_keys`: rotation of their keys
 //! at_rest, sealed         configuration of encryption at rest, and files encrypted with a passphrase
+//! trust, proxy            the CAs and the proxy that a client of an outside service uses
 //! aws                     AWS Signature Version 4 (deprecated)
 //! files                   writing secrets to disk
 //! ```
@@ -21,12 +22,14 @@ mod files;
 mod issued;
 pub mod join;
 mod kubeconfig;
+pub mod proxy;
 pub mod renewal;
 mod requests;
 mod roots;
 pub mod sealed;
 pub mod service_account;
 mod token;
+pub mod trust;
 
 pub use authority::{
     Authority, AuthorityError, ClientIdentity, IssuedCertificate, NODE_CERT_DAYS, NodeRequest, certificate_life,
