@@ -247,7 +247,9 @@ fn same_ecosystem(ours: &str, theirs: &str) -> bool {
         let product = theirs.strip_prefix(SUSE).and_then(|product| product.split_once(release));
         return product.is_some_and(|(_, rest)| rest.is_empty() || rest.starts_with('-'));
     }
-    let same = |rest: &str| rest.is_empty() || rest == ":LTS" || rest.starts_with("::");
+    // From release 10 on, Red Hat names the minor release that got the fix. The earlier ones are affected too.
+    let is_minor = |rest: &str| ours.starts_with("Red Hat:") && rest.starts_with('.');
+    let same = |rest: &str| rest.is_empty() || rest == ":LTS" || rest.starts_with("::") || is_minor(rest);
     // An ecosystem without a release applies to all releases.
     let is_for_all = ours.split_once(':').is_some_and(|(distribution, _)| distribution == theirs);
     !ours.is_empty() && (is_for_all || theirs.strip_prefix(ours).is_some_and(same))
@@ -427,6 +429,8 @@ mod tests {
                 "ranges": [{"type": "ECOSYSTEM", "events": [{"introduced": "0"}, {"fixed": fixed}]}]}]});
             assert_eq!(found(&record, &installed).len(), count, "{name} {ecosystem} {fixed}");
         }
+        let ten = |theirs: &str| same_ecosystem("Red Hat:enterprise_linux:10", theirs);
+        assert!(ten("Red Hat:enterprise_linux:10.0") && !ten("Red Hat:enterprise_linux:100.0"));
         let suse = |theirs: &str| same_ecosystem("SUSE:Linux Enterprise 15 SP5", theirs);
         assert!(suse("SUSE:Linux Enterprise Module for Basesystem 15 SP5"));
         assert!(suse("SUSE:Linux Enterprise Server 15 SP5-LTSS"));

@@ -143,7 +143,7 @@ pub(super) fn distribution(id: &str, version: &str) -> String {
         "mageia" if !version.is_empty() => format!("Mageia:{version}"),
         "openEuler" if !version.is_empty() => format!("openEuler:{version}"),
         "photon" if !version.is_empty() => format!("Photon OS:{version}"),
-        "rhel" if !major.is_empty() => format!("Red Hat:enterprise_linux:{major}"),
+        "rhel" | "redhat" if !major.is_empty() => format!("Red Hat:enterprise_linux:{major}"),
         "rocky" if !major.is_empty() => format!("Rocky Linux:{major}"),
         "almalinux" if !major.is_empty() => format!("AlmaLinux:{major}"),
         "opensuse-leap" if !version.is_empty() => format!("openSUSE:Leap {version}"),
@@ -374,6 +374,7 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
     fn distributions_use_osv_ecosystem_names() {
         for (id, version, name) in [
             ("debian", "12", "Debian:12"),
+            ("redhat", "10.1", "Red Hat:enterprise_linux:10"),
             ("rhel", "9.3", "Red Hat:enterprise_linux:9"),
             ("almalinux", "8.10", "AlmaLinux:8"),
             ("opensuse-leap", "15.6", "openSUSE:Leap 15.6"),
