@@ -93,12 +93,17 @@ impl ServerCertVerifier for BundleVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let webpki = self.webpki.as_ref().ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
         let verified = webpki.verify_server_cert(leaf, chain, name, ocsp, now);
-        if verified.is_ok() || !self.trusted.iter().any(|trusted| trusted == leaf) {
+        if verified.is_ok() {
             return verified;
         }
-        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         let bad = |_| Error::InvalidCertificate(CertificateError::BadEncoding);
         let (_, certificate) = X509Certificate::from_der(leaf.as_ref()).map_err(bad)?;
+        if !self.trusted.iter().any(|trusted| trusted == leaf) {
+            // webpki objects to the CA flag first, but the remedy is to trust the certificate.
+            let is_self_signed_ca = certificate.is_ca() && certificate.subject() == certificate.issuer();
+            return if is_self_signed_ca { Err(CertificateError::UnknownIssuer.into()) } else { verified };
+        }
+        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         let now = i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
         match now.is_some_and(|now| certificate.validity().is_valid_at(now)) {
             true => Ok(ServerCertVerified::assertion()),

@@ -11,9 +11,10 @@ use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
 };
+use phalanx_security::trust::Trust;
 use phalanx_sys::errors::root_cause;
 use reqwest::header::CONTENT_LENGTH;
-use reqwest::{Certificate, Client, Method, redirect};
+use reqwest::{Client, Method, redirect};
 
 /// Limit for a response that is not a backup. A page of 1,000 object names is smaller.
 pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
@@ -49,7 +50,10 @@ impl Transport {
             .read_timeout(READ_TIMEOUT)
             .user_agent(concat!("phalanx/", env!("CARGO_PKG_VERSION")));
         let builder = match tls {
-            true => builder.https_only(true).tls_certs_merge(Certificate::from_pem_bundle(ca_bundle).map_err(failed)?),
+            true => {
+                let trust = Trust::system_reloaded().with_bundle(ca_bundle)?;
+                builder.https_only(true).tls_backend_preconfigured(trust.client_config()?)
+            }
             // Skips loading the system's CAs, which a minimal machine may not have.
             false => builder.tls_certs_only(Vec::new()),
         };
