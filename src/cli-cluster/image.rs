@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use phalanx_cli_base::columns::align;
-use phalanx_cli_base::error::{draws, print};
+use phalanx_cli_base::error::{draws, print, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, Output, text};
 use phalanx_cluster::layout::images;
@@ -90,7 +90,17 @@ pub enum ImageCommand {
 
 /// Runs the command.
 pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
-    let dir = args.store.unwrap_or_else(|| images(&global.directory()));
+    let cluster = global.directory();
+    let adds = matches!(args.command, ImageCommand::Load { .. } | ImageCommand::Pull { .. });
+    // Not an error, because images may be added before a node's first start.
+    if adds && args.store.is_none() && !has_node(&cluster) {
+        warn(&format!(
+            "warning: {} has no node, so no pod can use the image yet. Images are not sent to the cluster: run this \
+             command on each node's machine, with that node's --dir",
+            cluster.display()
+        ));
+    }
+    let dir = args.store.unwrap_or_else(|| images(&cluster));
     let form = global.output();
     if let ImageCommand::Pull { images, docker_config } = args.command {
         return pull(&dir, images, docker_config).await;
@@ -101,12 +111,16 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
     print(&text)
 }
 
+fn has_node(cluster: &Path) -> bool {
+    std::fs::read_dir(cluster.join("nodes")).is_ok_and(|mut nodes| nodes.next().is_some())
+}
+
 /// Pulls the images one by one, and prints each when it is complete.
 async fn pull(dir: &Path, images: Vec<String>, docker_config: Option<PathBuf>) -> Result<(), CliError> {
     let service = ImageService::open(dir, Settings::default()).map_err(CliError::new)?;
-    let credentials = credentials(docker_config)?;
     for image in images {
         let name = full_name(&image).map_err(CliError::new)?;
+        let credentials = credentials(docker_config.clone(), &name).await?;
         let shown = Arc::new(Progress::start(format!("pulling {name}")));
         // Only a terminal can overwrite a progress line.
         let (bytes, on) = (draws(&io::stderr()), shown.clone());
@@ -120,7 +134,7 @@ async fn pull(dir: &Path, images: Vec<String>, docker_config: Option<PathBuf>) -
             }
             on.set(text);
         });
-        let (policy, credentials) = (PullPolicy::Always, credentials.clone());
+        let policy = PullPolicy::Always;
         let ready = service.ensure(PullRequest { image, policy, credentials, meter }).await.map_err(CliError::new)?;
         drop(shown);
         print(&format!("{} pulled\n", ready.name))?;
@@ -128,8 +142,8 @@ async fn pull(dir: &Path, images: Vec<String>, docker_config: Option<PathBuf>) -
     Ok(())
 }
 
-/// Loads the user's registry credentials.
-fn credentials(file: Option<PathBuf>) -> Result<Vec<Credentials>, CliError> {
+/// Loads the user's registry credentials for an image.
+async fn credentials(file: Option<PathBuf>, image: &str) -> Result<Vec<Credentials>, CliError> {
     let usual = || {
         let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
         let dir = dir.or_else(|| std::env::home_dir().map(|home| home.join(".docker")))?;
@@ -137,7 +151,16 @@ fn credentials(file: Option<PathBuf>) -> Result<Vec<Credentials>, CliError> {
     };
     let Some(file) = file.or_else(usual) else { return Ok(vec![]) };
     let text = std::fs::read(&file).map_err(|error| CliError::new(format!("{}: {error}", file.display())))?;
-    Credentials::from_docker_config(&file.display().to_string(), &text).map_err(CliError::new)
+    let what = file.display().to_string();
+    let saved = Credentials::from_docker_config(&what, &text).map_err(CliError::new)?;
+    match Credentials::from_docker_helper(&what, &text, image).await {
+        Ok(helped) => Ok([helped, saved].concat()),
+        // The image may be public.
+        Err(error) => {
+            warn(&format!("warning: {error}"));
+            Ok(saved)
+        }
+    }
 }
 
 /// Runs a subcommand and returns its output.

@@ -166,7 +166,9 @@ impl CriImages {
     /// Tries each matching set of credentials, most specific first, and finally none, as the kubelet does.
     async fn pull(&self, name: &str, credentials: &[Credentials]) -> Result<(), ImageError> {
         let of = reference(name)?;
-        let known = Credentials::fitting(credentials, of.registry(), of.repository());
+        let provided = self.policy.machine_credentials(name).await?;
+        let mut known = Credentials::fitting(credentials, of.registry(), of.repository());
+        known.extend(Credentials::fitting(&provided, of.registry(), of.repository()));
         let logins = known.into_iter().map(|login| {
             let (username, password) = (login.username.clone(), login.password.clone());
             Some(match &*username {

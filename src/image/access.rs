@@ -5,7 +5,8 @@
 //! ```
 //! Tokens expire within minutes, and some registries send a challenge only for specific resources, so a rejected
 //! request is retried once with a new token. Credentials are sent only to their registry and to the token server that
-//! it names. Called by `remote` and `referrers`.
+//! it names. A host that the registry redirects to is answered with that host's own credentials, or anonymously. Called
+//! by `remote` and `referrers`.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -15,7 +16,7 @@ use reqwest::{Method, Response, StatusCode, Url};
 use serde::Deserialize;
 
 use super::DOCUMENT_BYTES_MAX;
-use super::credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN};
+use super::credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN, host_of};
 use super::failure::{Failure, body, classify, first_line, root_cause};
 use super::redirects::{self, SendError, anywhere};
 
@@ -27,6 +28,8 @@ pub(super) struct Access {
     repository: String,
     /// `None` for anonymous access.
     user: Option<Credentials>,
+    /// Credentials for the hosts that the registry may redirect to.
+    others: Vec<Credentials>,
     /// The authorization for the next request. `None` until it has been determined.
     shown: Mutex<Option<Authorization>>,
 }
@@ -59,8 +62,14 @@ struct Granted {
 }
 
 impl Access {
-    pub(super) fn new(http: reqwest::Client, base: String, repository: String, user: Option<Credentials>) -> Self {
-        Self { http, base, repository, user, shown: Mutex::default() }
+    pub(super) fn new(
+        http: reqwest::Client,
+        base: String,
+        repository: String,
+        user: Option<Credentials>,
+        others: Vec<Credentials>,
+    ) -> Self {
+        Self { http, base, repository, user, others, shown: Mutex::default() }
     }
 
     /// Sends a request and converts an unsuccessful response into a failure.
@@ -74,6 +83,35 @@ impl Access {
 
     /// Sends a request and returns the response, whatever its status.
     pub(super) async fn ask(&self, question: &RegistryRequest<'_>) -> Result<Response, Failure> {
+        let answer = self.ask_registry(question).await?;
+        if answer.status() != StatusCode::UNAUTHORIZED || self.is_own(answer.url()) {
+            return Ok(answer);
+        }
+        let other = self.redirected(answer.url());
+        let Some(shown) = other.authorization(&answer).await? else { return Ok(answer) };
+        let query = answer.url().query().map(|query| format!("?{query}")).unwrap_or_default();
+        let path = format!("{}{query}", answer.url().path());
+        let (method, accept, from) = (question.method.clone(), question.accept, question.from);
+        other.send(&RegistryRequest { method, path: &path, accept, from }, Some(shown)).await
+    }
+
+    fn is_own(&self, url: &Url) -> bool {
+        Url::parse(&self.base).is_ok_and(|base| base.origin() == url.origin())
+    }
+
+    /// Returns a client for the target of a redirect, with that host's own credentials.
+    fn redirected(&self, url: &Url) -> Self {
+        let base = url.origin().ascii_serialization();
+        let repository = url.path().strip_prefix("/v2/").and_then(|path| path.rsplitn(3, '/').nth(2));
+        let repository = repository.unwrap_or(&self.repository);
+        // A registry must not be able to make a password travel without TLS.
+        let is_downgrade = url.scheme() != "https" && self.base.starts_with("https:");
+        let fitting = Credentials::fitting(&self.others, host_of(&base), repository);
+        let user = fitting.into_iter().next().filter(|_| !is_downgrade).cloned();
+        Self::new(self.http.clone(), base, repository.to_owned(), user, vec![])
+    }
+
+    async fn ask_registry(&self, question: &RegistryRequest<'_>) -> Result<Response, Failure> {
         let known = self.shown.lock().clone();
         let shown = match known {
             Some(shown) => shown,
@@ -117,8 +155,8 @@ impl Access {
         {
             return Ok(secret(format!("Bearer {}", user.password)));
         }
-        // Ignore challenges from redirect targets such as blob storage, which could name any token server.
-        if !Url::parse(&self.base).is_ok_and(|base| base.origin() == answer.url().origin()) {
+        // The target of a redirect could name any token server, so it must not get these credentials.
+        if !self.is_own(answer.url()) {
             return Ok(None);
         }
         let asked: Vec<&str> =

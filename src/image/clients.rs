@@ -38,3 +38,13 @@ pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError>
     };
     builder.build().map_err(|error| unusable(root_cause(&error)))
 }
+
+/// Names an endpoint in an error, with its proxy if it has one, because the response may be the proxy's.
+pub(super) fn route(endpoint: &Endpoint) -> String {
+    let Endpoint { host, plain, .. } = endpoint;
+    let url = reqwest::Url::parse(&format!("{}://{host}", if *plain { "http" } else { "https" })).ok();
+    match url.and_then(|url| Proxies::from_env().ok()?.select(&url)) {
+        Some(proxy) => format!("{host} through the proxy {}", proxy.host_str().unwrap_or_default()),
+        None => host.clone(),
+    }
+}

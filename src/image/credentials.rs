@@ -108,7 +108,7 @@ impl Credentials {
 
     /// Returns the address of these credentials if it matches a repository by the kubelet's rules: the ports are equal,
     /// each hostname label matches, and the path is a prefix of the repository.
-    fn fits(&self, host: &str, repository: &str) -> Option<String> {
+    pub(super) fn fits(&self, host: &str, repository: &str) -> Option<String> {
         let registry = self.registry.trim();
         let address =
             ["https://", "http://"].iter().find_map(|scheme| registry.strip_prefix(scheme)).unwrap_or(registry);
@@ -151,8 +151,14 @@ fn user_of(auth: &str) -> Option<(String, String)> {
     Some((username.to_owned(), password.trim_matches('\0').to_owned()))
 }
 
+/// Returns the host and port of an address in a Docker configuration.
+pub(super) fn host_of(address: &str) -> &str {
+    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
+    address.split_once('/').map_or(address, |(host, _)| host)
+}
+
 /// Normalizes a hostname: converts it to lowercase and unifies the many names of Docker Hub.
-fn canonical(host: &str) -> String {
+pub(super) fn canonical(host: &str) -> String {
     match host.to_ascii_lowercase() {
         host if matches!(&*host, "index.docker.io" | "registry-1.docker.io" | "registry.hub.docker.com") => {
             "docker.io".to_owned()

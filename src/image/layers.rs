@@ -4,6 +4,7 @@
 //!  <root>/layers/<hex of diff id>/       a lower directory for overlayfs
 //!                <hex of diff id>.json   marks the layer as complete; written last and removed first
 //!                <hex of diff id>.lock   held while the layer is unpacked or removed
+//!                <hex of diff id>.dirs/  additional layers of the images that end with this one: see `implied`
 //! ```
 //! Callers do not wait for a layer to be synced to disk. Until it is, its marker records the boot ID, so a layer that a
 //! power failure may have damaged is detected and unpacked again. A complete layer is never modified, because
@@ -17,9 +18,10 @@ use std::path::{Path, PathBuf};
 use oci_spec::image::{Digest, DigestAlgorithm, ImageConfiguration};
 use serde::{Deserialize, Serialize};
 
+use super::implied::{self, Layer};
 use super::locks::{Hold, Lock};
-use super::unpack::{remove_tree, unpack};
-use super::{Image, ImageError, ImageStore};
+use super::unpack::{Unpacked, remove_tree, unpack};
+use super::{Image, ImageError, ImageStore, digest_of};
 
 /// The marker of a complete layer.
 #[derive(Serialize, Deserialize)]
@@ -29,6 +31,9 @@ struct Whole {
     /// The ID of the boot in which it was unpacked. Cleared once the layer is synced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     boot: Option<String>,
+    /// The directories for which its archive has no entry.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    implied: BTreeSet<PathBuf>,
 }
 
 /// Returns the diff IDs of an image's layers, lowest first and without duplicates, as overlayfs requires. Of two
@@ -78,7 +83,13 @@ impl ImageStore {
     /// # Errors
     /// [`ImageError::Damaged`] if a layer fails verification or has a forbidden entry, or [`ImageError::Io`].
     pub fn unpack(&self, image: &Image) -> Result<Vec<PathBuf>, ImageError> {
-        stack(&image.config)?.iter().map(|diff_id| self.unpack_layer(image, diff_id)).collect()
+        let mut layers = vec![];
+        for diff_id in stack(&image.config)? {
+            let dir = self.unpack_layer(image, &diff_id)?;
+            layers.push(Layer { implied: whole(&dir).map(|whole| whole.implied).unwrap_or_default(), dir });
+        }
+        let correcting = correcting_layer(image, &layers)?;
+        Ok(layers.into_iter().map(|layer| layer.dir).chain(correcting).collect())
     }
 
     /// Returns the directory of one layer. Waits if another caller is unpacking it.
@@ -104,7 +115,7 @@ impl ImageStore {
             .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o755)))
             .map_err(ImageError::io(&dir))
             .and_then(|()| unpack(blob, diff_id, &dir))
-            .and_then(|bytes| write(&dir, &Whole { bytes, boot: boot() }));
+            .and_then(|Unpacked { bytes, implied }| write(&dir, &Whole { bytes, boot: boot(), implied }));
         if unpacked.is_err() {
             // Report the original error.
             let _ = clear(&dir);
@@ -171,6 +182,22 @@ impl ImageStore {
     }
 }
 
+/// Returns the additional layer that `implied` describes, if the image needs one. It is never synced, but created again
+/// after each boot.
+fn correcting_layer(image: &Image, layers: &[Layer]) -> Result<Option<PathBuf>, ImageError> {
+    let corrections = implied::corrections(layers);
+    let Some(top) = layers.last().filter(|_| !corrections.is_empty()) else { return Ok(None) };
+    let chain = digest_of(image.config.rootfs().diff_ids().concat().as_bytes())?;
+    let dir = top.dir.with_extension("dirs").join(chain.digest());
+    let _lock = Lock::wait(&top.dir.with_extension("lock"), Hold::Exclusive)?;
+    if whole(&dir).is_none() {
+        clear(&dir)?;
+        implied::create(&corrections, &dir).map_err(ImageError::io(&dir))?;
+        write(&dir, &Whole { bytes: 0, boot: boot(), implied: BTreeSet::new() })?;
+    }
+    Ok(Some(dir))
+}
+
 /// Reads a layer's marker. Returns `None` if the layer is incomplete.
 fn whole(dir: &Path) -> Option<Whole> {
     let found: Whole = serde_json::from_slice(&fs::read(dir.with_extension("json")).ok()?).ok()?;
@@ -193,7 +220,7 @@ fn clear(dir: &Path) -> Result<(), ImageError> {
             _ => {}
         }
     }
-    remove_tree(dir).map_err(ImageError::io(dir))
+    remove_tree(&dir.with_extension("dirs")).and_then(|()| remove_tree(dir)).map_err(ImageError::io(dir))
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@
 //! ```text
 //! service           the agent's interface; `uses` tracks which images are in use
 //! pull, remote      registries, with `access` (authentication), `failure` and `referrers` (signatures, reports)
+//! providers         the machine's own credentials, from credential providers and helpers
 //! load              imports OCI layouts and archives
 //! layout            builds a layout from a static busybox
-//! store, layers     content-addressed blobs, and layers that are unpacked once (`unpack`)
+//! store, layers     content-addressed blobs, and layers that are unpacked once (`unpack`, `implied`)
 //! policy            which images may run and who must sign them
 //! external_policy   the same policy for images that containerd stores
 //! scan              packages, their OSV vulnerabilities, reports and the vulnerability gate
@@ -24,6 +25,7 @@ mod external_policy;
 mod failure;
 #[cfg(test)]
 mod fixture;
+mod implied;
 mod layers;
 pub mod layout;
 pub mod load;
@@ -35,6 +37,7 @@ mod packing;
 mod parts;
 mod platform;
 mod policy;
+mod providers;
 pub mod pull;
 #[doc(hidden)]
 pub mod redirects;

@@ -4,7 +4,7 @@
 //! An archive is read in place by entry name, so its paths are never resolved on the host. Loading is atomic: an
 //! incomplete image gets no name, and its imported blobs are removed again. Called by the `phalanx image` command.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::{Component, Path, PathBuf};
@@ -46,6 +46,7 @@ pub fn load(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<L
     }
     let loaded = loaded?;
     for image in &loaded {
+        locked.mark_loaded(&image.digest)?;
         locked.name(&image.digest, image.index.as_ref(), image.names.iter().cloned())?;
     }
     Ok(loaded)
@@ -233,8 +234,7 @@ impl Source {
         if is_index(of.media_type()) {
             let index =
                 serde_json::from_slice::<ImageIndex>(&bytes).map_err(|e| ImageError::damaged(of.digest(), e))?;
-            let ours = platform::candidates(&index).find(|one| one.platform().is_some() || self.is_ours(one));
-            return self.load_manifest(store, ours.ok_or_else(|| platform::not_ours(&index, of.digest()))?);
+            return self.load_manifest(store, &self.select(index, of.digest())?);
         }
         let manifest =
             serde_json::from_slice::<ImageManifest>(&bytes).map_err(|e| ImageError::damaged(of.digest(), e))?;
@@ -248,6 +248,24 @@ impl Source {
         check_layers(store, &manifest, &config)?;
         store.put(of, &bytes[..])?;
         Ok(of.digest().clone())
+    }
+
+    /// Returns this machine's image from an index or from the indexes within it.
+    fn select(&self, mut index: ImageIndex, digest: &Digest) -> Result<Descriptor, ImageError> {
+        let mut pending: VecDeque<Descriptor> = platform::candidates(&index).cloned().collect();
+        for _ in 0..platform::INSPECTED_MAX {
+            let Some(one) = pending.pop_front() else { break };
+            if is_index(one.media_type()) {
+                // An archive may omit the parts of an image that were not pulled.
+                let inner = self.described(&one).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+                let Some(inner) = inner else { continue };
+                index = inner;
+                pending = platform::candidates(&index).cloned().chain(pending).collect();
+            } else if one.platform().is_some() || self.is_ours(&one) {
+                return Ok(one);
+            }
+        }
+        Err(platform::not_ours(&index, digest))
     }
 
     /// Whether this is an image whose configuration matches this machine. An unreadable one does not match.

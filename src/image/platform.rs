@@ -10,17 +10,19 @@ use super::ImageError;
 
 /// The maximum number of entries without a platform to inspect.
 const NO_PLATFORM_MAX: usize = 16;
+/// The maximum number of entries to inspect in an index and all indexes within it.
+pub(super) const INSPECTED_MAX: usize = 64;
 
 /// Returns the entries of an index that may match this machine, best first. As in containerd, the configuration decides
-/// for an entry without a platform.
+/// for an entry without a platform. An entry may be another index.
 pub(super) fn candidates(index: &ImageIndex) -> impl Iterator<Item = &Descriptor> {
-    let single = || index.manifests().iter().filter(|one| !is_index(one.media_type()));
+    let all = || index.manifests().iter();
     let rank = |one: &&Descriptor| {
         let of = one.platform().as_ref().filter(|of| *of.os() == Os::default())?;
         rank(&Arch::default().to_string(), &of.architecture().to_string(), of.variant().as_deref())
     };
-    let ours = single().filter_map(|one| Some((rank(&one)?, one))).min_by_key(|(rank, _)| *rank).map(|(_, one)| one);
-    ours.into_iter().chain(single().filter(|one| one.platform().is_none()).take(NO_PLATFORM_MAX))
+    let ours = all().filter_map(|one| Some((rank(&one)?, one))).min_by_key(|(rank, _)| *rank).map(|(_, one)| one);
+    ours.into_iter().chain(all().filter(|one| one.platform().is_none()).take(NO_PLATFORM_MAX))
 }
 
 /// Ranks an architecture and variant for a machine as containerd does, with 0 as the best. 32-bit images match 64-bit
@@ -181,7 +183,7 @@ mod tests {
         ]});
         let index = ImageIndex::from_reader(index.to_string().as_bytes()).expect("an index");
         let found: Vec<String> = candidates(&index).map(|one| one.digest().to_string()).collect();
-        assert_eq!(found, [digest(3), digest(1)]);
+        assert_eq!(found, [digest(3), digest(1), digest(2)]);
         let other = json!({"schemaVersion": 2, "manifests": [
             entry(0, json!({"os": "linux", "architecture": "s390x"}), &manifest),
             entry(1, json!({"os": "linux", "architecture": "mips", "variant": "v1"}), &manifest),

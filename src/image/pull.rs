@@ -4,6 +4,7 @@
 //! A broken connection loses only the bytes in flight. A layer download resumes where it stopped, even after the
 //! process was killed or with another mirror. Credentials are sent only to their own registry. Called by `service`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::{TryStreamExt, stream};
@@ -15,7 +16,7 @@ use super::policy::{Attached, Needs};
 use super::registries::Registries;
 use super::remote::Remote;
 use super::service::blocking;
-use super::{Credentials, Image, ImageError, ImageStore, Use, reference};
+use super::{Credentials, Image, ImageError, ImageStore, Use, clients, providers, reference};
 
 /// The maximum number of an image's layers that are downloaded concurrently.
 const CONCURRENT_LAYERS: usize = 3;
@@ -164,15 +165,19 @@ pub(super) async fn anywhere<T>(
         Ok((registries.endpoints(wanted.registry(), wanted.repository())?, registries.unused()))
     })
     .await?;
-    let mut failures = vec![];
-    for endpoint in endpoints {
+    let (mut failures, mut notes) = (vec![], BTreeSet::new());
+    for mut endpoint in endpoints {
+        endpoint.others = [credentials, &endpoint.others[..]].concat();
         let repository = endpoint.repository.as_deref().unwrap_or(image.repository());
         let fitting = Credentials::fitting(credentials, &endpoint.host, repository);
         let mut as_whom: Vec<Option<&Credentials>> =
             fitting.into_iter().chain(&endpoint.credentials).map(Some).collect();
-        if as_whom.is_empty() {
-            as_whom.push(None);
-        }
+        // The machine's credentials are not specific to the pod, so they must not stand in the way of a public image.
+        let anonymous = as_whom.is_empty().then_some(None);
+        let (provided, failed) = providers::credentials(store, &endpoint.host, repository).await;
+        notes.extend(failed);
+        as_whom.extend(Credentials::fitting(&provided, &endpoint.host, repository).into_iter().map(Some));
+        as_whom.extend(anonymous);
         for credentials in as_whom {
             let tried = match Remote::open(&endpoint, &image, credentials).await {
                 Ok(remote) => work(remote).await,
@@ -182,7 +187,7 @@ pub(super) async fn anywhere<T>(
                 Ok(done) => return Ok(done),
                 Err(Failure::Local(error)) => return Err(error),
                 Err(Failure::Registry { why, .. }) => {
-                    let why = format!("{}: {why}", endpoint.host);
+                    let why = format!("{}: {why}", clients::route(&endpoint));
                     if !failures.contains(&why) {
                         failures.push(why);
                     }
@@ -190,7 +195,8 @@ pub(super) async fn anywhere<T>(
             }
         }
     }
-    // An ignored setting may be the cause.
+    // A failed credential provider or an ignored setting may be the cause.
+    failures.extend(notes);
     failures.extend(unused);
     Err(ImageError::Pull { image: name.to_owned(), why: failures.join("; ") })
 }

@@ -13,8 +13,8 @@
 //!     tls: {ca_file: /etc/ssl/own.pem, insecure_skip_verify: false}
 //! ```
 //! A registry on this machine (`localhost`, `127.0.0.1`) is accessed without TLS, unless an endpoint specifies
-//! otherwise. Settings that only k3s supports are ignored, with one warning per version of the file. Any other unknown
-//! setting is an error. Called by `pull`.
+//! otherwise. Invalid endpoints and settings that only k3s supports are ignored, with one warning per version of the
+//! file. Any other unknown setting is an error. Called by `pull`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,6 +27,7 @@ use regex::Regex;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::credentials::canonical;
 use super::{Credentials, ImageError};
 
 const FILE: &str = "registries.yaml";
@@ -101,6 +102,8 @@ pub(super) struct Endpoint {
     pub host: String,
     /// Without TLS.
     pub plain: bool,
+    /// The path of the API, unless it is `/v2`.
+    pub root: Option<String>,
     /// Whether this is a mirror of another registry.
     pub mirror: bool,
     /// The rewritten repository name, if it differs.
@@ -111,6 +114,8 @@ pub(super) struct Endpoint {
     pub unverified: bool,
     /// Credentials from the file. Pull secrets are tried first.
     pub credentials: Option<Credentials>,
+    /// Credentials for the hosts that it may redirect to.
+    pub others: Vec<Credentials>,
 }
 
 impl Registries {
@@ -126,14 +131,11 @@ impl Registries {
     fn parse(file: &str, text: &str) -> Result<Self, ImageError> {
         let wrong = |why: String| ImageError::Setting { what: file.into(), why };
         let parsed: Self = phalanx_yaml::read(text).map_err(|error| wrong(error.to_string()))?;
-        for url in parsed.mirrors.values().flat_map(|mirror| &mirror.endpoint) {
-            address(url).map_err(wrong)?;
-        }
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
         Ok(Self { file: file.into(), hash, ..parsed })
     }
 
-    /// Returns a warning about the k3s settings that are ignored, if there are any.
+    /// Returns a warning about the endpoints and k3s settings that are ignored, if there are any.
     pub(super) fn unused(&self) -> Option<String> {
         let mut names: Vec<String> = self.auths.iter().map(|_| "auths".to_owned()).collect();
         for (host, Config { auth, tls }) in &self.configs {
@@ -147,8 +149,12 @@ impl Registries {
             ];
             names.extend(fields.iter().filter(|of| of.1.is_some()).map(|of| format!("configs.{host}{}", of.0)));
         }
-        let warning = || format!("{}: ignoring settings that only k3s supports: {}", self.file, names.join(", "));
-        (!names.is_empty()).then(warning)
+        let endpoints = self.mirrors.values().flat_map(|mirror| &mirror.endpoint);
+        let mut ignored: Vec<String> = endpoints.filter_map(|url| address(url).err()).collect();
+        if !names.is_empty() {
+            ignored.push(format!("settings that only k3s supports: {}", names.join(", ")));
+        }
+        (!ignored.is_empty()).then(|| format!("{}: ignoring {}", self.file, ignored.join("; ")))
     }
 
     /// Like [`Self::unused`], but returns `None` if the warning was already logged for this text. `last_warned` holds the hash
@@ -159,44 +165,42 @@ impl Registries {
 
     /// Returns the endpoints for a repository, in the order to try them. Reads files.
     pub(super) fn endpoints(&self, registry: &str, repository: &str) -> Result<Vec<Endpoint>, ImageError> {
-        let mirror = self.mirrors.get(registry).or_else(|| self.mirrors.get("*"));
-        let mut asked: Vec<(String, bool)> =
+        let mirror = entry(&self.mirrors, registry).or_else(|| self.mirrors.get("*"));
+        let mut asked: Vec<Endpoint> =
             mirror.iter().flat_map(|mirror| &mirror.endpoint).filter_map(|url| address(url).ok()).collect();
-        if !asked.iter().any(|(host, _)| host == registry) {
-            asked.push((registry.to_owned(), is_local(registry)));
+        if !asked.iter().any(|one| one.host == registry && one.root.is_none()) {
+            asked.push(Endpoint { host: registry.to_owned(), plain: is_local(registry), ..Endpoint::default() });
         }
         let there = mirror.map_or(Ok(None), |mirror| mirror.rewritten(repository)).map_err(|why| self.wrong(why))?;
-        let endpoint = |(host, plain)| self.endpoint(registry, host, plain, there.clone());
+        let endpoint = |address| self.endpoint(registry, address, there.clone());
         asked.into_iter().map(endpoint).collect()
     }
 
-    fn endpoint(
-        &self,
-        registry: &str,
-        host: String,
-        plain: bool,
-        there: Option<String>,
-    ) -> Result<Endpoint, ImageError> {
-        let config = self.configs.get(&host);
+    fn endpoint(&self, registry: &str, address: Endpoint, there: Option<String>) -> Result<Endpoint, ImageError> {
+        let Endpoint { host, plain, root, .. } = address;
+        let config = entry(&self.configs, &host);
         let tls = config.map(|config| config.tls.clone()).unwrap_or_default();
         let read = |file: PathBuf| {
             let why = |error: io::Error| self.wrong(format!("configs.{host}.tls.ca_file: {}: {error}", file.display()));
             fs::read(&file).map_err(why)
         };
         let authorities = tls.ca_file.map(read).transpose()?;
-        let user = config.and_then(|config| config.auth.as_ref()).filter(|auth| !auth.username.is_empty());
-        let credentials = user.map(|auth| Credentials {
-            registry: host.clone(),
-            username: auth.username.clone(),
-            password: auth.password.clone(),
-        });
-        let (mirror, unverified) = (host != registry, tls.insecure_skip_verify);
+        let credentials = config.and_then(|config| config.credentials(&host));
+        let others = self.configs.iter().filter_map(|(host, config)| config.credentials(host)).collect();
+        let (mirror, unverified) = (host != registry || root.is_some(), tls.insecure_skip_verify);
         let repository = there.filter(|_| mirror);
-        Ok(Endpoint { host, plain, mirror, repository, authorities, unverified, credentials })
+        Ok(Endpoint { host, plain, root, mirror, repository, authorities, unverified, credentials, others })
     }
 
     fn wrong(&self, why: String) -> ImageError {
         ImageError::Setting { what: self.file.clone(), why }
+    }
+}
+
+impl Config {
+    fn credentials(&self, host: &str) -> Option<Credentials> {
+        let Auth { username, password, .. } = self.auth.as_ref().filter(|auth| !auth.username.is_empty())?;
+        Some(Credentials { registry: host.to_owned(), username: username.clone(), password: password.clone() })
     }
 }
 
@@ -219,23 +223,32 @@ impl Mirror {
     }
 }
 
-/// Returns the host and port of a URL, and whether it is plain HTTP. As in containerd, a URL without a scheme is plain
-/// HTTP only for a local port.
-fn address(url: &str) -> Result<(String, bool), String> {
+/// Returns the entry for a host. Docker Hub has several names.
+fn entry<'a, T>(entries: &'a BTreeMap<String, T>, host: &str) -> Option<&'a T> {
+    let same = || entries.iter().find(|(name, _)| canonical(name) == canonical(host)).map(|(_, entry)| entry);
+    entries.get(host).or_else(same)
+}
+
+/// Parses the URL of an endpoint. As in containerd, a URL without a scheme is plain HTTP only for a local port. As in
+/// k3s, a path replaces `/v2`.
+fn address(url: &str) -> Result<Endpoint, String> {
+    // The message reaches pod events, and such a URL may contain a password.
+    if url.contains('@') {
+        return Err("an endpoint with a user name: put credentials under `configs`".to_owned());
+    }
     let (scheme, rest) = url.split_once("://").map_or((None, url), |(scheme, rest)| (Some(scheme), rest));
-    // Accept the API root, which is the same for every registry.
-    let host = rest.trim_end_matches('/');
-    let host = host.strip_suffix("/v2").unwrap_or(host);
+    let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let plain = match scheme {
         Some("https") => false,
         Some("http") => true,
         None => is_local(host) && port_of(host).1.is_some_and(|port| port != "443"),
-        Some(_) => return Err(format!("`{url}` does not begin with https:// or http://")),
+        Some(_) => return Err(format!("the endpoint `{url}`, which does not begin with https:// or http://")),
     };
-    match host.is_empty() || host.contains(['/', '?', '#', '@']) || host.contains(char::is_whitespace) {
-        true => Err(format!("`{url}` must contain only a host and a port")),
-        false => Ok((host.to_owned(), plain)),
+    if host.is_empty() || rest.contains(['?', '#']) || rest.contains(char::is_whitespace) {
+        return Err(format!("the endpoint `{url}`, which must consist of a host, a port and a path"));
     }
+    let root = Some(path.trim_matches('/')).filter(|path| !matches!(*path, "" | "v2")).map(|path| format!("/{path}"));
+    Ok(Endpoint { host: host.to_owned(), plain, root, ..Endpoint::default() })
 }
 
 fn is_local(registry: &str) -> bool {
@@ -352,14 +365,32 @@ configs:
     #[test]
     fn invalid_config_is_rejected_in_one_line() {
         for (text, why) in [
-            ("mirrors: {a: {endpoint: ['ftp://b']}}", "https://"),
-            ("mirrors: {a: {endpoint: ['https://b/path']}}", "only a host and a port"),
             ("mirrors: {a: {endpoint: ['https://b'], rewrites: {}}}", "rewrites"),
             ("configs: {a: {tls: {certfile: x}}}", "certfile"),
             ("mirrors: [", ""),
         ] {
             let error = Registries::parse("registries.yaml", text).expect_err("refused").to_string();
             assert!(error.starts_with("registries.yaml: ") && error.contains(why) && !error.contains('\n'), "{error}");
+        }
+    }
+
+    #[test]
+    fn endpoint_may_have_a_path_and_an_invalid_one_is_skipped() {
+        let text = "mirrors: {a: {endpoint: ['ftp://b', 'https://me:secret@b', 'https://a/v2/hub/', 'c/api/v2']}}";
+        let some = Registries::parse("f", text).expect("whole");
+        let found = some.endpoints("a", "web").expect("no files");
+        let found: Vec<_> = found.iter().map(|one| (&*one.host, one.root.as_deref())).collect();
+        assert_eq!(found, [("a", Some("/v2/hub")), ("c", Some("/api/v2")), ("a", None)]);
+        let warning = some.unused().expect("a warning");
+        assert!(warning.starts_with("f: ignoring the endpoint `ftp://b`") && !warning.contains("secret"), "{warning}");
+    }
+
+    #[test]
+    fn docker_hub_is_configured_under_any_of_its_names() {
+        for name in ["docker.io", "registry-1.docker.io", "index.docker.io"] {
+            let text = format!("configs: {{{name}: {{auth: {{username: me, password: secret}}}}}}");
+            let found = Registries::parse("f", &text).expect("whole").endpoints("docker.io", "library/web");
+            assert!(found.expect("no files")[0].credentials.is_some(), "{name}");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! Documents are verified against their digests here, and layers in `parts`. Credentials are sent only to their own
 //! registry. Called by `pull`.
 
+use std::collections::VecDeque;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -54,6 +55,8 @@ const DIGEST: &str = "Docker-Content-Digest";
 pub(super) struct Remote {
     pub(super) access: Access,
     pub(super) image: Reference,
+    /// The path of the API, usually `/v2`.
+    root: String,
 }
 
 /// The fields that distinguish an index from a manifest.
@@ -86,14 +89,20 @@ impl Remote {
         let http = blocking(move || clients::client(&at)).await?;
         let scheme = if endpoint.plain { "http" } else { "https" };
         let base = format!("{scheme}://{}", image.resolve_registry());
-        let access = Access::new(http, base, image.repository().to_owned(), credentials.cloned());
-        Ok(Self { access, image })
+        let root = endpoint.root.clone().unwrap_or_else(|| "/v2".to_owned());
+        // To the server, the rest of a path such as `/v2/hub` is part of the repository's name.
+        let project = root.strip_prefix("/v2/").map(|project| format!("{project}/")).unwrap_or_default();
+        let repository = format!("{project}{}", image.repository());
+        // Skipping verification for one host must not expose the passwords of others.
+        let others = if endpoint.unverified { vec![] } else { endpoint.others.clone() };
+        let access = Access::new(http, base, repository, credentials.cloned(), others);
+        Ok(Self { access, image, root })
     }
 
     /// Returns the URL path of an object in the image's repository. For a mirror, it also names the upstream registry.
     pub(super) fn path(&self, kind: &str, what: impl Display) -> String {
         let of = self.image.namespace().map(|registry| format!("?ns={registry}")).unwrap_or_default();
-        format!("/v2/{}/{kind}/{what}{of}", self.image.repository())
+        format!("{}/{}/{kind}/{what}{of}", self.root, self.image.repository())
     }
 
     /// Retries transient failures with backoff.
@@ -139,14 +148,18 @@ impl Remote {
         if !is_index(&bytes, &digest)? {
             return self.whole(name, bytes, digest, vec![]).await;
         }
-        let index = serde_json::from_slice::<ImageIndex>(&bytes).map_err(|e| ImageError::damaged(&digest, e))?;
-        for candidate in platform::candidates(&index) {
+        let mut index = serde_json::from_slice::<ImageIndex>(&bytes).map_err(|e| ImageError::damaged(&digest, e))?;
+        let mut pending: VecDeque<Descriptor> = platform::candidates(&index).cloned().collect();
+        for _ in 0..platform::INSPECTED_MAX {
+            let Some(candidate) = pending.pop_front() else { break };
             let (bytes, found) = self.manifest(&self.image.clone_with_digest(candidate.digest().to_string())).await?;
+            if is_index(&bytes, &found)? {
+                index = serde_json::from_slice(&bytes).map_err(|e| ImageError::damaged(&found, e))?;
+                pending = platform::candidates(&index).cloned().chain(pending).collect();
+                continue;
+            }
             let has_platform = candidate.platform().is_some();
-            let described = match is_index(&bytes, &found)? {
-                true => Err(Failure::permanent(format!("{found} is an index within an index"))),
-                false => self.whole(name, bytes, found, vec![digest.clone()]).await,
-            };
+            let described = self.whole(name, bytes, found, vec![digest.clone()]).await;
             match described {
                 Ok(described) if has_platform || platform::is_ours(&described.0.config) => return Ok(described),
                 // Skip entries without a platform that are not images, such as signatures.

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::policy::{Needs, Policy};
 use super::pull::Pull;
 use super::scan::gate::Verdict;
-use super::{Credentials, Image, ImageError, ImageStore, Meter, Use, full_name, reference};
+use super::{Credentials, Image, ImageError, ImageStore, Meter, Use, full_name, providers, reference};
 
 /// The maximum number of concurrent pulls. It is high enough that one slow registry does not block all of them.
 const CONCURRENT_PULLS: usize = 4;
@@ -118,7 +118,7 @@ pub struct Collected {
     pub removed: Vec<String>,
     /// The number of bytes freed.
     pub freed_bytes: u64,
-    /// The number of bytes that could not be freed because the remaining images are in use.
+    /// The number of bytes that could not be freed because the remaining images are in use or were loaded from files.
     pub missing_bytes: u64,
 }
 
@@ -211,6 +211,16 @@ impl ImageService {
         blocking(move || ready(&store, name, &image, used, &needs)).await
     }
 
+    /// Returns the machine's own credentials for an image, for a runtime that pulls images itself. They come from the
+    /// credential providers and the Docker configuration in the image directory. A source that fails is logged.
+    ///
+    /// # Errors
+    /// [`ImageError::Name`].
+    pub async fn machine_credentials(&self, image: &str) -> Result<Vec<Credentials>, ImageError> {
+        let image = reference(image)?;
+        Ok(providers::credentials(&self.0.store, image.registry(), image.repository()).await.0)
+    }
+
     fn turn(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = self.0.turns.lock();
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
@@ -248,7 +258,7 @@ impl ImageService {
         self.0.store.root()
     }
 
-    /// Removes every unused image except recently used ones. Call this when the machine is low on disk space.
+    /// Removes every unused image except loaded and recently used ones. Call this when disk space is low.
     ///
     /// # Errors
     /// As [`ImageService::collect`].
@@ -259,7 +269,8 @@ impl ImageService {
     }
 
     /// Collects garbage. Unused data without a name is always removed. If the disk is too full, unused named images are
-    /// removed too, least recently used first.
+    /// removed too, least recently used first. An image that was loaded from a file is never removed, because it
+    /// cannot be pulled again.
     ///
     /// # Errors
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
@@ -334,7 +345,7 @@ fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collec
     let idle = |image: &Image| {
         let last = store.last_use(&image.digest);
         let idle = SystemTime::now().duration_since(last).is_ok_and(|idle| idle >= settings.idle_min);
-        (idle && !used.contains(image.digest.digest())).then_some(last)
+        (idle && !used.contains(image.digest.digest()) && !store.is_loaded(&image.digest)).then_some(last)
     };
     let mut idle: Vec<(SystemTime, Image)> =
         store.list()?.into_iter().filter_map(|image| Some((idle(&image)?, image))).collect();

@@ -7,6 +7,7 @@
 //!         uses/                which images are in use: see `uses`
 //!         partial/             partial downloads: see `parts`
 //!         attached/            signatures and reports from registries, by manifest digest
+//!         loaded/              marks the images that were loaded from a file, by manifest digest
 //!         vetted/              policy data for images that another runtime stores: see `external_policy`
 //!         incoming/            temporary files; emptied on open unless another process holds the lock
 //!         lock                 held to change names or to remove anything
@@ -29,6 +30,7 @@ use tempfile::NamedTempFile;
 use super::layers::stack;
 use super::platform::configuration;
 use super::policy::Attached;
+use super::providers::Cache;
 use super::scan::gate::REPORTS;
 use super::{DOCUMENT_BYTES_MAX, Hash, ImageError, full_name, pinned, reference};
 
@@ -41,6 +43,7 @@ pub struct ImageStore {
     root: PathBuf,
     /// The hash of the last `registries.yaml` that was checked for warnings; see `registries`.
     pub(super) last_warned: Arc<AtomicU64>,
+    pub(super) provided: Arc<Cache>,
 }
 
 /// The store with its exclusive lock held.
@@ -101,8 +104,8 @@ impl ImageStore {
     /// # Errors
     /// [`ImageError::Io`].
     pub fn open(root: &Path) -> Result<Self, ImageError> {
-        let store = Self { root: root.to_owned(), last_warned: Arc::default() };
-        for dir in [store.blobs(), store.incoming(), store.uses(), store.attachments()] {
+        let store = Self { root: root.to_owned(), last_warned: Arc::default(), provided: Arc::default() };
+        for dir in [store.blobs(), store.incoming(), store.uses(), store.attachments(), store.loaded()] {
             fs::create_dir_all(&dir).map_err(ImageError::io(&dir))?;
         }
         store.make_layers()?;
@@ -142,6 +145,16 @@ impl ImageStore {
 
     fn attachments(&self) -> PathBuf {
         self.root.join("attached")
+    }
+
+    fn loaded(&self) -> PathBuf {
+        self.root.join("loaded")
+    }
+
+    /// Whether an image was loaded from a file, so that no registry may have it. Earlier versions did not mark such
+    /// images, but every pull has left attachments.
+    pub(super) fn is_loaded(&self, manifest: &Digest) -> bool {
+        self.loaded().join(manifest.digest()).exists() || !self.attachments().join(manifest.digest()).exists()
     }
 
     /// Returns the attachments that were last fetched for an image. `policy` evaluates them again on each use.
@@ -385,9 +398,18 @@ impl Locked<'_> {
         Ok((gone, self.sweep()?))
     }
 
+    /// See [`ImageStore::is_loaded`].
+    pub(super) fn mark_loaded(&self, manifest: &Digest) -> Result<(), ImageError> {
+        self.store.replace(&self.store.loaded().join(manifest.digest()), b"")
+    }
+
     /// See [`ImageStore::attached`].
     pub(super) fn keep_attached(&self, manifest: &Digest, attached: &Attached) -> Result<(), ImageError> {
         let path = self.store.attachments().join(manifest.digest());
+        // An image that an earlier version loaded must still count as loaded afterwards.
+        if !path.exists() && self.store.names()?.values().any(|named| named.manifest == *manifest) {
+            self.mark_loaded(manifest)?;
+        }
         let text = serde_json::to_vec(attached).map_err(|e| ImageError::damaged(path.display(), e))?;
         self.store.replace(&path, &text)
     }
@@ -420,7 +442,7 @@ impl Locked<'_> {
             layers.extend(stack(&image.config)?.iter().map(|layer| layer.digest().to_owned()));
         }
         let mut freed = self.store.sweep_layers(&layers)? + self.store.sweep_parts(&blobs)?;
-        for dir in [self.store.blobs(), self.store.attachments()] {
+        for dir in [self.store.blobs(), self.store.attachments(), self.store.loaded()] {
             for entry in fs::read_dir(&dir).map_err(ImageError::io(&dir))? {
                 let entry = entry.map_err(ImageError::io(&dir))?;
                 if !entry.file_name().to_str().is_some_and(|name| blobs.contains(name)) {

@@ -4,12 +4,13 @@
 //!  .wh.NAME       ──▶ a character device 0:0 called NAME
 //!  .wh..wh..opq   ──▶ `trusted.overlay.opaque` and `user.overlay.opaque` of its directory
 //! ```
-//! Layers are untrusted. The kernel resolves each name beneath the layer's directory without following symbolic links
-//! (`openat2`), so no entry can escape it. Extended attributes that control overlayfs are dropped, and disk usage is
-//! limited. The caller passes a directory that nothing else uses yet, and removes it on error. Called by `layers`.
+//! Layers are untrusted. Symbolic links in a path are replaced by their targets within the layer. The kernel then
+//! resolves the path beneath the layer's directory without following any link (`openat2`), so no entry can escape it.
+//! Extended attributes that control overlayfs are dropped, and disk usage is limited. The caller passes a directory
+//! that nothing else uses yet, and removes it on error. Called by `layers`.
 
-use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -30,6 +31,11 @@ use super::{Hash, ImageError, packing};
 pub const LAYER_BYTES_MAX: u64 = 64 << 30;
 /// The maximum number of files in a layer, for the same reason.
 pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
+/// The maximum number of links to follow in one path, as in Linux.
+const LINKS_MAX: usize = 40;
+/// The maximum number of omitted directories to record. Any further ones keep the default owner and mode.
+const IMPLIED_MAX: usize = 16_384;
+const IMPLIED_PATH_BYTES_MAX: usize = 1_024;
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
@@ -41,16 +47,25 @@ const OPAQUE_XATTRS: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque
 /// console, ptmx.
 const DEVICES: [(u32, u32); 8] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1), (5, 2)];
 
-/// Unpacks a layer into an empty directory and returns the total size of its files.
+/// The result of unpacking a layer.
+#[derive(Debug)]
+pub(super) struct Unpacked {
+    /// The total size of its files.
+    pub bytes: u64,
+    /// The directories for which the archive has no entry.
+    pub implied: BTreeSet<PathBuf>,
+}
+
+/// Unpacks a layer into an empty directory.
 ///
 /// # Errors
 /// [`ImageError::Damaged`] if the layer does not match its diff ID or has a forbidden entry. [`ImageError::Io`] for
 /// disk errors, such as a full disk.
-pub(super) fn unpack(layer: File, diff_id: &Digest, into: &Path) -> Result<u64, ImageError> {
+pub(super) fn unpack(layer: File, diff_id: &Digest, into: &Path) -> Result<Unpacked, ImageError> {
     unpack_within(layer, diff_id, into, LAYER_BYTES_MAX)
 }
 
-fn unpack_within(layer: File, diff_id: &Digest, into: &Path, most: u64) -> Result<u64, ImageError> {
+fn unpack_within(layer: File, diff_id: &Digest, into: &Path, most: u64) -> Result<Unpacked, ImageError> {
     // OS errors are attributed to the disk, and all others to the layer.
     let blame = |error: io::Error| match error.raw_os_error() {
         Some(_) => ImageError::io(into)(error),
@@ -66,7 +81,7 @@ fn unpack_within(layer: File, diff_id: &Digest, into: &Path, most: u64) -> Resul
     if found != *diff_id {
         return Err(ImageError::damaged(format!("layer {diff_id}"), format!("its uncompressed digest is {found}")));
     }
-    Ok(tree.bytes)
+    Ok(Unpacked { bytes: tree.bytes, implied: tree.implied })
 }
 
 /// A reader that counts and hashes its bytes.
@@ -104,13 +119,14 @@ struct Tree<'a> {
     /// The parent directory of the previous entry, cached because most entries share it.
     last: Option<(PathBuf, OwnedFd)>,
     directories: BTreeMap<PathBuf, Finish>,
+    implied: BTreeSet<PathBuf>,
 }
 
 impl<'a> Tree<'a> {
     fn new(at: &'a Path) -> io::Result<Self> {
         let root = fs::open(at, DIRECTORY, Mode::empty())?;
         let owners = nix::unistd::geteuid().is_root() && phalanx_sys::ids() > 1;
-        Ok(Self { root, at, owners, bytes: 0, last: None, directories: BTreeMap::new() })
+        Ok(Self { root, at, owners, bytes: 0, last: None, directories: BTreeMap::new(), implied: BTreeSet::new() })
     }
 
     fn fill(&mut self, entries: &mut Entries<impl Read>) -> io::Result<()> {
@@ -121,7 +137,7 @@ impl<'a> Tree<'a> {
                 return Err(refused(format!("it has more than {LAYER_ENTRIES_MAX} files")));
             }
             let path = relative(&entry.path)?;
-            let made = self.make(&path, &entry, &mut entries.content());
+            let made = self.resolve(&path).and_then(|path| self.make(&path, &entry, &mut entries.content()));
             made.map_err(|error| match error.raw_os_error().map(Errno::from_raw_os_error) {
                 Some(code) if !BY_LAYER.contains(&code) => error,
                 _ => refused(format!("{path:?}: {error}")),
@@ -167,7 +183,10 @@ impl<'a> Tree<'a> {
                 }
                 return self.directory(path, directory_in(&parent, name)?, entry);
             }
-            EntryType::Link => return self.hard_link(path, name, &parent, &relative(&entry.link)?),
+            EntryType::Link => {
+                let to = self.resolve(&relative(&entry.link)?)?;
+                return self.hard_link(path, name, &parent, &to);
+            }
             _ => self.clear(&parent, path, name)?,
         }
         let mode = Mode::from_raw_mode(entry.mode & 0o7777);
@@ -207,6 +226,33 @@ impl<'a> Tree<'a> {
         Ok(fs::utimensat(&parent, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
+    /// Replaces the links among a path's directories by their targets, with the layer as the root directory.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(path.to_owned()) };
+        let is_last = self.last.as_ref().is_some_and(|(last, _)| last == parent);
+        if is_last || !matches!(self.open(parent), Err(Errno::LOOP | Errno::NOTDIR)) {
+            return Ok(path.to_owned());
+        }
+        let mut rest: Vec<OsString> = parent.iter().rev().map(OsStr::to_owned).collect();
+        let (mut resolved, mut links) = (PathBuf::new(), 0);
+        while let Some(next) = rest.pop() {
+            match next.as_bytes() {
+                b"/" => resolved.clear(),
+                b"." => {}
+                b".." => drop(resolved.pop()),
+                _ => match self.open(&resolved).and_then(|dir| fs::readlinkat(&dir, next.as_os_str(), Vec::new())) {
+                    Ok(_) if links == LINKS_MAX => return Err(Errno::LOOP.into()),
+                    Ok(to) => {
+                        links += 1;
+                        rest.extend(Path::new(OsStr::from_bytes(to.as_bytes())).iter().rev().map(OsStr::to_owned));
+                    }
+                    Err(_) => resolved.push(&next),
+                },
+            }
+        }
+        Ok(resolved.join(name))
+    }
+
     /// Creates a hard link to a file in this layer.
     fn hard_link(&mut self, path: &Path, name: &OsStr, parent: &OwnedFd, to: &Path) -> io::Result<()> {
         let missing = || refused(format!("it is a hard link to {to:?}, which is not a file in this layer"));
@@ -226,7 +272,7 @@ impl<'a> Tree<'a> {
         })
     }
 
-    /// Opens the parent directory of an entry. Archives may omit directories that have default metadata.
+    /// Opens the parent directory of an entry. Archives may omit directories: see `implied`.
     fn parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
         if let Some((last, dir)) = &self.last
             && last == path
@@ -236,9 +282,15 @@ impl<'a> Tree<'a> {
         let dir = match self.open(path) {
             // The directory is missing, or this layer has a whiteout for it.
             Err(Errno::NOENT | Errno::NOTDIR) => {
-                let mut dir = self.root.try_clone()?;
+                let (mut dir, mut at) = (self.root.try_clone()?, PathBuf::new());
                 for name in path {
                     dir = directory_in(&dir, name)?;
+                    at.push(name);
+                    // The paths are stored as JSON, and later opened by name.
+                    let is_usable = at.to_str().is_some_and(|at| at.len() < IMPLIED_PATH_BYTES_MAX);
+                    if is_usable && !self.directories.contains_key(&at) && self.implied.len() < IMPLIED_MAX {
+                        self.implied.insert(at.clone());
+                    }
                 }
                 dir
             }
@@ -264,6 +316,7 @@ impl<'a> Tree<'a> {
         }
         set_xattrs(&dir, entry)?;
         let mode = Mode::from_raw_mode(entry.mode & 0o7777);
+        self.implied.remove(path);
         self.directories.insert(path.to_owned(), Finish { mode, times: times(entry) });
         Ok(())
     }

@@ -195,3 +195,16 @@ async fn registry_rate_limit_is_respected() {
     refused(&fixture, &name, "the pull rate limit is exceeded: retry in 3600 s").await;
     assert_eq!(registry.asked().len(), 1, "asked once, and not waited for");
 }
+
+#[tokio::test]
+async fn challenge_after_a_redirect_is_answered_with_the_credentials_of_that_host() {
+    let fixture = Fixture::new();
+    let (front, back) = (Registry::over(&fixture, "r").await, Registry::over(&fixture, "r").await);
+    back.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
+    *front.behavior.redirects.lock() = vec![("/v2/", format!("http://{}", back.address)); 20];
+    *back.behavior.login.lock() = Some(("me:right".into(), true));
+    let login = Credentials { registry: back.address.to_string(), username: "me".into(), password: "right".into() };
+    let request = PullRequest { image: front.name("web:1"), credentials: vec![login], ..PullRequest::default() };
+    service(&fixture).ensure(request).await.expect("pulled");
+    assert_eq!(*front.behavior.shown.lock(), Vec::<String>::new());
+}

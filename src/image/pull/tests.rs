@@ -243,7 +243,7 @@ async fn mirrors_are_tried_first_and_each_failure_is_reported() {
 #[tokio::test]
 async fn repository_rewrite_applies_to_mirror_but_not_to_registry() {
     let fixture = Fixture::new();
-    let text = "mirrors: {'*': {endpoint: ['127.0.0.1:5000'], rewrite: {'^library/(.*)': 'hub/$1'}}}";
+    let text = "mirrors: {'*': {endpoint: ['127.0.0.1:5000', 'c/api/v2'], rewrite: {'^library/(.*)': 'hub/$1'}}}";
     fs::write(fixture.store.root().join("registries.yaml"), text).expect("writable");
     let image = reference("localhost:5000/library/web:1").expect("a name");
     let registries = Registries::read(fixture.store.root()).expect("read");
@@ -253,7 +253,14 @@ async fn repository_rewrite_applies_to_mirror_but_not_to_registry() {
         let remote = Remote::open(&endpoint, &image, None).await.expect("made");
         paths.push(remote.path("manifests", "1"));
     }
-    assert_eq!(paths, ["/v2/hub/web/manifests/1?ns=localhost:5000", "/v2/library/web/manifests/1"]);
+    assert_eq!(
+        paths,
+        [
+            "/v2/hub/web/manifests/1?ns=localhost:5000",
+            "/api/v2/hub/web/manifests/1?ns=localhost:5000",
+            "/v2/library/web/manifests/1"
+        ]
+    );
 }
 
 #[tokio::test]
@@ -309,6 +316,11 @@ async fn index_without_platforms_pulls_the_host_platform_image() {
     registry.tag("1", &index(&[&note, &other, &ours]));
     let ready = pull(&fixture, &registry.name("web:1"), PullPolicy::Always).await.expect("pulled");
     assert_eq!(ready.digest, ours.digest().to_string());
+    registry.tag("nested", &index(&[&index(&[&other]), &index(&[&note, &index(&[&ours])])]));
+    let nested = pull(&fixture, &registry.name("web:nested"), PullPolicy::Always).await.expect("pulled");
+    assert_eq!(nested.digest, ready.digest);
+    fixture.index("r", &[(index(&[&index(&[&other]), &index(&[&ours])]), "web:1")]);
+    assert_eq!(fixture.load("r").expect("loaded")[0].digest, *ours.digest());
     registry.tag("2", &index(&[&note, &other]));
     refused(&fixture, &registry.name("web:2"), "is not for linux/").await;
 }
@@ -448,8 +460,10 @@ async fn private_ca_is_trusted_when_configured() {
     let plain = Registry::over(&fixture, "r").await;
     plain.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
     let key = rcgen::KeyPair::generate().expect("random");
-    let own =
-        rcgen::CertificateParams::new(["localhost".to_owned()]).and_then(|own| own.self_signed(&key)).expect("whole");
+    let mut own = rcgen::CertificateParams::new(["localhost".to_owned()]).expect("a name");
+    // As `openssl req -x509` makes it.
+    own.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let own = own.self_signed(&key).expect("whole");
     let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .expect("versions")

@@ -15,11 +15,13 @@ impl Fixture {
         ImageService::open(self.store.root(), Settings::default()).expect("opens")
     }
 
-    /// Loads a one-layer image and sets its last use to this Unix time.
+    /// Stores a one-layer image as if it had been pulled, and sets its last use to this Unix time.
     fn used_at(&self, name: &str, seconds: u64) {
         let image = self.image(name, &[layer_with("x", name)]);
         self.index(name, &[(image.clone(), name)]);
         self.load(name).expect("whole");
+        let of = |dir: &str| self.store.root().join(dir).join(image.digest().digest());
+        std::fs::rename(of("loaded"), of("attached")).expect("marked");
         let path = self.store.root().join("uses").join(image.digest().digest());
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         std::fs::File::options().write(true).open(path).and_then(|file| file.set_modified(time)).expect("there");
@@ -127,4 +129,22 @@ async fn policy_applies_to_local_images_and_warns_before_rejecting() {
     report("critical");
     let error = ask().await.expect_err("refused").to_string();
     assert_eq!(error, "the image policy of this machine rejects docker.io/library/web:1: it has CVE-1 (critical)");
+}
+
+#[test]
+fn gc_never_removes_loaded_images() {
+    let fixture = Fixture::new();
+    for name in ["pulled", "reloaded", "earlier", "confirmed"] {
+        fixture.used_at(name, 100);
+    }
+    fixture.load("reloaded").expect("whole");
+    let digest = |name: &str| fixture.store.find(name).expect("there").digest;
+    // Earlier versions left neither a mark nor attachments.
+    for name in ["earlier", "confirmed"] {
+        std::fs::remove_file(fixture.store.root().join("attached").join(digest(name).digest())).expect("there");
+    }
+    fixture.store.lock().expect("free").keep_attached(&digest("confirmed"), &Default::default()).expect("writable");
+    let settings = Settings { idle_min: Duration::ZERO, ..Settings::default() };
+    let collected = collect(&fixture.store, &settings, Disk { total: 1_000_000, available: 0 }).expect("readable");
+    assert_eq!(collected.removed, ["docker.io/library/pulled:latest"]);
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::digest_of;
-use crate::fixture::on_small_disk;
+use crate::fixture::{Fixture, on_small_disk};
 
 /// A layer builder that does not validate names.
 struct Layer(tar::Builder<Vec<u8>>);
@@ -77,7 +77,7 @@ impl Layer {
         files::create_dir(dir.path().join("layer")).expect("writable");
         let (diff_id, layer) = (digest_of(&bytes).expect("SHA-256"), file(&bytes));
         let unpacked = unpack_within(layer, &diff_id, &dir.path().join("layer"), most);
-        (dir, unpacked)
+        (dir, unpacked.map(|unpacked| unpacked.bytes))
     }
 
     /// Unpacks a valid layer and returns its directory.
@@ -225,15 +225,50 @@ fn parent_traversal_path_is_rejected() {
 }
 
 #[test]
-fn nothing_is_written_through_a_symbolic_link() {
-    for to in ["..", "/", "../../../../..", "/proc/self/root", "sub"] {
-        let layer = || Layer::new().dir("sub/").symlink("way", to);
-        layer().file("way/out", "out").refused("through a link or a file");
-        layer().file("way/deep/out", "out").refused("through a link or a file");
-        layer().dir("way/out/").refused("through a link or a file");
-        layer().file("way/.wh.out", "").refused("through a link or a file");
-        layer().file("way/.wh..wh..opq", "").refused("through a link or a file");
+fn symbolic_links_in_a_path_are_resolved_within_the_layer() {
+    let outside = tempfile::tempdir().expect("a directory");
+    let absolute = outside.path().to_str().expect("UTF-8");
+    for (to, within) in [("..", ""), ("./sub/../../sub", "sub"), ("new/dir", "new/dir"), (absolute, &absolute[1..])] {
+        let layer = Layer::new().dir("sub/").symlink("way", to).symlink("sub/again", "/way");
+        let layer = layer.file("way/out", "in").file("sub/again/deep/out", "in").link("same", "way/out");
+        let dir = layer.dir("way/dir/").file("way/.wh.gone", "").whole();
+        let found = |name: &str| files::symlink_metadata(at(&dir, within).join(name)).expect(to);
+        assert!(found("deep/out").is_file() && found("dir").is_dir() && is_whiteout(&found("gone")), "{to}");
+        assert_eq!(found("out").ino(), stat(&dir, "same").ino());
+        assert_eq!(files::read_dir(dir.path()).expect("there").count(), 1, "something came out of it");
     }
+    assert_eq!(files::read_dir(outside.path()).expect("there").count(), 0);
+    Layer::new().symlink("a", "b").symlink("b", "a").file("a/x", "").refused("levels of symbolic links");
+}
+
+#[test]
+fn omitted_directories_keep_the_metadata_of_lower_layers() {
+    let fixture = Fixture::new();
+    let unpack = |name: &str, lower: Layer| {
+        let upper = Layer::new().file("home/me/x", "").file("tmp/x", "").file("way/x", "").dir("own/");
+        let layers = [lower, upper].map(|layer| layer.0.into_inner().expect("memory"));
+        fixture.index(name, &[(fixture.image(name, &layers), name)]);
+        fixture.load(name).expect("whole");
+        fixture.store.unpack(&fixture.store.find(name).expect("loaded")).expect("whole")
+    };
+    let mut lower = Layer::new().symlink("way", "tmp");
+    for (path, mode) in [("home/", 0o711), ("home/me/", 0o755), ("tmp/", 0o1777), ("own/", 0o700)] {
+        lower = lower.entry(EntryType::Directory, path, "", b"", |header| {
+            header.set_mode(mode);
+            header.set_uid(7);
+        });
+    }
+    let layers = unpack("private", lower);
+    let seen = |path: &str| layers.iter().rev().find_map(|dir| dir.join(path).symlink_metadata().ok()).expect(path);
+    assert_eq!(["home", "tmp", "own", "way"].map(|path| seen(path).mode() & 0o7777), [0o711, 0o1777, 0o755, 0o755]);
+    assert_eq!(seen("home/me").uid(), layers[0].join("home/me").metadata().expect("there").uid());
+    // Another image shares the upper layer, and is not affected.
+    assert_eq!(unpack("plain", Layer::new().dir("tmp/"))[1..], layers[1..2]);
+    let locked = fixture.store.lock().expect("free");
+    locked.remove("plain").expect("unused");
+    assert!(layers[2].exists());
+    locked.remove("private").expect("unused");
+    assert_eq!(fixture.kept("layers"), Vec::<String>::new());
 }
 
 #[test]
@@ -411,7 +446,7 @@ fn sparse_files_stay_sparse() {
     }
     let dir = tempfile::tempdir().expect("a directory");
     let unpacked = unpack(file(&layer), &digest_of(&layer).expect("SHA-256"), dir.path()).expect("in order");
-    assert_eq!(unpacked, 4 * 30 * (4 << 10));
+    assert_eq!(unpacked.bytes, 4 * 30 * (4 << 10));
     for name in ["f-0.0", "f-0.1", "f-1.0", "f-gnu"] {
         let path = dir.path().join(name);
         assert!(files::read(&path).expect(name) == whole, "{name} has other content");

@@ -52,13 +52,17 @@ impl Images {
     /// the disk is too full.
     pub(crate) async fn collect(&self, all: bool) {
         let log_result = |collected: Result<Collected, ImageError>| match collected {
-            Ok(collected) if !all && collected.missing_bytes > 0 => {
-                tracing::warn!(bytes = collected.missing_bytes, "the disk is too full, and every image is in use");
+            Ok(Collected { removed, freed_bytes, missing_bytes }) => {
+                if freed_bytes > 0 || !removed.is_empty() {
+                    tracing::info!(images = removed.join(", "), bytes = freed_bytes, "removed unused images");
+                }
+                if !all && missing_bytes > 0 {
+                    tracing::warn!(
+                        bytes = missing_bytes,
+                        "the disk is too full, and every image is in use or was loaded with `phalanx image load`"
+                    );
+                }
             }
-            Ok(collected) if collected.freed_bytes > 0 => {
-                tracing::info!(bytes = collected.freed_bytes, "removed unused images");
-            }
-            Ok(_) => {}
             Err(error) => tracing::warn!(error = %in_one_line(&error), "cannot remove unused images"),
         };
         if let Some(own) = &self.own {
