@@ -1,7 +1,7 @@
 //! The webhook client: HTTPS to a URL or to a Service of the cluster.
 //!
 //! ```text
-//!   Client ── url ───────▶ its host ─────────────────────────────────────────┐
+//!   Client ── url ───────▶ its host, or a proxy (tunnel) ────────────────────┐
 //!          ── service ───▶ endpoints ──▶ its pods, over their nodes ─────────┴─ TLS (trust) ── POST, once
 //! ```
 //! Concurrent calls per webhook ([`CALLS_MAX`]) and the response size ([`ANSWER_BYTES_MAX`]) are limited. Each call,
@@ -9,6 +9,7 @@
 //! messages of the Kubernetes client.
 
 pub(super) mod trust;
+pub(super) mod tunnel;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use parking_lot::Mutex;
 use phalanx_sys::errors::{in_one_line, root_cause};
 use rustls_pki_types::ServerName;
 use tokio::sync::Semaphore;
+use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{NodeAccess, Streams, endpoints};
@@ -68,12 +70,15 @@ impl Callout {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
         let connector = trust::connector(&client.authorities)?;
         let name = ServerName::try_from(host.clone()).map_err(|error| format!("{host}: {error}"))?;
-        let (from, to) = match &client.target {
-            Target::Url(_) => endpoints::dial(&host, uri.port_u16().unwrap_or(HTTPS_PORT)).await?,
-            Target::Service { namespace, name, port, .. } => self.connect(namespace, name, *port).await?,
+        let direct = |(from, to): Streams| Either::Left(tokio::io::join(from, to));
+        let stream = match &client.target {
+            Target::Url(_) => match tunnel::proxy_for(&url) {
+                Some(proxy) => Either::Right(tunnel::open(&proxy, &uri).await?),
+                None => direct(endpoints::dial(&host, uri.port_u16().unwrap_or(HTTPS_PORT)).await?),
+            },
+            Target::Service { namespace, name, port, .. } => direct(self.connect(namespace, name, *port).await?),
         };
-        let stream =
-            connector.connect(name, tokio::io::join(from, to)).await.map_err(|error| trust::in_words(&error, &host))?;
+        let stream = connector.connect(name, stream).await.map_err(|error| trust::in_words(&error, &host))?;
         let stream = TokioIo::new(stream);
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(stream).await.map_err(|error| in_one_line(&error))?;

@@ -84,8 +84,20 @@ impl Issuer {
         Ok(user)
     }
 
+    /// The name of the groups claim and its source, if the token has only a reference to it (OpenID Connect Core 1.0,
+    /// section 5.6.2). As in Kubernetes, a source without an endpoint is ignored.
+    ///
+    /// # Errors
+    /// The token names a source that it does not contain.
+    pub fn distributed_groups<'a>(&'a self, all: &'a Value) -> Result<Option<(&'a str, &'a Value)>, String> {
+        let Some(Mapping::Claim { claim, .. }) = &self.groups else { return Ok(None) };
+        let (None, Some(name)) = (all.get(claim), all["_claim_names"][claim].as_str()) else { return Ok(None) };
+        let source = all["_claim_sources"].get(name).ok_or_else(|| format!("its _claim_sources lack {name:?}"))?;
+        Ok(source["endpoint"].as_str().is_some_and(|url| !url.is_empty()).then_some((claim.as_str(), source)))
+    }
+
     /// Checks the audience, and the validity period at `now_s` seconds since the epoch.
-    fn check_audience_and_validity(&self, claims: &Value, now_s: f64) -> Result<(), String> {
+    pub fn check_audience_and_validity(&self, claims: &Value, now_s: f64) -> Result<(), String> {
         let ends = claims["exp"].as_f64().ok_or("it has no exp claim")?;
         if ends <= now_s {
             return Err(format!("it expired {:.0} s ago", now_s - ends));

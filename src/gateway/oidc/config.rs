@@ -2,7 +2,7 @@
 //! Pure.
 //!
 //! An invalid setting is rejected at startup, with its path in the file. So is a setting that would admit anonymous
-//! users.
+//! users to more than the health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +32,13 @@ struct File {
 #[serde(default, deny_unknown_fields)]
 struct Anonymous {
     enabled: bool,
+    conditions: Option<Vec<AnonymousCondition>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AnonymousCondition {
+    path: String,
 }
 
 #[derive(Deserialize)]
@@ -54,6 +61,8 @@ struct Source {
     certificate_authority: String,
     audiences: Vec<String>,
     audience_match_policy: String,
+    /// Validated but unused: there is no egress selector.
+    egress_selector_type: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -140,9 +149,7 @@ pub fn parse(text: &str) -> Result<Vec<Issuer>, String> {
             VERSIONS[0]
         ));
     }
-    if file.anonymous.enabled {
-        return Err("anonymous.enabled cannot be true: anonymous requests are not supported".to_owned());
-    }
+    check_anonymous(file.anonymous)?;
     let mut known = BTreeSet::new();
     let mut issuers = Vec::new();
     for (at, jwt) in file.jwt.into_iter().enumerate() {
@@ -155,9 +162,31 @@ pub fn parse(text: &str) -> Result<Vec<Issuer>, String> {
     Ok(issuers)
 }
 
+/// Accepts only what the server does anyway: it serves the health checks without authentication.
+fn check_anonymous(anonymous: Anonymous) -> Result<(), String> {
+    let conditions = anonymous.conditions.unwrap_or_default();
+    let is_health = |path: &str| matches!(path.split('/').nth(1), Some("livez" | "readyz" | "healthz"));
+    let supported = "anonymous requests are supported only for /livez, /readyz and /healthz";
+    match (anonymous.enabled, conditions.iter().find(|condition| !is_health(&condition.path))) {
+        (false, _) if !conditions.is_empty() => Err("anonymous.conditions needs anonymous.enabled: true".to_owned()),
+        (true, _) if conditions.is_empty() => Err(format!("anonymous.enabled needs conditions: {supported}")),
+        (_, Some(other)) => Err(format!("anonymous.conditions cannot contain {}: {supported}", other.path)),
+        _ => Ok(()),
+    }
+}
+
 fn issuer(jwt: Jwt) -> Result<Issuer, String> {
-    let Source { url, discovery_url, certificate_authority: authorities, audiences, audience_match_policy } =
-        jwt.issuer;
+    let Source {
+        url,
+        discovery_url,
+        certificate_authority: authorities,
+        audiences,
+        audience_match_policy,
+        egress_selector_type,
+    } = jwt.issuer;
+    if !matches!(egress_selector_type.as_str(), "" | "controlplane" | "cluster") {
+        return Err("issuer.egressSelectorType must be controlplane or cluster".to_owned());
+    }
     if !url.starts_with("https://") || url.contains(['?', '#', '@']) {
         return Err(format!("issuer.url must be an https URL without user, query and fragment, not {url:?}"));
     }

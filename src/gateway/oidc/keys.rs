@@ -1,15 +1,15 @@
 //! Fetches and caches an issuer's keys over HTTPS, through its discovery document (OpenID Connect Discovery 1.0).
 //!
 //! One fetch runs at a time, bounded by [`DEADLINE`], and all waiting requests share its result. Fetches are at least
-//! [`PACE`] apart, whatever tokens arrive. Cached keys stay valid while the issuer is unreachable. Redirects are not
-//! followed.
+//! [`PACE`] apart, whatever tokens arrive. Cached keys stay valid while the issuer is unreachable. Redirects are
+//! followed only to HTTPS URLs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{Request, Uri, header};
+use hyper::{Request, Response, Uri, header};
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use phalanx_sys::errors::in_one_line;
@@ -18,12 +18,13 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
+use url::{Position, Url};
 
 use super::token::{KeySet, Token, Verification};
-use crate::callout::trust;
+use crate::callout::{trust, tunnel};
 
-/// Timeout for fetching both documents.
-const DEADLINE: Duration = Duration::from_secs(3);
+/// Timeout for fetching both documents, or a distributed claim. The same as in Kubernetes.
+const DEADLINE: Duration = Duration::from_secs(30);
 /// Minimum interval between fetches.
 pub const PACE: Duration = Duration::from_secs(10);
 /// The refresh interval, so that a withdrawn key does not stay valid forever.
@@ -32,6 +33,8 @@ const KEPT: Duration = Duration::from_secs(3_600);
 const WAITING_MAX: usize = 64;
 /// Size limit for a document.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// As many as Go's client follows.
+const REDIRECTS_MAX: usize = 10;
 const HTTPS_PORT: u16 = 443;
 
 /// The last fetch.
@@ -96,6 +99,15 @@ impl Keys {
         asking.await.unwrap_or_else(|error| Err(error.to_string()))
     }
 
+    /// Fetches the token that holds a distributed claim, trusting the same CAs as for the keys.
+    ///
+    /// # Errors
+    /// Why the fetch failed.
+    pub async fn claim_token(&self, endpoint: &str, access_token: Option<&str>) -> Result<String, String> {
+        let body = within_deadline(get(endpoint, &self.authorities, access_token)).await?;
+        Ok(String::from_utf8_lossy(&body).trim().to_owned())
+    }
+
     async fn ask(&self, wanted: Instant) -> Result<(), String> {
         let mut tried = self.tried.lock().await;
         if let Some(last) = &*tried
@@ -103,9 +115,7 @@ impl Keys {
         {
             return last.failed.clone().map_or(Ok(()), Err);
         }
-        let fetched = tokio::time::timeout(DEADLINE, self.fetch()).await;
-        let fetched = fetched.unwrap_or_else(|_| Err(format!("no response within {} s", DEADLINE.as_secs())));
-        let failed = match fetched {
+        let failed = match within_deadline(self.fetch()).await {
             Ok(keys) => {
                 *self.known.write() = keys;
                 None
@@ -135,13 +145,39 @@ impl Keys {
     }
 }
 
+async fn within_deadline<T>(fetch: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let fetched = tokio::time::timeout(DEADLINE, fetch).await;
+    fetched.unwrap_or_else(|_| Err(format!("no response within {} s", DEADLINE.as_secs())))
+}
+
 /// Fetches a JSON document.
 async fn document(url: &str, authorities: &str) -> Result<Value, String> {
-    let answer = get(url, authorities).await.map_err(|why| format!("{url}: {why}"))?;
+    let answer = get(url, authorities, None).await.map_err(|why| format!("{url}: {why}"))?;
     serde_json::from_slice(&answer).map_err(|error| format!("{url}: {error}"))
 }
 
-async fn get(url: &str, authorities: &str) -> Result<Bytes, String> {
+/// Follows redirects. The `bearer` token is dropped once a redirect leaves the origin.
+async fn get(url: &str, authorities: &str, mut bearer: Option<&str>) -> Result<Bytes, String> {
+    let mut url = Url::parse(url).map_err(|error| error.to_string())?;
+    for _ in 0..=REDIRECTS_MAX {
+        let response = get_once(&url[..Position::AfterQuery], authorities, bearer).await?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response.into_body());
+        }
+        let location = response.headers().get(header::LOCATION).filter(|_| status.is_redirection());
+        let next = location.and_then(|location| url.join(location.to_str().ok()?).ok());
+        let next = next.ok_or_else(|| format!("the server returned {status}"))?;
+        if next.scheme() != "https" {
+            return Err(format!("it redirects to {next}, which is not an https URL"));
+        }
+        bearer = bearer.filter(|_| next.origin() == url.origin());
+        url = next;
+    }
+    Err(format!("more than {REDIRECTS_MAX} redirects"))
+}
+
+async fn get_once(url: &str, authorities: &str, bearer: Option<&str>) -> Result<Response<Bytes>, String> {
     let uri = url.parse::<Uri>().map_err(|error| error.to_string())?;
     let (Some("https"), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
         return Err("it is not an https URL".to_owned());
@@ -150,7 +186,10 @@ async fn get(url: &str, authorities: &str) -> Result<Bytes, String> {
     let name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
     let connector = trust::connector(authorities.as_bytes())?;
     let port = authority.port_u16().unwrap_or(HTTPS_PORT);
-    let stream = TcpStream::connect((host.as_str(), port)).await.map_err(|error| error.to_string())?;
+    let stream = match tunnel::proxy_for(url) {
+        Some(proxy) => tunnel::open(&proxy, &uri).await?,
+        None => TcpStream::connect((host.as_str(), port)).await.map_err(|error| error.to_string())?,
+    };
     let stream = connector.connect(name, stream).await.map_err(|error| trust::in_words(&error, &host))?;
     let stream = TokioIo::new(stream);
     let connected = hyper::client::conn::http1::handshake::<_, Empty<Bytes>>(stream).await;
@@ -158,16 +197,16 @@ async fn get(url: &str, authorities: &str) -> Result<Bytes, String> {
     // The connection is closed when this request ends, for any reason.
     let _driving = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let request = Request::get(path)
+    let mut request = Request::get(path)
         .header(header::HOST, authority.as_str())
-        .header(header::ACCEPT, "application/json")
-        .header(header::CONNECTION, "close")
-        .body(Empty::new())
-        .map_err(|error| error.to_string())?;
-    let response = sender.send_request(request).await.map_err(|error| in_one_line(&error))?;
-    if !response.status().is_success() {
-        return Err(format!("the server returned {}", response.status()));
+        .header(header::USER_AGENT, concat!("phalanx/", env!("CARGO_PKG_VERSION")))
+        .header(header::ACCEPT, "application/json, */*")
+        .header(header::CONNECTION, "close");
+    if let Some(token) = bearer {
+        request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
     }
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-    body.map(|body| body.to_bytes()).map_err(|error| in_one_line(&*error))
+    let request = request.body(Empty::new()).map_err(|error| error.to_string())?;
+    let (head, body) = sender.send_request(request).await.map_err(|error| in_one_line(&error))?.into_parts();
+    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| in_one_line(&*error))?;
+    Ok(Response::from_parts(head, body.to_bytes()))
 }

@@ -7,8 +7,8 @@
 //! keys    caches an issuer's keys; refreshes them periodically, and when a token names an unknown key
 //! ```
 //! A rejected token gets 401, and the reason is logged at most once a second. An unreachable issuer delays only
-//! requests that need an unknown key, and only briefly. This module must contact only the configured issuers. Called by
-//! `bearer`.
+//! requests that need an unknown key or a distributed claim. This module must contact only the configured issuers, and
+//! the URLs that they return or sign. Called by `bearer`.
 
 mod claims;
 mod config;
@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use self::config::Issuer;
@@ -95,22 +96,58 @@ impl Issuers {
     /// 401 for an invalid token, 429 if too many requests are waiting for the issuer's keys.
     pub async fn user(&self, text: &str) -> Result<Option<User>, Status> {
         let Ok(token) = Token::read(text) else { return Ok(None) };
-        let named = token.claims["iss"].as_str().unwrap_or_default();
-        let Some((issuer, keys)) = self.issuers.iter().find(|(issuer, _)| issuer.url == named) else { return Ok(None) };
-        let refused = |why: &str| self.refuse(named, why);
-        if keys.verify_token(&token) == Verification::Unknown {
+        let Some((issuer, keys)) = self.issuer_of(&token) else { return Ok(None) };
+        self.verify(issuer, keys, &token).await?;
+        let mut claims = token.claims;
+        if let Some((name, groups)) = self.fetch_groups(issuer, keys, &claims).await? {
+            claims[name] = groups;
+        }
+        let user = issuer.user(&claims, Timestamp::now()).map_err(|why| self.refuse(&issuer.url, &why))?;
+        Ok(Some(user.known()))
+    }
+
+    fn issuer_of(&self, token: &Token<'_>) -> Option<&(Issuer, Arc<Keys>)> {
+        self.issuers.iter().find(|(issuer, _)| token.claims["iss"] == issuer.url)
+    }
+
+    /// Checks a token's signature, audience and validity period.
+    async fn verify(&self, issuer: &Issuer, keys: &Arc<Keys>, token: &Token<'_>) -> Result<(), Status> {
+        let refused = |why: &str| self.refuse(&issuer.url, why);
+        if keys.verify_token(token) == Verification::Unknown {
             let place = keys.place().ok_or_else(flow::full)?;
             keys.renewed(Some(place)).await.map_err(|why| refused(&why))?;
         }
-        match keys.verify_token(&token) {
+        match keys.verify_token(token) {
             Verification::Good => {}
             Verification::Bad => {
                 return Err(refused("its signature is invalid, or its header has a critical extension"));
             }
             Verification::Unknown => return Err(refused("the issuer has no matching key")),
         }
-        let user = issuer.user(&token.claims, Timestamp::now()).map_err(|why| refused(&why))?;
-        Ok(Some(user.known()))
+        let now_s = Timestamp::now().as_second() as f64;
+        issuer.check_audience_and_validity(&token.claims, now_s).map_err(|why| refused(&why))
+    }
+
+    /// Fetches the groups claim of a verified token, if it is distributed. Returns its name and its value.
+    async fn fetch_groups(
+        &self,
+        issuer: &Issuer,
+        keys: &Keys,
+        claims: &Value,
+    ) -> Result<Option<(String, Value)>, Status> {
+        let refused = |why: &str| self.refuse(&issuer.url, &format!("cannot resolve its distributed groups: {why}"));
+        let Some((name, source)) = issuer.distributed_groups(claims).map_err(|why| refused(&why))? else {
+            return Ok(None);
+        };
+        let place = keys.place().ok_or_else(flow::full)?;
+        let endpoint = source["endpoint"].as_str().unwrap_or_default();
+        let text = keys.claim_token(endpoint, source["access_token"].as_str()).await.map_err(|why| refused(&why))?;
+        drop(place);
+        let token = Token::read(&text).map_err(|why| refused(&format!("the response is not a token: {why}")))?;
+        let (signer, keys) = self.issuer_of(&token).ok_or_else(|| refused("their issuer is not configured"))?;
+        self.verify(signer, keys, &token).await?;
+        let groups = token.claims.get(name).ok_or_else(|| refused("the response does not contain the claim"))?;
+        Ok(Some((name.to_owned(), groups.clone())))
     }
 
     #[doc(hidden)]

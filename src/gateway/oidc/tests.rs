@@ -48,6 +48,16 @@ impl Mock {
         let (own_url, own_key, own_asked) = (url.clone(), Arc::clone(&key), Arc::clone(&asked));
         let answer = move |request: Request<Incoming>| {
             own_asked.fetch_add(1, Ordering::Relaxed);
+            // Redirects to the query, so that a test needs no state here.
+            if let ("/redirect", Some(to)) = (request.uri().path(), request.uri().query()) {
+                let response = Response::builder().status(302).header("location", to).body(Full::default());
+                return std::future::ready(Ok(response.unwrap()));
+            }
+            // Returns the query to a client that has the access token.
+            if request.headers().get("authorization").is_some_and(|value| value == "Bearer access") {
+                let query = request.uri().query().unwrap_or_default().to_owned();
+                return std::future::ready(Ok(Response::new(Full::new(Bytes::from(query)))));
+            }
             let document = match request.uri().path() {
                 "/keys" => own_key.lock().published(),
                 "/.well-known/openid-configuration" => {
@@ -179,6 +189,40 @@ async fn healthy_issuer_is_not_refetched_while_another_is_down() {
     assert!(mock.asked() <= 2, "{} documents", mock.asked());
 }
 
+#[tokio::test]
+async fn redirects_stay_on_https_and_keep_the_access_token_within_the_origin() {
+    let (mock, other) = (Mock::start().await, Mock::start().await);
+    let authorities = format!("{}\n{}", mock.authority.cert_pem(), other.authority.cert_pem());
+    let keys = Keys::new(&mock.url, "", &authorities, keys::PACE);
+    let via = async |to: &str| keys.claim_token(&format!("{}/redirect?{to}", mock.url), Some("access")).await;
+    assert_eq!(via("/echo?seen").await.unwrap(), "seen");
+    assert_eq!(via(&format!("{}/echo?seen", other.url)).await.unwrap(), "null");
+    assert!(via(&other.url.replace("https", "http")).await.unwrap_err().contains("not an https URL"));
+}
+
+#[tokio::test]
+async fn distributed_groups_must_be_signed_by_a_configured_issuer() {
+    use base64::Engine;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+    let mock = Mock::start().await;
+    let mut issuers = mock.issuers(keys::PACE);
+    // The mock signs only fixed claims, so `jti` stands for the groups.
+    issuers.issuers[0].0.groups = Some(config::Mapping::Claim { claim: "jti".to_owned(), prefix: String::new() });
+    let (issuer, keys) = &issuers.issuers[0];
+    let fetch = async |token: &str| {
+        let source = json!({"endpoint": format!("{}/echo?{token}", mock.url), "access_token": "access"});
+        let claims = json!({"_claim_names": {"jti": "a"}, "_claim_sources": {"a": source}});
+        issuers.fetch_groups(issuer, keys, &claims).await.map_err(|status| status.http_code())
+    };
+    let good = mock.token("phalanx", 60);
+    assert_eq!(fetch(&good).await, Ok(Some(("jti".to_owned(), json!("j")))));
+    let unsigned = format!("{}.{}", good.rsplit_once('.').unwrap().0, URL_SAFE_NO_PAD.encode([0_u8; 64]));
+    for bad in [unsigned, mock.token("another", 60), Mock::start().await.token("phalanx", 60)] {
+        assert_eq!(fetch(&bad).await, Err(401));
+    }
+}
+
 /// The example of RFC 7515, appendix A.2.
 #[test]
 fn rsa_signatures_match_the_standard() {
@@ -202,6 +246,11 @@ fn rsa_signatures_match_the_standard() {
     for header in ["eyJhbGciOiJub25lIn0", "eyJhbGciOiJIUzI1NiIsImtpZCI6ImEifQ"] {
         assert_eq!(verify_token(&format!("{header}.e30.")), Verification::Unknown);
     }
+    // {"alg":"PS384","kid":"a"} is checked against this key, unless the key names another algorithm.
+    let pss = format!("eyJhbGciOiJQUzM4NCIsImtpZCI6ImEifQ.e30.{signature}");
+    assert_eq!(verify_token(&pss), Verification::Bad);
+    let only = json!({"keys": [{"kty": "RSA", "kid": "a", "alg": "RS512", "n": modulus, "e": "AQAB"}]});
+    assert_eq!(KeySet::of(&only).unwrap().verify_token(&Token::read(&pss).unwrap()), Verification::Unknown);
     assert!(KeySet::of(&json!({"keys": [{"kty": "oct", "k": "AA"}]})).is_err());
 }
 
@@ -289,7 +338,9 @@ fn claims_map_to_a_user_when_all_rules_pass() {
 #[test]
 fn invalid_config_is_rejected_with_its_location() {
     assert!(with(json!({})).is_ok());
+    assert!(with(json!({"issuer": {"egressSelectorType": "controlplane"}})).is_ok());
     for (changes, place) in [
+        (json!({"issuer": {"egressSelectorType": "etcd"}}), "jwt[0].issuer.egressSelectorType"),
         (json!({"issuer": {"url": "http://a.example"}}), "jwt[0].issuer.url"),
         (json!({"issuer": {"url": "https://kubernetes.default.svc"}}), "jwt[0].issuer.url"),
         (json!({"issuer": {"audiences": []}}), "jwt[0].issuer.audiences"),
@@ -308,6 +359,10 @@ fn invalid_config_is_rejected_with_its_location() {
     let begin = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n";
     assert!(config::parse(begin).unwrap().is_empty());
     assert!(config::parse(&format!("{begin}anonymous: {{enabled: true}}")).unwrap_err().contains("anonymous"));
+    for (enabled, path, is_valid) in [(true, "/livez", true), (true, "/api", false), (false, "/livez", false)] {
+        let text = format!("{begin}anonymous: {{enabled: {enabled}, conditions: [{{path: {path}}}]}}");
+        assert_eq!(config::parse(&text).is_ok(), is_valid, "{text}");
+    }
     assert!(config::parse("apiVersion: v1\nkind: ConfigMap\n").is_err());
 }
 

@@ -1,19 +1,19 @@
-//! Verifies RS256 and ES256 JSON Web Tokens against an issuer's key set (RFC 7515, 7517 and 7518). Pure.
+//! Verifies JSON Web Tokens against an issuer's key set (RFC 7515, 7517 and 7518). Pure.
 //!
-//! The key determines the algorithm, and the token's header must match it. Claims are untrusted until the signature is
-//! verified.
+//! The algorithm in the token's header must suit the key's type, and equal the key's `alg` if it has one. Claims are
+//! untrusted until the signature is verified.
 //!
 //! This calls ring directly. The `jsonwebtoken` crate verifies only through a process-wide crypto provider, which a
 //! library cannot select without overriding or breaking the choice of the program that embeds it.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::signature::{ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey};
+use ring::signature::{self, EcdsaVerificationAlgorithm, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Bytes of one coordinate of a point on P-256.
-const COORDINATE_BYTES: usize = 32;
+/// The algorithms of Kubernetes, except ES512: ring does not implement P-521.
+const ALGORITHMS: &str = "RS256, RS384, RS512, PS256, PS384, PS512, ES256 or ES384";
 
 #[derive(Deserialize)]
 struct Header {
@@ -48,12 +48,10 @@ impl<'a> Token<'a> {
 
 /// A public key of an issuer.
 enum Key {
-    Rsa {
-        modulus: Vec<u8>,
-        exponent: Vec<u8>,
-    },
-    /// An uncompressed point of P-256.
-    Ec(Vec<u8>),
+    /// An empty `algorithm` allows every RSA algorithm.
+    Rsa { algorithm: String, modulus: Vec<u8>, exponent: Vec<u8> },
+    /// `point` is uncompressed.
+    Ec { algorithm: &'static str, curve: &'static EcdsaVerificationAlgorithm, point: Vec<u8> },
 }
 
 impl Key {
@@ -64,37 +62,53 @@ impl Key {
         if !matches!(text("use"), "" | "sig") {
             return None;
         }
-        match (text("kty"), text("alg")) {
-            ("RSA", "" | "RS256") => {
+        let ec = |algorithm: &'static str, curve: &'static EcdsaVerificationAlgorithm, coordinate_bytes: usize| {
+            let (x, y) = (number("x")?, number("y")?);
+            let whole = x.len() == coordinate_bytes && y.len() == coordinate_bytes;
+            whole.then(|| Key::Ec { algorithm, curve, point: [vec![4], x, y].concat() })
+        };
+        match (text("kty"), text("crv"), text("alg")) {
+            ("RSA", _, algorithm) if algorithm.is_empty() || rsa_parameters(algorithm).is_some() => {
                 // Some issuers add leading zeros.
                 let plain = |bytes: Vec<u8>| bytes.into_iter().skip_while(|byte| *byte == 0).collect::<Vec<u8>>();
-                Some(Key::Rsa { modulus: plain(number("n")?), exponent: plain(number("e")?) })
+                let (modulus, exponent) = (plain(number("n")?), plain(number("e")?));
+                Some(Key::Rsa { algorithm: algorithm.to_owned(), modulus, exponent })
             }
-            ("EC", "" | "ES256") if text("crv") == "P-256" => {
-                let (x, y) = (number("x")?, number("y")?);
-                let whole = x.len() == COORDINATE_BYTES && y.len() == COORDINATE_BYTES;
-                whole.then(|| Key::Ec([vec![4], x, y].concat()))
-            }
+            ("EC", "P-256", "" | "ES256") => ec("ES256", &signature::ECDSA_P256_SHA256_FIXED, 32),
+            ("EC", "P-384", "" | "ES384") => ec("ES384", &signature::ECDSA_P384_SHA384_FIXED, 48),
             _ => None,
         }
     }
 
-    fn algorithm(&self) -> &'static str {
+    fn allows(&self, wanted: &str) -> bool {
         match self {
-            Key::Rsa { .. } => "RS256",
-            Key::Ec(_) => "ES256",
+            Key::Rsa { algorithm, .. } if algorithm.is_empty() => rsa_parameters(wanted).is_some(),
+            Key::Rsa { algorithm, .. } => algorithm == wanted,
+            Key::Ec { algorithm, .. } => *algorithm == wanted,
         }
     }
 
     fn verifies(&self, token: &Token<'_>) -> bool {
         let (signed, signature) = (token.signed.as_bytes(), token.signature.as_slice());
         match self {
-            Key::Rsa { modulus, exponent } => {
+            Key::Rsa { modulus, exponent, .. } => {
                 let key = RsaPublicKeyComponents { n: modulus, e: exponent };
-                key.verify(&RSA_PKCS1_2048_8192_SHA256, signed, signature).is_ok()
+                rsa_parameters(&token.header.alg).is_some_and(|kind| key.verify(kind, signed, signature).is_ok())
             }
-            Key::Ec(point) => UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point).verify(signed, signature).is_ok(),
+            Key::Ec { curve, point, .. } => UnparsedPublicKey::new(*curve, point).verify(signed, signature).is_ok(),
         }
+    }
+}
+
+fn rsa_parameters(algorithm: &str) -> Option<&'static RsaParameters> {
+    match algorithm {
+        "RS256" => Some(&signature::RSA_PKCS1_2048_8192_SHA256),
+        "RS384" => Some(&signature::RSA_PKCS1_2048_8192_SHA384),
+        "RS512" => Some(&signature::RSA_PKCS1_2048_8192_SHA512),
+        "PS256" => Some(&signature::RSA_PSS_2048_8192_SHA256),
+        "PS384" => Some(&signature::RSA_PSS_2048_8192_SHA384),
+        "PS512" => Some(&signature::RSA_PSS_2048_8192_SHA512),
+        _ => None,
     }
 }
 
@@ -118,7 +132,7 @@ impl KeySet {
         let keys = document["keys"].as_array().into_iter().flatten();
         let named = |key: &Value| Some((key["kid"].as_str().unwrap_or_default().to_owned(), Key::of(key)?));
         let keys: Vec<(String, Key)> = keys.filter_map(named).collect();
-        if keys.is_empty() { Err("it has no keys for RS256 or ES256".to_owned()) } else { Ok(KeySet(keys)) }
+        if keys.is_empty() { Err(format!("it has no keys for {ALGORITHMS}")) } else { Ok(KeySet(keys)) }
     }
 
     pub fn verify_token(&self, token: &Token<'_>) -> Verification {
@@ -126,7 +140,7 @@ impl KeySet {
         if crit.is_some() {
             return Verification::Bad;
         }
-        let mut meant = self.0.iter().filter(|(name, key)| (kid.is_empty() || name == kid) && key.algorithm() == alg);
+        let mut meant = self.0.iter().filter(|(name, key)| (kid.is_empty() || name == kid) && key.allows(alg));
         let Some((_, first)) = meant.next() else { return Verification::Unknown };
         if first.verifies(token) || meant.any(|(_, key)| key.verifies(token)) {
             return Verification::Good;
