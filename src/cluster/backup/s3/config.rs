@@ -24,6 +24,8 @@ use super::transport::Transport;
 
 pub const DEFAULT_REGION: &str = "us-east-1";
 const AWS_DOMAINS: [&str; 2] = [".amazonaws.com", ".amazonaws.com.cn"];
+/// Alibaba OSS and Huawei OBS reject a bucket in the path.
+const VIRTUAL_HOSTED_DOMAINS: [&str; 2] = [".aliyuncs.com", ".myhuaweicloud.com"];
 
 /// Returns the value of an environment variable.
 pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -41,17 +43,6 @@ pub struct Bucket {
 
 impl Bucket {
     pub fn open(name: &str, endpoint: Option<&str>, env: Env<'_>) -> Result<Self, Cause> {
-        Self::open_with(name, endpoint, env, is_aws)
-    }
-
-    /// `sends_checksums` decides by the endpoint's host. AWS requires checksums in buckets with Object Lock, and other
-    /// services may reject these headers.
-    pub fn open_with(
-        name: &str,
-        endpoint: Option<&str>,
-        env: Env<'_>,
-        sends_checksums: fn(&str) -> bool,
-    ) -> Result<Self, Cause> {
         // `object_store` panics on a value that is not valid in a header.
         for variable in ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"] {
             if env(variable).is_some_and(|value| value.contains(char::is_control)) {
@@ -76,7 +67,9 @@ impl Bucket {
         let host = endpoint.host_str().unwrap_or_default();
         let is_loopback = matches!(host, "localhost" | "127.0.0.1" | "[::1]");
         let transport = Transport::new(endpoint.scheme() == "https", !is_loopback, &ca_bundle)?;
-        let url = bucket_url(&endpoint, name, flag(env, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST")? == Some(true))?;
+        let virtual_hosted = flag(env, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST")?
+            .unwrap_or_else(|| VIRTUAL_HOSTED_DOMAINS.iter().any(|domain| host.ends_with(domain)));
+        let url = bucket_url(&endpoint, name, virtual_hosted)?;
         let mut builder = builder
             .with_credentials(credentials)
             .with_http_connector(transport.clone())
@@ -85,7 +78,9 @@ impl Bucket {
             .with_virtual_hosted_style_request(true)
             // Not every compatible service implements DeleteObjects.
             .with_disable_bulk_delete(true);
-        if sends_checksums(host) {
+        // Buckets with Object Lock require checksums, but services other than AWS may reject these headers.
+        let checksums = env("AWS_REQUEST_CHECKSUM_CALCULATION");
+        if is_aws(host) || checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_supported")) {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
         }
         Ok(Self { store: builder.build()?, name: name.to_owned(), url, region, transport })

@@ -20,7 +20,7 @@ use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::config::{DEFAULT_REGION, is_aws};
-use super::transport::RESPONSE_BYTES_MAX;
+use super::transport::{RESPONSE_BYTES_MAX, is_transient};
 use super::*;
 use crate::backup::location::is_s3;
 
@@ -327,7 +327,8 @@ async fn a_bucket_with_object_lock_gets_checksums() {
     for length in [10, 2_500] {
         let file = dir.path().join("file");
         std::fs::write(&file, vec![1_u8; length]).expect("written");
-        let bucket = Bucket::open_with("bucket", Some(&mock.endpoint()), &|name| lookup(&ACCESS_KEY, name), |_| true);
+        let variables = with_access_key(&[("AWS_REQUEST_CHECKSUM_CALCULATION", "WHEN_SUPPORTED")]);
+        let bucket = Bucket::open("bucket", Some(&mock.endpoint()), &|name| lookup(&variables, name));
         let place = S3 { bucket: bucket.expect("a bucket"), ..mock.place(&format!("s3://bucket/{length}")) };
         place.upload(&file).await.expect("taken");
     }
@@ -453,7 +454,16 @@ fn invalid_settings_are_rejected_before_any_request() {
 }
 
 #[test]
+fn retries_depend_on_the_status_and_the_error_code() {
+    let retried = |status: u16, code: &str| is_transient(status, &format!("<Error><Code>{code}</Code></Error>"));
+    assert!(retried(400, "RequestTimeout") && retried(200, "InternalError") && retried(503, "Other"));
+    assert!(!retried(403, "AccessDenied") && !retried(200, "InvalidPart"));
+}
+
+#[test]
 fn the_bucket_is_in_the_path_or_in_the_host() {
+    let alibaba = open("s3://b", "http://oss-cn-hangzhou.aliyuncs.com", &ACCESS_KEY).expect("a bucket");
+    assert_eq!(alibaba.bucket.url, "http://b.oss-cn-hangzhou.aliyuncs.com");
     let open = |variables: &[(&str, &str)]| open("s3://b", "http://s3.example:9000/", variables).expect("a bucket");
     let (bucket, virtual_hosted) =
         (open(&ACCESS_KEY), with_access_key(&[("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")]));

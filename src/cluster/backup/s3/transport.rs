@@ -11,16 +11,27 @@ use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
 };
+use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
 use phalanx_sys::errors::root_cause;
 use reqwest::header::CONTENT_LENGTH;
-use reqwest::{Client, Method, redirect};
+use reqwest::{Client, Method, Proxy, redirect};
 
 /// Limit for a response that is not a backup. A page of 1,000 object names is smaller.
 pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long, because the service sends nothing while a part is being uploaded.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
+/// Error codes that are retried whatever the status. `RequestTimeout` has 400, and a failed completion has 200.
+const TRANSIENT_CODES: [&str; 7] = [
+    "InternalError",
+    "RequestTimeout",
+    "RequestTimeoutException",
+    "ServiceUnavailable",
+    "SlowDown",
+    "Throttling",
+    "ThrottlingException",
+];
 
 /// A failed request. It is the root cause of the error that `object_store` returns.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +68,10 @@ impl Transport {
             // Skips loading the system's CAs, which a minimal machine may not have.
             false => builder.tls_certs_only(Vec::new()),
         };
-        let builder = if proxy { builder } else { builder.no_proxy() };
+        let builder = match proxy.then(Proxies::from_env).transpose()? {
+            Some(proxies) => builder.proxy(Proxy::custom(move |url| proxies.select(url))),
+            None => builder.no_proxy(),
+        };
         Ok(Self { client: builder.build().map_err(failed)?, for_credentials: false })
     }
 
@@ -121,12 +135,19 @@ impl HttpService for Transport {
             return Ok(HttpResponse::from_parts(head, body.into()));
         }
         let details: Vec<String> = ["Code", "Message"].iter().filter_map(|name| elements(&text, name).next()).collect();
+        let lacks_checksum = text.contains("Content-MD5") && text.contains("Object Lock");
+        let advice = if lacks_checksum { "; set AWS_REQUEST_CHECKSUM_CALCULATION=when_supported" } else { "" };
         let reason = match details.join(": ").lines().next() {
-            Some(details) => format!("{host} rejected the request: {details}"),
+            Some(details) => format!("{host} rejected the request: {details}{advice}"),
             None => format!("{host} returned {status}"),
         };
-        Err(self.failure(reason, status.is_server_error() || matches!(status.as_u16(), 408 | 429)))
+        Err(self.failure(reason, is_transient(status.as_u16(), &text)))
     }
+}
+
+/// Whether a request with this error response may succeed if it is repeated.
+pub fn is_transient(status: u16, body: &str) -> bool {
+    matches!(status, 408 | 429 | 500..) || elements(body, "Code").any(|code| TRANSIENT_CODES.contains(&code.as_str()))
 }
 
 /// The content of each XML element called `name`. The elements that are read have no attributes and do not nest.
