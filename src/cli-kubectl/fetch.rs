@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use phalanx_cli_base::CliError;
 use phalanx_image::redirects::{self, SendError};
+use phalanx_security::proxy::Proxies;
+use phalanx_security::trust::Trust;
 use reqwest::Url;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::redirect::Policy;
@@ -77,7 +79,12 @@ async fn download(url: Url) -> Result<Vec<u8>, CliError> {
     let builder = match url.scheme() {
         // Plain HTTP needs no CA certificates, and a minimal host may have none.
         "http" => reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new()).no_proxy(),
-        _ => reqwest::Client::builder(),
+        _ => {
+            let proxies = Proxies::from_env().map_err(CliError::new)?;
+            reqwest::Client::builder()
+                .proxy(reqwest::Proxy::custom(move |url| proxies.select(url)))
+                .tls_backend_preconfigured(Trust::system().client_config().map_err(CliError::new)?)
+        }
     };
     let client = builder
         .connect_timeout(CONNECT_TIMEOUT)
