@@ -313,9 +313,8 @@ impl Command {
             Self::Agent(args) => &args.member,
             _ => return None,
         };
-        // An empty environment variable counts as unset.
-        let url = member.traces.as_deref().filter(|url| !url.is_empty())?;
-        Some(member.node(&NodeDir(global.directory_of_member())).and_then(|node| traces::open(url, &node)))
+        let url = traces::endpoint(member.traces.as_deref()).transpose()?;
+        Some(url.and_then(|url| Ok(traces::open_endpoint(url, &member.node(&NodeDir(global.directory_of_member()))?))))
     }
 }
 

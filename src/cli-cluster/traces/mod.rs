@@ -3,26 +3,24 @@
 //! ```text
 //!   spans of `phalanx_actors` ──▶ Recorder ──▶ a bounded queue ──▶ Sender ──▶ POST URL/v1/traces
 //! ```
-//! Recording never blocks: spans are dropped when the queue is full or the collector fails. The SDK's batch processor
+//! Recording never blocks: spans are dropped when the queue is full or the retries fail. The SDK's batch processor
 //! is not used, because it starts a thread and a rootless node must be single-threaded until it has entered its user
 //! namespace.
 
+mod collector;
 mod span;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use opentelemetry::KeyValue;
-use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
+use opentelemetry_http::HttpError;
 use opentelemetry_otlp::{Protocol, RetryPolicy, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use phalanx_actors::{MESSAGE_SPANS, STEP_SPANS};
 use phalanx_cli_base::CliError;
-use phalanx_image::redirects;
-use phalanx_sys::errors::in_one_line;
+use phalanx_cli_base::error::warn;
 use reqwest::Url;
-use reqwest::header::CONTENT_TYPE;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -34,6 +32,7 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
+use self::collector::Collector;
 use self::span::OpenSpan;
 
 /// Capacity of the queue. Further spans are dropped.
@@ -42,12 +41,16 @@ const QUEUE_SPANS: usize = 8_192;
 const BATCH_SPANS: usize = 1_024;
 /// How long a partial batch waits for more spans.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
-/// Timeout of one request to the collector.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long process exit waits for the last batch.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The OTLP path for traces, relative to the collector's URL.
 const PATH: &str = "v1/traces";
+const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
+/// Includes the path, unlike [`ENDPOINT`].
+const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
+
+/// Returns the value of an environment variable.
+type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Queues spans as they close.
 pub struct Recorder(mpsc::Sender<SpanData>);
@@ -70,12 +73,46 @@ pub struct Sending {
 /// # Errors
 /// `url` is not an HTTP or HTTPS URL.
 pub fn open(url: &str, node: &str) -> Result<(Recorder, Sender), CliError> {
-    let to = Url::parse(&format!("{}/{PATH}", url.trim_end_matches('/'))).ok();
-    let to = to.filter(|to| ["http", "https"].contains(&to.scheme())).ok_or_else(|| {
-        CliError::new(format!("cannot send traces to {url:?}: expected a URL such as http://127.0.0.1:4318"))
-    })?;
+    Ok(open_endpoint(parse(url, PATH)?, node))
+}
+
+/// Like [`open`], for a URL from [`endpoint`].
+pub fn open_endpoint(to: Url, node: &str) -> (Recorder, Sender) {
     let (recorded, spans) = mpsc::channel(QUEUE_SPANS);
-    Ok((Recorder(recorded), Sender { spans, to, node: node.to_owned() }))
+    (Recorder(recorded), Sender { spans, to, node: node.to_owned() })
+}
+
+/// The URL to which spans are posted, from the value of `--traces` or from the environment. An invalid variable only
+/// causes a warning, because it may be meant for other programs, which export over gRPC.
+///
+/// # Errors
+/// The option is not an HTTP or HTTPS URL.
+pub fn endpoint(option: Option<&str>) -> Result<Option<Url>, CliError> {
+    select_endpoint(option, &variable)
+}
+
+fn select_endpoint(option: Option<&str>, env: Env<'_>) -> Result<Option<Url>, CliError> {
+    let general = env(ENDPOINT);
+    let (name, url) = match (option, env(TRACES_ENDPOINT), general.as_deref()) {
+        // clap fills the option from the general variable.
+        (Some(url), _, general) if !url.is_empty() && Some(url) != general => return parse(url, PATH).map(Some),
+        (_, Some(url), _) => (TRACES_ENDPOINT, parse(&url, "")),
+        (Some(url), None, _) if !url.is_empty() => (ENDPOINT, parse(url, PATH)),
+        _ => return Ok(None),
+    };
+    Ok(url.inspect_err(|error| warn(&format!("ignoring {name}: {error}"))).ok())
+}
+
+fn parse(url: &str, path: &str) -> Result<Url, CliError> {
+    let to = if path.is_empty() { url.to_owned() } else { format!("{}/{path}", url.trim_end_matches('/')) };
+    Url::parse(&to).ok().filter(|to| ["http", "https"].contains(&to.scheme())).ok_or_else(|| {
+        CliError::new(format!("cannot send traces to {url:?}: expected a URL such as http://127.0.0.1:4318"))
+    })
+}
+
+/// An empty variable counts as unset.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 impl Recorder {
@@ -125,8 +162,8 @@ impl Sender {
             .with_http()
             .with_protocol(Protocol::HttpJson)
             .with_endpoint(self.to.as_str())
-            .with_http_client(Collector::new(self.to.clone())?)
-            .with_retry_policy(RetryPolicy::disabled())
+            .with_http_client(Collector::new(self.to.clone(), &variable)?)
+            .with_retry_policy(RetryPolicy::recommended())
             .build()?;
         let resource = Resource::builder_empty().with_service_name("phalanx").with_attributes([
             KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
@@ -174,46 +211,9 @@ impl Sending {
     }
 }
 
-/// The exporter's HTTP client. Unlike the default one, it ignores proxies, sends a password in the URL as basic
-/// authentication, keeps that password from other origins on a redirect, and logs the cause of a failure.
-#[derive(Debug)]
-struct Collector {
-    client: reqwest::Client,
-    url: Url,
-    is_failing: AtomicBool,
-}
-
-impl Collector {
-    fn new(url: Url) -> Result<Self, String> {
-        // Plain HTTP needs no CA certificates, and a minimal host may have none.
-        let builder = match url.scheme() {
-            "http" => reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new()),
-            _ => reqwest::Client::builder(),
-        };
-        let client = builder.timeout(EXPORT_TIMEOUT).no_proxy().redirect(reqwest::redirect::Policy::none()).build();
-        Ok(Self { client: client.map_err(|error| in_one_line(&error))?, url, is_failing: AtomicBool::new(false) })
-    }
-}
-
-#[async_trait::async_trait]
-impl HttpClient for Collector {
-    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let post = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/json");
-        let sent = redirects::send(post.body(request.into_body()), redirects::anywhere).await;
-        let sent = sent.and_then(|response| Ok(response.error_for_status()?));
-        // Log once per outage.
-        if !self.is_failing.swap(sent.is_err(), Ordering::Relaxed)
-            && let Err(error) = &sent
-        {
-            tracing::warn!(error = %in_one_line(error), "cannot reach the trace collector; dropping spans");
-        }
-        sent?;
-        Ok(Response::default())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use opentelemetry_http::{Bytes, HttpClient, Request};
     use phalanx_actors::{Step, Trace};
     use serde_json::Value;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -233,8 +233,40 @@ mod tests {
         }
     }
 
-    /// Accepts one request and returns its head and body.
-    async fn collect(listener: tokio::net::TcpListener) -> (String, Value) {
+    #[test]
+    fn an_invalid_variable_is_ignored_but_an_invalid_option_is_an_error() {
+        let to = |option: Option<&str>, name: &str, value: &str| {
+            let url = select_endpoint(option, &|wanted| (wanted == name).then(|| value.to_owned()));
+            url.ok().map(|url| url.map(String::from).unwrap_or_default())
+        };
+        assert_eq!(to(Some("localhost:4317"), ENDPOINT, "localhost:4317").as_deref(), Some(""));
+        assert_eq!(to(Some("localhost:4317"), ENDPOINT, "http://a.test"), None);
+        assert_eq!(to(None, TRACES_ENDPOINT, "http://a.test/in").as_deref(), Some("http://a.test/in"));
+        let url = to(Some("http://b.test"), TRACES_ENDPOINT, "http://a.test");
+        assert_eq!(url.as_deref(), Some("http://b.test/v1/traces"));
+    }
+
+    #[tokio::test]
+    async fn headers_reach_only_the_collector_and_its_status_reaches_the_exporter() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let other = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let url = |of: &tokio::net::TcpListener| format!("http://{}", of.local_addr().expect("its address"));
+        let collector = Collector::new(Url::parse(&url(&listener)).expect("a URL"), &|_| None).expect("a client");
+        let send = || {
+            let request = Request::builder().header("api-key", "hush").body(Bytes::from_static(b"{}"));
+            collector.send_bytes(request.expect("a request"))
+        };
+        let ((head, _), response) = tokio::join!(collect(&listener, "503 Busy"), send());
+        assert!(head.contains("api-key: hush"), "{head}");
+        assert_eq!(response.expect("a response").status(), 503);
+        let redirect = format!("307 Moved\r\nlocation: {}", url(&other));
+        let (_, response) = tokio::join!(collect(&listener, &redirect), send());
+        assert!(response.is_err_and(|error| error.to_string().starts_with("refusing")));
+    }
+
+    /// Accepts one request, responds with `status`, and returns the request's head and body.
+    async fn collect(listener: &tokio::net::TcpListener, status: &str) -> (String, Value) {
         let (mut stream, _) = listener.accept().await.expect("a connection");
         let mut request = Vec::new();
         loop {
@@ -242,7 +274,8 @@ mod tests {
             let text = String::from_utf8_lossy(&request).into_owned();
             let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
             if let Ok(body) = serde_json::from_str(body) {
-                stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").await.expect("answered");
+                let response = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{{}}");
+                stream.write_all(response.as_bytes()).await.expect("answered");
                 return (head.to_lowercase(), body);
             }
         }
@@ -264,7 +297,7 @@ mod tests {
             started.fail(&"no such file");
         });
         let sending = sender.begin();
-        let ((head, body), ()) = tokio::join!(collect(listener), sending.finish());
+        let ((head, body), ()) = tokio::join!(collect(&listener, "200 OK"), sending.finish());
         assert!(head.starts_with("post /v1/traces ") && head.contains("content-type: application/json"), "{head}");
         assert!(head.contains("authorization: basic "), "{head}");
         assert!(body["resourceSpans"][0]["resource"].to_string().contains(r#"{"stringValue":"n1"}"#), "{body}");
