@@ -14,10 +14,12 @@ use super::json::At as Path;
 use super::quantity::Quantity;
 use super::schema::{Field, Form, Shape, Type, TypeId};
 
-/// Base64 that accepts input with or without padding.
+/// Base64 that accepts input with or without padding and, like Go, ignores the spare bits of the last symbol.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+    GeneralPurposeConfig::new()
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+        .with_decode_allow_trailing_bits(true),
 );
 
 /// The maximum number of unknown fields reported for one object.

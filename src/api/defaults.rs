@@ -20,6 +20,36 @@ pub fn set_defaults(kind: &Kind, obj: &mut Object) {
     }
 }
 
+/// Applies the defaults to the new state of an object.
+///
+/// An earlier release may have stored a pod or a workload without some of today's defaults. The parts that the writer
+/// did not change stay as they were stored, because a changed template replaces pods, and many fields are immutable.
+pub fn set_defaults_on_update(kind: &Kind, old: &Object, new: &mut Object) {
+    let has_pods =
+        matches!(&*kind.group, "apps" | "batch") || kind.is("", "Pod") || kind.is("", "ReplicationController");
+    if !has_pods {
+        return set_defaults(kind, new);
+    }
+    let has_same_status = old["status"] == new["status"];
+    set_defaults(kind, new);
+    if has_same_status && old["status"].is_object() && old["status"] != new["status"] {
+        new["status"] = old["status"].clone();
+    }
+    if old["spec"] == new["spec"] {
+        return;
+    }
+    let mut defaulted = old.clone();
+    set_defaults(kind, &mut defaulted);
+    for (name, value) in new.get_mut("spec").and_then(Value::as_object_mut).into_iter().flatten() {
+        if let Some(stored) = old["spec"].get(name)
+            && *stored != *value
+            && defaulted["spec"][name] == *value
+        {
+            *value = stored.clone();
+        }
+    }
+}
+
 /// The defaults of a pod template: those of a pod, except the ones that only actual pods get.
 pub(crate) fn template(spec: &mut Map<String, Value>) {
     absent(spec, "template", Map::new());
@@ -38,6 +68,19 @@ pub(crate) fn pod_spec(spec: &mut Map<String, Value>) {
     absent(spec, "schedulerName", "default-scheduler");
     absent(spec, "securityContext", Map::new());
     absent(spec, "terminationGracePeriodSeconds", 30);
+    // Two names of one field. The newer name takes precedence.
+    let names = ["serviceAccountName", "serviceAccount"];
+    let account = names.iter().filter_map(|name| spec.get(*name)?.as_str()).find(|account| !account.is_empty());
+    if let Some(account) = account.map(Value::from) {
+        for name in names {
+            spec.insert(name.to_owned(), account.clone());
+        }
+    }
+    if let Some(node) = present(spec, "affinity").and_then(|affinity| present(affinity, "nodeAffinity")) {
+        for term in each(node, "preferredDuringSchedulingIgnoredDuringExecution") {
+            absent(term, "preference", Map::new());
+        }
+    }
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         each(spec, list).for_each(container);
     }
@@ -122,6 +165,9 @@ fn volume(volume: &mut Map<String, Value>) {
         absent(image, "pullPolicy", policy);
     }
     volume_source(volume);
+    if let Some(iscsi) = present(volume, "iscsi") {
+        absent(iscsi, "lun", 0);
+    }
     if let Some(ephemeral) = present(volume, "ephemeral")
         && let Some(claim) = present(ephemeral, "volumeClaimTemplate")
     {
@@ -162,13 +208,30 @@ fn pull_policy(image: Option<&Value>) -> &'static str {
     if is_latest(image.and_then(Value::as_str).unwrap_or_default()) { "Always" } else { "IfNotPresent" }
 }
 
-/// Whether an image names the tag `latest`, or neither tag nor digest.
+/// Whether an image is a valid reference that names the tag `latest`, or neither tag nor digest.
 fn is_latest(image: &str) -> bool {
-    if image.contains('@') {
-        return false;
-    }
-    let last = image.rsplit('/').next().unwrap_or(image);
-    last.split_once(':').is_none_or(|(_, tag)| tag == "latest")
+    const NAME_LEN_MAX: usize = 255;
+    const ID_LEN: usize = 64;
+    let (tagged, has_digest) = image.split_once('@').map_or((image, false), |(tagged, _)| (tagged, true));
+    let (name, latest) = match tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')) {
+        Some((name, tag)) => (name, tag == "latest"),
+        None => (tagged, !has_digest),
+    };
+    let (host, path) = match name.split_once('/') {
+        Some((host, path)) if host.contains(['.', ':']) || host.contains(char::is_uppercase) => (host, path),
+        _ => ("docker.io", name),
+    };
+    let implied = if host == "docker.io" && !path.contains('/') { "library/" } else { "" };
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|b| b == b'-');
+    let is_part =
+        |part: &str| part.starts_with(is_plain) && part.ends_with(is_plain) && part.split(is_plain).all(is_separator);
+    let is_id = image.len() == ID_LEN && image.bytes().all(|b| b.is_ascii_hexdigit());
+    latest
+        && !is_id
+        && host.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[')
+        && implied.len() + path.len() <= NAME_LEN_MAX
+        && path.split('/').all(is_part)
 }
 
 #[cfg(test)]
@@ -260,6 +323,11 @@ mod tests {
             ("host:5000/nginx", true),
             ("host:5000/nginx:1", false),
             ("nginx@sha256:00", false),
+            ("nginx:latest@sha256:00", true),
+            ("Host/a--b/c__d", true),
+            ("Nginx", false),
+            ("../a", false),
+            ("<image>", false),
         ] {
             assert_eq!(is_latest(image), latest, "{image}");
         }

@@ -64,7 +64,7 @@ pub use decode::{
     Decoded, FieldValidation, conform_object, conform_patched, conform_patched_as, decode, decode_as,
     decode_delete_options,
 };
-pub use defaults::set_defaults;
+pub use defaults::{set_defaults, set_defaults_on_update};
 pub use json::{from_text, is_too_deep, to_text};
 pub use kinds::{Kind, Kinds, Subresource};
 pub use lifecycle::{NewObject, generate_name, prepare_create, prepare_update};

@@ -2,10 +2,12 @@
 //!
 //! Pure: names, uids and times are chosen by the caller, before anything is proposed to the store.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value, json};
 
-use super::fields::replace;
-use super::{Kind, Object, managed, meta, set_defaults};
+use super::fields::{entries, replace};
+use super::{Kind, Object, managed, meta, set_defaults, set_defaults_on_update};
 
 /// The values that the caller chose for a new object.
 #[derive(Clone, Debug)]
@@ -54,11 +56,21 @@ pub fn prepare_create_by(kind: &Kind, obj: &mut Object, new: &NewObject<'_>, aut
     {
         map.remove("status");
     }
+    remove_duplicate_owners(obj);
     set_defaults(kind, obj);
     if let Some(author) = author {
         managed::create(kind, obj, author);
     }
     (kind.rules.prepare_create)(obj, new.now);
+}
+
+/// Removes owner references that repeat an earlier one exactly.
+fn remove_duplicate_owners(obj: &mut Object) {
+    let owners = meta::metadata_mut(obj).get_mut("ownerReferences").and_then(Value::as_array_mut);
+    if let Some(owners) = owners.filter(|owners| owners.len() > 1) {
+        let mut seen = HashSet::new();
+        owners.retain(|owner| seen.insert(owner.to_string()));
+    }
 }
 
 /// Adds a finalizer that keeps the object until it is unused (the StorageObjectInUseProtection admission plugin).
@@ -83,7 +95,7 @@ pub fn prepare_update(kind: &Kind, subresource: &str, old: &Object, new: &mut Ob
         }
         (part.write)(new, wanted);
         (kind.rules.stamp)(old, new, now);
-        set_defaults(kind, new);
+        set_defaults_on_update(kind, old, new);
         return count_generation(kind, old, new);
     }
     match subresource {
@@ -103,14 +115,17 @@ pub fn prepare_update(kind: &Kind, subresource: &str, old: &Object, new: &mut Ob
 }
 
 fn prepare_main(kind: &Kind, old: &Object, new: &mut Object) {
+    let prefix = new["metadata"]["generateName"].clone();
     keep_system_metadata(old, new);
+    replace(&mut new["metadata"], "generateName", prefix);
+    remove_duplicate_owners(new);
     // Most writers send the status unchanged.
     let status = old.get("status").filter(|status| !status.is_null());
     if kind.has_status && new.get("status") != status {
         replace(new, "status", status.cloned().unwrap_or_default());
     }
     (kind.rules.prepare_update)(old, new);
-    set_defaults(kind, new);
+    set_defaults_on_update(kind, old, new);
     count_generation(kind, old, new);
 }
 
@@ -150,10 +165,18 @@ fn keep_system_metadata(old: &Object, new: &mut Object) {
 fn count_generation(kind: &Kind, old: &Object, new: &mut Object) {
     // Without a status subresource, a custom object's status is an ordinary field.
     let status = kind.custom.is_some() && !kind.has_status && old.get("status") != new.get("status");
-    if kind.has_generation && (status || !content(old).eq(content(new))) {
+    // A Deployment's annotations are copied to its ReplicaSet, so its controller has to observe them.
+    let annotated = kind.is("apps", "Deployment") && !user_annotations(old).eq(user_annotations(new));
+    if kind.has_generation && (status || annotated || !content(old).eq(content(new))) {
         let next = meta::generation(old) + 1;
         meta::metadata_mut(new).insert("generation".to_owned(), next.into());
     }
+}
+
+/// A Deployment's annotations, without those that its controllers write.
+fn user_annotations(deployment: &Object) -> impl Iterator<Item = (&String, &Value)> {
+    let system = |key: &str| matches!(key, "deployment.kubernetes.io/revision" | "phalanx.dev/config");
+    entries(&deployment["metadata"]["annotations"]).iter().filter(move |(key, _)| !system(key))
 }
 
 /// An object's content fields. Some kinds have them at the top level instead of in a `spec`.
@@ -229,6 +252,33 @@ mod tests {
         let mut same = deployment(2);
         prepare_update(kind, "", &old, &mut same, now());
         assert_eq!(same, old, "a write of the same manifest changes nothing");
+    }
+
+    #[test]
+    fn a_users_annotation_raises_a_deployments_generation() {
+        let (kinds, old) = created(deployment(2));
+        for (key, generation) in [("a", 2), ("deployment.kubernetes.io/revision", 1)] {
+            let mut new = old.clone();
+            new["metadata"]["annotations"] = json!({key: "1"});
+            prepare_update(kinds.of(&old).expect("served"), "", &old, &mut new, now());
+            assert_eq!(meta::generation(&new), generation, "{key}");
+        }
+    }
+
+    #[test]
+    fn a_newer_default_does_not_change_a_stored_template() {
+        let (kinds, mut old) = created(deployment(2));
+        let kind = kinds.of(&old).expect("served");
+        old["spec"]["template"]["spec"]["serviceAccountName"] = "robot".into();
+        let mut new = old.clone();
+        prepare_update(kind, "", &old, &mut new, now());
+        assert_eq!(new, old);
+        new["spec"]["replicas"] = 3.into();
+        prepare_update(kind, "", &old, &mut new, now());
+        assert_eq!(new["spec"]["template"], old["spec"]["template"]);
+        new["spec"]["template"]["spec"]["hostname"] = "h".into();
+        prepare_update(kind, "", &old, &mut new, now());
+        assert_eq!(new["spec"]["template"]["spec"]["serviceAccount"], "robot");
     }
 
     #[test]

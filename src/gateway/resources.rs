@@ -234,6 +234,10 @@ async fn update(
     let namespace = wanted.namespace.as_deref();
     let sub = subresource(wanted);
     let (kind, name) = (&wanted.kind, wanted.name.as_str());
+    if meta::name(&new).is_empty() {
+        let why = format!("the name of the object ({name} based on URL) was undeterminable: name must be provided");
+        return Err(Status::bad_request(why));
+    }
     let (code, (stored, text)) = match registry.update_with_text(kind, namespace, name, sub, new, &options).await {
         Err(status) if sub.is_none() && is_created_by_update(kind) && status == Status::not_found(kind, name) => {
             // Decoding again saves every other update a copy.
@@ -259,10 +263,6 @@ fn is_created_by_update(kind: &Kind) -> bool {
 
 /// Prepares the body of a PUT for creation. Its UID is a precondition, so a deleted object is not written back.
 fn as_new(kind: &Kind, name: &str, mut object: Object) -> Result<Object, Status> {
-    if meta::name(&object).is_empty() {
-        let why = format!("the name of the object ({name} based on URL) was undeterminable: name must be provided");
-        return Err(Status::bad_request(why));
-    }
     let uid = meta::uid(&object);
     if !uid.is_empty() {
         let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: ");

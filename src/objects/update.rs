@@ -15,7 +15,7 @@ use phalanx_api::managed::{self, Intent, Views};
 use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{
     Cause, Decoded, Kind, Object, Patch, Reason, Status, apply_patch, conform_patched, meta, prepare_update, quota,
-    set_defaults, validate_update_and_warn, validate_user,
+    set_defaults_on_update, validate_update_and_warn, validate_user,
 };
 use phalanx_store::{Consistency, OpResponse, Txn};
 
@@ -537,7 +537,7 @@ fn settle(
     }
     prepare_update(kind, way.part, &current.object, &mut wanted, Timestamp::now());
     meta::set_text(&mut wanted, "resourceVersion", &current.revision.to_string());
-    set_defaults(kind, &mut wanted);
+    set_defaults_on_update(kind, &current.object, &mut wanted);
     allowed(&wanted)?;
     let is_same = match way.owner {
         Some(subresource) => {

@@ -57,8 +57,11 @@ fn defaults(set: &mut Object) {
             absent(strategy, "rollingUpdate", Map::new());
             if let Some(rolling) = present(strategy, "rollingUpdate") {
                 absent(rolling, "maxUnavailable", 1);
-                absent(rolling, "maxSurge", 0);
             }
+        }
+        if let Some(rolling) = present(strategy, "rollingUpdate") {
+            absent(rolling, "maxUnavailable", 0);
+            absent(rolling, "maxSurge", 0);
         }
     }
     template(spec);
@@ -78,7 +81,9 @@ fn set_template_generation(set: &mut Object, generation: i64) {
 fn prepare_update(old: &Object, new: &mut Object) {
     defaults(new);
     let before = meta::annotation(old, TEMPLATE_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(1);
-    let changed = old["spec"]["template"] != new["spec"]["template"];
+    let mut defaulted = old.clone();
+    defaults(&mut defaulted);
+    let changed = defaulted["spec"]["template"] != new["spec"]["template"];
     set_template_generation(new, i64::saturating_add(before, i64::from(changed)));
 }
 

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use serde_json::{Map, Value, json};
 
 use super::{Access, KindDef, Rules, owned_pods};
-use crate::defaults::template;
+use crate::defaults::{pod_spec, template};
 use crate::fields::{absent, each, entries, items, present, replace, text};
 use crate::meta::{self, child_mut, metadata_mut};
 use crate::quantity::human_duration;
@@ -31,6 +31,12 @@ pub static KIND: KindDef = KindDef {
         validate,
         validate_update,
         validate_status: |_, new, causes| status(&new["status"], causes),
+        validate_user: |old, new, causes| {
+            if let Some(old) = old.filter(|old| old["status"] != new["status"]) {
+                causes.since(old, new, consistent_status);
+                stays_finished(old, new, causes);
+            }
+        },
         columns: &[
             NAME,
             Column::text("Status", "Status of the job.").of_status(),
@@ -129,7 +135,9 @@ fn validate(job: &Object, causes: &mut Causes) {
         crate::validate::meta::label_selector(&spec["selector"], &"spec.selector", causes);
     }
     let labels = spec["template"]["metadata"]["labels"].as_object();
-    if !LabelSelector::from_object(&spec["selector"]).is_ok_and(|selector| selector.matches(labels)) {
+    if spec["selector"].is_null()
+        || LabelSelector::from_object(&spec["selector"]).is_ok_and(|selector| !selector.matches(labels))
+    {
         owned_pods::mismatch(&spec["template"], causes);
     }
     let completions = number(&spec["completions"]);
@@ -361,7 +369,10 @@ fn success_policy(spec: &Value, path: &str, causes: &mut Causes) {
             }
             match count_indexes(text, completions) {
                 Ok(total) => most = total,
-                Err(why) => causes.invalid(field, indexes, &format!("error parsing succeededIndexes: {why}")),
+                Err(why) => {
+                    most = 0;
+                    causes.invalid(field, indexes, &format!("error parsing succeededIndexes: {why}"));
+                }
             }
         }
         causes.not_negative(format!("{path}.succeededCount"), count);
@@ -434,6 +445,8 @@ fn rests(job: &Object) -> bool {
 
 /// Removes the placement fields and container resources from a template.
 fn movable(template: &mut Value) {
+    // The stored template may lack newer defaults.
+    pod_spec(child_mut(template, "spec"));
     for list in ["containers", "initContainers"] {
         let containers = template["spec"].as_object_mut().into_iter().flat_map(|spec| each(spec, list));
         containers.for_each(|container| drop(container.remove("resources")));
@@ -469,6 +482,63 @@ fn status(status: &Value, causes: &mut Causes) {
     }
 }
 
+fn has_condition(job: &Object, kind: &str) -> bool {
+    items(&job["status"]["conditions"]).iter().any(|c| c["type"] == kind && c["status"] == "True")
+}
+
+/// Checks that a status from an external controller agrees with itself and with the spec.
+fn consistent_status(job: &Object, causes: &mut Causes) {
+    let (spec, status) = (&job["spec"], &job["status"]);
+    for field in ["completedIndexes", "failedIndexes"] {
+        if let Some(completions) = spec["completions"].as_i64()
+            && let Err(why) = count_indexes(text(status, field), completions)
+        {
+            causes.invalid(format!("status.{field}"), &status[field], &format!("error parsing {field}: {why}"));
+        }
+    }
+    let is_complete = has_condition(job, "Complete");
+    for (field, is_wrong, why) in [
+        (
+            "completedIndexes",
+            !text(status, "completedIndexes").is_empty() && spec["completionMode"] != "Indexed",
+            "cannot set non-empty completedIndexes when non-indexed completion mode",
+        ),
+        (
+            "failedIndexes",
+            !status["failedIndexes"].is_null() && spec["backoffLimitPerIndex"].is_null(),
+            "cannot set non-null failedIndexes when backoffLimitPerIndex is null",
+        ),
+        (
+            "completionTime",
+            !status["completionTime"].is_null() && !is_complete,
+            "cannot set completionTime when there is no Complete=True condition",
+        ),
+        (
+            "conditions",
+            is_complete && has_condition(job, "Failed"),
+            "cannot set Complete=True and Failed=true conditions",
+        ),
+        (
+            "ready",
+            number(&status["ready"]) > number(&status["active"]).max(0),
+            "cannot set more ready pods than active",
+        ),
+    ] {
+        if is_wrong {
+            causes.invalid(format!("status.{field}"), &status[field], why);
+        }
+    }
+}
+
+fn stays_finished(old: &Object, new: &Object, causes: &mut Causes) {
+    for kind in ["Complete", "Failed", "FailureTarget"] {
+        if has_condition(old, kind) && !has_condition(new, kind) {
+            let why = format!("cannot disable the terminal {kind}=True condition");
+            causes.invalid("status.conditions", &new["status"]["conditions"], &why);
+        }
+    }
+}
+
 fn cells(row: &Row<'_>) -> Vec<Value> {
     let (spec, status) = (&row.object["spec"], &row.object["status"]);
     let (succeeded, parallelism) = (number(&status["succeeded"]), number(&spec["parallelism"]));
@@ -495,8 +565,7 @@ fn cells(row: &Row<'_>) -> Vec<Value> {
 
 /// The Job's status column. A Job that no controller has started is not shown as running.
 fn word(job: &Object) -> &'static str {
-    let conditions = items(&job["status"]["conditions"]);
-    let has = |kind: &str| conditions.iter().any(|c| c["type"] == kind && c["status"] == "True");
+    let has = |kind: &str| has_condition(job, kind);
     let words = [
         (has("Complete"), "Complete"),
         (has("Failed"), "Failed"),

@@ -19,8 +19,11 @@ pub(super) fn selector(spec: &Value, of: &str, causes: &mut Causes) {
         }
     }
     let labels = spec["template"]["metadata"]["labels"].as_object();
-    if !LabelSelector::from_object(selector).is_ok_and(|selector| selector.matches(labels)) {
-        mismatch(&spec["template"], causes);
+    match LabelSelector::from_object(selector) {
+        Ok(selector) if selector.matches(labels) => {}
+        // The invalid part has been reported.
+        Err(_) if !selector.is_null() => {}
+        _ => mismatch(&spec["template"], causes),
     }
 }
 

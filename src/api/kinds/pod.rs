@@ -57,12 +57,17 @@ pub static KIND: KindDef = KindDef {
     example: "{spec: {containers: [{name: c, image: nginx}]}}",
     rules: Rules {
         defaults,
-        prepare_create: |pod, _| set_scheduling_gated_condition(pod),
+        prepare_create: set_scheduling_gated_condition,
         prepare_update,
         validate: pod::pod,
         validate_create,
         validate_update: pod_update::main,
         validate_status: pod_status::update,
+        validate_user: |old, new, causes| {
+            if let Some(old) = old.filter(|old| old["status"] != new["status"]) {
+                causes.since(old, new, pod_status::details);
+            }
+        },
         prepare_status: |old, new| {
             runtime_class::keep_handler(old, new);
             crate::failover::keep_default(old, new);
@@ -126,16 +131,48 @@ fn defaults(obj: &mut Object) {
         spec.insert("terminationGracePeriodSeconds".to_owned(), 1.into());
     }
     // What Kubernetes' admission adds to every pod.
-    let account = spec.get("serviceAccountName").or(spec.get("serviceAccount")).cloned();
-    let account = account.filter(|name| name != "").unwrap_or("default".into());
-    spec.insert("serviceAccountName".to_owned(), account.clone());
-    spec.insert("serviceAccount".to_owned(), account);
+    if spec.get("serviceAccountName").is_none_or(|name| name.is_null() || name == "") {
+        spec.insert("serviceAccountName".to_owned(), "default".into());
+        spec.insert("serviceAccount".to_owned(), "default".into());
+    }
     absent(spec, "preemptionPolicy", "PreemptLowerPriority");
     absent(spec, "priority", 0);
     let qos = qos::class(&obj["spec"]);
     let status = child_mut(obj, "status");
     absent(status, "phase", "Pending");
     absent(status, "qosClass", qos);
+    for list in pod_status::CONTAINER_LISTS {
+        for container in each(status, list) {
+            container_status(container);
+        }
+    }
+    addresses(status);
+}
+
+/// Sets the fields that Kubernetes returns even when they are zero.
+fn container_status(container: &mut Map<String, Value>) {
+    absent(container, "ready", false);
+    absent(container, "restartCount", 0);
+    for state in ["state", "lastState"] {
+        absent(container, state, Map::new());
+        if let Some(terminated) = present(container, state).and_then(|state| present(state, "terminated")) {
+            absent(terminated, "exitCode", 0);
+        }
+    }
+    if let Some(user) = present(container, "user").and_then(|user| present(user, "linux")) {
+        absent(user, "uid", 0);
+        absent(user, "gid", 0);
+    }
+}
+
+/// Makes `podIP` the first of `podIPs`. If they disagree, `podIP` takes precedence.
+fn addresses(status: &mut Map<String, Value>) {
+    let first = status.get("podIPs").map(|all| all[0]["ip"].clone()).unwrap_or_default();
+    match status.get("podIP").filter(|ip| ip.is_string() && **ip != "").cloned() {
+        Some(ip) if ip != first => drop(status.insert("podIPs".to_owned(), json!([{"ip": ip}]))),
+        None if first.is_string() => drop(status.insert("podIP".to_owned(), first)),
+        _ => {}
+    }
 }
 
 /// Defaults the pod-level requests of a pod with pod-level limits: to the containers' total, or else to the limit.
@@ -169,7 +206,7 @@ fn requests_of_the_whole(spec: &mut Map<String, Value>) {
 
 /// Gives a new pod with scheduling gates a condition that explains why it is not scheduled. The scheduler ignores it
 /// until the gates are removed.
-fn set_scheduling_gated_condition(pod: &mut Object) {
+fn set_scheduling_gated_condition(pod: &mut Object, now: jiff::Timestamp) {
     if items(&pod["spec"]["schedulingGates"]).is_empty() {
         return;
     }
@@ -177,6 +214,7 @@ fn set_scheduling_gated_condition(pod: &mut Object) {
         "type": "PodScheduled",
         "status": "False",
         "reason": "SchedulingGated",
+        "lastTransitionTime": meta::time(now),
         "message": "Scheduling is blocked due to non-empty scheduling gates",
     });
     child_mut(pod, "status").insert("conditions".to_owned(), json!([condition]));

@@ -3,12 +3,12 @@
 use serde_json::{Map, Value, json};
 
 use super::{Access, KindDef, Rules, owned_pods, persistent_volume_claim};
-use crate::Object;
 use crate::defaults::template;
 use crate::fields::{absent, items, present, replace, text};
 use crate::meta::child_mut;
 use crate::table::{AGE, CONTAINERS, Column, IMAGES, NAME, Row, number};
 use crate::validate::{Causes, dns_label, pod, storage, workload};
+use crate::{LabelSelector, Object};
 
 pub static KIND: KindDef = KindDef {
     short_names: &["sts"],
@@ -23,6 +23,7 @@ pub static KIND: KindDef = KindDef {
         name: dns_label,
         defaults,
         validate,
+        validate_create,
         validate_update,
         validate_status,
         columns: &[
@@ -57,13 +58,19 @@ fn defaults(set: &mut Object) {
     absent(spec, "revisionHistoryLimit", 10);
     absent(spec, "updateStrategy", Map::new());
     if let Some(strategy) = present(spec, "updateStrategy") {
-        absent(strategy, "type", "RollingUpdate");
-        if strategy.get("type").is_some_and(|kind| kind == "RollingUpdate") {
+        // As in Kubernetes, an explicit type does not imply `rollingUpdate`.
+        if strategy.get("type").is_none_or(Value::is_null) {
+            absent(strategy, "type", "RollingUpdate");
             absent(strategy, "rollingUpdate", Map::new());
-            if let Some(rolling) = present(strategy, "rollingUpdate") {
-                absent(rolling, "partition", 0);
-            }
         }
+        if strategy.get("type").is_some_and(|kind| kind == "RollingUpdate")
+            && let Some(rolling) = present(strategy, "rollingUpdate")
+        {
+            absent(rolling, "partition", 0);
+        }
+    }
+    if let Some(ordinals) = present(spec, "ordinals") {
+        absent(ordinals, "start", 0);
     }
     absent(spec, "persistentVolumeClaimRetentionPolicy", Map::new());
     if let Some(policy) = present(spec, "persistentVolumeClaimRetentionPolicy") {
@@ -73,14 +80,23 @@ fn defaults(set: &mut Object) {
     for claim in spec.get_mut("volumeClaimTemplates").and_then(Value::as_array_mut).into_iter().flatten() {
         (persistent_volume_claim::KIND.rules.defaults)(claim);
         if let Some(claim) = claim.as_object_mut() {
-            absent(claim, "apiVersion", "v1");
-            absent(claim, "kind", "PersistentVolumeClaim");
+            claim.insert("apiVersion".to_owned(), "v1".into());
+            claim.insert("kind".to_owned(), "PersistentVolumeClaim".into());
         }
     }
     template(spec);
     let status = child_mut(set, "status");
     absent(status, "replicas", 0);
     absent(status, "availableReplicas", 0);
+}
+
+/// Validates the fields that no update can change.
+fn validate_create(set: &Object, causes: &mut Causes) {
+    let spec = &set["spec"];
+    for (at, claim) in items(&spec["volumeClaimTemplates"]).iter().enumerate() {
+        storage::claim(&claim["spec"], &format_args!("spec.volumeClaimTemplates[{at}].spec"), causes);
+    }
+    causes.form("spec.serviceName", text(spec, "serviceName"), dns_label);
 }
 
 fn validate(set: &Object, causes: &mut Causes) {
@@ -98,15 +114,13 @@ fn validate(set: &Object, causes: &mut Causes) {
             causes.not_supported(path, policy, &RETENTION);
         }
     }
-    for (at, claim) in items(&spec["volumeClaimTemplates"]).iter().enumerate() {
-        storage::claim(&claim["spec"], &format_args!("spec.volumeClaimTemplates[{at}].spec"), causes);
-    }
-    causes.form("spec.serviceName", text(spec, "serviceName"), dns_label);
     causes.not_negative("spec.replicas", &spec["replicas"]);
     causes.not_negative("spec.minReadySeconds", &spec["minReadySeconds"]);
     causes.not_negative("spec.ordinals.start", &spec["ordinals"]["start"]);
     if spec["selector"].is_null() {
         causes.required("spec.selector", "");
+    } else if LabelSelector::from_object(&spec["selector"]).is_err() {
+        causes.invalid("spec.selector", &spec["selector"], "invalid label selector");
     }
     owned_pods::selector(spec, "statefulset", causes);
     pod::template(&effective_template(spec), &"spec.template", causes);

@@ -40,9 +40,18 @@ pub fn object(kind: &Kind, obj: &Object, causes: &mut Causes) {
     annotations(&obj["metadata"]["annotations"], &"metadata.annotations", causes);
     owners(obj, causes);
     let finalizers = metadata::finalizers(obj);
-    // Argo CD and Rook use unqualified finalizer names on their own kinds, as do CustomResourceDefinitions. Kubernetes
-    // only warns about those.
-    let by_others = kind.custom.is_some() || matches!(&*kind.group, "apiextensions.k8s.io" | "apiregistration.k8s.io");
+    // Kubernetes allows unqualified finalizer names on these kinds. Argo CD and Rook use them on their own kinds.
+    let by_others = kind.custom.is_some()
+        || kind.is("", "Event")
+        || matches!(
+            &*kind.group,
+            "admissionregistration.k8s.io"
+                | "apiextensions.k8s.io"
+                | "apiregistration.k8s.io"
+                | "coordination.k8s.io"
+                | "node.k8s.io"
+                | "policy"
+        );
     for (at, finalizer) in finalizers.iter().enumerate() {
         let field = format_args!("metadata.finalizers[{at}]");
         if !by_others {

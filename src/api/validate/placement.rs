@@ -110,7 +110,9 @@ fn pod_term(term: &Value, path: Path<'_>, causes: &mut Causes) {
         meta::label_selector(&term[field], &format_args!("{path}.{field}"), causes);
     }
     for name in items(&term["namespaces"]) {
-        causes.form(format_args!("{path}.namespace"), name.as_str().unwrap_or_default(), names::dns_label);
+        if let Err(why) = names::dns_label(name.as_str().unwrap_or_default()) {
+            causes.invalid(format_args!("{path}.namespace"), name, &why);
+        }
     }
     let others = items(&term["mismatchLabelKeys"]);
     for field in ["matchLabelKeys", "mismatchLabelKeys"].into_iter().filter(|field| !items(&term[*field]).is_empty()) {

@@ -72,6 +72,13 @@ fn spec(spec: &Value, pod: Option<&str>, path: Path<'_>, causes: &mut Causes) {
     ] {
         causes.form(format_args!("{path}.{field}"), text(spec, field), form);
     }
+    // Pods are exempt, so that a template that an earlier release accepted still produces them.
+    if pod.is_none()
+        && spec["runtimeClassName"] == ""
+        && let Err(why) = names::dns_subdomain("")
+    {
+        causes.invalid(format_args!("{path}.runtimeClassName"), &spec["runtimeClassName"], &why);
+    }
     host_name(spec, &format_args!("{path}.hostnameOverride"), causes);
     let deadline = format_args!("{path}.activeDeadlineSeconds");
     causes.in_range(deadline, &spec["activeDeadlineSeconds"], 1, i64::from(i32::MAX));
@@ -87,7 +94,9 @@ fn spec(spec: &Value, pod: Option<&str>, path: Path<'_>, causes: &mut Causes) {
         }
     }
     let policies = ["PreemptLowerPriority", "Never"];
-    causes.one_of_if_any(format_args!("{path}.preemptionPolicy"), &spec["preemptionPolicy"], &policies);
+    if !spec["preemptionPolicy"].is_null() {
+        causes.one_of(format_args!("{path}.preemptionPolicy"), &spec["preemptionPolicy"], &policies);
+    }
     if !spec["overhead"].is_null() {
         let overhead = json!({"limits": spec["overhead"]});
         resources::requirements(&overhead, Of::Container, &HashSet::new(), &format_args!("{path}.overhead"), causes);
@@ -119,7 +128,9 @@ fn device_claims(claims: &Value, path: Path<'_>, causes: &mut Causes) {
             causes.invalid(path, claim, why);
         }
         for source in sources {
-            causes.form(format_args!("{path}.{source}"), text(claim, source), names::dns_subdomain);
+            if let Some(Err(why)) = claim[source].as_str().map(names::dns_subdomain) {
+                causes.invalid(format_args!("{path}.{source}"), &claim[source], &why);
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 mod objects;
 mod pods;
 mod volumes;
+mod workloads;
 
 use serde_json::{Value, json};
 

@@ -28,10 +28,13 @@ pub fn selector_and_template(spec: &Value, causes: &mut Causes) {
     }
     let template = &spec["template"];
     let labels = template["metadata"]["labels"].as_object();
-    let matches = LabelSelector::from_object(selector).is_ok_and(|selector| selector.matches(labels));
-    if !matches {
-        let shown = labels.map_or(json!({}), |labels| Value::Object(labels.clone()));
-        causes.invalid("spec.template.metadata.labels", &shown, "`selector` does not match template `labels`");
+    match LabelSelector::from_object(selector) {
+        Ok(selector) if selector.matches(labels) => {}
+        Err(_) if !selector.is_null() => causes.invalid("spec.selector", selector, "invalid label selector"),
+        _ => {
+            let shown = labels.map_or(json!({}), |labels| Value::Object(labels.clone()));
+            causes.invalid("spec.template.metadata.labels", &shown, "`selector` does not match template `labels`");
+        }
     }
     pod::template(template, &"spec.template", causes);
     let policy = text(&template["spec"], "restartPolicy");
@@ -66,7 +69,7 @@ pub fn amount(value: &Value, path: &str, causes: &mut Causes) -> Option<i64> {
 pub fn counts(new: &Object, fields: &[&str], at_most: &[(&str, &str)], causes: &mut Causes) {
     let status = &new["status"];
     let count = |field: &str| status[field].as_i64().unwrap_or(0);
-    for field in ["observedGeneration", "replicas", "collisionCount"].iter().chain(fields) {
+    for field in ["observedGeneration", "replicas", "terminatingReplicas", "collisionCount"].iter().chain(fields) {
         causes.not_negative(format!("status.{field}"), &status[*field]);
     }
     for (less, more) in at_most.iter().filter(|(less, more)| count(less) > count(more)) {

@@ -117,7 +117,9 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
             }
             pod::collect_warnings("spec.template.", &spec["template"], &mut collected);
         }
-        ("apps", "DaemonSet") => pod::collect_warnings("spec.template.", &spec["template"], &mut collected),
+        ("apps", "DaemonSet") if old.is_none_or(|old| old["spec"]["template"] != spec["template"]) => {
+            pod::collect_warnings("spec.template.", &spec["template"], &mut collected);
+        }
         ("apps", "StatefulSet") => {
             pod::collect_warnings("spec.template.", &spec["template"], &mut collected);
             for (n, claim) in items(&spec["volumeClaimTemplates"]).iter().enumerate() {

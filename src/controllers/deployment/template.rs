@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
-use k8s_openapi::api::core::v1::PodTemplateSpec;
+use k8s_openapi::api::core::v1::{PodSpec, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
@@ -38,7 +38,16 @@ const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Whether two templates are equal, ignoring the hash label that a ReplicaSet adds.
 pub fn same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
-    a.spec == b.spec && bare_meta(a) == bare_meta(b)
+    let spec = |template: &PodTemplateSpec| template.spec.clone().map(with_both_account_fields);
+    bare_meta(a) == bare_meta(b) && (a.spec == b.spec || spec(a) == spec(b))
+}
+
+/// Sets `serviceAccountName` and its alias to the same value, as the API does. Earlier releases stored only the one
+/// that the user wrote, and that difference must not replace pods.
+pub fn with_both_account_fields(mut spec: PodSpec) -> PodSpec {
+    spec.service_account_name = spec.service_account_name.take().or(spec.service_account.take());
+    spec.service_account.clone_from(&spec.service_account_name);
+    spec
 }
 
 /// The metadata without the hash label, and with empty maps removed.

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::{Value, json};
 
-use crate::deployment::template::template_hash;
+use crate::deployment::template::{template_hash, with_both_account_fields};
 
 /// The label with a pod's revision: its hash in a DaemonSet, its name in a StatefulSet.
 pub const POD_REVISION: &str = "controller-revision-hash";
@@ -60,7 +60,18 @@ pub fn sort(revisions: &mut [Arc<ControllerRevision>]) {
 pub fn find(known: &[Arc<ControllerRevision>], data: &Value) -> Found {
     let next = known.last().map_or(1, |newest| newest.revision.saturating_add(1));
     let holds = |revision: &&Arc<ControllerRevision>| revision.data.as_ref().is_some_and(|own| own.0 == *data);
-    match known.iter().rev().find(holds) {
+    let normalized = |data: &Value| {
+        let template: PodTemplateSpec = phalanx_api::typed_of(data.pointer("/spec/template")?).ok()?;
+        Some((template.metadata, with_both_account_fields(template.spec?)))
+    };
+    let equivalent = || {
+        let wanted = normalized(data)?;
+        known
+            .iter()
+            .rev()
+            .find(|revision| revision.data.as_ref().and_then(|own| normalized(&own.0)).as_ref() == Some(&wanted))
+    };
+    match known.iter().rev().find(holds).or_else(equivalent) {
         Some(same) if same.revision.saturating_add(1) == next => Found::Newest(Arc::clone(same)),
         Some(same) => Found::Again(Box::new(ControllerRevision { revision: next, ..(**same).clone() })),
         None => Found::None(next),
@@ -142,6 +153,18 @@ mod tests {
         assert_eq!(find(&known, &data(&of_image("b"))), Found::Newest(made("b", 2)));
         assert_eq!(find(&known, &data(&of_image("a"))), Found::Again(Box::new((*made("a", 3)).clone())));
         assert_eq!(find(&known, &data(&of_image("c"))), Found::None(3));
+    }
+
+    #[test]
+    fn the_service_account_alias_does_not_make_a_new_revision() {
+        let mut stored = of_image("a");
+        stored.spec.get_or_insert_default().service_account_name = Some("robot".to_owned());
+        let defaulted = PodTemplateSpec { spec: stored.spec.clone().map(with_both_account_fields), ..stored.clone() };
+        assert_ne!(stored, defaulted);
+        let revision =
+            Arc::new(ControllerRevision { data: Some(RawExtension(data(&stored))), ..(*made("a", 1)).clone() });
+        assert_eq!(find(std::slice::from_ref(&revision), &data(&defaulted)), Found::Newest(revision.clone()));
+        assert!(crate::deployment::template::same_template(&stored, &defaulted));
     }
 
     #[test]

@@ -8,8 +8,12 @@ use phalanx_api::{Cause, Object, Status, meta};
 pub(super) fn admit(request: &Request<'_>, object: &Object) -> Result<(), Status> {
     let Some(zone) = object["spec"]["timeZone"].as_str() else { return Ok(()) };
     let zones = jiff::tz::db();
+    // The lookup ignores case, but Kubernetes does not.
+    let has_other_case = |name: &str| name != zone && name.eq_ignore_ascii_case(zone);
     // Without the database, accept any zone.
-    if zones.available().next().is_none() || zones.get(zone).is_ok() {
+    if zones.available().next().is_none()
+        || zones.get(zone).is_ok_and(|found| !found.iana_name().is_some_and(has_other_case))
+    {
         return Ok(());
     }
     let cause = Cause {

@@ -1,0 +1,73 @@
+//! Empty strings, aliases and status rules of pods and workloads.
+
+use serde_json::{Value, json};
+
+use super::{create, deployment, pod, problems};
+use crate::{Object, set_defaults, validate_user};
+
+#[test]
+fn an_empty_string_is_not_an_omitted_field() {
+    for (field, value, wrong) in [
+        ("preemptionPolicy", json!(""), "preemptionPolicy"),
+        ("runtimeClassName", json!(""), "runtimeClassName"),
+        ("securityContext", json!({"fsGroupChangePolicy": ""}), "securityContext.fsGroupChangePolicy"),
+        ("serviceAccount", json!("Robot"), "serviceAccountName"),
+    ] {
+        let mut object = deployment();
+        object["spec"]["template"]["spec"][field] = value;
+        let found = problems(object);
+        assert!(found.len() == 1 && found[0].starts_with(&format!("spec.template.spec.{wrong}:")), "{found:?}");
+    }
+    let mut object = deployment();
+    object["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": ""}});
+    assert_eq!(problems(object).len(), 1);
+}
+
+#[test]
+fn a_lease_takes_any_finalizer_and_base64_may_have_spare_bits() {
+    let metadata = json!({"name": "a", "finalizers": ["cleanup.example.com"]});
+    assert_eq!(
+        problems(json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata})),
+        [""; 0]
+    );
+    let (_, secret) =
+        create(json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "data": {"a": "YR=="}}));
+    assert_eq!(secret["data"]["a"], "YQ==");
+}
+
+#[test]
+fn the_two_address_fields_of_a_pod_agree() {
+    let both = (json!("10.0.0.1"), json!([{"ip": "10.0.0.1"}]));
+    for status in [json!({"podIPs": both.1}), json!({"podIP": both.0, "podIPs": [{"ip": "10.0.0.2"}]})] {
+        let (kind, mut object) = create(pod(json!({})));
+        object["status"] = status;
+        set_defaults(&kind, &mut object);
+        assert_eq!((&object["status"]["podIP"], &object["status"]["podIPs"]), (&both.0, &both.1));
+    }
+}
+
+#[test]
+fn a_clients_status_must_be_consistent() {
+    let check = |object: &Object, status: Value, field: &str| {
+        let (kind, old) = create(object.clone());
+        let mut new = old.clone();
+        new["status"] = status;
+        let fields: Vec<String> = validate_user(&kind, Some(&old), &new).into_iter().map(|cause| cause.field).collect();
+        assert_eq!(fields, [format!("status.{field}")]);
+        let mut later = new.clone();
+        later["status"]["startTime"] = "2026-01-01T00:00:00Z".into();
+        assert_eq!(validate_user(&kind, Some(&new), &later), [], "a stored error does not block other changes");
+    };
+    let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}});
+    check(&job, json!({"ready": 1}), "ready");
+    check(&job, json!({"completedIndexes": "0"}), "completedIndexes");
+    check(&job, json!({"completionTime": "2026-01-01T00:00:00Z"}), "completionTime");
+    let object = pod(json!({}));
+    check(&object, json!({"observedGeneration": -1}), "observedGeneration");
+    check(&object, json!({"resourceClaimStatuses": [{"name": "a"}]}), "resourceClaimStatuses[0].name");
+    check(
+        &object,
+        json!({"containerStatuses": [{"user": {"linux": {"uid": -1}}}]}),
+        "containerStatuses[0].user.linux.uid",
+    );
+}
