@@ -158,6 +158,7 @@ fn conditions(budget: &Object, (holds, reason, message): (&str, &str, &str), now
     let mut all = items(&budget["status"]["conditions"]).to_vec();
     let before = all.iter().position(|condition| condition["type"] == ALLOWED).map(|at| all.remove(at));
     let since = before.filter(|before| before["status"] == holds).map(|before| before["lastTransitionTime"].clone());
+    let since = since.filter(|since| !since.is_null());
     all.push(json!({
         "type": ALLOWED,
         "status": holds,

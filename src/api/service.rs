@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value, json};
 
+use super::fields::{absent, each};
 use super::meta::{annotation, child_mut};
 use super::validate::Causes;
 use super::{Cause, Object};
@@ -93,6 +94,10 @@ pub fn is_headless(spec: &Value) -> bool {
     text(spec, "clusterIP") == HEADLESS || spec["clusterIPs"][0] == HEADLESS
 }
 
+fn allows_node_ports(spec: &Value) -> bool {
+    matches!(text(spec, "type"), "NodePort" | "LoadBalancer")
+}
+
 fn has_node_ports(spec: &Value) -> bool {
     match text(spec, "type") {
         "NodePort" => true,
@@ -137,7 +142,7 @@ pub fn holdings(service: &Object) -> BTreeSet<Holding> {
     if has_cluster_ip(spec) {
         held.extend(cluster_ips(spec).into_iter().map(Holding::ClusterIp));
     }
-    let exposed_ports = ports(spec).iter().filter(|_| matches!(text(spec, "type"), "NodePort" | "LoadBalancer"));
+    let exposed_ports = ports(spec).iter().filter(|_| allows_node_ports(spec));
     let node_ports = exposed_ports.map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
     held.extend(node_ports.filter_map(port_number).map(Holding::NodePort));
     if text(spec, "type") == "LoadBalancer" {
@@ -230,9 +235,24 @@ fn set_if_absent(map: &mut Map<String, Value>, field: &str, value: impl Into<Val
     }
 }
 
+/// Applies the defaults of a Service's or an Ingress' load balancer status. Only the former `has_mode`.
+pub(crate) fn balancer_defaults(object: &mut Object, has_mode: bool) {
+    child_mut(object, "status");
+    for place in each(child_mut(&mut object["status"], "loadBalancer"), "ingress") {
+        if has_mode && place.contains_key("ip") {
+            absent(place, "ipMode", "VIP");
+        }
+        for port in each(place, "ports") {
+            absent(port, "port", 0);
+            absent(port, "protocol", "");
+        }
+    }
+}
+
 /// Applies all defaults that need no allocation.
 pub(super) fn set_defaults(service: &mut Object) {
-    set_if_absent(child_mut(service, "status"), "loadBalancer", Map::new());
+    let is_balanced = service["spec"]["type"] == "LoadBalancer";
+    balancer_defaults(service, is_balanced);
     let spec = child_mut(service, "spec");
     set_if_absent(spec, "sessionAffinity", "None");
     set_if_absent(spec, "type", "ClusterIP");
@@ -257,9 +277,9 @@ pub(super) fn set_defaults(service: &mut Object) {
     match spec["type"].as_str() {
         Some("LoadBalancer") => {
             set_if_absent(spec, "allocateLoadBalancerNodePorts", true);
-            set_if_absent(spec, "internalTrafficPolicy", "Cluster");
+            absent(spec, "internalTrafficPolicy", "Cluster");
         }
-        Some("ClusterIP" | "NodePort") => set_if_absent(spec, "internalTrafficPolicy", "Cluster"),
+        Some("ClusterIP" | "NodePort") => absent(spec, "internalTrafficPolicy", "Cluster"),
         _ => {}
     }
     let whole = Value::Object(std::mem::take(spec));
@@ -273,11 +293,10 @@ pub(super) fn set_defaults(service: &mut Object) {
     }
     // `clusterIP` is the first of `clusterIPs`.
     let first = spec.get("clusterIP").and_then(Value::as_str).filter(|address| !address.is_empty()).map(str::to_owned);
-    let list = spec.get("clusterIPs").and_then(Value::as_array).filter(|list| !list.is_empty()).cloned();
-    match (first, list) {
-        (Some(first), None) => drop(spec.insert("clusterIPs".to_owned(), json!([first]))),
-        (None, Some(list)) => drop(spec.insert("clusterIP".to_owned(), list[0].clone())),
-        _ => {}
+    if let Some(first) = first
+        && spec.get("clusterIPs").and_then(Value::as_array).is_none_or(Vec::is_empty)
+    {
+        spec.insert("clusterIPs".to_owned(), json!([first]));
     }
     if needs_families {
         default_families(spec, manual_endpoints);
@@ -287,7 +306,7 @@ pub(super) fn set_defaults(service: &mut Object) {
 /// Defaults to one family: that of the specified addresses, or else IPv4. A headless Service without a selector may
 /// have both, regardless of the cluster's families.
 fn default_families(spec: &mut Map<String, Value>, manual_endpoints: bool) {
-    set_if_absent(spec, "ipFamilyPolicy", if manual_endpoints { "RequireDualStack" } else { "SingleStack" });
+    absent(spec, "ipFamilyPolicy", if manual_endpoints { "RequireDualStack" } else { "SingleStack" });
     let whole = Value::Object(std::mem::take(spec));
     let mut families = families(&whole);
     let is_specified = whole["ipFamilies"].as_array().is_some_and(|list| !list.is_empty());
@@ -321,7 +340,7 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
     let is_specified =
         |after: &Value, field: &str| after.get(field).is_some_and(|value| !value.is_null() && *value != "");
     if has_cluster_ip(before) && has_cluster_ip(&after) {
-        if !is_specified(&after, "clusterIP") && after["clusterIPs"].as_array().is_none_or(Vec::is_empty) {
+        if !is_specified(&after, "clusterIP") {
             after["clusterIP"] = before["clusterIP"].clone();
         }
         if is_specified(&after, "clusterIP") {
@@ -331,7 +350,7 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
                 after["clusterIPs"] = json!([after["clusterIP"]]);
             }
         }
-        if !is_specified(&after, "ipFamilyPolicy") && is_specified(before, "ipFamilyPolicy") {
+        if after["ipFamilyPolicy"].is_null() && is_specified(before, "ipFamilyPolicy") {
             after["ipFamilyPolicy"] = before["ipFamilyPolicy"].clone();
         }
         // Switching to SingleStack releases the second family, unless the writer also changed it.
@@ -373,14 +392,18 @@ pub(super) fn prepare_update(old: &Object, new: &mut Object) {
         (true, false) => clear_unchanged(&mut after, &["healthCheckNodePort"]),
         _ => {}
     }
-    match (has_node_ports(before), has_node_ports(&after)) {
-        (true, true) => keep_node_ports(before, &mut after),
-        (true, false) => drop_node_ports(before, &mut after),
-        _ => {}
+    // Turning `allocateLoadBalancerNodePorts` off releases only the ports that the writer removes.
+    if has_node_ports(before) && has_node_ports(&after) {
+        keep_node_ports(before, &mut after);
+    } else if allows_node_ports(before) && !allows_node_ports(&after) {
+        drop_node_ports(before, &mut after);
     }
     if let Value::Object(mut after) = after {
         after.retain(|_, value| !value.is_null());
         *spec = after;
+    }
+    if new["spec"]["type"] != "LoadBalancer" {
+        child_mut(new, "status").insert("loadBalancer".to_owned(), json!({}));
     }
 }
 
@@ -501,6 +524,23 @@ mod tests {
         external_name["type"] = "ExternalName".into();
         external_name["externalName"] = "example.com".into();
         assert!(holdings(&updated(&old, external_name)).is_empty());
+    }
+
+    #[test]
+    fn a_load_balancer_keeps_its_node_ports_and_address_until_its_type_changes() {
+        let mut old = defaulted(json!({"type": "LoadBalancer", "ports": [{"port": 80, "nodePort": 30007}]}));
+        old["status"]["loadBalancer"] = json!({"ingress": [{"ip": "192.0.2.9"}]});
+        set_defaults(&mut old);
+        assert_eq!(old["status"]["loadBalancer"]["ingress"][0]["ipMode"], "VIP");
+        let mut manual = old.clone();
+        manual["spec"]["allocateLoadBalancerNodePorts"] = false.into();
+        prepare_update(&old, &mut manual);
+        assert_eq!((holdings(&manual), &manual["status"]), (holdings(&old), &old["status"]));
+        let mut internal = manual.clone();
+        internal["spec"]["type"] = "ClusterIP".into();
+        prepare_update(&manual, &mut internal);
+        assert!(internal["spec"]["ports"][0].get("nodePort").is_none());
+        assert_eq!(internal["status"], json!({"loadBalancer": {}}));
     }
 
     #[test]

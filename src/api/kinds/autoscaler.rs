@@ -5,11 +5,11 @@ use serde_json::{Map, Value, json};
 
 use super::{Access, KindDef, Rules};
 use crate::Object;
-use crate::fields::{absent, each, items, present, text};
+use crate::fields::{absent, items, present, text};
 use crate::meta::child_mut;
 use crate::quantity::Quantity;
 use crate::table::{AGE, Column, NAME, NONE, Row, UNKNOWN, UNSET, number};
-use crate::validate::{Causes, dns_label, names};
+use crate::validate::{Causes, dns_label, names, resources};
 
 pub static KIND: KindDef = KindDef {
     short_names: &["hpa"],
@@ -81,9 +81,7 @@ fn rules(behavior: &mut Map<String, Value>, direction: &str, policies: Value) {
     absent(behavior, direction, Map::new());
     if let Some(rules) = present(behavior, direction) {
         absent(rules, "selectPolicy", "Max");
-        if each(rules, "policies").next().is_none() {
-            rules.insert("policies".to_owned(), policies);
-        }
+        absent(rules, "policies", policies);
     }
 }
 
@@ -101,7 +99,14 @@ pub(super) fn validate(autoscaler: &Object, causes: &mut Causes) {
     if least.is_some_and(|least| most < least) {
         causes.invalid("spec.maxReplicas", &most.into(), "must be greater than or equal to `minReplicas`");
     }
-    reference(&spec["scaleTargetRef"], "spec.scaleTargetRef", causes);
+    let scaled = &spec["scaleTargetRef"];
+    reference(scaled, "spec.scaleTargetRef", causes);
+    let version = text(scaled, "apiVersion");
+    let has_group = version.split_once('/').is_some_and(|(group, _)| !group.is_empty());
+    // The only scalable kind in the core group.
+    if !has_group && scaled["kind"] != "ReplicationController" {
+        causes.invalid("spec.scaleTargetRef.apiVersion", &version.into(), "apiVersion must specify API group");
+    }
     let metrics = items(&spec["metrics"]);
     for (at, metric) in metrics.iter().enumerate() {
         self::metric(metric, &format!("spec.metrics[{at}]"), causes);
@@ -140,14 +145,21 @@ fn metric(metric: &Value, path: &str, causes: &mut Causes) {
     for (_, field) in SOURCES.iter().filter(|(_, field)| !metric[*field].is_null() && field != own) {
         causes.forbidden(format!("{path}.{field}"), "must populate the given metric source only");
     }
-    let (source, path) = (&metric[*own], format!("{path}.{own}"));
-    if source.is_null() {
-        return causes.required(path, "must populate information for the given metric source");
+    if metric[*own].is_null() {
+        causes.required(format!("{path}.{own}"), "must populate information for the given metric source");
     }
-    if *own == "object" {
+    // Kubernetes validates the first source in this order, whatever the type.
+    let order = ["object", "external", "pods", "resource", "containerResource"];
+    if let Some(first) = order.into_iter().find(|field| !metric[*field].is_null()) {
+        source(&metric[first], first, &format!("{path}.{first}"), causes);
+    }
+}
+
+fn source(source: &Value, own: &str, path: &str, causes: &mut Causes) {
+    if own == "object" {
         reference(&source["describedObject"], &format!("{path}.describedObject"), causes);
     }
-    if matches!(*own, "resource" | "containerResource") {
+    if matches!(own, "resource" | "containerResource") {
         if text(source, "name").is_empty() {
             causes.required(format!("{path}.name"), "must specify a resource name");
         }
@@ -157,7 +169,10 @@ fn metric(metric: &Value, path: &str, causes: &mut Causes) {
             name => causes.form(format!("{path}.metric.name"), name, names::path_segment),
         }
     }
-    if *own == "containerResource" {
+    if own == "containerResource" {
+        if let Some(name) = source["name"].as_str().filter(|name| !name.is_empty()) {
+            resources::name_of(resources::Of::Container, name, &format!("{path}.name"), causes);
+        }
         match text(source, "container") {
             "" => causes.required(format!("{path}.container"), "must specify a container"),
             name => causes.form(format!("{path}.container"), name, dns_label),

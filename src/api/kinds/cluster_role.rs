@@ -31,6 +31,10 @@ fn validate(role: &Object, causes: &mut Causes) {
         causes.required(path, "at least one clusterRoleSelector required if aggregationRule is non-nil");
     }
     for (at, selector) in selectors.iter().enumerate() {
-        meta::label_selector(selector, &format!("{path}[{at}]"), causes);
+        let (path, before) = (format!("{path}[{at}]"), causes.len());
+        meta::label_selector(selector, &path, causes);
+        if causes.len() > before {
+            causes.invalid(path, selector, "invalid label selector");
+        }
     }
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{KindDef, Rules};
 use crate::Object;
 use crate::fields::{absent, items, text};
-use crate::meta::child_mut;
+use crate::meta::{child_mut, generation, metadata_mut};
 use crate::table::{AGE, Column, NAME, NONE, Row, UNSET};
 use crate::validate::Causes;
 
@@ -15,6 +15,13 @@ pub static KIND: KindDef = KindDef {
     namespaced: false,
     rules: Rules {
         defaults,
+        // The generation starts at zero, unlike that of other kinds.
+        prepare_update: |old, new| {
+            defaults(new);
+            if old["spec"] != new["spec"] {
+                metadata_mut(new).insert("generation".to_owned(), (generation(old) + 1).into());
+            }
+        },
         validate,
         validate_update: |old: &Object, new: &Object, causes: &mut Causes| {
             // Kubernetes misspells the first path.
@@ -41,6 +48,7 @@ pub static KIND: KindDef = KindDef {
     ..KindDef::new("storage.k8s.io", "v1", "CSIDriver", "csidrivers")
 };
 
+const UPDATE_PERIOD_SECONDS_MIN: i64 = 10;
 const TOKEN_SECONDS_MIN: i64 = 600;
 const TOKEN_SECONDS_MAX: i64 = 1 << 32;
 
@@ -60,6 +68,11 @@ fn validate(driver: &Object, causes: &mut Causes) {
     causes.one_of_if_any("spec.fsGroupPolicy", &spec["fsGroupPolicy"], &policies);
     for mode in items(&spec["volumeLifecycleModes"]) {
         causes.one_of_if_any("spec.volumeLifecycleModes", mode, &["Persistent", "Ephemeral"]);
+    }
+    let period = &spec["nodeAllocatableUpdatePeriodSeconds"];
+    if period.as_i64().is_some_and(|seconds| seconds < UPDATE_PERIOD_SECONDS_MIN) {
+        let why = format!("must be greater than or equal to {UPDATE_PERIOD_SECONDS_MIN} seconds");
+        causes.invalid("spec.nodeAllocatableUpdatePeriodSeconds", period, &why);
     }
     let mut seen = HashSet::new();
     for (at, request) in items(&spec["tokenRequests"]).iter().enumerate() {

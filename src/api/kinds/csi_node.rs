@@ -65,12 +65,13 @@ fn validate(node: &Object, causes: &mut Causes) {
     }
 }
 
-/// A driver's entry may be removed, but not changed.
+/// A driver's entry may be removed, but only its `allocatable` may change.
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     for driver in items(&old["spec"]["drivers"]) {
         let same = items(&new["spec"]["drivers"]).iter().find(|other| other["name"] == driver["name"]);
-        if let Some(other) = same.filter(|other| *other != driver) {
-            causes.invalid("CSINodeDriver", other, "field is immutable");
+        if let Some(other) = same.filter(|other| ["nodeID", "topologyKeys"].iter().any(|of| other[*of] != driver[*of]))
+        {
+            causes.invalid("spec.drivers", other, "field is immutable");
         }
     }
 }

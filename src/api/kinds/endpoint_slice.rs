@@ -9,7 +9,7 @@ use crate::Object;
 use crate::fields::{absent, each, items, text, text_or};
 use crate::table::{AGE, Column, NAME, Row, UNSET, some};
 use crate::validate::network::{PROTOCOLS, special_addresses};
-use crate::validate::{Causes, names};
+use crate::validate::{Causes, names, network};
 
 pub static KIND: KindDef = KindDef {
     has_generation: true,
@@ -88,8 +88,8 @@ fn validate(obj: &Object, causes: &mut Causes) {
             }
         }
         let path = format!("endpoints[{at}]");
-        causes.form(format!("{path}.hostname"), text(endpoint, "hostname"), names::dns_label);
-        causes.form(format!("{path}.nodeName"), text(endpoint, "nodeName"), names::dns_subdomain);
+        network::form_if_set(format!("{path}.hostname"), &endpoint["hostname"], names::dns_label, causes);
+        network::form_if_set(format!("{path}.nodeName"), &endpoint["nodeName"], names::dns_subdomain, causes);
         for list in ["forZones", "forNodes"] {
             let (hints, path) = (items(&endpoint["hints"][list]), format!("{path}.hints.{list}"));
             causes.too_many(&path, hints.len(), HINTS_MAX);
@@ -99,7 +99,10 @@ fn validate(obj: &Object, causes: &mut Causes) {
                 if !seen.insert(name) {
                     causes.duplicate(&field, &name.into());
                 }
-                causes.form(field, name, names::label_value);
+                let check = if list == "forNodes" { names::dns_subdomain } else { names::label_value };
+                if let Err(why) = check(name) {
+                    causes.invalid(field, &name.into(), &why);
+                }
             }
         }
     }
@@ -114,8 +117,8 @@ fn validate(obj: &Object, causes: &mut Causes) {
         if !seen.insert(name) {
             causes.duplicate(format!("ports[{at}].name"), &name.into());
         }
-        causes.one_of(format!("ports[{at}].protocol"), &port["protocol"], &PROTOCOLS);
-        causes.form(format!("ports[{at}].appProtocol"), text(port, "appProtocol"), names::qualified_name);
+        causes.one_of_if_any(format!("ports[{at}].protocol"), &port["protocol"], &PROTOCOLS);
+        network::form_if_set(format!("ports[{at}].appProtocol"), &port["appProtocol"], names::qualified_name, causes);
     }
 }
 

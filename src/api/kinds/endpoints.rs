@@ -60,7 +60,7 @@ fn validate(obj: &Object, causes: &mut Causes) {
                     causes.invalid(format!("{path}.ip"), &text(address, "ip").into(), NO_IP);
                 }
                 causes.form(format!("{path}.hostname"), text(address, "hostname"), names::dns_label);
-                causes.form(format!("{path}.nodeName"), text(address, "nodeName"), names::dns_subdomain);
+                network::form_if_set(format!("{path}.nodeName"), &address["nodeName"], names::dns_subdomain, causes);
             }
         }
         let ports = items(&subset["ports"]);
@@ -69,7 +69,12 @@ fn validate(obj: &Object, causes: &mut Causes) {
                 causes.required(format!("{path}.ports[{n}].name"), "");
             }
             causes.form(format!("{path}.ports[{n}].name"), text(port, "name"), names::dns_label);
-            causes.form(format!("{path}.ports[{n}].appProtocol"), text(port, "appProtocol"), names::qualified_name);
+            network::form_if_set(
+                format!("{path}.ports[{n}].appProtocol"),
+                &port["appProtocol"],
+                names::qualified_name,
+                causes,
+            );
             network::port(format!("{path}.ports[{n}].port"), &port["port"], causes);
             causes.one_of(format!("{path}.ports[{n}].protocol"), &port["protocol"], &PROTOCOLS);
         }

@@ -35,6 +35,7 @@ pub static KIND: KindDef = KindDef {
         },
         validate: |object, causes| (event::KIND.rules.validate)(&older(object), causes),
         validate_create,
+        validate_update,
         stored: Some(Stored { group: "", read: from_stored, write: to_stored }),
         columns: &[
             Column::text("Last Seen", "The time at which the most recent occurrence of this event was recorded."),
@@ -102,6 +103,7 @@ fn validate_create(object: &Object, causes: &mut Causes) {
     if object["eventTime"].is_null() {
         causes.required("eventTime", "");
     }
+    series(&object["series"], causes);
     let kind = text(object, "type");
     if !matches!(kind, "Normal" | "Warning") {
         causes.invalid("type", &"".into(), &format!("has invalid value: {kind}"));
@@ -116,6 +118,31 @@ fn validate_create(object: &Object, causes: &mut Causes) {
         if given {
             causes.invalid(field, &"".into(), "needs to be unset");
         }
+    }
+}
+
+fn series(series: &Value, causes: &mut Causes) {
+    if series.is_null() {
+        return;
+    }
+    if number(&series["count"]) < 2 {
+        causes.invalid("series.count", &"".into(), "should be at least 2");
+    }
+    if series["lastObservedTime"].is_null() {
+        causes.required("series.lastObservedTime", "");
+    }
+}
+
+/// In this group, only an event's series and metadata may change. Errors use the storage version's field names.
+fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
+    if old["series"] != new["series"] {
+        series(&new["series"], causes);
+    }
+    let [old, new] = [old, new].map(older);
+    let same_names = ["action", "eventTime", "reason", "related", "reportingInstance", "type"];
+    for field in NAMES.into_iter().map(|(_, stored)| stored).chain(same_names) {
+        let path = if field == "reportingComponent" { "reportingController" } else { field };
+        causes.immutable(path, &old[field], &new[field]);
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::{Access, KindDef, Rules};
 use crate::Object;
-use crate::fields::{absent, items, text, text_or};
+use crate::fields::{items, text, text_or};
 use crate::meta::{annotation, child_mut};
+use crate::service::balancer_defaults;
 use crate::table::{AGE, Column, NAME, NONE, Row, balancer, some};
 use crate::validate::{Causes, names, network};
 
@@ -46,7 +47,7 @@ const PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 
 fn defaults(ingress: &mut Object) {
     child_mut(ingress, "spec");
-    absent(child_mut(ingress, "status"), "loadBalancer", Map::new());
+    balancer_defaults(ingress, false);
 }
 
 fn validate(obj: &Object, causes: &mut Causes) {
@@ -87,7 +88,7 @@ fn validate(obj: &Object, causes: &mut Causes) {
         }
         causes.form(format!("spec.tls[{at}].secretName"), text(tls, "secretName"), names::dns_subdomain);
     }
-    causes.form("spec.ingressClassName", text(spec, "ingressClassName"), names::dns_subdomain);
+    network::form_if_set("spec.ingressClassName", &spec["ingressClassName"], names::dns_subdomain, causes);
 }
 
 fn validate_create(obj: &Object, causes: &mut Causes) {
@@ -132,7 +133,7 @@ fn backend(backend: &Value, path: &str, causes: &mut Causes) {
         (true, true) => causes.invalid(path, &"".into(), "resource or service backend is required"),
         (true, false) => {
             let (resource, path) = (&backend["resource"], format!("{path}.resource"));
-            causes.form(format!("{path}.apiGroup"), text(resource, "apiGroup"), names::dns_subdomain);
+            network::form_if_set(format!("{path}.apiGroup"), &resource["apiGroup"], names::dns_subdomain, causes);
             for field in ["kind", "name"] {
                 causes.required_form(format!("{path}.{field}"), text(resource, field), names::path_segment);
             }

@@ -7,7 +7,7 @@ use crate::Object;
 use crate::fields::{absent, present, text, text_or};
 use crate::meta::child_mut;
 use crate::table::{AGE, Column, NAME, NONE, Row};
-use crate::validate::{Causes, names};
+use crate::validate::{Causes, names, network};
 
 pub static KIND: KindDef = KindDef {
     namespaced: false,
@@ -49,7 +49,7 @@ fn validate(obj: &Object, causes: &mut Causes) {
         return;
     }
     let path = |field: &str| format!("spec.parameters.{field}");
-    causes.form(path("apiGroup"), text(parameters, "apiGroup"), names::dns_subdomain);
+    network::form_if_set(path("apiGroup"), &parameters["apiGroup"], names::dns_subdomain, causes);
     for field in ["kind", "name"] {
         causes.required_form(path(field), text(parameters, field), names::path_segment);
     }

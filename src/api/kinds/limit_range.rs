@@ -52,6 +52,8 @@ fn validate(range: &Object, causes: &mut Causes) {
             causes.required(format!("{path}.type"), "");
         } else if !of.contains('/') && !matches!(of, "Pod" | "Container" | "PersistentVolumeClaim") {
             causes.invalid(format!("{path}.type"), &of.into(), "must be a standard limit type or fully qualified");
+        } else {
+            causes.form(format!("{path}.type"), of, qualified_name);
         }
         if !seen.insert(of) {
             causes.duplicate(format!("{path}.type"), &of.into());
@@ -65,12 +67,13 @@ fn validate(range: &Object, causes: &mut Causes) {
                 }
                 continue;
             }
-            for (name, value) in amounts {
+            for name in amounts.keys() {
                 let path = format!("{path}.{list}[{name}]");
-                if let Err(why) = qualified_name(name) {
+                if matches!(of, "Container" | "Pod") {
+                    resources::name_of(resources::Of::Container, name, &path, causes);
+                } else if let Err(why) = qualified_name(name) {
                     causes.invalid(&path, &name.as_str().into(), &why);
                 }
-                resources::amount(name, value, &path, causes);
                 names.insert(name.as_str());
             }
         }

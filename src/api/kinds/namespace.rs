@@ -1,6 +1,6 @@
 //! Namespace: the scope of most other objects.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{KindDef, Part, Rules, SubDef};
 use crate::fields::{absent, items, replace};
@@ -20,7 +20,16 @@ pub static KIND: KindDef = KindDef {
         name: validate::dns_label,
         defaults,
         prepare_create: |namespace, _| {
-            child_mut(namespace, "spec").insert("finalizers".to_owned(), json!(["kubernetes"]));
+            let mut names = items(&namespace["spec"]["finalizers"]).to_vec();
+            if !names.iter().any(|name| name == "kubernetes") {
+                names.push("kubernetes".into());
+            }
+            child_mut(namespace, "spec").insert("finalizers".to_owned(), names.into());
+        },
+        validate_create: |namespace, causes| {
+            for name in items(&namespace["spec"]["finalizers"]) {
+                validate::meta::finalizer_name(name.as_str().unwrap_or_default(), "spec.finalizers", causes);
+            }
         },
         // Finalizers of a namespace change through `finalize` only.
         prepare_update: |old, new| replace(new, "spec", old.get("spec").cloned().unwrap_or_default()),

@@ -1,10 +1,12 @@
 //! Node: a machine, or a part of one, that runs pods.
 
+use std::collections::HashSet;
+
 use ipnet::IpNet;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{KindDef, PROXY_VERBS, Rules, SubDef};
-use crate::fields::{entries, items, text, text_or};
+use crate::fields::{absent, entries, items, text, text_or};
 use crate::meta::child_mut;
 use crate::table::{AGE, Column, NAME, NONE, Row, UNKNOWN};
 use crate::validate::network::NO_CIDR;
@@ -23,7 +25,10 @@ pub static KIND: KindDef = KindDef {
         status_on_create: true,
         validate,
         validate_update,
-        validate_status: |_, new, causes| amounts(new, causes),
+        validate_status: |old, new, causes| {
+            amounts(new, causes);
+            causes.since(old, new, addresses);
+        },
         prepare_status: offer_extended,
         columns: &[
             NAME,
@@ -46,7 +51,7 @@ pub static KIND: KindDef = KindDef {
 fn validate(node: &Object, causes: &mut Causes) {
     meta_rules::taints(&node["spec"]["taints"], &"metadata.taints", causes);
     amounts(node, causes);
-    let ranges = items(&node["spec"]["podCIDRs"]);
+    let ranges = pod_ranges(&node["spec"]);
     let mut families = Vec::new();
     for (at, range) in ranges.iter().enumerate() {
         match range.as_str().unwrap_or_default().parse::<IpNet>() {
@@ -90,24 +95,70 @@ fn amounts(node: &Object, causes: &mut Causes) {
     }
 }
 
+fn addresses(node: &Object, causes: &mut Causes) {
+    let addresses = items(&node["status"]["addresses"]);
+    let mut seen = HashSet::new();
+    for (at, address) in addresses.iter().enumerate() {
+        if !seen.insert((text(address, "type"), text(address, "address"))) {
+            causes.duplicate(format_args!("status.addresses[{at}]"), address);
+        }
+    }
+}
+
+/// The node's pod ranges. `podCIDR` is the first of `podCIDRs`, and wins if they differ, for older clients.
+fn pod_ranges(spec: &Value) -> Vec<Value> {
+    let (first, all) = (&spec["podCIDR"], items(&spec["podCIDRs"]));
+    if text(spec, "podCIDR").is_empty() || all.first() == Some(first) { all.to_vec() } else { vec![first.clone()] }
+}
+
 /// A node's external identifiers can be set only once.
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     let (before, after) = (&old["spec"], &new["spec"]);
     let why = |field: &str| format!("node updates may not change {field} except from \"\" to valid");
-    if !items(&before["podCIDRs"]).is_empty() && before["podCIDRs"] != after["podCIDRs"] {
+    let ranges = pod_ranges(before);
+    if !ranges.is_empty() && ranges != pod_ranges(after) {
         causes.forbidden("spec.podCIDRs", &why("podCIDR"));
     }
     if !text(before, "providerID").is_empty() && before["providerID"] != after["providerID"] {
         causes.forbidden("spec.providerID", &why("providerID"));
     }
+    if text(before, "externalID") != text(after, "externalID") {
+        causes.forbidden("spec.externalID", "may not be updated");
+    }
 }
 
+/// The fields of `status.nodeInfo` that Go always writes. Generated clients reject a node without them.
+const INFO: [&str; 10] = [
+    "architecture",
+    "bootID",
+    "containerRuntimeVersion",
+    "kernelVersion",
+    "kubeProxyVersion",
+    "kubeletVersion",
+    "machineID",
+    "operatingSystem",
+    "osImage",
+    "systemUUID",
+];
+
 fn defaults(node: &mut Object) {
-    child_mut(node, "spec");
+    let ranges = pod_ranges(&node["spec"]);
+    let spec = child_mut(node, "spec");
+    if let Some(first) = ranges.first().cloned() {
+        spec.insert("podCIDR".to_owned(), first);
+        spec.insert("podCIDRs".to_owned(), ranges.into());
+    }
+    // Kubernetes removed dynamic kubelet configuration, and drops its fields.
+    spec.remove("configSource");
     let status = child_mut(node, "status");
+    status.remove("config");
     if let (None, Some(capacity)) = (status.get("allocatable"), status.get("capacity").cloned()) {
         status.insert("allocatable".to_owned(), capacity);
     }
+    absent(status, "daemonEndpoints", json!({}));
+    absent(child_mut(&mut node["status"]["daemonEndpoints"], "kubeletEndpoint"), "Port", 0);
+    let info = child_mut(&mut node["status"], "nodeInfo");
+    INFO.iter().for_each(|field| absent(info, field, ""));
 }
 
 fn cells(row: &Row<'_>) -> Vec<Value> {
@@ -164,8 +215,6 @@ fn roles(object: &Object) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -23,6 +23,7 @@ pub static KIND: KindDef = KindDef {
             protect(volume, PV_PROTECTION);
             child_mut(volume, "status").insert("lastPhaseTransitionTime".to_owned(), meta::time(now).into());
         },
+        stamp,
         validate,
         validate_update,
         columns: &[
@@ -65,6 +66,20 @@ fn defaults(volume: &mut Object) {
     absent(child_mut(volume, "status"), "phase", "Pending");
 }
 
+/// Records when the phase changed, unless the writer did.
+fn stamp(old: &Object, new: &mut Object, now: jiff::Timestamp) {
+    const SINCE: &str = "lastPhaseTransitionTime";
+    let (was, is) = (&old["status"], &new["status"]);
+    let is_same_phase = text_or(&was["phase"], "Pending") == text_or(&is["phase"], "Pending");
+    if !is[SINCE].is_null() && is[SINCE] != was[SINCE] {
+        return;
+    }
+    let since = if is_same_phase { was[SINCE].clone() } else { meta::time(now).into() };
+    if !since.is_null() {
+        child_mut(new, "status").insert(SINCE.to_owned(), since);
+    }
+}
+
 /// The storage source of a PersistentVolume: `hostPath`, `local`, `nfs` and so on.
 fn sources(spec: &Value) -> Vec<&str> {
     let fields = spec.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
@@ -104,7 +119,7 @@ fn validate(obj: &Object, causes: &mut Causes) {
         let why = "may not be 'recycle' for a hostPath mount of '/'";
         causes.forbidden("spec.persistentVolumeReclaimPolicy", why);
     }
-    causes.one_of("spec.volumeMode", &spec["volumeMode"], &["Block", "Filesystem"]);
+    causes.one_of_if_any("spec.volumeMode", &spec["volumeMode"], &["Block", "Filesystem"]);
     storage::class_name(spec, &"spec", causes);
     if let Some(class) = spec["volumeAttributesClassName"].as_str() {
         if class.is_empty() {
@@ -122,7 +137,9 @@ fn csi(csi: &Value, causes: &mut Causes) {
     if text(csi, "volumeHandle").is_empty() {
         causes.required("spec.csi.volumeHandle", "");
     }
-    for (field, of) in entries(csi).iter().filter(|(field, _)| field.ends_with("SecretRef")) {
+    // Kubernetes does not validate the reference for staging.
+    let is_checked = |field: &str| field.ends_with("SecretRef") && field != "nodeStageSecretRef";
+    for (field, of) in entries(csi).iter().filter(|(field, _)| is_checked(field)) {
         let path = format!("spec.csi.{field}");
         causes.required_form(format!("{path}.name"), text(of, "name"), names::dns_subdomain);
         causes.required_form(format!("{path}.namespace"), text(of, "namespace"), names::dns_label);

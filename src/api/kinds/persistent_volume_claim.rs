@@ -4,12 +4,12 @@ use serde_json::Value;
 
 use super::{KindDef, Rules};
 use crate::Object;
-use crate::fields::{absent, entries, text_or};
+use crate::fields::{absent, entries, replace, text, text_or};
 use crate::lifecycle::{PVC_PROTECTION, protect};
 use crate::meta::{annotation, child_mut};
 use crate::quantity::Quantity;
 use crate::table::{AGE, Column, NAME, Row, UNSET, access_modes, phase};
-use crate::validate::{Causes, storage};
+use crate::validate::{Causes, names, storage};
 
 pub static KIND: KindDef = KindDef {
     short_names: &["pvc"],
@@ -20,10 +20,24 @@ pub static KIND: KindDef = KindDef {
             absent(child_mut(claim, "spec"), "volumeMode", "Filesystem");
             absent(child_mut(claim, "status"), "phase", "Pending");
         },
-        prepare_create: |claim, _| protect(claim, PVC_PROTECTION),
+        prepare_create: |claim, _| {
+            protect(claim, PVC_PROTECTION);
+            drop_unknown_source(&mut claim["spec"]);
+            mirror_source(&mut claim["spec"]);
+        },
+        prepare_update: |old, new| {
+            let Some(spec) = new.get_mut("spec") else { return };
+            if old["spec"]["dataSource"].is_null() {
+                drop_unknown_source(spec);
+            }
+            mirror_source(spec);
+        },
         validate: |claim, causes| storage::claim(&claim["spec"], &"spec", causes),
         validate_update,
-        validate_status: |_, new, causes| sizes(&new["status"], causes),
+        validate_status: |old, new, causes| {
+            sizes(&new["status"], causes);
+            causes.since(old, new, allocated_names);
+        },
         columns: &[
             NAME,
             Column::text("Status", "PersistentVolumeClaimStatus.phase").of_status(),
@@ -52,6 +66,42 @@ const GROWTH: [&str; 5] = [
     "NodeResizeInfeasible",
 ];
 
+/// As in Kubernetes, a `dataSource` on its own is ignored unless it is a claim or a snapshot.
+fn drop_unknown_source(spec: &mut Value) {
+    let source = &spec["dataSource"];
+    let is_known = matches!(
+        (text(source, "apiGroup"), text(source, "kind")),
+        ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
+    );
+    if !is_known && spec["dataSourceRef"].is_null() {
+        replace(spec, "dataSource", Value::Null);
+    }
+}
+
+/// Fills in `dataSource` or `dataSourceRef` from the other, because provisioners and populators read only one of them.
+fn mirror_source(spec: &mut Value) {
+    let (source, mut reference) = (spec["dataSource"].clone(), spec["dataSourceRef"].clone());
+    if reference.is_null() {
+        replace(spec, "dataSourceRef", source);
+    } else if source.is_null() && text(&reference, "namespace").is_empty() {
+        replace(&mut reference, "namespace", Value::Null);
+        replace(spec, "dataSource", reference);
+    }
+}
+
+/// Checks that each allocated resource is `storage`, or has a third party's prefix.
+fn allocated_names(claim: &Object, causes: &mut Causes) {
+    for list in ["allocatedResources", "allocatedResourceStatuses"] {
+        for name in entries(&claim["status"][list]).keys() {
+            if let Err(why) = names::qualified_name(name) {
+                causes.invalid(format!("status.{list}"), &name.as_str().into(), &why);
+            } else if name != "storage" && (!name.contains('/') || name.contains("kubernetes.io/")) {
+                causes.not_supported(format!("status.{list}"), name, &["storage"]);
+            }
+        }
+    }
+}
+
 fn sizes(status: &Value, causes: &mut Causes) {
     for list in ["capacity", "allocatedResources"] {
         for (name, value) in entries(&status[list]) {
@@ -72,6 +122,9 @@ fn sizes(status: &Value, causes: &mut Causes) {
 /// A claim's volume and class can be set only once. After that, only the requests of a bound claim may grow.
 fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     let (mut before, mut after) = (old["spec"].clone(), new["spec"].clone());
+    // Earlier versions stored only the field that the user wrote.
+    mirror_source(&mut before);
+    mirror_source(&mut after);
     for field in ["volumeName", "storageClassName"] {
         if before[field].is_null()
             && let (Some(before), Some(value)) = (before.as_object_mut(), after.get(field))

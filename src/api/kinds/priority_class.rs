@@ -2,7 +2,7 @@
 
 use super::{KindDef, Rules};
 use crate::Object;
-use crate::fields::{absent, text, text_or};
+use crate::fields::{absent, text_or};
 use crate::meta;
 use crate::priority::{SYSTEM_CLASSES, SYSTEM_PREFIX, USER_VALUE_MAX};
 use crate::table::{AGE, Column, NAME, number};
@@ -11,7 +11,6 @@ use crate::validate::Causes;
 pub static KIND: KindDef = KindDef {
     short_names: &["pc"],
     namespaced: false,
-    has_generation: true,
     example: "{value: 5}",
     rules: Rules {
         defaults: |class| {
@@ -19,6 +18,8 @@ pub static KIND: KindDef = KindDef {
             absent(class, "value", 0);
             absent(class, "preemptionPolicy", "PreemptLowerPriority");
         },
+        // As in Kubernetes, no update changes the generation.
+        prepare_create: |class, _| drop(meta::metadata_mut(class).insert("generation".to_owned(), 1.into())),
         validate,
         validate_update,
         columns: &[
@@ -52,9 +53,7 @@ fn validate(class: &Object, causes: &mut Causes) {
         causes.forbidden("value", &why);
     }
     let policies = ["Never", "PreemptLowerPriority"];
-    if !policies.contains(&text(class, "preemptionPolicy")) {
-        causes.not_supported("preemptionPolicy", text(class, "preemptionPolicy"), &policies);
-    }
+    causes.one_of("preemptionPolicy", &class["preemptionPolicy"], &policies);
 }
 
 fn known_to_the_system(name: &str, value: i64, default: bool) -> Result<(), String> {

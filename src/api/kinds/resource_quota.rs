@@ -108,7 +108,10 @@ fn validate(quota: &Object, causes: &mut Causes) {
             causes.invalid(format!("{path}.scopeName"), &scope.into(), "unsupported scope");
         }
         applies(scope, spec, path, &spec["scopeSelector"], causes);
-        if !matches!(scope, "PriorityClass" | "VolumeAttributesClass") && operator != "Exists" {
+        if SCOPES.contains(&scope)
+            && !matches!(scope, "PriorityClass" | "VolumeAttributesClass")
+            && operator != "Exists"
+        {
             let why = "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
             causes.invalid(format!("{path}.operator"), &operator.into(), why);
         }

@@ -138,12 +138,7 @@ fn ports(ports: &[Value], kind: &str, causes: &mut Causes) {
             }
             number => network::port(format!("{path}.targetPort"), number, causes),
         }
-        let protocol = text(port, "appProtocol");
-        if !protocol.is_empty()
-            && let Err(why) = names::qualified_name(protocol)
-        {
-            causes.invalid(format!("{path}.appProtocol"), &protocol.into(), &why);
-        }
+        network::form_if_set(format!("{path}.appProtocol"), &port["appProtocol"], names::qualified_name, causes);
         let id = (&port["port"], &port["protocol"]);
         if !seen.insert((id.0.as_i64(), id.1.as_str())) {
             // As Go prints its own struct.
@@ -179,10 +174,12 @@ fn addresses(spec: &Value, causes: &mut Causes) {
         }
     }
     let first = text(spec, "clusterIP");
-    if !first.is_empty() && list.first().is_some_and(|listed| *listed != first) {
+    if first.is_empty() && !list.is_empty() {
+        causes.invalid("spec.clusterIPs", all, "must be empty when `clusterIP` is not specified");
+    } else if list.first().is_some_and(|listed| *listed != first) {
         causes.invalid("spec.clusterIPs", all, "first value must match `clusterIP`");
     }
-    causes.one_of(
+    causes.one_of_if_any(
         "spec.ipFamilyPolicy",
         &spec["ipFamilyPolicy"],
         &["PreferDualStack", "RequireDualStack", "SingleStack"],
@@ -203,7 +200,7 @@ fn addresses(spec: &Value, causes: &mut Causes) {
         causes.invalid("spec.clusterIPs", all, "may specify no more than one IP for each IP family");
     }
     for (at, (family, named)) in parsed.iter().zip(families).enumerate() {
-        if *named != family.name() {
+        if matches!(named.as_str(), Some("IPv4" | "IPv6")) && *named != family.name() {
             let why =
                 format!("expected an {} value as indicated by `ipFamilies[{at}]`", named.as_str().unwrap_or_default());
             causes.invalid(format!("spec.clusterIPs[{at}]"), &list[at], &why);
@@ -249,10 +246,7 @@ fn policies(obj: &Object, kind: &str, causes: &mut Causes) {
     } else if is_external(spec) {
         causes.one_of("spec.externalTrafficPolicy", &spec["externalTrafficPolicy"], &["Cluster", "Local"]);
     }
-    let internal = &spec["internalTrafficPolicy"];
-    if kind != "ExternalName" || !internal.is_null() {
-        causes.one_of("spec.internalTrafficPolicy", internal, &["Cluster", "Local"]);
-    }
+    causes.one_of_if_any("spec.internalTrafficPolicy", &spec["internalTrafficPolicy"], &["Cluster", "Local"]);
     let near = ["PreferClose", "PreferSameZone", "PreferSameNode"];
     causes.one_of_if_any("spec.trafficDistribution", &spec["trafficDistribution"], &near);
     let local = kind == "LoadBalancer" && external == "Local";
@@ -263,7 +257,7 @@ fn policies(obj: &Object, kind: &str, causes: &mut Causes) {
         network::port("spec.healthCheckNodePort", &spec["healthCheckNodePort"], causes);
     }
     source_ranges(obj, kind, causes);
-    causes.form("spec.loadBalancerClass", text(spec, "loadBalancerClass"), names::qualified_name);
+    network::form_if_set("spec.loadBalancerClass", &spec["loadBalancerClass"], names::qualified_name, causes);
     for (field, allowed) in [("allocateLoadBalancerNodePorts", "LoadBalancer"), ("loadBalancerClass", "LoadBalancer")] {
         if !spec[field].is_null() && kind != allowed {
             causes.forbidden(format!("spec.{field}"), &format!("may only be used when `type` is '{allowed}'"));

@@ -1,11 +1,11 @@
 //! StorageClass: the provisioner and parameters for dynamically provisioned volumes.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde_json::Value;
 
 use super::{KindDef, Rules};
-use crate::fields::{absent, entries, items, text, text_or};
+use crate::fields::{absent, entries, items, text, text_or, words};
 use crate::table::{AGE, Column, NAME, Row};
 use crate::validate::{Causes, names};
 use crate::{Object, meta};
@@ -51,8 +51,10 @@ fn validate(obj: &Object, causes: &mut Causes) {
             }
         }
     }
-    causes.one_of("reclaimPolicy", &obj["reclaimPolicy"], &["Delete", "Retain"]);
-    causes.one_of("volumeBindingMode", &obj["volumeBindingMode"], &["Immediate", "WaitForFirstConsumer"]);
+    if !text(obj, "reclaimPolicy").is_empty() {
+        causes.one_of("reclaimPolicy", &obj["reclaimPolicy"], &["Delete", "Retain"]);
+    }
+    causes.one_of_if_any("volumeBindingMode", &obj["volumeBindingMode"], &["Immediate", "WaitForFirstConsumer"]);
     let parameters = entries(&obj["parameters"]);
     if parameters.len() > PARAMETERS_MAX {
         return causes.too_long("parameters", PARAMETERS_MAX);
@@ -64,8 +66,18 @@ fn validate(obj: &Object, causes: &mut Causes) {
     if size > PARAMETERS_LEN_MAX {
         causes.too_long("parameters", PARAMETERS_LEN_MAX);
     }
+    // Kubernetes reports an empty term as a duplicate, too.
+    let mut seen = HashSet::from([BTreeMap::new()]);
     for (at, term) in items(&obj["allowedTopologies"]).iter().enumerate() {
-        topology(term, &format!("allowedTopologies[{at}].matchLabelExpressions"), causes);
+        let path = format!("allowedTopologies[{at}].matchLabelExpressions");
+        topology(term, &path, causes);
+        let labels: BTreeMap<&str, BTreeSet<String>> = items(&term["matchLabelExpressions"])
+            .iter()
+            .map(|label| (text(label, "key"), words(&label["values"]).into_iter().collect()))
+            .collect();
+        if !seen.insert(labels) {
+            causes.duplicate(path, &"".into());
+        }
     }
 }
 

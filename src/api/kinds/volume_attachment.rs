@@ -19,7 +19,7 @@ pub static KIND: KindDef = KindDef {
         validate_update: |old: &Object, new: &Object, causes: &mut Causes| {
             causes.immutable("spec", &old["spec"], &new["spec"]);
         },
-        validate_status: |_, new, causes| status(&new["status"], causes),
+        validate_status: |old, new, causes| causes.since(old, new, |of, causes| status(&of["status"], causes)),
         columns: &[
             NAME,
             Column::text("Attacher", "VolumeAttachmentSpec.attacher"),
@@ -71,6 +71,7 @@ fn status(status: &Value, causes: &mut Causes) {
         if text(&status[error], "message").len() > MESSAGE_LEN_MAX {
             causes.too_long(format!("status.{error}.message"), MESSAGE_LEN_MAX);
         }
+        causes.in_range(format!("status.{error}.errorCode"), &status[error]["errorCode"], 0, i32::MAX.into());
     }
 }
 

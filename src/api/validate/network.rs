@@ -24,6 +24,13 @@ pub fn port(field: impl Display, value: &Value, causes: &mut Causes) {
     }
 }
 
+/// Checks the format of an optional string for which empty is not the same as missing.
+pub fn form_if_set(field: impl Display, value: &Value, check: fn(&str) -> Result<(), String>, causes: &mut Causes) {
+    if let Some(Err(why)) = value.as_str().map(check) {
+        causes.invalid(field, value, &why);
+    }
+}
+
 /// The error for an address that clients cannot be sent to: unspecified, loopback or link-local.
 fn special(ip: IpAddr) -> Option<String> {
     let local = "may not be in the link-local range (169.254.0.0/16, fe80::/10)";

@@ -47,7 +47,7 @@ pub fn is_extended(name: &str) -> bool {
     !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&format!("requests.{name}")).is_ok()
 }
 
-fn name_of(of: Of, name: &str, path: Path<'_>, causes: &mut Causes) {
+pub fn name_of(of: Of, name: &str, path: Path<'_>, causes: &mut Causes) {
     let value = || Value::from(name);
     if let Err(why) = names::qualified_name(name) {
         return causes.invalid(path, &value(), &why);

@@ -134,6 +134,12 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
         ("batch", "CronJob") => job("spec.jobTemplate.spec", new, &spec["jobTemplate"]["spec"], is_new, &mut collected),
         ("", "PodTemplate") => pod::collect_warnings("template.", &new["template"], &mut collected),
         ("", "Service") => service(new, &mut collected),
+        ("", "Node") if !text(spec, "externalID").is_empty() => {
+            collected.of("spec.externalID", "this field is deprecated, and is unused by Kubernetes");
+        }
+        ("discovery.k8s.io", "EndpointSlice") if new["addressType"] == "FQDN" => {
+            collected.of("spec.addressType", "FQDN endpoints are deprecated");
+        }
         ("", "PersistentVolume") => volume(new, &mut collected),
         ("", "PersistentVolumeClaim") => {
             if meta::annotation(new, STORAGE_CLASS).is_some() {
@@ -265,7 +271,10 @@ fn volume(volume: &Object, collected: &mut Warnings) {
     for (n, term) in items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]).iter().enumerate() {
         node_term(&format!("spec.nodeAffinity.required.nodeSelectorTerms[{n}]"), term, collected);
     }
-    old_volume("spec", spec, collected);
+    // Kubernetes warns about Flocker only in pods.
+    if spec["flocker"].is_null() {
+        old_volume("spec", spec, collected);
+    }
 }
 
 // ---- shared by several kinds ----

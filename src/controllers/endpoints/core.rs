@@ -123,7 +123,7 @@ fn ports_of(service: &Service, pod: &Pod) -> Ports {
     let found = ports.iter().filter_map(|port| {
         let number = target(pod, port)?;
         let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-        Some((port.name.clone().unwrap_or_default(), protocol, Some(number), port.app_protocol.clone()))
+        Some((port.name.clone().unwrap_or_default(), protocol, Some(number), non_empty(port.app_protocol.as_deref())))
     });
     found.collect()
 }
@@ -132,7 +132,7 @@ fn ports_key(slice: &EndpointSlice) -> Ports {
     let ports = slice.ports.as_deref().unwrap_or_default().iter();
     let key = |port: &EndpointPort| {
         let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-        (port.name.clone().unwrap_or_default(), protocol, port.port, port.app_protocol.clone())
+        (port.name.clone().unwrap_or_default(), protocol, port.port, non_empty(port.app_protocol.as_deref()))
     };
     ports.map(key).collect()
 }
@@ -477,7 +477,7 @@ pub fn mirrored(endpoints: &Endpoints) -> Vec<EndpointSlice> {
             addresses: vec![address.ip.clone()],
             conditions: Some(EndpointConditions { ready: Some(ready), ..EndpointConditions::default() }),
             hostname: address.hostname.clone(),
-            node_name: address.node_name.clone(),
+            node_name: non_empty(address.node_name.as_deref()),
             target_ref: address.target_ref.clone(),
             ..Endpoint::default()
         }
@@ -486,7 +486,7 @@ pub fn mirrored(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     for subset in endpoints.subsets.iter().flatten() {
         let ports = subset.ports.iter().flatten().map(|port| {
             let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-            (port.name.clone().unwrap_or_default(), protocol, Some(port.port), port.app_protocol.clone())
+            (port.name.clone().unwrap_or_default(), protocol, Some(port.port), non_empty(port.app_protocol.as_deref()))
         });
         let ports = slice_ports(&ports.collect());
         let ready = subset.addresses.iter().flatten().map(copy(true));
@@ -513,4 +513,9 @@ pub fn mirrored(endpoints: &Endpoints) -> Vec<EndpointSlice> {
         endpoints: Some(endpoints),
     });
     slices.collect()
+}
+
+/// Earlier versions stored empty strings in Services and Endpoints, which an EndpointSlice may not have.
+fn non_empty(text: Option<&str>) -> Option<String> {
+    text.filter(|text| !text.is_empty()).map(str::to_owned)
 }

@@ -229,9 +229,10 @@ fn storage() {
             &["spec.cinder.secretRef.namespace: Required value"],
         ),
         (
-            claim(json!({"dataSource": {"kind": "Pod", "name": "x"}})),
+            claim(json!({"dataSourceRef": {"kind": "Pod", "name": "x"}})),
             &[
                 "spec.dataSource: Invalid value: \"Pod\": must be 'PersistentVolumeClaim' when referencing the default apiGroup",
+                "spec.dataSourceRef: Invalid value: \"Pod\": must be 'PersistentVolumeClaim'",
             ],
         ),
         (
@@ -348,6 +349,122 @@ fn nodes_classes_and_events_are_validated() {
         changed,
         ["spec.providerID: Forbidden: node updates may not change providerID except from \"\" to valid"]
     );
+}
+
+/// The example of a kind, with `patch` merged into it.
+fn example(kind: &str, patch: &Value) -> Object {
+    fn merge(into: &mut Value, patch: &Value) {
+        match patch.as_object() {
+            Some(fields) => fields.iter().for_each(|(name, value)| merge(&mut into[name], value)),
+            None => *into = patch.clone(),
+        }
+    }
+    let mut made = object(kind, json!({}));
+    let fields = match kind.rsplit('/').next().unwrap() {
+        "CSINode" => json!({"spec": {"drivers": [{"name": "a", "nodeID": "a"}]}}),
+        "EndpointSlice" => json!({"addressType": "IPv4", "endpoints": []}),
+        "Event" => json!({"eventTime": "2026-01-02T03:04:05.000006Z", "regarding": {"namespace": "default"},
+            "reportingController": "a", "reportingInstance": "a", "action": "A", "reason": "R", "type": "Normal"}),
+        "HorizontalPodAutoscaler" => json!({"spec": {"maxReplicas": 3,
+            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}}}),
+        "PersistentVolume" => json!({"spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1"},
+            "hostPath": {"path": "/a"}}}),
+        "PersistentVolumeClaim" => {
+            json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}})
+        }
+        "Service" => json!({"spec": {"ports": [{"port": 80}]}}),
+        "StorageClass" => json!({"provisioner": "a"}),
+        _ => json!({}),
+    };
+    merge(&mut made, &fields);
+    merge(&mut made, patch);
+    made
+}
+
+const AUTOSCALER: &str = "autoscaling/v2/HorizontalPodAutoscaler";
+const BUDGET: &str = "policy/v1/PodDisruptionBudget";
+const CLAIM: &str = "v1/PersistentVolumeClaim";
+const EVENT: &str = "events.k8s.io/v1/Event";
+
+/// The field of each problem.
+fn fields(problems: &[String]) -> String {
+    problems.iter().filter_map(|problem| problem.split(':').next()).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn common_mistakes_get_the_verdict_of_kubernetes() {
+    let spec = |spec: Value| json!({"spec": spec});
+    let hinted = json!({"addresses": ["10.0.0.1"], "hints": {"forNodes": [{"name": "A"}]}});
+    let class = "storage.k8s.io/v1/StorageClass";
+    for (kind, patch, wrong) in [
+        (BUDGET, spec(json!({"minAvailable": ""})), "spec.minAvailable"),
+        (BUDGET, json!({"metadata": {"name": "my_Budget"}}), ""),
+        (CLAIM, spec(json!({"volumeMode": ""})), "spec.volumeMode"),
+        (EVENT, json!({"series": {"count": 1}}), "series.count series.lastObservedTime"),
+        (AUTOSCALER, spec(json!({"scaleTargetRef": {"apiVersion": ""}})), "spec.scaleTargetRef.apiVersion"),
+        (AUTOSCALER, spec(json!({"scaleTargetRef": {"apiVersion": "v1", "kind": "ReplicationController"}})), ""),
+        (AUTOSCALER, spec(json!({"behavior": {"scaleUp": {"policies": []}}})), "spec.behavior.scaleUp.policies"),
+        ("v1/Service", spec(json!({"ipFamilyPolicy": ""})), "spec.ipFamilyPolicy"),
+        ("v1/Service", spec(json!({"clusterIPs": ["10.96.0.7"]})), "spec.clusterIPs"),
+        ("v1/Service", spec(json!({"ports": [{"port": 80, "appProtocol": ""}]})), "spec.ports[0].appProtocol"),
+        ("v1/Node", spec(json!({"podCIDR": "a"})), "spec.podCIDRs[0]"),
+        ("v1/Namespace", spec(json!({"finalizers": ["mine"]})), "spec.finalizers"),
+        ("v1/LimitRange", spec(json!({"limits": [{"type": "Pod", "max": {"pods": "1"}}]})), "spec.limits[0].max[pods]"),
+        ("discovery.k8s.io/v1/EndpointSlice", json!({"endpoints": [hinted]}), "endpoints[0].hints.forNodes[0].name"),
+        (class, json!({"allowedTopologies": [{}]}), "allowedTopologies[0].matchLabelExpressions"),
+    ] {
+        assert_eq!(fields(&problems(example(kind, &patch))), wrong, "{kind} {patch}");
+    }
+}
+
+#[test]
+fn updates_get_the_verdict_of_kubernetes() {
+    let change = |kind: &str, change: fn(&mut Object)| fields(&problems_of_change(example(kind, &json!({})), change));
+    assert_eq!(change(EVENT, |event| event["note"] = "other".into()), "message");
+    let seen_again: fn(&mut Object) =
+        |event| event["series"] = json!({"count": 2, "lastObservedTime": "2026-01-02T03:04:06.000000Z"});
+    assert_eq!(change(EVENT, seen_again), "");
+    assert_eq!(change("v1/Node", |node| node["spec"]["externalID"] = "a".into()), "spec.externalID");
+    let grows: fn(&mut Object) = |node| node["spec"]["drivers"][0]["allocatable"] = json!({"count": 3});
+    assert_eq!(change("storage.k8s.io/v1/CSINode", grows), "");
+
+    let status = |kind: &str, old: &Value, new: &Value| {
+        let old = example(kind, &json!({"status": old}));
+        fields(&problems_of_status(old, |object| object["status"] = new.clone()))
+    };
+    let address = json!({"type": "Hostname", "address": "a"});
+    let condition =
+        json!({"type": "A", "status": "True", "reason": "a b", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+    for (kind, bad, wrong) in [
+        ("v1/Node", json!({"addresses": [address, address]}), "status.addresses[1]"),
+        (BUDGET, json!({"conditions": [condition]}), "status.conditions[0].reason"),
+        (CLAIM, json!({"allocatedResources": {"memory": "1"}}), "status.allocatedResources"),
+    ] {
+        assert_eq!(status(kind, &json!({}), &bad), wrong);
+        assert_eq!(status(kind, &bad, &bad), "", "what an earlier version stored stays writable");
+    }
+}
+
+#[test]
+fn dependent_fields_are_filled_in() {
+    let made = |kind: &str, spec: Value| create(example(kind, &json!({"spec": spec})));
+    assert_eq!(made("v1/Node", json!({"podCIDRs": ["10.0.0.0/24"]})).1["spec"]["podCIDR"], "10.0.0.0/24");
+    let (_, namespace) = made("v1/Namespace", json!({"finalizers": ["a.com/b"]}));
+    assert_eq!(namespace["spec"]["finalizers"], json!(["a.com/b", "kubernetes"]));
+    assert!(made(CLAIM, json!({"dataSource": {"kind": "Pod", "name": "a"}})).1["spec"].get("dataSource").is_none());
+
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "a"});
+    let (kind, claim) = made(CLAIM, json!({"dataSource": source}));
+    assert_eq!(claim["spec"]["dataSourceRef"], source);
+    let mut earlier = claim.clone();
+    earlier["spec"].as_object_mut().unwrap().remove("dataSourceRef");
+    assert_eq!(validate_update(&kind, "", &earlier, &claim), []);
+
+    let (kind, pending) = made("v1/PersistentVolume", json!({}));
+    let mut bound = pending.clone();
+    bound["status"]["phase"] = "Bound".into();
+    crate::prepare_update(&kind, "status", &pending, &mut bound, jiff::Timestamp::UNIX_EPOCH);
+    assert_eq!(bound["status"]["lastPhaseTransitionTime"], "1970-01-01T00:00:00Z");
 }
 
 #[test]
