@@ -85,7 +85,17 @@ impl<'a> At<'a> {
 impl Walk {
     fn typed(&mut self, ty: &'static Type, value: &mut Value, at: &At<'_>) -> Result<(), String> {
         match ty.form {
-            Form::Any => Ok(()),
+            Form::Any => {
+                // Go drops the unknown fields of a nested schema silently. Wrong types are left to validation, which
+                // excuses them in a definition that is already stored.
+                if value.is_object()
+                    && ty.short_name().starts_with("JSONSchemaPropsOr")
+                    && let Some(schema) = super::schema::type_named(super::protobuf::JSON_SCHEMA)
+                {
+                    conform(schema, value).ok();
+                }
+                Ok(())
+            }
             Form::Quantity => {
                 let quantity = Quantity::from_value(value).map_err(|e| e.to_string())?;
                 *value = Value::String(quantity.to_string());
@@ -152,7 +162,8 @@ impl Walk {
                 Ok(())
             }
             (Shape::Map(item), Value::Object(map)) => {
-                let amounts = matches!(&**item, Shape::Type(id) if id.get().form == Form::Quantity);
+                let amounts = matches!(&**item, Shape::Type(id) if id.get().form == Form::Quantity)
+                    && !at.owner.name.starts_with("io.k8s.api.resource.");
                 for (key, value) in map.iter_mut() {
                     if value.is_null() {
                         *value = zero(item);

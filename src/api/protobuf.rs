@@ -23,7 +23,7 @@ pub use openapi::openapi_to_protobuf;
 
 const MAGIC: &[u8] = b"k8s\0";
 
-const JSON_SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
+pub(crate) const JSON_SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
 /// The name prefix of the union types that hold a schema or another value. In JSON they have no wrapper.
 const SCHEMA_OR: &str = "JSONSchemaPropsOr";
 

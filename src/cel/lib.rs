@@ -31,7 +31,7 @@ use serde_json::Value as Json;
 
 pub use estimate::ANY;
 pub use library::authz::{Authorizer, Decision, Question};
-pub use pattern::{PatternError, pattern};
+pub use pattern::{PatternError, pattern, pattern_for};
 pub use types::{Field, List, ListKind, Object, Type};
 pub use value::{Entries, Items, Key, Text, Value};
 

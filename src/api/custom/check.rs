@@ -239,8 +239,8 @@ impl Outcome {
                 for (at, value) in list.iter().enumerate() {
                     let old = match &schema.list {
                         ListKind::Map(keys) if !keyed.is_empty() => keyed.get(&rules::key(keys, value)).copied(),
-                        ListKind::Atomic => before.get(at),
-                        ListKind::Map(_) | ListKind::Set => None,
+                        // Other items have no identity, so all of them are checked once the list changes.
+                        ListKind::Map(_) | ListKind::Atomic | ListKind::Set => None,
                     };
                     self.take(each.outcome(&format!("{path}[{at}]"), value, old));
                 }

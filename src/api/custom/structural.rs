@@ -8,11 +8,14 @@ use serde_json::Value;
 use super::schema::Schema;
 use super::{META_FIELDS, pattern, rules};
 use crate::fields::{entries, items, text};
+use crate::protobuf::JSON_SCHEMA;
+use crate::schema::{Shape, type_named};
 use crate::validate::Causes;
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 /// Keywords that are not supported, with their error messages.
-const NOT_SUPPORTED: [(&str, &str); 6] = [
+const NOT_SUPPORTED: [(&str, &str); 7] = [
+    ("$schema", "$schema is not supported"),
     ("id", "id is not supported"),
     ("additionalItems", "additionalItems is not supported"),
     ("patternProperties", "patternProperties is not supported"),
@@ -160,9 +163,31 @@ fn node(schema: &Value, path: &str, level: Level, causes: &mut Causes) {
             "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
         causes.required(format!("{path}.properties"), why);
     }
+    keyword_types(schema, path, causes);
     lists(schema, path, ty, causes);
     children(schema, path, level, whole, causes);
-    narrowing(schema, schema, path, path, causes);
+    // Kubernetes requires constrained fields to be specified only for the constraints of the root.
+    narrowing(schema, (level == Level::Root).then_some(schema), path, path, causes);
+}
+
+/// Reports keywords of the wrong type, which decoding tolerates below `items` and `additionalProperties`.
+fn keyword_types(schema: &Value, path: &str, causes: &mut Causes) {
+    let Some(keywords) = type_named(JSON_SCHEMA) else { return };
+    for (name, value) in entries(schema).iter().filter(|(_, value)| !value.is_null()) {
+        let (wanted, fits) = match keywords.get().field(name).map(|field| &field.shape) {
+            Some(Shape::String) => ("a string", value.is_string()),
+            Some(Shape::Bool) => ("a boolean", value.is_boolean()),
+            Some(Shape::Int64) => ("an integer", value.is_i64()),
+            Some(Shape::Double) => ("a number", value.is_number()),
+            Some(Shape::List(_)) => ("a list", value.is_array()),
+            Some(Shape::Map(_)) => ("an object", value.is_object()),
+            _ if name == "additionalProperties" => ("a boolean or a schema", value.is_boolean() || value.is_object()),
+            _ => continue,
+        };
+        if !fits {
+            causes.invalid(format!("{path}.{name}"), value, &format!("must be {wanted}"));
+        }
+    }
 }
 
 fn children(schema: &Value, path: &str, level: Level, whole: bool, causes: &mut Causes) {
@@ -305,8 +330,9 @@ fn lists(schema: &Value, path: &str, ty: &str, causes: &mut Causes) {
     }
 }
 
-/// Validates the value constraints in `schema`, which restricts the structural schema `outer` at `outer_path`.
-fn narrowing(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes: &mut Causes) {
+/// Validates the value constraints in `schema`, which restricts the structural schema `outer` at `outer_path`. If
+/// `outer` is given, it must specify every field that is constrained.
+fn narrowing(schema: &Value, outer: Option<&Value>, path: &str, outer_path: &str, causes: &mut Causes) {
     if let Some(given) = schema["pattern"].as_str().filter(|given| !given.is_empty())
         && let Err(why) = pattern::compile(given)
     {
@@ -327,7 +353,7 @@ fn narrowing(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes
     }
 }
 
-fn narrower(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes: &mut Causes) {
+fn narrower(schema: &Value, outer: Option<&Value>, path: &str, outer_path: &str, causes: &mut Causes) {
     if !text(schema, "type").is_empty() {
         causes.forbidden(format!("{path}.type"), "must be empty to be structural");
     }
@@ -336,8 +362,8 @@ fn narrower(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes:
     }
     if schema["items"].is_object() {
         let (path, outer_path) = (format!("{path}.items"), format!("{outer_path}.items"));
-        match &outer["items"] {
-            Value::Null => causes.required(outer_path, &format!("because it is defined in {path}")),
+        match outer.map(|outer| &outer["items"]) {
+            Some(Value::Null) => causes.required(outer_path, &format!("because it is defined in {path}")),
             outer => narrower(&schema["items"], outer, &path, &outer_path, causes),
         }
     }
@@ -346,8 +372,8 @@ fn narrower(schema: &Value, outer: &Value, path: &str, outer_path: &str, causes:
         if name == "metadata" {
             causes.forbidden(&path, "must not be specified in a nested context");
         }
-        match &outer["properties"][name] {
-            Value::Null => causes.required(outer_path, &format!("because it is defined in {path}")),
+        match outer.map(|outer| &outer["properties"][name]) {
+            Some(Value::Null) => causes.required(outer_path, &format!("because it is defined in {path}")),
             outer => narrower(field, outer, &path, &outer_path, causes),
         }
     }

@@ -10,7 +10,7 @@ use crate::table::ListMeta;
 use crate::validate::Causes;
 use crate::{
     FieldSelector, FieldValidation, IncludeObject, Kind, Kinds, NewObject, Object, conform_object, openapi,
-    prepare_create, prepare_update, set_defaults, table, validate_create, validate_update,
+    prepare_create, prepare_update, table, validate_create, validate_update,
 };
 
 fn now() -> jiff::Timestamp {
@@ -339,7 +339,7 @@ fn an_invalid_crd_is_rejected_with_the_field_path() {
         created(definition).1
     };
     let schema = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
-    let at = "spec.versions[0].schema.openAPIV3Schema.properties[spec]";
+    let at = "spec.validation.openAPIV3Schema.properties[spec]";
     for (path, value, field, message) in [
         (
             "/metadata/name",
@@ -358,10 +358,17 @@ fn an_invalid_crd_is_rejected_with_the_field_path() {
         (schema, json!({}), format!("{at}.type"), "must not be empty for specified object fields"),
         (schema, json!({"type": "array"}), format!("{at}.items"), "must be specified"),
         (
-            schema,
+            "/spec/versions/0/schema/openAPIV3Schema",
             json!({"type": "object", "anyOf": [{"properties": {"a": {}}}]}),
-            format!("{at}.properties[a]"),
+            "spec.validation.openAPIV3Schema.properties[a]".to_owned(),
             "because it is defined in",
+        ),
+        (schema, json!({"type": "object", "$schema": "a"}), format!("{at}.$schema"), "is not supported"),
+        (
+            schema,
+            json!({"type": "array", "items": {"type": "string", "title": 1}}),
+            format!("{at}.items.title"),
+            "must be a string",
         ),
         (
             schema,
@@ -380,6 +387,38 @@ fn an_invalid_crd_is_rejected_with_the_field_path() {
         let causes = with(path, value.clone());
         let found = causes.iter().any(|(of, why)| (*of == field || of.starts_with(at)) && why.contains(message));
         assert!(found, "{path} {value}: {causes:?}");
+    }
+}
+
+#[test]
+fn a_nested_schema_may_constrain_unspecified_fields_and_loses_unknown_keywords() {
+    let each = json!({"type": "object", "anyOf": [{"properties": {"a": {"minLength": 1}}}], "nope": 1});
+    let fields = json!({"color": {"type": "string"}, "parts": {"type": "array", "items": each}});
+    let (stored, causes) = created(definition(json!({"type": "object", "properties": fields})));
+    assert_eq!(causes, []);
+    assert!(!stored.to_string().contains("nope"));
+}
+
+#[test]
+fn a_conversion_webhook_needs_a_valid_service() {
+    let mut definition = definition(spec());
+    let client = json!({"service": {"name": "a", "path": "/a b"}});
+    let webhook = json!({"conversionReviewVersions": ["v1"], "clientConfig": client});
+    definition["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": webhook});
+    let fields: Vec<String> = created(definition).1.into_iter().map(|(field, _)| field).collect();
+    assert_eq!(
+        fields,
+        ["namespace", "path"].map(|field| format!("spec.conversion.webhookClientConfig.service.{field}"))
+    );
+}
+
+#[test]
+fn an_atomic_list_is_excused_only_while_it_is_unchanged() {
+    let schema = Schema::part(&json!({"type": "array", "items": {"type": "string", "minLength": 2}}));
+    for (new, errors) in [(json!(["a"]), 0), (json!(["a", "bb"]), 1)] {
+        let mut causes = Causes::default();
+        schema.check("list", &new, Some(&json!(["a"])), &mut causes);
+        assert_eq!(causes.len(), errors, "{new}");
     }
 }
 
@@ -405,7 +444,7 @@ fn a_crd_is_defaulted_and_records_its_stored_versions() {
     let (kinds, old) = (Kinds::builtin(), stored.clone());
     let kind = kinds.by_any_name("crd").expect("served");
     stored["spec"]["versions"][0]["name"] = "v2".into();
-    set_defaults(kind, &mut stored);
+    prepare_update(kind, "", &old, &mut stored, now());
     assert_eq!(stored["status"]["storedVersions"], json!(["v1", "v2"]));
     let causes = validate_update(kind, "", &old, &stored);
     assert!(causes[0].message.contains("v1 was previously a storage version"), "{causes:?}");

@@ -6,10 +6,10 @@ use std::collections::HashSet;
 
 use serde_json::{Value, json};
 
-use super::{KindDef, Rules};
+use super::{KindDef, Rules, webhooks};
 use crate::Object;
 use crate::custom::structural;
-use crate::fields::{absent, items, present, text};
+use crate::fields::{absent, each, items, present, text};
 use crate::meta::{self, child_mut};
 use crate::table::{Column, NAME};
 use crate::validate::{Causes, dns_subdomain, names};
@@ -26,9 +26,17 @@ pub static KIND: KindDef = KindDef {
     rules: Rules {
         defaults,
         prepare_create,
+        prepare_update: |_, definition| store_version(definition),
+        prepare_status: |_, definition| accepted_names(definition),
         prepare_delete,
         validate,
+        validate_create,
         validate_update,
+        validate_status: |old, new, causes| {
+            causes.since(old, new, |definition, causes| {
+                check_names(&definition["status"]["acceptedNames"], "status.acceptedNames", causes);
+            });
+        },
         columns: &[NAME, Column::of("date", "Created At", "ObjectMeta.creationTimestamp")],
         cells: |row| vec![row.name(), row.object["metadata"]["creationTimestamp"].clone()],
         needs_version: true,
@@ -61,7 +69,13 @@ fn defaults(definition: &mut Object) {
     {
         absent(service, "port", 443);
     }
-    store_version(definition);
+    for version in each(spec, "versions") {
+        absent(version, "served", false);
+        absent(version, "storage", false);
+    }
+    if items(&definition["status"]["storedVersions"]).is_empty() {
+        store_version(definition);
+    }
 }
 
 /// Records every version that has ever been the storage version.
@@ -80,9 +94,17 @@ fn stored_version(definition: &Object) -> Option<&str> {
 
 /// Sets the status that Go encodes for a definition without accepted names or conditions.
 fn prepare_create(definition: &mut Object, _: jiff::Timestamp) {
+    accepted_names(definition);
+    absent(child_mut(definition, "status"), "conditions", Value::Null);
+}
+
+fn accepted_names(definition: &mut Object) {
     let status = child_mut(definition, "status");
-    absent(status, "acceptedNames", json!({"kind": "", "plural": ""}));
-    absent(status, "conditions", Value::Null);
+    absent(status, "acceptedNames", json!({}));
+    if let Some(names) = present(status, "acceptedNames") {
+        absent(names, "kind", "");
+        absent(names, "plural", "");
+    }
 }
 
 fn prepare_delete(definition: &mut Object, now: jiff::Timestamp) {
@@ -107,13 +129,23 @@ fn label(text: &str) -> Result<(), String> {
     Err("a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')".to_owned())
 }
 
+fn validate_create(definition: &Object, causes: &mut Causes) {
+    let (spec, metadata) = (&definition["spec"], &definition["metadata"]);
+    let wanted = format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group"));
+    for field in ["generateName", "name"] {
+        let given = text(metadata, field);
+        if !given.is_empty() && given != wanted {
+            causes.invalid(format!("metadata.{field}"), &given.into(), "must be spec.names.plural+\".\"+spec.group");
+        }
+    }
+    if stored_version(definition).is_none() {
+        causes.invalid("status.storedVersions", &Value::Null, "must have at least one stored version");
+    }
+}
+
 fn validate(definition: &Object, causes: &mut Causes) {
     let spec = &definition["spec"];
-    let (group, plural) = (text(spec, "group"), text(&spec["names"], "plural"));
-    if meta::name(definition) != format!("{plural}.{group}") {
-        let why = "must be spec.names.plural+\".\"+spec.group";
-        causes.invalid("metadata.name", &definition["metadata"]["name"], why);
-    }
+    let group = text(spec, "group");
     match group {
         "" => causes.required("spec.group", ""),
         group => match dns_subdomain(group) {
@@ -168,6 +200,10 @@ fn check_names(given: &Value, path: &str, causes: &mut Causes) {
 
 fn versions(spec: &Value, causes: &mut Causes) {
     let versions = items(&spec["versions"]);
+    // Kubernetes reports the errors in a part that all versions share once, directly below `spec`.
+    let mut shared = vec!["schema", "subresources", "additionalPrinterColumns", "selectableFields"];
+    shared.retain(|part| versions.windows(2).all(|pair| pair[0][*part] == pair[1][*part]));
+    let is_shared = |part: &str| shared.contains(&part);
     let mut known = HashSet::new();
     for (at, version) in versions.iter().enumerate() {
         let path = format!("spec.versions[{at}]");
@@ -177,23 +213,38 @@ fn versions(spec: &Value, causes: &mut Causes) {
         }
         known.insert(name);
         deprecation(version, &path, causes);
+        let place = |part: &str| format!("{}.{part}", if is_shared(part) { "spec" } else { path.as_str() });
+        let is_checked = |part: &str| at > 0 && is_shared(part);
         let schema = &version["schema"]["openAPIV3Schema"];
         if schema.is_null() {
             causes.required(format!("{path}.schema.openAPIV3Schema"), "");
         } else {
-            structural::check(schema, &format!("{path}.schema.openAPIV3Schema"), causes);
-            if version["subresources"]["status"].is_object() {
-                structural::check_root(schema, &format!("{path}.schema.openAPIV3Schema"), causes);
+            let parent = if is_shared("schema") { "spec.validation".to_owned() } else { place("schema") };
+            let path = format!("{parent}.openAPIV3Schema");
+            if !is_checked("schema") {
+                structural::check(schema, &path, causes);
+            }
+            if version["subresources"]["status"].is_object() && !(is_checked("schema") && is_checked("subresources")) {
+                structural::check_root(schema, &path, causes);
             }
         }
-        scale(&version["subresources"]["scale"], &format!("{path}.subresources.scale"), causes);
-        for (at, column) in items(&version["additionalPrinterColumns"]).iter().enumerate() {
-            check_column(column, &format!("{path}.additionalPrinterColumns[{at}]"), causes);
+        if !is_checked("subresources") {
+            scale(&version["subresources"]["scale"], &format!("{}.scale", place("subresources")), causes);
         }
-        selectable(version, schema, &format!("{path}.selectableFields"), causes);
+        if !is_checked("additionalPrinterColumns") {
+            for (at, column) in items(&version["additionalPrinterColumns"]).iter().enumerate() {
+                check_column(column, &format!("{}[{at}]", place("additionalPrinterColumns")), causes);
+            }
+        }
+        if !(is_checked("schema") && is_checked("selectableFields")) {
+            selectable(version, schema, &place("selectableFields"), causes);
+        }
     }
     if known.len() != versions.len() {
         causes.invalid("spec.versions", &spec["versions"], "must contain unique version names");
+    }
+    if let Some(first) = versions.first() {
+        causes.form("spec.version", text(first, "name"), label);
     }
     if versions.iter().filter(|version| version["storage"] == Value::Bool(true)).count() != 1 {
         causes.invalid("spec.versions", &spec["versions"], "must have exactly one version marked as storage version");
@@ -310,24 +361,26 @@ fn conversion(conversion: &Value, causes: &mut Causes) {
             let client = &webhook["clientConfig"];
             if client.is_null() {
                 causes.required("spec.conversion.webhookClientConfig", "required when strategy is set to Webhook");
-            } else if client["url"].is_null() == client["service"].is_null() {
-                causes.required("spec.conversion.webhookClientConfig", "exactly one of url or service is required");
+            } else {
+                webhooks::client(client, "spec.conversion.webhookClientConfig", causes);
             }
-            let reviews = items(&webhook["conversionReviewVersions"]);
-            if reviews.is_empty() {
-                causes.required("spec.conversion.conversionReviewVersions", "");
-            } else if !reviews.iter().any(|version| version == "v1" || version == "v1beta1") {
-                let why = "must include at least one of v1, v1beta1";
-                causes.invalid("spec.conversion.conversionReviewVersions", &webhook["conversionReviewVersions"], why);
+            let (reviews, path) = (&webhook["conversionReviewVersions"], "spec.conversion.conversionReviewVersions");
+            if items(reviews).is_empty() {
+                causes.required(path, "");
+            } else {
+                webhooks::versions(reviews, path, causes);
             }
         }
-        "None" if !webhook.is_null() => {
-            causes.forbidden(
-                "spec.conversion.webhookClientConfig",
-                "should not be set when strategy is not set to Webhook",
-            );
+        _ => {
+            causes.one_of("spec.conversion.strategy", &conversion["strategy"], &["None", "Webhook"]);
+            let why = "should not be set when strategy is not set to Webhook";
+            if !webhook["clientConfig"].is_null() {
+                causes.forbidden("spec.conversion.webhookClientConfig", why);
+            }
+            if !items(&webhook["conversionReviewVersions"]).is_empty() {
+                causes.forbidden("spec.conversion.conversionReviewVersions", why);
+            }
         }
-        _ => causes.one_of("spec.conversion.strategy", &conversion["strategy"], &["None", "Webhook"]),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{KindDef, Rules, device_claims};
 use crate::meta::child_mut;
+use crate::validate::is_extended_resource;
 
 pub static KIND: KindDef = KindDef {
     namespaced: false,
@@ -14,6 +15,10 @@ pub static KIND: KindDef = KindDef {
         validate: |class, causes| {
             device_claims::selectors(&class["spec"]["selectors"], "spec.selectors", causes);
             device_claims::configurations(&class["spec"]["config"], "spec.config", causes);
+            let name = &class["spec"]["extendedResourceName"];
+            if name.as_str().is_some_and(|name| !is_extended_resource(name)) {
+                causes.invalid("spec.extendedResourceName", name, "must be a valid extended resource name");
+            }
         },
         ..Rules::NONE
     },

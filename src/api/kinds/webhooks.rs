@@ -89,7 +89,7 @@ fn hook(hook: &Value, path: &str, causes: &mut Causes) {
     versions(&hook["admissionReviewVersions"], &at("admissionReviewVersions"), causes);
 }
 
-fn versions(value: &Value, path: &str, causes: &mut Causes) {
+pub(super) fn versions(value: &Value, path: &str, causes: &mut Causes) {
     let versions = items(value);
     if versions.is_empty() {
         return causes.required(path, "must specify one of v1, v1beta1");
@@ -108,7 +108,7 @@ fn versions(value: &Value, path: &str, causes: &mut Causes) {
     }
 }
 
-fn client(client: &Value, path: &str, causes: &mut Causes) {
+pub(super) fn client(client: &Value, path: &str, causes: &mut Causes) {
     let service = &client["service"];
     match (client["url"].as_str(), service.is_null()) {
         (Some(url), true) => self::url(url, &format!("{path}.url"), causes),
@@ -122,13 +122,26 @@ fn client(client: &Value, path: &str, causes: &mut Causes) {
                 let why = format!("port is not valid: {}", network::PORT_RANGE);
                 causes.invalid(format!("{path}.port"), port, &why);
             }
-            let at = text(service, "path");
-            if !at.is_empty() && at != "/" && (!at.starts_with('/') || at.contains("//")) {
-                let why = if at.starts_with('/') { "segment may not be empty" } else { "must start with a '/'" };
-                causes.invalid(format!("{path}.path"), &at.into(), why);
-            }
+            service_path(text(service, "path"), &format!("{path}.path"), causes);
         }
         _ => causes.required(path, "exactly one of url or service is required"),
+    }
+}
+
+fn service_path(given: &str, path: &str, causes: &mut Causes) {
+    if given.is_empty() || given == "/" {
+        return;
+    }
+    let segments = given.strip_prefix('/').unwrap_or_else(|| {
+        causes.invalid(path, &given.into(), "must start with a '/'");
+        given
+    });
+    for (at, segment) in segments.strip_suffix('/').unwrap_or(segments).split('/').enumerate() {
+        if segment.is_empty() {
+            causes.invalid(path, &given.into(), &format!("segment[{at}] may not be empty"));
+        } else if let Err(why) = dns_subdomain(segment) {
+            causes.invalid(path, &given.into(), &format!("segment[{at}]: {why}"));
+        }
     }
 }
 
