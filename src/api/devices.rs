@@ -20,7 +20,7 @@ static DECLARED: LazyLock<Declared> = LazyLock::new(|| {
         ("allowMultipleAllocations", Type::Bool),
     ];
     let fields = fields.map(|(name, of)| (name.to_owned(), of));
-    Declared::default().with("device", Type::object("kubernetes.DRADevice", fields))
+    Declared::default().with_bindings().with("device", Type::object("kubernetes.DRADevice", fields))
 });
 
 /// A compiled selector.
@@ -106,6 +106,7 @@ mod tests {
             "device.attributes['example.org'].numa == 1",
             "device.attributes['gpu.example.com'].driverVersion.compareTo(semver('1.2.0')) > 0",
             "device.capacity['gpu.example.com'].memory.compareTo(quantity('40Gi')) >= 0",
+            "cel.bind(gpu, device.attributes['gpu.example.com'], gpu.model == 'a100' && gpu.healthy == true)",
             "!('model' in device.attributes['other.example.com'])",
         ] {
             assert!(selects(expression), "{expression}");

@@ -331,6 +331,9 @@ impl<'a> Checker<'a> {
         }
         if let Some(prefix) = qualified(target) {
             let whole = format!("{prefix}.{name}");
+            if let ("cel.bind", true, [variable, value, body]) = (whole.as_str(), self.declared.bindings, args) {
+                return self.bind(variable, value, body);
+            }
             if overloads(&whole).is_some() {
                 let args = args.iter().map(|arg| self.check(arg)).collect();
                 return self.call(at, &whole, false, args);
@@ -341,6 +344,18 @@ impl<'a> Checker<'a> {
         let args = [target].into_iter().chain(args).map(|arg| self.check(arg)).collect();
         self.may_differ = outside;
         self.call(at, name, true, args)
+    }
+
+    /// Plans `cel.bind` as `optional.of(value).optMap(variable, body).value()`.
+    fn bind(&mut self, variable: &Expr, value: &Expr, body: &Expr) -> (Node, Type) {
+        let Kind::Name(name) = &variable.kind else { return self.fault(variable.at, "argument must be a simple name") };
+        let (value, of) = self.check(value);
+        self.locals.push((name.clone(), of));
+        let (body, found) = self.check(body);
+        self.locals.pop();
+        let range = Node::Call { name: "optional.of", args: vec![value] };
+        let mapped = Node::Loop(Box::new(Loop { kind: LoopKind::OptMap, range, two: false, filter: None, body }));
+        (Node::Call { name: "value", args: vec![mapped] }, found)
     }
 
     fn call(&mut self, at: usize, name: &str, member: bool, args: Vec<(Node, Type)>) -> (Node, Type) {

@@ -53,6 +53,7 @@ pub struct Declared {
     variables: Vec<Variable>,
     by_name: HashMap<String, usize>,
     changes: bool,
+    bindings: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -87,6 +88,13 @@ impl Declared {
     #[must_use]
     pub fn with_changes(mut self) -> Self {
         self.changes = true;
+        self
+    }
+
+    /// Enables the macro `cel.bind(name, value, expression)`.
+    #[must_use]
+    pub fn with_bindings(mut self) -> Self {
+        self.bindings = true;
         self
     }
 }
