@@ -9,7 +9,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::fields::{absent, each, present};
+use super::fields::{absent, each, items, present, text};
 use super::{Kind, Object};
 
 /// Applies Kubernetes' defaults to a conformed object.
@@ -25,9 +25,7 @@ pub fn set_defaults(kind: &Kind, obj: &mut Object) {
 /// An earlier release may have stored a pod or a workload without some of today's defaults. The parts that the writer
 /// did not change stay as they were stored, because a changed template replaces pods, and many fields are immutable.
 pub fn set_defaults_on_update(kind: &Kind, old: &Object, new: &mut Object) {
-    let has_pods =
-        matches!(&*kind.group, "apps" | "batch") || kind.is("", "Pod") || kind.is("", "ReplicationController");
-    if !has_pods {
+    if pod_spec_path(kind).is_none() {
         return set_defaults(kind, new);
     }
     let has_same_status = old["status"] == new["status"];
@@ -46,6 +44,37 @@ pub fn set_defaults_on_update(kind: &Kind, old: &Object, new: &mut Object) {
             && defaulted["spec"][name] == *value
         {
             *value = stored.clone();
+        }
+    }
+}
+
+/// The JSON pointer to the pod spec of a pod or a workload.
+fn pod_spec_path(kind: &Kind) -> Option<&'static str> {
+    match (&*kind.group, &*kind.kind) {
+        ("", "Pod") => Some("/spec"),
+        ("batch", "CronJob") => Some("/spec/jobTemplate/spec/template/spec"),
+        ("apps" | "batch", _) | ("", "ReplicationController") => Some("/spec/template/spec"),
+        _ => None,
+    }
+}
+
+/// Keeps the pull policy that an earlier release defaulted, if the writer omits it and leaves the image unchanged.
+/// Today's default differs for `name:latest@digest` and for invalid references, so a PUT would replace the pods.
+pub(crate) fn keep_pull_policies(kind: &Kind, old: &Object, new: &mut Object) {
+    let Some(path) = pod_spec_path(kind) else { return };
+    let (Some(before), Some(after)) = (old.pointer(path), new.pointer_mut(path).and_then(Value::as_object_mut)) else {
+        return;
+    };
+    for list in ["containers", "initContainers"] {
+        for container in each(after, list).filter(|container| !container.contains_key("imagePullPolicy")) {
+            let is_same = |of: &&Value| ["name", "image"].iter().all(|field| of.get(*field) == container.get(*field));
+            let Some(stored) = items(&before[list]).iter().find(is_same) else { continue };
+            let image = text(stored, "image");
+            let tag = image.rsplit('/').next().and_then(|last| last.split_once(':')).map_or("latest", |(_, tag)| tag);
+            let earlier = if tag == "latest" && !image.contains('@') { "Always" } else { "IfNotPresent" };
+            if stored["imagePullPolicy"] == earlier {
+                absent(container, "imagePullPolicy", earlier);
+            }
         }
     }
 }

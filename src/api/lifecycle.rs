@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
+use super::defaults::keep_pull_policies;
 use super::fields::{entries, replace};
 use super::{Kind, Object, managed, meta, set_defaults, set_defaults_on_update};
 
@@ -124,6 +125,7 @@ fn prepare_main(kind: &Kind, old: &Object, new: &mut Object) {
     if kind.has_status && new.get("status") != status {
         replace(new, "status", status.cloned().unwrap_or_default());
     }
+    keep_pull_policies(kind, old, new);
     (kind.rules.prepare_update)(old, new);
     set_defaults_on_update(kind, old, new);
     count_generation(kind, old, new);
@@ -279,6 +281,23 @@ mod tests {
         new["spec"]["template"]["spec"]["hostname"] = "h".into();
         prepare_update(kind, "", &old, &mut new, now());
         assert_eq!(new["spec"]["template"]["spec"]["serviceAccount"], "robot");
+    }
+
+    #[test]
+    fn a_put_keeps_the_pull_policy_that_an_earlier_release_defaulted() {
+        for (image, stored, expected) in [
+            ("nginx:latest@sha256:00", "IfNotPresent", "IfNotPresent"),
+            ("task/Mailer", "Always", "Always"),
+            ("nginx", "IfNotPresent", "Always"),
+        ] {
+            let (kinds, mut old) = created(deployment(2));
+            old["spec"]["template"]["spec"]["containers"][0]["image"] = image.into();
+            let mut new = old.clone();
+            old["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = stored.into();
+            replace(&mut new["spec"]["template"]["spec"]["containers"][0], "imagePullPolicy", Value::Null);
+            prepare_update(kinds.of(&old).expect("served"), "", &old, &mut new, now());
+            assert_eq!(new["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"], expected, "{image}");
+        }
     }
 
     #[test]
