@@ -19,6 +19,7 @@ use super::DOCUMENT_BYTES_MAX;
 use super::credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN, host_of};
 use super::failure::{Failure, body, classify, first_line, root_cause};
 use super::redirects::{self, SendError, anywhere};
+use super::registries::is_local;
 
 /// A client for one repository of a registry, with one set of credentials.
 pub(super) struct Access {
@@ -104,10 +105,12 @@ impl Access {
         let base = url.origin().ascii_serialization();
         let repository = url.path().strip_prefix("/v2/").and_then(|path| path.rsplitn(3, '/').nth(2));
         let repository = repository.unwrap_or(&self.repository);
-        // A registry must not be able to make a password travel without TLS.
-        let is_downgrade = url.scheme() != "https" && self.base.starts_with("https:");
+        // A pod's owner chooses the registry. It must not be able to make a password travel without TLS, or have it
+        // used for anything but a pull.
+        let is_private = url.scheme() == "https" || self.base.starts_with("http:") && is_local(host_of(&base));
+        let is_pull = matches!(url.path().rsplit('/').nth(1), Some("manifests" | "blobs" | "referrers"));
         let fitting = Credentials::fitting(&self.others, host_of(&base), repository);
-        let user = fitting.into_iter().next().filter(|_| !is_downgrade).cloned();
+        let user = fitting.into_iter().next().filter(|_| is_private && is_pull).cloned();
         Self::new(self.http.clone(), base, repository.to_owned(), user, vec![])
     }
 

@@ -251,7 +251,7 @@ fn address(url: &str) -> Result<Endpoint, String> {
     Ok(Endpoint { host: host.to_owned(), plain, root, ..Endpoint::default() })
 }
 
-fn is_local(registry: &str) -> bool {
+pub(super) fn is_local(registry: &str) -> bool {
     let (host, _) = port_of(registry);
     host.eq_ignore_ascii_case("localhost")
         || host.parse().is_ok_and(|address: std::net::IpAddr| address.to_canonical().is_loopback())

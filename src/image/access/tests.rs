@@ -208,3 +208,15 @@ async fn challenge_after_a_redirect_is_answered_with_the_credentials_of_that_hos
     service(&fixture).ensure(request).await.expect("pulled");
     assert_eq!(*front.behavior.shown.lock(), Vec::<String>::new());
 }
+
+#[test]
+fn redirect_gets_credentials_only_for_a_pull_over_a_private_connection() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let http = reqwest::Client::builder().tls_certs_only([]).build().expect("a client");
+    let login = Credentials { registry: "corp.test".into(), username: "me".into(), password: "right".into() };
+    let access = super::Access::new(http, "http://localhost:5000".into(), "web".into(), None, vec![login]);
+    let has_login = |url: &str| access.redirected(&url.parse().expect("a URL")).user.is_some();
+    assert!(has_login("https://corp.test/v2/web/manifests/1"));
+    assert!(!has_login("http://corp.test/v2/web/manifests/1"));
+    assert!(!has_login("https://corp.test/api/v2.0/users"));
+}
