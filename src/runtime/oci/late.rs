@@ -18,7 +18,7 @@ use nix::sys::stat::Mode;
 
 use super::config::{Access, Bind};
 use super::error::{Context, OciError};
-use super::root::open_tree;
+use super::root::{open_exactly, open_tree};
 use crate::Propagation;
 
 const DEV: &str = "/dev";
@@ -81,15 +81,32 @@ fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     if target.symlink_metadata().is_err() {
         return Err(io::Error::other("it does not exist, and no mount point is created in a volume at /dev"));
     }
-    let root = File::open("/")?;
+    let (parent, name) = locate(target)?;
     create_syscall()
-        .move_mount(tree.as_fd(), None, root.as_fd(), target.to_str(), MOVE_MOUNT_F_EMPTY_PATH)
+        .move_mount(tree.as_fd(), None, parent.as_fd(), Some(name), MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(io::Error::other)
+}
+
+/// Opens the directory of a mount point. The pod may have put links into its volume, and following one would get a
+/// mount past libcontainer's checks, such as onto `/proc`.
+fn locate(target: &Path) -> io::Result<(File, &str)> {
+    let name = target.file_name().and_then(|name| name.to_str());
+    let (parent, name) = target.parent().zip(name).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok((open_exactly(parent)?, name))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mount_point_is_not_reached_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().canonicalize().unwrap();
+        std::os::unix::fs::symlink("/", volume.join("way")).unwrap();
+        assert!(locate(&volume.join("way")).is_ok());
+        assert!(locate(&volume.join("way/proc")).is_err());
+    }
 
     #[test]
     fn libcontainer_gets_no_mount_that_it_would_write_to() {

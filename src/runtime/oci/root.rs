@@ -169,7 +169,8 @@ fn overlay(
     Ok(mounted)
 }
 
-fn open_exactly(path: &Path) -> Result<File, Errno> {
+/// Opens a path without following any link.
+pub fn open_exactly(path: &Path) -> Result<File, Errno> {
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
     let root = File::open("/").map_err(|_| Errno::EACCES)?;
     Ok(File::from(openat2(root, path, how)?))
