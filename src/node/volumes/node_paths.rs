@@ -16,7 +16,7 @@ use std::path::{Component, Path, PathBuf};
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::mounts::Made;
-use super::{Cause, Places, csi, discard, host_path, in_memory, is_root, memory, uid_of};
+use super::{Cause, Places, csi, directory, discard, host_path, in_memory, is_root, memory, uid_of};
 use crate::disk::{Layout, is_name_safe};
 use crate::log_links::{self, ensure_link};
 use phalanx_runtime::{Mount, Propagation};
@@ -91,8 +91,9 @@ impl Places {
         }
         memory::make(self.secret(), &self.agent).map_err(Cause::io(self.secret()))?;
         if is_root() {
-            // It must be mounted now for claims that are provisioned later.
-            let _ = host_path::check(Path::new(CLAIMS), "DirectoryOrCreate");
+            // It must be mounted now for claims that are provisioned later. Its mode is all that keeps the machine's
+            // users out of them, because each claim is writable by all.
+            let _ = directory(Path::new(CLAIMS), 0o700, None);
         }
         made.shown.push((pods.to_owned(), view.clone()));
         let roots = [self.disk.as_path(), self.secret().as_path(), Path::new(PODS), Path::new(CLAIMS)];
@@ -196,9 +197,12 @@ fn plugin(volume: &Volume) -> Option<&'static str> {
 /// Adds the node's directories to a container's mounts. `shown` has an entry for each mount. Pure.
 pub(super) fn show(mounts: &mut Vec<Mount>, shown: &[&Shown]) {
     let asked: Vec<PathBuf> = mounts.iter().map(|mount| mount.destination.clone()).collect();
+    let shared = mounts.iter().filter(|mount| mount.propagation == Propagation::Bidirectional);
+    let shared: Vec<PathBuf> = shared.map(|mount| mount.destination.clone()).collect();
     let mut added = Vec::new();
     for (mount, shown) in mounts.iter_mut().zip(shown) {
-        if mount.propagation == Propagation::Bidirectional {
+        // A mount inside a shared one propagates too, and would hide the machine's directory.
+        if shared.iter().any(|outer| mount.destination.starts_with(outer)) {
             continue;
         }
         let parts = mount.sub_path.iter().flat_map(|path| path.components());
@@ -248,7 +252,8 @@ mod tests {
         assert_eq!(of(vec![part("log/pods/a")]), [Mount { sub_path: Some("a".into()), ..logs("/v") }]);
         let shared = Mount { propagation: Propagation::Bidirectional, ..var.clone() };
         let own = Mount { destination: "/v/log".into(), ..Mount::default() };
-        for unchanged in [vec![part("lib")], vec![shared], vec![var.clone(), own]] {
+        let inside_shared = vec![var.clone(), Mount { destination: "/".into(), ..shared.clone() }];
+        for unchanged in [vec![part("lib")], vec![shared], inside_shared, vec![var.clone(), own]] {
             assert_eq!(of(unchanged.clone()), unchanged);
         }
     }
