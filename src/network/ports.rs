@@ -5,7 +5,7 @@
 //! ```
 //! Pure; the rules are kube-proxy's. A Service that prefers close endpoints (`trafficDistribution`, or hints in a
 //! slice) gets them while one of them is ready. No two resulting ports share an address and port number, because a
-//! packet filter could not hold both; the older Service keeps it. Used by the agent's `services` actor.
+//! packet filter could not hold both; a cluster IP wins, then the older Service. Used by the agent's `services` actor.
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
@@ -50,6 +50,14 @@ enum Claim {
 /// The precedence of a claim: the older Service first, then by name.
 type Rank = (jiff::Timestamp, String);
 
+/// How a port claims an address. A cluster IP takes precedence over any rank: users choose external IPs freely, and
+/// must not receive the traffic of another Service, such as the cluster's DNS queries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Basis {
+    Allocated,
+    External,
+}
+
 /// All Service ports, as last reported to the data plane.
 #[derive(Debug)]
 pub struct ServicePorts {
@@ -59,7 +67,7 @@ pub struct ServicePorts {
     names: HashMap<ServiceKey, Vec<String>>,
     /// The ports before conflicts are resolved, by name.
     wanted: HashMap<String, (Rank, ServicePort)>,
-    claims: HashMap<Claim, BTreeSet<Rank>>,
+    claims: HashMap<Claim, BTreeSet<(Basis, Rank)>>,
     published: BTreeMap<String, ServicePort>,
 }
 
@@ -101,10 +109,10 @@ impl ServicePorts {
             for port in ports_at(key, service, &slices, at) {
                 let name = port.name.clone();
                 let rank = (age, name.clone());
-                for claim in claims(&port) {
+                for (claim, basis) in claims(&port) {
                     let holders = self.claims.entry(claim).or_default();
-                    concerned.extend(holders.iter().map(|(_, name)| name.clone()));
-                    holders.insert(rank.clone());
+                    concerned.extend(holders.iter().map(|(_, (_, name))| name.clone()));
+                    holders.insert((basis, rank.clone()));
                 }
                 concerned.insert(name.clone());
                 self.wanted.insert(name.clone(), (rank, port));
@@ -136,20 +144,20 @@ impl ServicePorts {
     fn withdraw(&mut self, name: &str, concerned: &mut BTreeSet<String>) {
         concerned.insert(name.to_owned());
         let Some((rank, port)) = self.wanted.remove(name) else { return };
-        for claim in claims(&port) {
+        for (claim, basis) in claims(&port) {
             let Some(holders) = self.claims.get_mut(&claim) else { continue };
-            holders.remove(&rank);
-            concerned.extend(holders.iter().map(|(_, name)| name.clone()));
+            holders.remove(&(basis, rank.clone()));
+            concerned.extend(holders.iter().map(|(_, (_, name))| name.clone()));
             if holders.is_empty() {
                 self.claims.remove(&claim);
             }
         }
     }
 
-    /// A port without the addresses that an older Service has claimed.
+    /// A port without the addresses for which another Service takes precedence.
     fn granted(&self, name: &str) -> Option<ServicePort> {
         let (rank, port) = self.wanted.get(name)?;
-        let first = |claim: Claim| self.claims.get(&claim).and_then(BTreeSet::first) == Some(rank);
+        let first = |claim: Claim| self.claims.get(&claim).and_then(BTreeSet::first).is_some_and(|(_, of)| of == rank);
         let mut port = port.clone();
         let (protocol, number) = (port.protocol, port.port);
         port.cluster_ips.retain(|ip| first(Claim::Address(*ip, protocol, number)));
@@ -159,10 +167,11 @@ impl ServicePorts {
     }
 }
 
-fn claims(port: &ServicePort) -> impl Iterator<Item = Claim> + '_ {
-    let addresses = port.cluster_ips.iter().chain(&port.external_ips);
-    let addresses = addresses.map(|ip| Claim::Address(*ip, port.protocol, port.port));
-    addresses.chain(port.node_port.map(|of| Claim::Node(port.protocol, of)))
+fn claims(port: &ServicePort) -> impl Iterator<Item = (Claim, Basis)> + '_ {
+    let cluster = port.cluster_ips.iter().map(|ip| (*ip, Basis::Allocated));
+    let addresses = cluster.chain(port.external_ips.iter().map(|ip| (*ip, Basis::External)));
+    let addresses = addresses.map(|(ip, basis)| (Claim::Address(ip, port.protocol, port.port), basis));
+    addresses.chain(port.node_port.map(|of| (Claim::Node(port.protocol, of), Basis::Allocated)))
 }
 
 /// The node on which connections originate.

@@ -146,7 +146,9 @@ fn servers(list: &[String], own: &[IpAddr]) -> Result<Vec<SocketAddr>, String> {
     let server = |text: &String| {
         let parsed = text.parse::<SocketAddr>().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, PORT)));
         match parsed.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified()) {
-            Some(server) if own.contains(&server.ip()) => Err(format!("{text} is the cluster's own DNS address")),
+            Some(server) if own.contains(&server.ip().to_canonical()) => {
+                Err(format!("{text} is the cluster's own DNS address"))
+            }
             Some(server) => Ok(server),
             None => Err(format!("{text:?} is not a server address such as 192.0.2.1 or 192.0.2.1:5353")),
         }
@@ -184,6 +186,7 @@ mod tests {
             ("stubDomains", r#"{"*.corp": ["192.0.2.1"]}"#, "not a domain name"),
             ("upstreamNameservers", r#"["dns.example"]"#, "not a server address"),
             ("upstreamNameservers", r#"["10.96.0.10"]"#, "own DNS address"),
+            ("stubDomains", r#"{"corp": ["::ffff:10.96.0.10"]}"#, "own DNS address"),
             ("hosts", "192.0.2.1 # nothing", "an IP address and names"),
             ("service", "no", "\"true\" or \"false\""),
         ] {

@@ -223,3 +223,13 @@ fn a_slice_with_the_headless_label_gets_no_traffic() {
     let node = Node::with([web, applied("EndpointSlice", labeled), slice("b", "web", json!([ready("10.244.0.3")]))]);
     assert_eq!(node.only().endpoints, [SocketAddr::from(([10, 244, 0, 3], 8080))]);
 }
+
+#[test]
+fn external_ip_of_an_older_service_does_not_take_a_cluster_ip() {
+    let metadata = json!({"name": "old", "namespace": "tenant", "creationTimestamp": "2020-01-01T00:00:00Z"});
+    let spec = json!({"clusterIP": "10.96.0.21", "externalIPs": ["10.96.0.20"], "ports": [{"port": 80}]});
+    let node = Node::with([applied("Service", json!({"metadata": metadata, "spec": spec})), web(json!({}))]);
+    let all = node.ports.all();
+    assert_eq!(all.len(), 2);
+    assert!(all.iter().all(|port| port.cluster_ips.len() == 1 && port.external_ips.is_empty()), "{all:?}");
+}
