@@ -40,12 +40,14 @@ const GOOD: &[&str] = &[
     "Programmed",
     "Ready",
     "Reconciled",
-    "Refs",
-    "Schema",
     "Succeeded",
     "Synced",
     "Valid",
 ];
+/// Last words of types that should be `True` unless a bad word describes them, as in `InvalidSchema`.
+const NOUNS: &[&str] = &["Refs", "Schema"];
+/// Words before `Available` that make it an offer, as in `UpdateAvailable`.
+const OFFERS: &[&str] = &["Update", "Updates", "Upgrade", "Upgrades", "Version"];
 const NEGATIONS: &[&str] = &["No", "Non", "Not", "Without"];
 
 /// One finding for each condition that reports an error. Includes the conditions in lists of the status, such as a
@@ -64,9 +66,10 @@ pub fn findings(object: &Value) -> Vec<Finding> {
 
 fn finding(condition: &Value) -> Finding {
     let kind = str_at(condition, "/type");
-    let what = match condition["status"] == "False" && should_hold(kind) == Some(true) {
-        true => format!("It is not {kind}"),
-        false => format!("Its condition {kind} reports a problem"),
+    let what = match str_at(condition, "/status") {
+        "False" if should_hold(kind) == Some(true) => format!("It is not {kind}"),
+        "Unknown" => format!("Its condition {kind} is Unknown"),
+        _ => format!("Its condition {kind} reports a problem"),
     };
     let why = match str_at(condition, "/message") {
         "" => str_at(condition, "/reason"),
@@ -76,7 +79,8 @@ fn finding(condition: &Value) -> Finding {
 }
 
 fn is_error(condition: &Value) -> bool {
-    let holds = condition["status"] == "True";
+    // Some kinds, such as Argo CD's, list only the conditions that hold, without a status.
+    let holds = condition["status"] == "True" || condition["status"].is_null();
     match should_hold(str_at(condition, "/type")) {
         Some(should) => holds != should,
         None => should_hold(str_at(condition, "/reason")) == Some(false),
@@ -89,8 +93,12 @@ fn should_hold(name: &str) -> Option<bool> {
     let ends = starts.iter().copied().skip(1).chain([name.len()]);
     let words: Vec<&str> = starts.iter().zip(ends).map(|(&start, end)| &name[start..end]).collect();
     let has = |known: &[&str]| words.iter().any(|word| known.contains(word));
-    match has(BAD) {
-        true => Some(has(NEGATIONS)),
-        false => GOOD.contains(words.last()?).then(|| !has(NEGATIONS)),
+    match words.as_slice() {
+        [.., offer, "Available"] if OFFERS.contains(offer) => None,
+        // The words before it are its subject, as in `FailureDomainsReady`.
+        [.., last] if GOOD.contains(last) && !name.starts_with("Failed") => Some(!has(NEGATIONS)),
+        _ if has(BAD) => Some(has(NEGATIONS)),
+        [.., last] if NOUNS.contains(last) => Some(!has(NEGATIONS)),
+        _ => None,
     }
 }

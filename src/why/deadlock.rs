@@ -54,7 +54,8 @@ pub fn outdated(pod: &Value, facts: &Facts) -> Option<Finding> {
 pub fn surge(pod: &Value, facts: &Facts) -> Option<Finding> {
     let (set, pods) = workload_of(facts);
     let (setting, change) = keeps_old_pods(set)?;
-    let unscheduled = stated(pod, "PodScheduled")?;
+    // A nominated pod only waits for its victims to exit.
+    let unscheduled = stated(pod, "PodScheduled").filter(|_| str_at(pod, "/status/nominatedNodeName").is_empty())?;
     let message = str_at(unscheduled, "/message");
     // If the pod is tied to one node, the other nodes are irrelevant.
     let reasons = message.split_once(placement::TIE).map_or(message, |(_, own)| own);
