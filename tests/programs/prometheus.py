@@ -3,7 +3,7 @@
 import json
 from urllib.parse import urlencode
 
-from harness import Conda, Machine, http, wait
+from harness import ADDRESS, Conda, Machine, http, wait
 
 PROMETHEUS = Conda("prometheus")
 NEEDS = [PROMETHEUS]
@@ -54,6 +54,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: prometheus, labels: {app: prometheus}}
 spec:
+  nodeName: n1
   serviceAccountName: prometheus
   containers:
   - name: prometheus
@@ -72,7 +73,7 @@ spec:
   terminationGracePeriodSeconds: 1
   containers:
   - name: loop
-    image: prometheus:1
+    image: busybox:1
     command: [sh, -c, "echo answer 42 > /tmp/metrics; httpd -p 8080 -h /tmp; while :; do :; done"]
     ports: [{containerPort: 8080}]
     resources: {limits: {cpu: 50m, memory: 64Mi}}
@@ -81,7 +82,11 @@ LOOP = '{job="cadvisor", instance="n2", namespace="default", pod="busy", contain
 
 
 def check(machine: Machine) -> str:
-    cluster = machine.cluster("--kubelet-port=10250", nodes=2)
+    cluster = machine.node("server", "--name=n1", f"--listen={ADDRESS}:7443", f"--api={ADDRESS}:6443")
+    token = cluster.phalanx("token", "create").strip()
+    agent = machine.node("agent", "--name=n2", f"--listen={ADDRESS}:7444", "--kubelet-port=10251", f"--join={token}")
+    wait("the agent", lambda: cluster.get("node", "n2"))
+    agent.image("busybox:1")
     cluster.image("prometheus:1", PROMETHEUS, files={"/etc/prometheus.yaml": CONFIG})
     cluster.apply(MANIFESTS)
     [pod] = cluster.ready("app=prometheus")

@@ -25,6 +25,7 @@ class Machine:
         assert os.getppid() == 1 and os.getpid() < 10, "a check must be started by tests/programs/run"
         self.phalanx, self.work = phalanx, work
         self.clusters: list[Cluster] = []
+        self.nodes: list[subprocess.Popen[bytes]] = []
         self.logs: list[Path] = []
         for name in list(os.environ):
             if name.lower().endswith("_proxy") or name.startswith(("KUBE", "PHALANX_DIR", "AWS_", "OTEL_", "XDG_")):
@@ -57,6 +58,15 @@ class Machine:
         wait("the default service account", lambda: cluster.get("serviceaccount", "default"))
         return cluster
 
+    def node(self, role: str, *options: str) -> "Cluster":
+        """Starts a `server` or an `agent` as on a real machine. Each node has its own images."""
+        node = Cluster(self, self.work / f"{role}-{len(self.clusters)}")
+        self.clusters.append(node)
+        self.nodes.append(self.start(self.phalanx, "--dir", node.directory, role, "--runtime=oci", *options))
+        if role == "server":
+            wait("the default service account", lambda: node.get("serviceaccount", "default"))
+        return node
+
     def start(self, *command: Word, env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
         """Starts a program that runs until the check ends. Its output is printed if the check fails."""
         self.logs.append(self.work / f"{Path(command[0]).name}-{len(self.logs)}.log")
@@ -71,6 +81,9 @@ class Machine:
             cluster.diagnose()
 
     def close(self) -> None:
+        for node in self.nodes:
+            node.kill()
+            node.wait()
         for cluster in self.clusters:
             cluster.phalanx("down", "--now", check=False)
 
