@@ -27,6 +27,7 @@ mod addresses;
 mod admission;
 mod config;
 mod container;
+mod container_id;
 pub mod crash_loop;
 mod devices;
 mod disk;

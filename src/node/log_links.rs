@@ -2,7 +2,7 @@
 //! expect.
 //!
 //! ```text
-//! <agent>/log/containers/<pod>_<namespace>_<container>-<64 hex digits>.log
+//! <agent>/log/containers/<pod>_<namespace>_<container>-<container ID>.log
 //!                         -> ../pods/<pod's directory>/<container>/<attempt>.log
 //!            /pods -> ../logs
 //! ```
@@ -12,8 +12,7 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{SHA256, digest};
-
+use super::container_id;
 use super::disk::Layout;
 
 /// A file name has at most 255 bytes, including `.log`. The kubelet truncates longer names too.
@@ -70,9 +69,10 @@ pub(crate) fn prune(layout: &Layout) {
 fn link_of(layout: &Layout, log: &Path) -> Option<(PathBuf, PathBuf)> {
     let relative = log.strip_prefix(layout.logs()).ok()?.to_str()?;
     let (namespace, rest) = relative.split_once('_')?;
-    let (pod, container) = (rest.split_once('_')?.0, rest.split('/').nth(1)?);
-    // Collectors match the ID with `[a-z0-9]{64}`.
-    let id: String = digest(&SHA256, relative.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let (pod, rest) = rest.split_once('_')?;
+    let (uid, rest) = rest.split_once('/')?;
+    let (container, file) = rest.split_once('/')?;
+    let id = container_id::of(uid, container, file.strip_suffix(".log")?.parse().ok()?);
     let stem: String = format!("{pod}_{namespace}_{container}-{id}").chars().take(STEM_BYTES_MAX).collect();
     Some((directory(layout).join(format!("{stem}.log")), Path::new("../pods").join(relative)))
 }
@@ -99,7 +99,7 @@ mod tests {
         remove(&layout, &first);
         let link = links().remove(0);
         let name = link.file_name().unwrap().to_str().unwrap();
-        assert_eq!(name.strip_prefix("web-1_shop_app-").and_then(|id| id.strip_suffix(".log")).map(str::len), Some(64));
+        assert_eq!(name, format!("web-1_shop_app-{}.log", container_id::of("u1", "app", 1)));
         assert_eq!(fs::read_to_string(&link).unwrap(), "hello");
         fs::rename(&second, logs.join("1.log.1")).unwrap();
         prune(&layout);

@@ -16,6 +16,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, SeekFrom};
 use tokio::sync::mpsc;
 
+use super::container_id;
 use super::disk::{Assignments, Layout, containers};
 use phalanx_runtime::container_log::{self, rotated};
 
@@ -107,7 +108,7 @@ fn find<'a>(status: &'a PodStatus, container: &str) -> Option<&'a ContainerStatu
 /// The kubelet's `validateContainerLogStatus`.
 fn choose(status: &PodStatus, pod: &str, container: &str, previous: bool) -> Result<u32, LogError> {
     let of = find(status, container);
-    let attempt = |id: Option<&String>| id.and_then(|id| id.rsplit('_').next()?.parse().ok());
+    let attempt = |id: Option<&String>| id.map(String::as_str).and_then(container_id::attempt);
     let last = of.and_then(|of| of.last_state.as_ref()?.terminated.as_ref());
     let last = last.and_then(|last| attempt(last.container_id.as_ref()));
     if previous {

@@ -190,7 +190,8 @@ async fn a_pod_becomes_ready_and_a_killed_container_is_restarted_at_once() {
     assert_eq!(status.pod_ip.as_deref(), Some("127.1.77.1"));
     assert_eq!(status.qos_class.as_deref(), Some("BestEffort"));
     let container = &status.container_statuses.unwrap()[0];
-    assert_eq!((container.restart_count, container.container_id.as_deref()), (0, Some("process://u1_c_0")));
+    let id = "process://b6816c733916386f951ab22ca1dcc4ea7bfc1984e28cb1fe9980d41300000000";
+    assert_eq!((container.restart_count, container.container_id.as_deref()), (0, Some(id)));
     assert_eq!(node.control.event("u1", "Started").await, "Started container c");
 
     let before = Instant::now();

@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ContainerUser, LinuxContainerUser, ResourceRequirements};
 
 use super::restarts::{Follows, Restarts};
+use crate::container_id;
 use crate::crash_loop::{CrashLoop, CrashLoopTimes, go_duration};
 use crate::status::{ContainerView, RunState, Termination};
 use phalanx_runtime::signal::SIGTERM;
@@ -300,8 +301,13 @@ impl<C: Clone> Run<C> {
     pub(crate) fn started(&mut self, container: C, id: String, image_id: Option<String>) {
         self.stage = Stage::Running { container, ending: None };
         self.view.restart_count = self.attempt;
-        self.view.container_id = Some(id);
+        self.view.container_id = self.reported_id().or(Some(id));
         self.view.image_id = image_id.or(self.view.image_id.take());
+    }
+
+    /// The ID that the status already has for this run. It stays, even if an earlier version gave it another form.
+    fn reported_id(&self) -> Option<String> {
+        self.view.container_id.clone().filter(|id| container_id::attempt(id) == Some(self.attempt))
     }
 
     /// Records the user that the container runs as.
@@ -391,6 +397,7 @@ impl<C: Clone> Run<C> {
         name: &str,
     ) -> After {
         self.view.restart_count = self.attempt;
+        let how = Termination { container_id: self.reported_id().or(how.container_id), ..how };
         self.view.container_id.clone_from(&how.container_id);
         self.over(how.exit_code);
         let follows = if over { Follows::Nothing } else { self.restarts.after(how.exit_code) };

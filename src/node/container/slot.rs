@@ -17,7 +17,7 @@ use crate::control_plane::EventType;
 use crate::pod_setup::Base;
 use crate::status::{ContainerView, Termination};
 use crate::sync::own_grace;
-use crate::{Agent, termination};
+use crate::{Agent, container_id, termination};
 use phalanx_api::kinds::NODE_STOPPED;
 use phalanx_runtime::{Container, ExitStatus, Runtime};
 
@@ -133,7 +133,7 @@ impl Slot {
     }
 
     pub(super) fn container_id(&self, attempt: u32) -> String {
-        format!("{}://{}_{}_{attempt}", self.runtime.name(), self.uid(), self.name())
+        format!("{}://{}", self.runtime.name(), container_id::of(self.uid(), self.name(), attempt))
     }
 }
 

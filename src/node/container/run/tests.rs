@@ -264,6 +264,18 @@ fn restarted_agent_queries_runtime_for_run_outcome() {
 }
 
 #[test]
+fn run_keeps_the_id_that_an_earlier_version_reported() {
+    let status = json!({"containerID": "sim://u_c_2", "restartCount": 2, "state": {"running": {}}});
+    let mut run = again(Part::Main, RestartPolicy::Always, status, Some(2));
+    run.started(2, id(2), None);
+    assert_eq!(run.view().container_id.as_deref(), Some("sim://u_c_2"));
+    ends(&mut run, 1);
+    assert_eq!(run.view().end().unwrap().container_id.as_deref(), Some("sim://u_c_2"));
+    runs(&mut run);
+    assert_eq!(run.view().container_id, Some(id(3)));
+}
+
+#[test]
 fn reported_termination_applies_only_to_that_run() {
     let status = json!({"containerID": id(2), "restartCount": 2,
         "state": {"terminated": {"exitCode": 0, "containerID": id(2)}}});
