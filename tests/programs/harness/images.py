@@ -17,6 +17,7 @@ BUSYBOX = Debian("busybox-static")
 UNUSED = re.compile(r"(archives|conda-meta|include|(usr/)?share/(doc|man|locale|terminfo))(/|$)|.*\.a$")
 USERS = "root:x:0:0::/root:/bin/sh\nuser:x:1000:1000::/tmp:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n"
 GROUPS = "root:x:0:\nuser:x:1000:\nnogroup:x:65534:\n"
+LIBC = ["dl", "m", "pthread", "resolv", "rt", "util"]
 OCI = "application/vnd.oci.image"
 
 
@@ -59,7 +60,8 @@ def fill(archive: tarfile.TarFile, packages: Sequence[Package], files: dict[str,
 
     entry("/tmp", type=tarfile.DIRTYPE, mode=0o1777)
     # Programs load these at run time, so ldd does not list them.
-    contents = {str(path): path.resolve() for path in Path("/lib").glob("*-linux-gnu/lib[dmpru]*.so.[0-9]") if is_libc(path)}
+    libc = [path for name in LIBC for path in Path("/lib").glob(f"*-linux-gnu/lib{name}.so.[0-9]")]
+    contents = {str(path): path.resolve() for path in libc}
     for package in packages:
         root = package.path if isinstance(package, Conda) else Path("/")
         paths = [path for path in package.path.rglob("*") if not UNUSED.match(str(path.relative_to(package.path)))]
@@ -75,10 +77,6 @@ def fill(archive: tarfile.TarFile, packages: Sequence[Package], files: dict[str,
             entry(f"/bin/{applet}", type=tarfile.SYMTYPE, linkname="busybox")
     for name, text in files.items():
         entry(name, text.encode())
-
-
-def is_libc(path: Path) -> bool:
-    return path.name.split(".")[0] in ("libdl", "libm", "libpthread", "libresolv", "librt", "libutil")
 
 
 def libraries(package: Package, paths: list[Path]) -> Iterator[str]:
