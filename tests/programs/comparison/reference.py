@@ -67,4 +67,4 @@ def _make_certificates(openssl: Path, directory: Path) -> None:
     signed = ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE"]
     certificate("ca", "/CN=kubernetes", "-addext", "keyUsage=keyCertSign")
     certificate("server", "/CN=kube-apiserver", *signed, "-addext", "subjectAltName=IP:127.0.0.1")
-    certificate("admin", "/O=system:masters/CN=admin", *signed)
+    certificate("admin", "/O=system:masters/CN=kubernetes-admin", *signed)

@@ -8,6 +8,11 @@ from typing import Any
 from .values import FieldPath, Object, dotted
 
 ABSENT = "(absent)"
+CONTROLLER_ANNOTATIONS = [
+    "autoscaling.alpha.kubernetes.io/conditions",
+    "autoscaling.alpha.kubernetes.io/current-metrics",
+    "deployment.kubernetes.io/revision",
+]
 
 
 def comparable(returned: Object, sent: Object, verb: str) -> Object:
@@ -19,6 +24,7 @@ def comparable(returned: Object, sent: Object, verb: str) -> Object:
     if verb == "create" and not sent_metadata.get("name") and (name := returned["metadata"].get("name")):
         text = text.replace(name, "NAME")
     text = re.sub(r"kube-api-access-\w{5}", "kube-api-access", text)
+    text = re.sub(r"X509SHA256=\w+", "CERTIFICATE", text)
     text = re.sub(r'"(lastTransitionTime|lastPhaseTransitionTime|timeAdded)": "[^"]+"', r'"\1": "TIME"', text)
     value: Object = json.loads(text)
     if verb == "status":
@@ -53,8 +59,9 @@ def _remove_controller_output(value: Object) -> None:
     """Phalanx always runs its controllers, and the reference runs none."""
     value.pop("status", None)
     metadata = value["metadata"]
-    if value.get("kind") == "Deployment":
-        metadata.setdefault("annotations", {}).pop("deployment.kubernetes.io/revision", None)
+    if value.get("kind") in ("Deployment", "HorizontalPodAutoscaler"):
+        for key in CONTROLLER_ANNOTATIONS:
+            metadata.setdefault("annotations", {}).pop(key, None)
     if value.get("kind") == "ServiceCIDR":
         metadata["finalizers"] = [each for each in metadata.get("finalizers", []) if "service-cidr" not in each]
     if value.get("aggregationRule"):
