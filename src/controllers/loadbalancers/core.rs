@@ -52,11 +52,19 @@ pub fn is_ours(service: &Service) -> bool {
 
 /// The address that a service was given. Its status still has it after a client has replaced the annotations.
 pub fn address(service: &Service) -> Option<Ipv4Addr> {
-    let noted = service.metadata.annotations.as_ref().and_then(|all| all.get(BALANCED)?.parse().ok());
-    noted.or_else(|| {
+    annotated(service).or_else(|| {
         let status = service.status.as_ref().filter(|_| is_ours(service))?;
         status.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.as_ref()?.parse().ok()
     })
+}
+
+fn annotated(service: &Service) -> Option<Ipv4Addr> {
+    service.metadata.annotations.as_ref()?.get(BALANCED)?.parse().ok()
+}
+
+/// The address that `other` keeps from `service`. An outdated status does not take an address from its holder.
+pub fn taken_by(other: &Service, service: &Service) -> Option<Ipv4Addr> {
+    annotated(other).or_else(|| address(other).filter(|address| annotated(service) != Some(*address)))
 }
 
 /// Whether a node can announce addresses: it is ready, and its pods have an isolated network.
@@ -207,6 +215,10 @@ mod tests {
         let mut replaced = service(json!({}), json!({}));
         replaced.status = Some(status(&replaced, &Plan { address: Some(ip(3)), ..Plan::default() }));
         assert_eq!(plan(&replaced, &view).address, Some(ip(3)));
+        let mut holder = service(json!({}), json!({}));
+        assert_eq!(taken_by(&replaced, &holder), Some(ip(3)));
+        holder.metadata.annotations = Some([(BALANCED.to_owned(), ip(3).to_string())].into());
+        assert_eq!((taken_by(&replaced, &holder), taken_by(&holder, &replaced)), (None, Some(ip(3))));
         replaced.spec.as_mut().unwrap().load_balancer_class = Some("example.com/other".to_owned());
         assert_eq!(address(&replaced), None, "another controller wrote that status");
     }

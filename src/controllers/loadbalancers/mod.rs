@@ -128,7 +128,7 @@ impl LoadBalancers {
     fn plan(&self, key: &str, service: &Service) -> Plan {
         let services = self.services.lock();
         let others = services.all().filter(|other| core::is_ours(other) && key_of(&other.metadata) != key);
-        let taken = others.filter_map(|other| core::address(other)).collect();
+        let taken = others.filter_map(|other| core::taken_by(other, service)).collect();
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let slices = self.slices.lock().in_namespace(namespace);
         let own = slices.iter().filter(|slice| service_of(slice) == service.metadata.name.as_deref());
