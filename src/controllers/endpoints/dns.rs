@@ -73,7 +73,8 @@ impl DnsService {
             json!([{"name": "dns", "port": 53, "protocol": "UDP"}, {"name": "dns-tcp", "port": 53, "protocol": "TCP"}]);
         let service = json!({
             "metadata": {"name": NAME, "labels": {"k8s-app": NAME, OTHER_PROXY_LABEL: BUILT_IN}},
-            "spec": {"clusterIP": cluster_ip, "ports": ports},
+            // A headless Service without a selector would default to both families, and then reject a selector.
+            "spec": {"clusterIP": cluster_ip, "ipFamilyPolicy": "SingleStack", "ports": ports},
         });
         let service: Service = phalanx_api::typed_of(&service).map_err(Status::internal)?;
         self.writer.create(Some(NAMESPACE), &updated(&service, settings)).await
