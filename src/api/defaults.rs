@@ -79,6 +79,21 @@ pub(crate) fn keep_pull_policies(kind: &Kind, old: &Object, new: &mut Object) {
     }
 }
 
+/// Removes a template's `serviceAccount` if `patch` has removed only its `serviceAccountName`. Otherwise the alias would
+/// restore the name, and the pods would keep an account that their manifest no longer gives them.
+pub(crate) fn remove_account_alias(kind: &Kind, old: &Object, patch: &Value, new: &mut Object) {
+    let Some(path) = pod_spec_path(kind).filter(|_| !kind.is("", "Pod")) else { return };
+    let (Some(before), Some(change)) = (old.pointer(path), patch.pointer(path)) else { return };
+    let is_removed = change.get("serviceAccountName").is_some_and(|name| name.is_null() || name == "");
+    if is_removed
+        && change.get("serviceAccount").is_none()
+        && before["serviceAccount"] == before["serviceAccountName"]
+        && let Some(spec) = new.pointer_mut(path).and_then(Value::as_object_mut)
+    {
+        spec.remove("serviceAccount");
+    }
+}
+
 /// The defaults of a pod template: those of a pod, except the ones that only actual pods get.
 pub(crate) fn template(spec: &mut Map<String, Value>) {
     absent(spec, "template", Map::new());

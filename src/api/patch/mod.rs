@@ -224,7 +224,11 @@ pub fn apply_patch(kind: &Kind, current: &Object, patch: &Patch) -> Result<Objec
             Ok(next)
         }
         Patch::Strategic(_) if kind.custom.is_some() => Err(Status::unsupported_media_type(OF_CUSTOM_KINDS)),
-        Patch::Strategic(merge) => strategic::merge(kind.schema, current, merge),
+        Patch::Strategic(merge) => {
+            let mut next = strategic::merge(kind.schema, current, merge)?;
+            super::defaults::remove_account_alias(kind, current, merge, &mut next);
+            Ok(next)
+        }
         Patch::Apply(_) => Err(Status::unsupported_media_type(&[JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH])),
     }
 }
