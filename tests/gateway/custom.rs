@@ -123,7 +123,7 @@ async fn non_structural_crd_is_rejected_with_field_path() {
     definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"] =
         json!({"description": "anything"});
     let refused = client.post(DEFINITIONS, &definition).await;
-    let field = "spec.validation.openAPIV3Schema.properties[spec].type";
+    let field = "spec.versions[0].schema.openAPIV3Schema.properties[spec].type";
     let cause = json!([{"reason": "FieldValueRequired", "message": "Required value: must not be empty for specified object fields", "field": field}]);
     assert_eq!((refused.code, &refused.json()["details"]["causes"]), (422, &cause), "{}", refused.text);
     server.end().await;
