@@ -4,6 +4,7 @@
 //! Each plugin has its own file. [`Registry::admit`] selects the plugins for a kind and runs them in Kubernetes' order.
 //! Admission policies run afterwards: mutating ones before validation, and validating ones after it.
 
+mod admin_access;
 mod client_request;
 mod default_class;
 mod limit_ranger;
@@ -111,6 +112,9 @@ impl Registry {
             return Err(Status::invalid(kind, meta::name(new), causes));
         }
         let request = &Request { kind, namespace, by_user: options.by_user };
+        if old.is_none() && kind.group == "resource.k8s.io" {
+            Box::pin(admin_access::check_requests(self, request, new)).await?;
+        }
         if policies::is_policy_or_binding(kind) {
             Box::pin(policy_parameters::check(self, request, old, new)).await?;
         }
@@ -141,6 +145,9 @@ impl Registry {
                 Box::pin(priority::admit_class(self, request, new)).await
             }
             ("batch", "CronJob") if changed("timeZone") => time_zone::admit(request, new),
+            ("resource.k8s.io", "ResourceClaim") if old["status"]["allocation"].is_null() => {
+                Box::pin(admin_access::check_allocation(self, request, new)).await
+            }
             _ => Ok(()),
         }
     }
