@@ -6,7 +6,7 @@
 
 use base64::Engine as _;
 use base64::alphabet;
-use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use serde_json::{Map, Value};
 
 use super::decode_time;
@@ -14,13 +14,9 @@ use super::json::At as Path;
 use super::quantity::Quantity;
 use super::schema::{Field, Form, Shape, Type, TypeId};
 
-/// Base64 that accepts input with or without padding and, like Go, ignores the spare bits of the last symbol.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
-    &alphabet::STANDARD,
-    GeneralPurposeConfig::new()
-        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
-        .with_decode_allow_trailing_bits(true),
-);
+/// Go's `base64.StdEncoding`, which requires padding and ignores the spare bits of the last symbol.
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
 /// The maximum number of unknown fields reported for one object.
 const UNKNOWN_MAX: usize = 64;
@@ -116,10 +112,6 @@ impl Walk {
     }
 
     fn fields(&mut self, ty: &'static Type, map: &mut Map<String, Value>, at: &At<'_>) -> Result<(), String> {
-        // A type without fields accepts any content. Upstream it is an empty struct, or its fields are not described.
-        if ty.fields.is_empty() {
-            return Ok(());
-        }
         let unknown: Vec<String> = map.keys().filter(|key| ty.field(key).is_none()).cloned().collect();
         for key in unknown {
             map.remove(&key);
@@ -249,7 +241,8 @@ fn bytes(text: &mut String) -> Result<(), String> {
         Err(error) => {
             let at = match error {
                 base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _) => at,
-                _ => text.len(),
+                // The start of the incomplete group.
+                _ => text.len() - text.len() % 4,
             };
             // Go skips line breaks inside base64; `kubectl` never sends them, hand-written manifests may.
             if text.contains(['\n', '\r']) {
@@ -291,6 +284,26 @@ mod tests {
             }
         }
         assert!(tried > 100, "only {tried} fields");
+    }
+
+    #[test]
+    fn bytes_are_decoded_as_in_go() {
+        let stored = |text: &str| conformed("core.v1.Secret", json!({"data": {"a": text}}));
+        for text in ["YQ==", "YR==", "YQ=\n=", "Y\r\nQ==\n"] {
+            assert_eq!(stored(text), Ok(json!({"data": {"a": "YQ=="}})), "{text:?}");
+        }
+        for text in ["Y", "YQ=", "YQ===", "YQ==YQ==", "YWI", "YW Jj", "Y-_j", "YWJj=", "YWJj\nYQ"] {
+            assert!(stored(text).is_err(), "{text:?}");
+        }
+        assert_eq!(stored("YWJjYQ"), Err("illegal base64 data at input byte 4".to_owned()));
+    }
+
+    #[test]
+    fn a_type_without_fields_has_only_unknown_ones() {
+        let name = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceSubresources";
+        let mut subresources = json!({"status": {"enabled": true}});
+        let unknown = conform(schema::type_named(name).expect("a type"), &mut subresources);
+        assert_eq!((unknown, subresources), (Ok(vec!["status.enabled".to_owned()]), json!({"status": {}})));
     }
 
     /// A driver compares the stored object with its desired one, and writes again if they differ.

@@ -29,6 +29,8 @@ impl Intent {
         let mut wrong = Vec::new();
         for warning in &conformed.warnings {
             let path = warning.strip_prefix("unknown field \"").and_then(|rest| rest.strip_suffix('"'));
+            // Kubernetes' schema lets an apply pass anything in a definition's `subresources.status`, and drops it.
+            let path = path.filter(|path| kind.custom.is_some() || !path.contains(".subresources.status."));
             wrong.extend(path.map(|path| format!(".{path}: field not declared in schema")));
         }
         walk::alike(schema_of(kind), sent, "", &mut wrong);
