@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 
+use base64::Engine as _;
 use ipnet::IpNet;
 use serde_json::Value;
 
@@ -95,6 +96,9 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
         finalizers(old, new, &mut collected);
         return collected.0;
     }
+    if kind.is("", "Secret") && new["type"] == "kubernetes.io/tls" && old.is_none_or(|old| old["data"] != new["data"]) {
+        return key_pair(&new["data"]).into_iter().collect();
+    }
     let same = |old: &Object| {
         meta::annotations(old) == meta::annotations(new)
             && ["spec", "template"].iter().all(|part| old[part] == new[part])
@@ -170,6 +174,16 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
         _ => {}
     }
     collected.0
+}
+
+/// Warns if a TLS Secret does not hold PEM, as happens when its data was encoded twice.
+fn key_pair(data: &Value) -> Option<String> {
+    let is_pem = |key: &str| {
+        let decoded = base64::engine::general_purpose::STANDARD.decode(text(data, key)).unwrap_or_default();
+        String::from_utf8_lossy(&decoded).contains("-----BEGIN ")
+    };
+    let (_, input) = [("tls.crt", "certificate"), ("tls.key", "key")].into_iter().find(|(key, _)| !is_pem(key))?;
+    Some(format!("tls: failed to find any PEM data in {input} input"))
 }
 
 /// Warns if an object's name, which becomes a hostname, is not a DNS label.

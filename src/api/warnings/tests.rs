@@ -36,6 +36,19 @@ fn of_containers(containers: Value) -> Vec<String> {
 }
 
 #[test]
+fn a_tls_secret_without_pem_produces_a_warning() {
+    let of = |certificate: &str, key: &str| {
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"},
+            "type": "kubernetes.io/tls", "stringData": {"tls.crt": certificate, "tls.key": key}});
+        said(secret).0
+    };
+    let pem = "-----BEGIN CERTIFICATE-----";
+    assert_eq!(of(pem, pem), [""; 0]);
+    assert_eq!(of("LS0t", pem), ["tls: failed to find any PEM data in certificate input"]);
+    assert_eq!(of(pem, ""), ["tls: failed to find any PEM data in key input"]);
+}
+
+#[test]
 fn duplicate_definitions_produce_warnings() {
     let env = json!([
         {"name": "PATH", "value": "/bin"}, {"name": "PATH", "value": "$(PATH):/more"}, {"name": "A", "value": "1"},
