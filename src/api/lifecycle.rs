@@ -100,7 +100,7 @@ pub fn prepare_update(kind: &Kind, subresource: &str, old: &Object, new: &mut Ob
         return count_generation(kind, old, new);
     }
     match subresource {
-        "" => prepare_main(kind, old, new),
+        "" => prepare_main(kind, old, new, now),
         "status" => {
             // As in Kubernetes' status strategies, only the status and metadata come from the writer.
             keep_content(old, new);
@@ -115,7 +115,7 @@ pub fn prepare_update(kind: &Kind, subresource: &str, old: &Object, new: &mut Ob
     }
 }
 
-fn prepare_main(kind: &Kind, old: &Object, new: &mut Object) {
+fn prepare_main(kind: &Kind, old: &Object, new: &mut Object, now: jiff::Timestamp) {
     let prefix = new["metadata"]["generateName"].clone();
     keep_system_metadata(old, new);
     replace(&mut new["metadata"], "generateName", prefix);
@@ -127,6 +127,7 @@ fn prepare_main(kind: &Kind, old: &Object, new: &mut Object) {
     }
     keep_pull_policies(kind, old, new);
     (kind.rules.prepare_update)(old, new);
+    (kind.rules.stamp)(old, new, now);
     set_defaults_on_update(kind, old, new);
     count_generation(kind, old, new);
 }
@@ -390,6 +391,24 @@ mod tests {
         assert_eq!(through_main, old);
         prepare_update(kind, "finalize", &old, &mut new, now());
         assert_eq!(new["spec"], json!({}));
+    }
+
+    #[test]
+    fn a_limit_range_without_a_name_is_named_by_its_uid() {
+        for (metadata, name) in [(json!({}), "u1"), (json!({"name": "own"}), "own")] {
+            let (_, range) = created(json!({"apiVersion": "v1", "kind": "LimitRange", "metadata": metadata}));
+            assert_eq!(meta::name(&range), name);
+        }
+    }
+
+    #[test]
+    fn a_device_taint_gets_its_time_when_an_update_adds_it() {
+        let (kinds, old) = created(json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceSlice",
+            "metadata": {"name": "s"}, "spec": {"devices": [{"name": "d"}]}}));
+        let mut new = old.clone();
+        new["spec"]["devices"][0]["taints"] = json!([{"key": "a", "effect": "NoSchedule"}]);
+        prepare_update(kinds.of(&old).expect("served"), "", &old, &mut new, now());
+        assert_eq!(new["spec"]["devices"][0]["taints"][0]["timeAdded"], meta::time(now()));
     }
 
     #[test]

@@ -142,7 +142,8 @@ fn metric(metric: &Value, path: &str, causes: &mut Causes) {
     let Some((_, own)) = SOURCES.iter().find(|(kind, _)| *kind == of) else {
         return causes.not_supported(format!("{path}.type"), of, &SOURCES.map(|(kind, _)| kind));
     };
-    for (_, field) in SOURCES.iter().filter(|(_, field)| !metric[*field].is_null() && field != own) {
+    let has_several = SOURCES.iter().filter(|(_, field)| !metric[*field].is_null()).count() > 1;
+    for (_, field) in SOURCES.iter().filter(|(_, field)| has_several && !metric[*field].is_null() && field != own) {
         causes.forbidden(format!("{path}.{field}"), "must populate the given metric source only");
     }
     if metric[*own].is_null() {

@@ -23,7 +23,7 @@ pub static KIND: KindDef = KindDef {
               spec: {containers: [{name: c, image: nginx}]}}}}",
     rules: Rules {
         defaults,
-        prepare_create: |set, _| set_template_generation(set, 1),
+        prepare_create: |set, _| prepare_create(set),
         prepare_update,
         validate,
         validate_update: workload::selector_update,
@@ -78,8 +78,23 @@ fn set_template_generation(set: &mut Object, generation: i64) {
     }
 }
 
+/// The annotation's text if it is not a number. It is then kept, so that validation reports it.
+fn malformed_generation(set: &Object) -> Option<&str> {
+    meta::annotation(set, TEMPLATE_GENERATION).filter(|text| text.parse::<i64>().is_err())
+}
+
+/// A restored DaemonSet continues from its generation.
+fn prepare_create(set: &mut Object) {
+    if let Ok(given) = meta::annotation(set, TEMPLATE_GENERATION).unwrap_or("1").parse::<i64>() {
+        set_template_generation(set, given.max(1));
+    }
+}
+
 fn prepare_update(old: &Object, new: &mut Object) {
     defaults(new);
+    if malformed_generation(new).is_some_and(|text| malformed_generation(old) != Some(text)) {
+        return;
+    }
     let before = meta::annotation(old, TEMPLATE_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(1);
     let mut defaulted = old.clone();
     defaults(&mut defaulted);
@@ -88,8 +103,12 @@ fn prepare_update(old: &Object, new: &mut Object) {
 }
 
 fn validate(set: &Object, causes: &mut Causes) {
+    if let Some(text) = malformed_generation(set) {
+        causes.invalid(format_args!("metadata.annotations[{TEMPLATE_GENERATION}]"), &text.into(), "must be an integer");
+    }
     let spec = &set["spec"];
-    owned_pods::selector(spec, "daemonset", causes);
+    workload::not_empty(&spec["selector"], "daemonset", causes);
+    workload::selector_of(spec, causes);
     pod::template(&spec["template"], &"spec.template", causes);
     owned_pods::run_always(&spec["template"], "DaemonSet", causes);
     causes.not_negative("spec.minReadySeconds", &spec["minReadySeconds"]);

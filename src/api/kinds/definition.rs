@@ -89,7 +89,7 @@ pub struct Rules {
     pub(crate) validate_status: fn(&Object, &Object, &mut Causes),
     /// Restores metadata from the old state during a status write.
     pub(crate) prepare_status: fn(&Object, &mut Object),
-    /// Sets the timestamps in a status or another part, given the old and the new state.
+    /// Sets the timestamps that an update leaves to the server, given the old and the new state.
     pub(crate) stamp: fn(&Object, &mut Object, jiff::Timestamp),
     /// Adds system-managed fields to an object when it is deleted.
     pub(crate) prepare_delete: fn(&mut Object, jiff::Timestamp),

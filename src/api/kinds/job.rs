@@ -4,13 +4,13 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
 
-use super::{Access, KindDef, Rules, owned_pods};
+use super::{Access, KindDef, Rules};
 use crate::defaults::{pod_spec, template};
 use crate::fields::{absent, each, entries, items, present, replace, text};
 use crate::meta::{self, child_mut, metadata_mut};
 use crate::quantity::human_duration;
 use crate::table::{AGE, CONTAINERS, Column, IMAGES, NAME, Row, number};
-use crate::validate::{Causes, dns_label, names, pod, qualified_name};
+use crate::validate::{Causes, dns_label, names, pod, qualified_name, workload};
 use crate::{LabelSelector, Object};
 
 pub static KIND: KindDef = KindDef {
@@ -131,15 +131,8 @@ fn validate(job: &Object, causes: &mut Causes) {
     self::spec(spec, "spec", causes);
     if spec["selector"].is_null() {
         causes.required("spec.selector", "");
-    } else {
-        crate::validate::meta::label_selector(&spec["selector"], &"spec.selector", causes);
     }
-    let labels = spec["template"]["metadata"]["labels"].as_object();
-    if spec["selector"].is_null()
-        || LabelSelector::from_object(&spec["selector"]).is_ok_and(|selector| !selector.matches(labels))
-    {
-        owned_pods::mismatch(&spec["template"], causes);
-    }
+    workload::selector_of(spec, causes);
     let completions = number(&spec["completions"]);
     if text(spec, "completionMode") == "Indexed" && completions > 0 {
         // The last pod's host name.

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::{KindDef, Rules};
 use crate::Object;
 use crate::fields::{absent, each, entries, items, text};
-use crate::meta::child_mut;
+use crate::meta::{self, child_mut};
 use crate::quantity::Quantity;
 use crate::table::{CREATED_AT, NAME};
 use crate::validate::{Causes, qualified_name, resources};
@@ -18,6 +18,7 @@ pub static KIND: KindDef = KindDef {
     example: "{spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 10Gi}}]}}",
     rules: Rules {
         defaults: |range| each(child_mut(range, "spec"), "limits").for_each(of_containers),
+        prepare_create: |range, _| name_by_uid(range),
         validate,
         columns: &[NAME, CREATED_AT],
         cells: |row| vec![row.name(), row.created()],
@@ -25,6 +26,14 @@ pub static KIND: KindDef = KindDef {
     },
     ..KindDef::new("", "v1", "LimitRange", "limitranges")
 };
+
+/// As in Kubernetes, this is the only kind that needs neither a name nor a prefix.
+fn name_by_uid(range: &mut Object) {
+    if meta::name(range).is_empty() {
+        let uid = meta::uid(range).to_owned();
+        meta::set_text(range, "name", &uid);
+    }
+}
 
 /// The default limit defaults to the maximum. The default request defaults to the default limit, or else the minimum.
 fn of_containers(limit: &mut Map<String, Value>) {

@@ -69,6 +69,10 @@ fn validate(node: &Object, causes: &mut Causes) {
 /// its next sync.
 fn offer_extended(old: &Object, new: &mut Object) {
     let (was, is) = (&old["status"], &new["status"]);
+    // A missing `allocatable` defaults to the whole capacity.
+    if is["allocatable"].is_null() {
+        return;
+    }
     let is_new = |name: &&String| {
         let differs = |list: &str| was[list][*name] != is[list][*name];
         resources::is_extended(name) && differs("capacity") && !differs("allocatable")
@@ -230,5 +234,9 @@ mod tests {
         less["status"]["allocatable"]["example.com/new"] = "3".into();
         offer_extended(&new, &mut less);
         assert_eq!(less["status"]["allocatable"]["example.com/new"], "3");
+        let mut without = json!({"status": {"capacity": capacity}});
+        offer_extended(&old, &mut without);
+        defaults(&mut without);
+        assert_eq!(without["status"]["allocatable"], capacity);
     }
 }

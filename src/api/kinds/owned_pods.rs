@@ -1,37 +1,10 @@
 //! Additional template validation for the controllers that keep pods running: StatefulSet, DaemonSet and
 //! ReplicationController.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::LabelSelector;
 use crate::fields::text;
-use crate::validate::{Causes, meta};
-
-/// Checks that a `metav1.LabelSelector` is not empty and matches the template's labels.
-pub(super) fn selector(spec: &Value, of: &str, causes: &mut Causes) {
-    let selector = &spec["selector"];
-    if !selector.is_null() {
-        meta::label_selector(selector, &"spec.selector", causes);
-        let empty = |field: &str| selector[field].as_object().is_none_or(serde_json::Map::is_empty);
-        if empty("matchLabels") && selector["matchExpressions"].as_array().is_none_or(Vec::is_empty) {
-            causes.invalid("spec.selector", selector, &format!("empty selector is invalid for {of}"));
-            return;
-        }
-    }
-    let labels = spec["template"]["metadata"]["labels"].as_object();
-    match LabelSelector::from_object(selector) {
-        Ok(selector) if selector.matches(labels) => {}
-        // The invalid part has been reported.
-        Err(_) if !selector.is_null() => {}
-        _ => mismatch(&spec["template"], causes),
-    }
-}
-
-pub(super) fn mismatch(template: &Value, causes: &mut Causes) {
-    let labels = &template["metadata"]["labels"];
-    let shown = if labels.is_null() { json!({}) } else { labels.clone() };
-    causes.invalid("spec.template.metadata.labels", &shown, "`selector` does not match template `labels`");
-}
+use crate::validate::Causes;
 
 /// Pods that are kept running must always restart and may not have a deadline.
 pub(super) fn run_always(template: &Value, of: &str, causes: &mut Causes) {

@@ -80,7 +80,7 @@ fn validate(controller: &Object, causes: &mut Causes) {
     }
     let labels = entries(&template["metadata"]["labels"]);
     if selector.iter().any(|(key, value)| labels.get(key) != Some(value)) {
-        owned_pods::mismatch(template, causes);
+        workload::mismatch(template, causes);
     }
     pod::template(template, &"spec.template", causes);
     owned_pods::run_always(template, "ReplicationController", causes);

@@ -16,11 +16,8 @@ pub static KIND: KindDef = KindDef {
     example: "{spec: {driver: example.org, nodeName: a, pool: {name: a, generation: 1, resourceSliceCount: 1}}}",
     rules: Rules {
         defaults,
-        prepare_create: |slice, now| {
-            for device in each(child_mut(slice, "spec"), "devices") {
-                each(device, "taints").for_each(|taint| absent(taint, "timeAdded", meta::time(now)));
-            }
-        },
+        prepare_create: stamp_taints,
+        stamp: |_, slice, now| stamp_taints(slice, now),
         validate,
         validate_update: |old: &Object, new: &Object, causes: &mut Causes| {
             let (before, after) = (&old["spec"], &new["spec"]);
@@ -66,6 +63,12 @@ fn defaults(slice: &mut Object) {
     for device in each(spec, "devices") {
         amounts(device, "capacity");
         each(device, "consumesCounters").for_each(|set| amounts(set, "counters"));
+    }
+}
+
+fn stamp_taints(slice: &mut Object, now: jiff::Timestamp) {
+    for device in each(child_mut(slice, "spec"), "devices") {
+        each(device, "taints").for_each(|taint| absent(taint, "timeAdded", meta::time(now)));
     }
 }
 

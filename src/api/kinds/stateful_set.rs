@@ -3,12 +3,12 @@
 use serde_json::{Map, Value, json};
 
 use super::{Access, KindDef, Rules, owned_pods, persistent_volume_claim};
+use crate::Object;
 use crate::defaults::template;
 use crate::fields::{absent, items, present, replace, text};
 use crate::meta::child_mut;
 use crate::table::{AGE, CONTAINERS, Column, IMAGES, NAME, Row, number};
 use crate::validate::{Causes, dns_label, pod, storage, workload};
-use crate::{LabelSelector, Object};
 
 pub static KIND: KindDef = KindDef {
     short_names: &["sts"],
@@ -119,10 +119,11 @@ fn validate(set: &Object, causes: &mut Causes) {
     causes.not_negative("spec.ordinals.start", &spec["ordinals"]["start"]);
     if spec["selector"].is_null() {
         causes.required("spec.selector", "");
-    } else if LabelSelector::from_object(&spec["selector"]).is_err() {
+    }
+    workload::not_empty(&spec["selector"], "statefulset", causes);
+    if !workload::selector_of(spec, causes) {
         causes.invalid("spec.selector", &spec["selector"], "invalid label selector");
     }
-    owned_pods::selector(spec, "statefulset", causes);
     pod::template(&effective_template(spec), &"spec.template", causes);
     owned_pods::run_always(&spec["template"], "StatefulSet", causes);
 }

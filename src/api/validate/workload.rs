@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Causes, meta, pod};
-use crate::fields::text;
+use crate::fields::{entries, items, text};
 use crate::{LabelSelector, Object};
 
 pub fn selector_update(old: &Object, new: &Object, causes: &mut Causes) {
@@ -16,26 +16,14 @@ pub fn selector_and_template(spec: &Value, causes: &mut Causes) {
     // Controllers count in 32 bits. Decoding enforces that range, and this check covers writes that bypass decoding.
     causes.in_range("spec.replicas", &replicas.as_i64().unwrap_or(0).max(0).into(), 0, i32::MAX.into());
     let selector = &spec["selector"];
-    let empty = |field: &str| selector[field].as_object().is_none_or(|m| m.is_empty());
-    let no_expressions = selector["matchExpressions"].as_array().is_none_or(|list| list.is_empty());
     if selector.is_null() {
         causes.required("spec.selector", "");
-    } else {
-        meta::label_selector(selector, &"spec.selector", causes);
-        if empty("matchLabels") && no_expressions {
-            causes.invalid("spec.selector", selector, "empty selector is invalid for deployment");
-        }
+    }
+    not_empty(selector, "deployment", causes);
+    if !selector_of(spec, causes) {
+        causes.invalid("spec.selector", selector, "invalid label selector");
     }
     let template = &spec["template"];
-    let labels = template["metadata"]["labels"].as_object();
-    match LabelSelector::from_object(selector) {
-        Ok(selector) if selector.matches(labels) => {}
-        Err(_) if !selector.is_null() => causes.invalid("spec.selector", selector, "invalid label selector"),
-        _ => {
-            let shown = labels.map_or(json!({}), |labels| Value::Object(labels.clone()));
-            causes.invalid("spec.template.metadata.labels", &shown, "`selector` does not match template `labels`");
-        }
-    }
     pod::template(template, &"spec.template", causes);
     let policy = text(&template["spec"], "restartPolicy");
     if matches!(policy, "OnFailure" | "Never") {
@@ -47,6 +35,37 @@ pub fn selector_and_template(spec: &Value, causes: &mut Causes) {
             "activeDeadlineSeconds in ReplicaSet is not Supported",
         );
     }
+}
+
+/// Checks that a selector, if present, does not select all pods. `of` names the kind.
+pub fn not_empty(selector: &Value, of: &str, causes: &mut Causes) {
+    if !selector.is_null()
+        && entries(&selector["matchLabels"]).is_empty()
+        && items(&selector["matchExpressions"]).is_empty()
+    {
+        causes.invalid("spec.selector", selector, &format!("empty selector is invalid for {of}"));
+    }
+}
+
+/// Validates a spec's selector, and checks that it matches the template's labels. Returns false for a malformed
+/// selector, which is not compared with them.
+pub fn selector_of(spec: &Value, causes: &mut Causes) -> bool {
+    let before = causes.len();
+    meta::label_selector(&spec["selector"], &"spec.selector", causes);
+    if causes.len() > before {
+        return false;
+    }
+    let labels = spec["template"]["metadata"]["labels"].as_object();
+    if !LabelSelector::from_object(&spec["selector"]).is_ok_and(|selector| selector.matches(labels)) {
+        mismatch(&spec["template"], causes);
+    }
+    true
+}
+
+pub fn mismatch(template: &Value, causes: &mut Causes) {
+    let labels = &template["metadata"]["labels"];
+    let shown = if labels.is_null() { json!({}) } else { labels.clone() };
+    causes.invalid("spec.template.metadata.labels", &shown, "`selector` does not match template `labels`");
 }
 
 /// Validates a pod count or a percentage, and returns its number.

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{create, deployment, pod, problems};
+use super::{create, deployment, pod, problems, problems_of_change};
 use crate::{Object, set_defaults, validate_user};
 
 #[test]
@@ -33,6 +33,38 @@ fn a_lease_takes_any_finalizer_and_base64_may_have_spare_bits() {
     let (_, secret) =
         create(json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "data": {"a": "YR=="}}));
     assert_eq!(secret["data"]["a"], "YQ==");
+}
+
+fn workload(kind: &str) -> Object {
+    let mut object = deployment();
+    object["kind"] = kind.into();
+    object
+}
+
+#[test]
+fn a_malformed_selector_is_not_compared_with_the_template() {
+    for kind in ["Deployment", "ReplicaSet", "StatefulSet", "DaemonSet"] {
+        let mut object = workload(kind);
+        object["spec"]["selector"] = json!({"matchLabels": {"a b": "c"}});
+        let found = problems(object);
+        assert!(!found.is_empty() && found.iter().all(|problem| problem.starts_with("spec.selector")), "{found:?}");
+    }
+}
+
+#[test]
+fn a_daemon_sets_template_generation_is_a_number() {
+    const KEY: &str = "deprecated.daemonset.template.generation";
+    let with = |generation: &str| {
+        let mut set = workload("DaemonSet");
+        set["metadata"]["annotations"] = json!({KEY: generation});
+        set
+    };
+    for (given, stored) in [("5", "5"), ("-1", "1")] {
+        assert_eq!(create(with(given)).1["metadata"]["annotations"][KEY], stored);
+    }
+    let refused = [format!("metadata.annotations[{KEY}]: Invalid value: \"x\": must be an integer")];
+    assert_eq!(problems(with("x")), refused);
+    assert_eq!(problems_of_change(with("5"), |set| set["metadata"]["annotations"][KEY] = "x".into()), refused);
 }
 
 #[test]
