@@ -172,6 +172,9 @@ fn handler(handler: &mut Map<String, Value>) {
         absent(http, "path", "/");
         absent(http, "scheme", "HTTP");
     }
+    if let Some(sleep) = present(handler, "sleep") {
+        absent(sleep, "seconds", 0);
+    }
 }
 
 fn references(source: &mut Map<String, Value>) {

@@ -2,8 +2,6 @@
 
 use std::collections::HashSet;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::{KindDef, Part, Rules, STATUS_VERBS, SubDef};
@@ -12,7 +10,7 @@ use crate::fields::{absent, items, replace, text, text_or};
 use crate::meta::{self, child_mut};
 use crate::quantity::human_duration;
 use crate::table::{AGE, Column, NAME, NONE, Row};
-use crate::validate::{Causes, names};
+use crate::validate::{Causes, data, names};
 
 pub static KIND: KindDef = KindDef {
     short_names: &["csr"],
@@ -39,6 +37,7 @@ pub static KIND: KindDef = KindDef {
             if certificate(old).is_some() && certificate(old) != certificate(new) {
                 causes.forbidden("status.certificate", "updates may not modify existing certificate content");
             }
+            causes.since(old, new, issued);
         },
         stamp,
         parts: &[Part {
@@ -108,10 +107,17 @@ fn certificate(request: &Object) -> Option<&str> {
     request["status"]["certificate"].as_str().filter(|text| !text.is_empty())
 }
 
+/// A certificate cannot be replaced, so a signer must not store anything else.
+fn issued(request: &Object, causes: &mut Causes) {
+    if certificate(request).is_some_and(|encoded| !data::contains(encoded, "-----BEGIN CERTIFICATE-----")) {
+        let why = "must contain at least one CERTIFICATE PEM block";
+        causes.invalid("status.certificate", &"<certificate data>".into(), why);
+    }
+}
+
 fn validate(request: &Object, causes: &mut Causes) {
     let spec = &request["spec"];
-    let pem = STANDARD.decode(text(spec, "request")).unwrap_or_default();
-    if !String::from_utf8_lossy(&pem).contains("-----BEGIN CERTIFICATE REQUEST-----") {
+    if !data::contains(text(spec, "request"), "-----BEGIN CERTIFICATE REQUEST-----") {
         causes.invalid("spec.request", &spec["request"], "PEM block type must be CERTIFICATE REQUEST");
     }
     let usages = items(&spec["usages"]);

@@ -26,6 +26,8 @@ pub static KIND: KindDef = KindDef {
     ],
     example: "{involvedObject: {kind: Pod, name: a, namespace: default}, reason: R, message: m, type: Normal}",
     rules: Rules {
+        // Clients name an event after its object, such as the role `system:viewer`.
+        name: names::path_segment,
         defaults,
         validate,
         columns: &[

@@ -35,6 +35,7 @@ pub static KIND: KindDef = KindDef {
             if let Some(old) = old.filter(|old| old["status"] != new["status"]) {
                 causes.since(old, new, consistent_status);
                 stays_finished(old, new, causes);
+                keeps_progress(old, new, causes);
             }
         },
         columns: &[
@@ -519,6 +520,27 @@ fn consistent_status(job: &Object, causes: &mut Causes) {
     ] {
         if is_wrong {
             causes.invalid(format!("status.{field}"), &status[field], why);
+        }
+    }
+}
+
+/// Checks that a status keeps the times and counts that were recorded, on which deadlines and limits depend.
+fn keeps_progress(old: &Object, new: &Object, causes: &mut Causes) {
+    let (spec, was, is) = (&new["spec"], &old["status"], &new["status"]);
+    let may_restart = spec["suspend"] == true || has_condition(old, "Suspended") && !has_condition(new, "Suspended");
+    if !was["startTime"].is_null() && was["startTime"] != is["startTime"] && !may_restart {
+        causes.invalid("status.startTime", &is["startTime"], "field is immutable for unsuspended job once set");
+    }
+    if !was["completionTime"].is_null() && !is["completionTime"].is_null() {
+        causes.immutable("status.completionTime", &was["completionTime"], &is["completionTime"]);
+    }
+    // An elastic Job forgets the successes of the indexes that it drops.
+    let is_elastic = spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
+    for (counter, may_decrease) in [("failed", false), ("succeeded", is_elastic)] {
+        let count = number(&is[counter]);
+        if count < number(&was[counter]) && !may_decrease {
+            let why = format!("cannot decrease the {counter} counter");
+            causes.invalid(format_args!("status.{counter}"), &count.into(), &why);
         }
     }
 }

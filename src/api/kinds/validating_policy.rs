@@ -9,7 +9,7 @@ use crate::Object;
 use crate::fields::{absent, items, text, text_or};
 use crate::meta::{self, child_mut};
 use crate::table::{AGE, Column, NAME, Row, UNSET};
-use crate::validate::{Causes, qualified_name};
+use crate::validate::{Causes, conditions, qualified_name};
 
 pub static KIND: KindDef = KindDef {
     categories: &["api-extensions"],
@@ -26,6 +26,10 @@ pub static KIND: KindDef = KindDef {
             child_mut(policy, "status");
         },
         validate,
+        validate_status: |old, new, causes| {
+            conditions::update(old, new, causes);
+            causes.since(old, new, type_warnings);
+        },
         columns: &[
             NAME,
             Column::of(
@@ -107,4 +111,40 @@ fn validate(policy: &Object, causes: &mut Causes) {
         }
     }
     crate::policy::check(policy, causes);
+}
+
+fn type_warnings(policy: &Object, causes: &mut Causes) {
+    for (at, warning) in items(&policy["status"]["typeChecking"]["expressionWarnings"]).iter().enumerate() {
+        for field in ["fieldRef", "warning"].into_iter().filter(|field| text(warning, field).trim().is_empty()) {
+            causes.required(format_args!("status.typeChecking.expressionWarnings[{at}].{field}"), "");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::validate::tests::{problems, problems_of_status};
+
+    #[test]
+    fn the_status_and_an_empty_reason_are_validated() {
+        let mut policy = crate::yaml::value(KIND.example).unwrap();
+        policy["apiVersion"] = "admissionregistration.k8s.io/v1".into();
+        policy["kind"] = KIND.kind.into();
+        policy["metadata"] = json!({"name": "p"});
+        let condition = json!({"type": "A", "status": "True", "lastTransitionTime": "2026-01-02T03:04:05Z"});
+        let status = json!({"conditions": [condition], "typeChecking": {"expressionWarnings": [{"warning": "w"}]}});
+        assert_eq!(
+            problems_of_status(policy.clone(), |policy| policy["status"] = status),
+            [
+                "status.conditions[0].reason: Required value",
+                "status.typeChecking.expressionWarnings[0].fieldRef: Required value"
+            ]
+        );
+        policy["spec"]["validations"][0]["reason"] = "".into();
+        let found = problems(policy);
+        assert!(found.len() == 1 && found[0].starts_with("spec.validations[0].reason: Unsupported"), "{found:?}");
+    }
 }

@@ -1,5 +1,6 @@
 //! Validates the data of ConfigMaps and Secrets.
 
+use base64::Engine as _;
 use serde_json::Value;
 
 use super::{Causes, names};
@@ -44,4 +45,10 @@ pub fn immutable(old: &Object, new: &Object, fields: &[&str], causes: &mut Cause
             causes.forbidden(*field, why);
         }
     }
+}
+
+/// Whether base64 data contains a text, such as the start of a PEM block.
+pub fn contains(encoded: &str, wanted: &str) -> bool {
+    let decoded = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
+    String::from_utf8_lossy(&decoded).contains(wanted)
 }

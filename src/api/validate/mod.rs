@@ -11,6 +11,7 @@
 
 mod annotations;
 mod certificates;
+pub(crate) mod conditions;
 pub(crate) mod container;
 pub(crate) mod data;
 mod env;

@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use base64::Engine as _;
 use ipnet::IpNet;
 use serde_json::Value;
 
@@ -178,10 +177,7 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
 
 /// Warns if a TLS Secret does not hold PEM, as happens when its data was encoded twice.
 fn key_pair(data: &Value) -> Option<String> {
-    let is_pem = |key: &str| {
-        let decoded = base64::engine::general_purpose::STANDARD.decode(text(data, key)).unwrap_or_default();
-        String::from_utf8_lossy(&decoded).contains("-----BEGIN ")
-    };
+    let is_pem = |key: &str| super::validate::data::contains(text(data, key), "-----BEGIN ");
     let (_, input) = [("tls.crt", "certificate"), ("tls.key", "key")].into_iter().find(|(key, _)| !is_pem(key))?;
     Some(format!("tls: failed to find any PEM data in {input} input"))
 }

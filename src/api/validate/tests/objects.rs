@@ -57,6 +57,24 @@ fn the_data_size_limit_applies_to_decoded_bytes() {
 }
 
 #[test]
+fn an_event_may_be_named_after_any_object() {
+    let about = json!({"kind": "Role", "name": "system:Viewer", "namespace": "default"});
+    let metadata = json!({"name": "system:Viewer.17a"});
+    let event = json!({"apiVersion": "v1", "kind": "Event", "metadata": metadata, "involvedObject": about});
+    assert_eq!(problems(event), [""; 0]);
+}
+
+#[test]
+fn an_issued_certificate_must_be_pem() {
+    let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+        "metadata": {"name": "r"}, "spec": {}});
+    for (certificate, errors) in [("LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0t", 0), ("YQ==", 1)] {
+        let issue = |request: &mut Value| request["status"]["certificate"] = certificate.into();
+        assert_eq!(problems_of_status(request.clone(), issue).len(), errors, "{certificate}");
+    }
+}
+
+#[test]
 fn services() {
     let service = |fields: Value| {
         let mut service = object("v1/Service", json!({"spec": {"ports": [{"port": 80}]}}));

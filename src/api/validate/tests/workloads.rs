@@ -68,6 +68,21 @@ fn a_daemon_sets_template_generation_is_a_number() {
 }
 
 #[test]
+fn a_user_cannot_take_back_a_jobs_progress() {
+    let (kind, mut old) = create(json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}}));
+    old["status"] = json!({"startTime": "2026-01-02T03:04:05Z", "failed": 1, "succeeded": 1});
+    let mut new = old.clone();
+    new["status"] = json!({});
+    let fields = |new: &Object| -> Vec<String> {
+        validate_user(&kind, Some(&old), new).into_iter().map(|cause| cause.field).collect()
+    };
+    assert_eq!(fields(&new), ["status.startTime", "status.failed", "status.succeeded"]);
+    new["spec"]["suspend"] = true.into();
+    new["status"] = json!({"failed": 2, "succeeded": 1});
+    assert_eq!(fields(&new), [""; 0]);
+}
+
+#[test]
 fn the_two_address_fields_of_a_pod_agree() {
     let both = (json!("10.0.0.1"), json!([{"ip": "10.0.0.1"}]));
     for status in [json!({"podIPs": both.1}), json!({"podIP": both.0, "podIPs": [{"ip": "10.0.0.2"}]})] {
