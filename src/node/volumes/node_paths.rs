@@ -8,8 +8,8 @@
 //!     .host/...            mount points for the directories that hold volumes
 //! ```
 //! Several nodes and a kubelet may share a machine, so nothing is mounted or written at those paths on the machine,
-//! except that missing directories are created as mount points. A `Bidirectional` mount gets the machine's directories,
-//! because mounts below it would propagate to the machine.
+//! except that missing directories are created as mount points. Nothing is added to a `Bidirectional` mount, because
+//! it would propagate to the machine. One of a log directory itself gets the node's, which needs no added mount.
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
@@ -67,12 +67,10 @@ impl Places {
             if path != Path::new(LOG) {
                 return Ok(made);
             }
-            // This node may not write to the machine's directory, so the pod gets one that has only the mount points.
+            // The machine's directory cannot have the mount points, so the pod gets one that links to its entries.
             let substitute = self.agent.join("log/.mounts");
-            for (name, _) in &logs {
-                std::fs::create_dir_all(substitute.join(name)).map_err(Cause::io(&substitute))?;
-            }
-            made.shown.push((PathBuf::new(), substitute));
+            mirror(&made.path, &substitute).map_err(Cause::io(&substitute))?;
+            made.shown.extend([(PathBuf::new(), substitute), (HOST.into(), made.path.clone())]);
         }
         made.shown.extend(logs.map(|(name, own)| (log.join(name), own)));
         Ok(made)
@@ -173,6 +171,24 @@ fn is_mount_point_ready(path: &Path) -> bool {
     host_path::check(path, "DirectoryOrCreate").is_ok() && path.canonicalize().is_ok_and(|real| real == path)
 }
 
+/// Fills `substitute` with the mount points for logs, and with a link to each other entry of `machine`, which is
+/// mounted at [`HOST`]. Unlike mounts of single files, links follow a log's rotation.
+fn mirror(machine: &Path, substitute: &Path) -> io::Result<()> {
+    for name in ["pods", "containers", HOST] {
+        std::fs::create_dir_all(substitute.join(name))?;
+    }
+    for entry in std::fs::read_dir(substitute)?.flatten() {
+        let is_ours = std::fs::read_link(entry.path()).is_ok_and(|target| target.starts_with(HOST));
+        if is_ours && machine.join(entry.file_name()).symlink_metadata().is_err() {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+    for name in std::fs::read_dir(machine).into_iter().flatten().flatten().map(|entry| entry.file_name()) {
+        ensure_link(&Path::new(HOST).join(&name), &substitute.join(&name))?;
+    }
+    Ok(())
+}
+
 fn below_host(path: &Path) -> PathBuf {
     Path::new(HOST).join(path.strip_prefix("/").unwrap_or(path))
 }
@@ -194,6 +210,11 @@ fn plugin(volume: &Volume) -> Option<&'static str> {
     known.into_iter().find_map(|(is, name)| is.then_some(name))
 }
 
+/// Whether the entry of `shown` at `at` was made by [`mirror`].
+fn is_substitute(at: &Path, shown: &Shown) -> bool {
+    at.as_os_str().is_empty() && shown.iter().any(|(other, _)| other == Path::new(HOST))
+}
+
 /// Adds the node's directories to a container's mounts. `shown` has an entry for each mount. Pure.
 pub(super) fn show(mounts: &mut Vec<Mount>, shown: &[&Shown]) {
     let asked: Vec<PathBuf> = mounts.iter().map(|mount| mount.destination.clone()).collect();
@@ -207,7 +228,9 @@ pub(super) fn show(mounts: &mut Vec<Mount>, shown: &[&Shown]) {
         }
         let parts = mount.sub_path.iter().flat_map(|path| path.components());
         let sub_path: PathBuf = parts.filter(|part| *part != Component::CurDir).collect();
-        for (at, source) in shown.iter() {
+        // A `subPath` is resolved on the machine, where the links of a substitute for the whole volume lead nowhere.
+        let is_whole = sub_path.as_os_str().is_empty();
+        for (at, source) in shown.iter().filter(|(at, _)| is_whole || !is_substitute(at, shown)) {
             if let Ok(rest) = sub_path.strip_prefix(at) {
                 mount.source.clone_from(source);
                 mount.sub_path = (!rest.as_os_str().is_empty()).then(|| rest.to_owned());
@@ -256,6 +279,40 @@ mod tests {
         for unchanged in [vec![part("lib")], vec![shared], inside_shared, vec![var.clone(), own]] {
             assert_eq!(of(unchanged.clone()), unchanged);
         }
+    }
+
+    #[test]
+    fn substitute_for_var_log_keeps_the_machines_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (machine, substitute) = (dir.path().join("log"), dir.path().join("mounts"));
+        fs::create_dir(&machine).unwrap();
+        ensure_link(Path::new("/elsewhere"), &machine.join("pods")).unwrap();
+        for name in ["syslog", "old"] {
+            fs::write(machine.join(name), "").unwrap();
+        }
+        mirror(&machine, &substitute).unwrap();
+        fs::remove_file(machine.join("old")).unwrap();
+        mirror(&machine, &substitute).unwrap();
+        assert_eq!(fs::read_link(substitute.join("syslog")).unwrap(), Path::new(".host/syslog"));
+        assert!(substitute.join("pods").is_dir() && !substitute.join("old").is_symlink());
+
+        let shown: Shown = vec![("".into(), substitute.clone()), (HOST.into(), machine.clone())];
+        let whole = Mount { source: machine, destination: "/l".into(), ..Mount::default() };
+        let part = Mount { sub_path: Some("syslog".into()), destination: "/s".into(), ..whole.clone() };
+        let mut mounts = vec![whole.clone(), part.clone()];
+        show(&mut mounts, &[&shown, &shown]);
+        let host = Mount { destination: "/l/.host".into(), ..whole.clone() };
+        assert_eq!(mounts, [Mount { source: substitute, ..whole }, part, host]);
+    }
+
+    #[test]
+    fn bidirectional_mount_of_pod_logs_gets_the_nodes_logs() {
+        let dir = tempfile::tempdir().unwrap();
+        let agent = dir.path().canonicalize().unwrap();
+        let made = places(&agent).host_volume(Path::new("/var/log/pods"), "").unwrap();
+        let mut mounts = vec![Mount { source: made.path, propagation: Propagation::Bidirectional, ..Mount::default() }];
+        show(&mut mounts, &[&made.shown]);
+        assert_eq!(mounts.into_iter().map(|mount| mount.source).collect::<Vec<_>>(), [agent.join("logs")]);
     }
 
     #[test]
