@@ -46,14 +46,14 @@ pub fn profile(privileges: &Privileges) -> Option<&str> {
 }
 
 /// Whether a container gets the default profile where it is available, as with containerd. An unconfined program would
-/// get the machine's profile for its path instead.
-pub fn wants_default(privileges: &Privileges) -> bool {
-    privileges.apparmor == AppArmor::Unsaid && !privileges.privileged
+/// get the machine's profile for its path instead. `shim_supports` is `None` if the pod has no shim.
+pub fn wants_default(privileges: &Privileges, shim_supports: Option<bool>, is_rootless: bool) -> bool {
+    privileges.apparmor == AppArmor::Unsaid && !privileges.privileged && shim_supports == Some(true) && !is_rootless
 }
 
 /// Whether the default profile is loaded or could be loaded now. Blocks.
 pub fn has_default() -> bool {
-    !phalanx_rootless::is_rootless() && require(DEFAULT).is_ok()
+    require(DEFAULT).is_ok()
 }
 
 /// Ensures that a profile is loaded. Blocks.
@@ -63,7 +63,12 @@ pub fn has_default() -> bool {
 pub fn require(profile: &str) -> Result<(), String> {
     let loaded =
         fs::read_to_string(LOADED).map_err(|error| format!("could not read loaded profiles: {LOADED}: {error}"))?;
-    match is_loaded(&loaded, profile) {
+    ensure(&loaded, profile, load)
+}
+
+/// Accepts a profile that is listed in `loaded`. Calls `load` only for a missing default profile.
+fn ensure(loaded: &str, profile: &str, load: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    match is_loaded(loaded, profile) {
         true => Ok(()),
         false if profile == DEFAULT => {
             load().map_err(|why| format!("cannot load the AppArmor profile {DEFAULT}: {why}"))
@@ -105,6 +110,28 @@ mod tests {
         assert_eq!(of(AppArmor::RuntimeDefault, false).as_deref(), Some("phalanx-default"));
         assert_eq!(of(AppArmor::RuntimeDefault, true), None);
         assert_eq!(of(AppArmor::Localhost("web".into()), true).as_deref(), Some("web"));
+    }
+
+    #[test]
+    fn default_profile_applies_to_unprivileged_containers_that_name_none() {
+        let of = |apparmor, privileged| Privileges { apparmor, privileged, ..Privileges::default() };
+        let plain = of(AppArmor::Unsaid, false);
+        assert!(wants_default(&plain, Some(true), false));
+        assert!(!wants_default(&plain, Some(true), true), "only root can load a profile");
+        assert!(!wants_default(&plain, Some(false), false), "a pod of an earlier version must keep restarting");
+        for other in [of(AppArmor::Unsaid, true), of(AppArmor::Unconfined, false)] {
+            assert!(!wants_default(&other, Some(true), false));
+        }
+    }
+
+    #[test]
+    fn only_a_missing_default_profile_is_loaded() {
+        let fails = || Err("no parser".to_owned());
+        assert_eq!(ensure("phalanx-default (enforce)\n", DEFAULT, fails), Ok(()));
+        assert_eq!(ensure("", DEFAULT, || Ok(())), Ok(()));
+        let why = "cannot load the AppArmor profile phalanx-default: no parser";
+        assert_eq!(ensure("", DEFAULT, fails).unwrap_err(), why);
+        assert_eq!(ensure("", "web", || Ok(())).unwrap_err(), "apparmor profile not found web");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use libcontainer::syscall::linux::{
     AT_EMPTY_PATH, FSCONFIG_CMD_CREATE, FSCONFIG_SET_FLAG, FSCONFIG_SET_STRING, MountAttr,
 };
 use libcontainer::syscall::syscall::create_syscall;
+use nix::libc::{EIO, ENOSYS};
 
 /// The directory of the trial overlay.
 const TRIAL_DIR: &str = "overlay-trial";
@@ -24,23 +25,44 @@ pub fn check_kernel(dir: &Path) -> io::Result<()> {
     let (root, nothing) = (File::open("/")?, MountAttr { attr_set: 0, attr_clr: 0, propagation: 0, userns_fd: 0 });
     let size = size_of::<MountAttr>();
     let set = create_syscall().mount_setattr(root.as_fd(), Path::new(""), AT_EMPTY_PATH, &nothing, size);
-    // A rootless agent may not mount, though its shims may. So other errors prove nothing.
-    if matches!(set, Err(SyscallError::Nix(errno)) if errno as i32 == nix::libc::ENOSYS) {
-        let why = "the system call mount_setattr is not available: containers need Linux 5.12 or newer";
-        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
-    }
-    if set.is_ok() {
+    let errno = set.err().map(|error| if let SyscallError::Nix(errno) = error { errno as i32 } else { EIO });
+    let overlay = || {
         let trial = dir.join(TRIAL_DIR);
-        if let Err(error) = try_overlay(&trial) {
-            tracing::warn!(
-                dir = %dir.display(),
-                %error,
-                "overlayfs does not work here, so images are copied for each container; use ext4 or XFS"
-            );
-        }
+        let tried = try_overlay(&trial).map_err(|error| error.to_string());
         let _ = fs::remove_dir_all(trial);
+        tried
+    };
+    match decide(errno, overlay) {
+        Verdict::TooOld => {
+            let why = "the system call mount_setattr is not available: containers need Linux 5.12 or newer";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+        }
+        Verdict::CopiesImages(error) => tracing::warn!(
+            dir = %dir.display(),
+            %error,
+            "overlayfs does not work here, so images are copied for each container; use ext4 or XFS"
+        ),
+        Verdict::Usable => {}
     }
     Ok(())
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Usable,
+    /// Overlayfs failed with this error.
+    CopiesImages(String),
+    TooOld,
+}
+
+/// Judges the kernel by the error of `mount_setattr`, if any, and by a trial of overlayfs.
+fn decide(errno: Option<i32>, overlay: impl FnOnce() -> Result<(), String>) -> Verdict {
+    match errno {
+        Some(ENOSYS) => Verdict::TooOld,
+        // A rootless agent may not mount, though its shims may. So neither this error nor a trial proves anything.
+        Some(_) => Verdict::Usable,
+        None => overlay().err().map_or(Verdict::Usable, Verdict::CopiesImages),
+    }
 }
 
 /// Creates an overlay file system without attaching it anywhere.
@@ -55,4 +77,25 @@ fn try_overlay(trial: &Path) -> Result<(), SyscallError> {
     // Otherwise closing it would sync the whole disk.
     kernel.fsconfig(overlay.as_fd(), FSCONFIG_SET_FLAG as u32, Some("volatile"), None, 0)?;
     kernel.fsconfig(overlay.as_fd(), FSCONFIG_CMD_CREATE as u32, None, None, 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_system_call_stops_the_node() {
+        let fails = || Err("EINVAL".to_owned());
+        assert_eq!(decide(Some(ENOSYS), || Ok(())), Verdict::TooOld);
+        assert_eq!(decide(Some(nix::libc::EPERM), fails), Verdict::Usable);
+        assert_eq!(decide(None, fails), Verdict::CopiesImages("EINVAL".to_owned()));
+        assert_eq!(decide(None, || Ok(())), Verdict::Usable);
+    }
+
+    #[test]
+    fn kernel_check_leaves_nothing_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        check_kernel(dir.path()).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
 }

@@ -25,6 +25,7 @@ mod diagnosis;
 mod error;
 mod exec;
 mod held;
+mod interpreter;
 mod kernel;
 mod landlock;
 mod late;
@@ -290,8 +291,9 @@ impl Runtime for OciRuntime {
         expect_moves();
         isolation.sandbox = absolute(&isolation.sandbox)?;
         let (sandbox, oom_score_adj) = (isolation.sandbox.clone(), isolation.resources.oom_score_adj);
+        let shim_has_apparmor = running_shim(&sandbox).map(|shim| shim.apparmor);
         if let Some(profile) = apparmor::profile(&isolation.privileges).map(str::to_owned) {
-            if running_shim(&sandbox).is_some_and(|shim| !shim.apparmor) {
+            if shim_has_apparmor == Some(false) {
                 let why =
                     "the pod's shim is from an earlier version without AppArmor support: delete and recreate the pod";
                 return Err(RuntimeError::not_created(why));
@@ -299,8 +301,7 @@ impl Runtime for OciRuntime {
             let loaded = tokio::task::spawn_blocking(move || apparmor::require(&profile));
             let loaded = loaded.await.unwrap_or_else(|error| Err(error.to_string()));
             loaded.map_err(RuntimeError::not_created)?;
-        } else if apparmor::wants_default(&isolation.privileges)
-            && running_shim(&sandbox).is_some_and(|shim| shim.apparmor)
+        } else if apparmor::wants_default(&isolation.privileges, shim_has_apparmor, phalanx_rootless::is_rootless())
             && tokio::task::spawn_blocking(apparmor::has_default).await.unwrap_or(false)
         {
             isolation.privileges.apparmor = crate::AppArmor::RuntimeDefault;

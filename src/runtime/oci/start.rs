@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
 use std::io::{self, PipeWriter, Write};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use nix::unistd::execve;
 use oci_spec::runtime::{Process, Spec};
 
 use super::error::{Context, OciError};
-use super::landlock;
 use super::seccomp::{Filter, install::install};
+use super::{interpreter, landlock};
 use crate::{env_text, signal};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::landlock::Landlock;
@@ -74,7 +74,7 @@ pub fn take_over(
     let variable = |(name, value): (&str, &str)| [name.as_bytes(), b"=", env_text::os(value).as_bytes()].concat();
     let env = env.into_iter().map(variable).map(text).collect::<Result<Vec<_>, _>>()?;
     let args = words.iter().map(|word| text(word.clone().into_bytes())).collect::<Result<Vec<_>, _>>()?;
-    let path = text(path.into_os_string().into_vec())?;
+    let file = text(path.as_os_str().as_bytes().to_vec())?;
     signal::hear_broken_pipes();
     // Landlock comes first, because the filter may deny its system calls.
     if let Some(rules) = rules {
@@ -87,15 +87,19 @@ pub fn take_over(
     }
     // Exec drops the extra capability that confinement needed: the program gets only what its own sets allow.
     // `Command::exec` would pass a file of unknown format to a shell.
-    let Err(errno) = execve(&path, &args, &env);
+    let Err(errno) = execve(&file, &args, &env);
     let error = io::Error::from(errno);
     let denied = rules.is_some() && error.kind() == io::ErrorKind::PermissionDenied;
-    let hint = match errno {
-        _ if denied => " (do the container's Landlock rules let it be read and executed?)",
-        Errno::ENOEXEC => " (is the image for another architecture, or is this a script without a #! line?)",
-        _ => "",
+    let hint = match interpreter::explain(&path, errno) {
+        Some(fault) => format!(" ({fault})"),
+        None if denied => " (do the container's Landlock rules let it be read and executed?)".to_owned(),
+        None => String::new(),
     };
-    let cause = if errno == Errno::ENOEXEC { "exec format error".to_owned() } else { error.to_string() };
+    let cause = match errno {
+        Errno::ENOEXEC => "exec format error".to_owned(),
+        Errno::ENOENT => "no such file or directory".to_owned(),
+        _ => error.to_string(),
+    };
     let why = format!("exec: {:?}: {cause}{hint}", words[0]);
     // For a script, the interpreter may be missing.
     Err(if error.kind() == io::ErrorKind::NotFound { OciError::Message(why) } else { OciError::NotExecutable(why) })
