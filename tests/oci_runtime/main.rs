@@ -183,7 +183,11 @@ async fn oci_start_failure_reports_the_reason() {
     let foreign = node.dir.path().join("layer/foreign");
     let made = Command::new("sh").args(["-c", "echo true > \"$0\"; chmod +x \"$0\""]).arg(foreign).status();
     assert!(made.unwrap().success());
+    let script = node.dir.path().join("layer/script");
+    let made = Command::new("sh").args(["-c", "echo '#!/bin/bash' > \"$0\"; chmod +x \"$0\""]).arg(script).status();
+    assert!(made.unwrap().success());
     let programs = [
+        ("script", "/script", "no such file or directory (\"/script\" needs the interpreter \"/bin/bash\""),
         ("foreign", "/foreign", "exec format error"),
         ("missing", "no-such-program", "executable file not found in $PATH"),
         ("text", "/etc/passwd", "permission denied"),
@@ -246,6 +250,28 @@ async fn volumes_replace_devices_and_are_left_unchanged() {
         assert_eq!(ran.await, (0, expected.to_owned()));
     }
     assert_eq!(std::fs::read_dir(&dev).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn assigned_devices_appear_below_volumes_and_outside_dev() {
+    let Some(node) = node() else { return };
+    let data = node.dir.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    let paths = ["/dev/own", "/dev/gpus/0", "/opt/gpu"];
+    let script = format!("for path in {}; do [ -c $path ] && head -c 2 $path | wc -c; done", paths.join(" "));
+    // The second run finds the mount point of the first.
+    for privileged in [false, true] {
+        let ran = node.run(&script, |_, spec| {
+            let isolation = spec.isolation.as_mut().unwrap();
+            isolation.privileges.privileged = privileged;
+            isolation.mounts =
+                vec![Mount { source: data.clone(), destination: "/dev/gpus".into(), ..Mount::default() }];
+            let device = |path: &str| phalanx::runtime::DeviceNode { source: "/dev/zero".into(), path: path.into() };
+            isolation.devices = paths.map(device).to_vec();
+        });
+        assert_eq!(ran.await, (0, "2\n2\n2\n".to_owned()));
+    }
+    assert!(data.join("0").is_file(), "other users of the volume get no device");
 }
 
 #[tokio::test]

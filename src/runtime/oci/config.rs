@@ -58,7 +58,7 @@ pub struct Place {
     pub termination_log: PathBuf,
     /// Host devices: all of them for a privileged container, otherwise the assigned ones.
     pub devices: Vec<Device>,
-    /// One for each of [`Isolation::block_volumes`].
+    /// The devices that are mounted, including [`Isolation::block_volumes`].
     pub disks: Vec<Disk>,
     pub hostname: String,
     /// Whether a seccomp filter or Landlock rules are applied just before the program is executed.
@@ -87,7 +87,7 @@ pub struct Device {
     pub gid: u32,
 }
 
-/// A volume that is a block device.
+/// A device that is mounted: a block volume, or an assigned device for which no node can be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
     /// The staging path of its device node.

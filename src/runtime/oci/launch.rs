@@ -234,16 +234,18 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         group.end_together();
     }
     set_oom_score(&isolation.resources);
-    let mut devices: Vec<_> = match privileges.privileged {
-        true => root::devices(),
-        false => isolation.devices.iter().map(root::device).collect::<Result<_, _>>().map_err(refused)?,
-    };
+    let mut assigned = isolation.devices.iter().map(root::device).collect::<Result<Vec<_>, _>>().map_err(refused)?;
     // As CDI specifies, assigned devices belong to the container's user and group, unless that is root.
-    for device in devices.iter_mut().filter(|device| isolation.devices.iter().any(|own| own.path == device.path)) {
+    for device in &mut assigned {
         device.uid = if identity.uid == 0 { device.uid } else { identity.uid };
         device.gid = if identity.gid == 0 { device.gid } else { identity.gid };
     }
-    let mut disks = root::disks(dir, &isolation.block_volumes, users.as_ref()).map_err(refused)?;
+    let mut devices = if privileges.privileged { root::devices() } else { Vec::new() };
+    devices.retain(|device| assigned.iter().all(|own| own.path != device.path));
+    let (mounted, created): (Vec<_>, Vec<_>) =
+        assigned.into_iter().partition(|device| root::needs_mount(&device.path, &isolation.mounts, &volumes));
+    devices.extend(created);
+    let mut disks = root::disks(dir, mounted, &isolation.block_volumes, users.as_ref()).map_err(refused)?;
     let writable = disks.iter().find(|disk| disk.read_only && !root::is_read_only(&disk.device));
     if let Some(disk) = writable.filter(|_| !privileges.privileged && group.is_unified()) {
         let path = disk.device.path.display();

@@ -19,7 +19,7 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat2, readlinkat};
 use nix::libc;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sys::stat::{Mode, SFlag, major, minor, mkdirat, mknod, mknodat};
+use nix::sys::stat::{Mode, SFlag, major, makedev, minor, mkdirat, mknod, mknodat};
 use nix::unistd::{Gid, Uid, fchownat};
 
 use super::config::{Device, Disk};
@@ -41,7 +41,7 @@ const VOLUMES: &str = "mounts";
 /// Image volumes, by the same index, and the empty layer below each of them.
 const IMAGES: &str = "images";
 const NOTHING: &str = "nothing";
-/// The device nodes of block volumes, by index.
+/// The device nodes that are mounted, by index.
 const DISKS: &str = "disks";
 /// The kernel's limit on symbolic links in one path lookup.
 const LINKS_MAX: usize = 40;
@@ -436,13 +436,38 @@ pub fn device(of: &DeviceNode) -> Result<Device, OciError> {
     described(&about, &of.path).ok_or_else(|| format!("{} is not a device", of.source.display()).into())
 }
 
-/// Creates a device node for each block volume. The nodes are on a tmpfs, because the state directory may be mounted
-/// `nodev`. Each has the same owner in the container as on the host.
+/// Whether an assigned device at `path` must be mounted. libcontainer creates nodes only below `/dev`, and must not
+/// create them in a volume. `staged` has the staging path of each of `mounts`.
+pub fn needs_mount(path: &Path, mounts: &[Mount], staged: &[PathBuf]) -> bool {
+    // As with runc, a volume at /dev provides all devices there.
+    let dev = Path::new("/dev");
+    if path.starts_with(dev) && mounts.iter().any(|mount| mount.destination == dev) {
+        return false;
+    }
+    let mut volumes = mounts.iter().zip(staged).rev();
+    match volumes.find_map(|(mount, at)| Some((at, path.strip_prefix(&mount.destination).ok()?))) {
+        None => !path.starts_with(dev),
+        Some((_, below)) if below.as_os_str().is_empty() => false,
+        // The volume's own node or link stays. A regular file is the mount point of an earlier run.
+        Some((at, below)) => match open_exactly(&at.join(below)) {
+            Ok(found) => found.metadata().is_ok_and(|about| about.is_file()),
+            Err(errno) => errno != Errno::ELOOP,
+        },
+    }
+}
+
+/// Creates a node for each of `devices` and each block volume. The nodes are on a tmpfs, because the state directory
+/// may be mounted `nodev`. A block volume has the same owner in the container as on the host.
 ///
 /// # Errors
 /// A volume is not a block device.
-pub fn disks(dir: &Path, volumes: &[BlockVolume], users: Option<&Users>) -> Result<Vec<Disk>, OciError> {
-    if volumes.is_empty() {
+pub fn disks(
+    dir: &Path,
+    devices: Vec<Device>,
+    volumes: &[BlockVolume],
+    users: Option<&Users>,
+) -> Result<Vec<Disk>, OciError> {
+    if devices.is_empty() && volumes.is_empty() {
         return Ok(Vec::new());
     }
     let home = place(dir, users.is_some())?.join(DISKS);
@@ -451,20 +476,24 @@ pub fn disks(dir: &Path, volumes: &[BlockVolume], users: Option<&Users>) -> Resu
     mount(Some("tmpfs"), &home, Some("tmpfs"), flags, Some("mode=755,size=64k"))
         .context(|| format!("cannot mount a tmpfs on {}", home.display()))?;
     let inside = |id: u32| users.filter(|users| id < users.ids.count).map_or(id, |users| users.ids.first + id);
-    let one = |(number, volume): (usize, &BlockVolume)| -> Result<Disk, OciError> {
+    let mut all: Vec<(Device, bool)> = devices.into_iter().map(|device| (device, false)).collect();
+    for volume in volumes {
         let source = volume.source.display();
         let about = fs::metadata(&volume.source).context(|| format!("cannot find the device {source}"))?;
         let device = described(&about, &volume.path).filter(|device| device.block);
-        let device = device.ok_or_else(|| format!("{source} is not a block device"))?;
+        all.push((device.ok_or_else(|| format!("{source} is not a block device"))?, volume.read_only));
+    }
+    let one = |(number, (device, read_only)): (usize, (Device, bool))| -> Result<Disk, OciError> {
         let node = home.join(number.to_string());
-        mknod(&node, SFlag::S_IFBLK, Mode::from_bits_truncate(device.mode), about.rdev())
+        let kind = if device.block { SFlag::S_IFBLK } else { SFlag::S_IFCHR };
+        mknod(&node, kind, Mode::from_bits_truncate(device.mode), makedev(device.major, device.minor))
             .map_err(io::Error::from)
             .and_then(|()| chown(&node, Some(inside(device.uid)), Some(inside(device.gid))))
             .and_then(|()| fs::set_permissions(&node, Permissions::from_mode(device.mode)))
-            .context(|| format!("cannot create a device node for {source}"))?;
-        Ok(Disk { node, device, read_only: volume.read_only })
+            .context(|| format!("cannot create a device node for {}", device.path.display()))?;
+        Ok(Disk { node, device, read_only })
     };
-    volumes.iter().enumerate().map(one).collect()
+    all.into_iter().enumerate().map(one).collect()
 }
 
 /// Whether the block device itself is read-only on the host.
@@ -566,6 +595,26 @@ mod tests {
         assert_eq!(isolation.termination_log.as_deref(), Some(Path::new("/var/log/app/words")));
         assert_eq!(disks.map(|disk| disk.device.path), ["/var/log/app/disk", "/dev/log"].map(PathBuf::from));
         assert!(!root.join("var").exists(), "nothing is made");
+    }
+
+    #[test]
+    fn assigned_device_is_mounted_where_no_node_can_be_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().canonicalize().unwrap();
+        fs::write(volume.join("earlier"), "").unwrap();
+        symlink("../sda", volume.join("link")).unwrap();
+        let needs = |path: &str, at: &str, staged: &Path| {
+            let mount = Mount { destination: at.into(), ..Mount::default() };
+            needs_mount(Path::new(path), &[mount], &[staged.to_owned()])
+        };
+        for path in ["/dev/dri/card0", "/dev/dri/earlier", "/opt/card0"] {
+            assert!(needs(path, "/dev/dri", &volume), "{path}");
+        }
+        for path in ["/dev/fuse", "/dev/dri", "/dev/dri/link"] {
+            assert!(!needs(path, "/dev/dri", &volume), "{path}");
+        }
+        assert!(!needs("/dev/dri/null", "/dev/dri", Path::new("/dev")));
+        assert!(!needs("/dev/fuse", "/dev", &volume));
     }
 
     #[test]
