@@ -124,8 +124,12 @@ impl CriRuntime {
             self.service.remove_sandbox(&sandbox.id).await?;
         }
         let group = Cgroup::at(&convert::cgroup(&spec.cgroup));
-        blocking("kill the remaining processes of a pod", move || group.destroy(Duration::from_millis(END_MS_MAX)))
-            .await
+        blocking("kill the remaining processes of a pod", move || {
+            group.destroy(Duration::from_millis(END_MS_MAX))?;
+            group.weigh_class();
+            Ok(())
+        })
+        .await
     }
 }
 
@@ -230,7 +234,14 @@ impl Runtime for CriRuntime {
         let file = dir.join(SANDBOX_FILE);
         write_json(&file, &spec).map_err(RuntimeError::io("cannot write", &file))?;
         let (group, limits) = (Cgroup::at(&convert::cgroup(&spec.cgroup)), spec.resources.clone());
-        blocking("create the pod's cgroup", move || group.create().and_then(|()| group.limit(&limits))).await?;
+        blocking("create the pod's cgroup", move || {
+            group.create()?;
+            group.limit(&limits)?;
+            group.weigh_class();
+            group.weigh_all_pods();
+            Ok(())
+        })
+        .await?;
         for volume in spec.tmpfs.iter().filter(|volume| !staging::is_mounted(&volume.path)) {
             mount_volume(volume).map_err(|error| RuntimeError::Start(in_one_line(&error)))?;
         }
@@ -258,7 +269,9 @@ impl Runtime for CriRuntime {
     async fn update_sandbox(&self, dir: &Path, limits: &Resources) -> Result<(), RuntimeError> {
         let spec: Option<SandboxSpec> = read_json(&absolute(dir)?.join(SANDBOX_FILE)).ok().flatten();
         let group = Cgroup::at(&convert::cgroup(&spec.ok_or(RuntimeError::NotRunning)?.cgroup));
-        group.limit(limits).map_err(|error| RuntimeError::Config(error.to_string()))
+        group.limit(limits).map_err(|error| RuntimeError::Config(error.to_string()))?;
+        group.weigh_class();
+        Ok(())
     }
 
     async fn remove_sandbox(&self, dir: &Path) -> Result<(), RuntimeError> {
