@@ -168,10 +168,14 @@ pub(super) fn first_line(text: &str) -> String {
 /// Returns the innermost error's message, which is clearer than those of its wrappers.
 pub(super) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let cause = first_line(&errors::root_cause(error).to_string());
-    match cause.contains("InvalidContentType") {
-        true => "it does not use TLS: if that is intended, give it an http:// endpoint in registries.yaml".to_owned(),
-        false => cause,
+    if cause.contains("InvalidContentType") {
+        return "it does not use TLS: if that is intended, give it an http:// endpoint in registries.yaml".to_owned();
     }
+    // The signature is bad if a trusted CA has the issuer's name but another key.
+    if cause.contains("certificate: UnknownIssuer") || cause.contains("certificate: BadSignature") {
+        return format!("{cause}: to trust its CA, set configs.HOST.tls.ca_file in the node's images/registries.yaml");
+    }
+    cause
 }
 
 #[cfg(test)]

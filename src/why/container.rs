@@ -328,6 +328,10 @@ fn usual(image: &str) -> &str {
 fn pull_help(message: &str) -> &'static str {
     let message = message.to_lowercase();
     let mentions = |words: &[&str]| words.iter().any(|word| message.contains(word));
+    // The second is containerd's wording.
+    if mentions(&["invalid peer certificate", "x509: "]) {
+        return "give the registry a valid certificate for its name, and make the node trust its CA";
+    }
     if mentions(&["refused", "timed out", "timeout", "unreachable", "dns", "resolve", "lookup address"]) {
         return "check that the node can reach the registry, or load the image there (`phalanx image load`) and set \
                 imagePullPolicy: IfNotPresent";

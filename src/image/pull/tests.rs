@@ -495,7 +495,7 @@ async fn private_ca_is_trusted_when_configured() {
         fs::write(fixture.store.root().join("registries.yaml"), text.to_string()).expect("writable");
     };
     write(json!({}));
-    refused(&fixture, &name, "certificate").await;
+    refused(&fixture, &name, "certificate: UnknownIssuer: to trust its CA, set configs.HOST.tls.ca_file").await;
     fs::write(fixture.path("own.pem"), own.pem()).expect("writable");
     write(json!({"ca_file": fixture.path("own.pem")}));
     pull(&fixture, &name, PullPolicy::Always).await.expect("trusted");

@@ -168,6 +168,7 @@ fn image_is_named_once_before_its_error() {
         ("ErrImagePull", "cannot pull docker.io/library/web:1: r: gone", "r: gone", "correct the image name"),
         ("SignatureValidationFailed", unsigned, "it has no signature", "sign the image"),
         // The image of a volume, not the container's own.
+        ("ErrImagePull", "r: invalid peer certificate", "r: invalid peer certificate", "give the registry a valid"),
         ("ErrImagePull", "cannot pull r/data:1: r: gone", "cannot pull r/data:1: r: gone", "correct the image name"),
     ] {
         let later = format!("Back-off pulling image \"web:1\": {reason}: {message}");
