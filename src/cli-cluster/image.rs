@@ -11,7 +11,7 @@ use phalanx_cli_base::columns::align;
 use phalanx_cli_base::error::{draws, print, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, Output, text};
-use phalanx_cluster::layout::images;
+use phalanx_cluster::layout::{NodeDir, images};
 use phalanx_image::{
     Credentials, Image, ImageService, ImageStore, Meter, PullPolicy, PullRequest, Settings, full_name, layout, load,
 };
@@ -93,26 +93,36 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
     let cluster = global.directory();
     let adds = matches!(args.command, ImageCommand::Load { .. } | ImageCommand::Pull { .. });
     // Not an error, because images may be added before a node's first start.
-    if adds && args.store.is_none() && !has_node(&cluster) {
-        warn(&format!(
-            "warning: {} has no node, so no pod can use the image yet. Images are not sent to the cluster: run this \
-             command on each node's machine, with that node's --dir",
-            cluster.display()
-        ));
-    }
+    let warning = (adds && args.store.is_none()).then(|| unused_store(&cluster)).flatten();
     let dir = args.store.unwrap_or_else(|| images(&cluster));
     let form = global.output();
     if let ImageCommand::Pull { images, docker_config } = args.command {
-        return pull(&dir, images, docker_config).await;
+        pull(&dir, images, docker_config).await?;
+    } else {
+        // These subcommands do blocking file I/O.
+        let text = tokio::task::spawn_blocking(move || execute(args.command, &dir, form)).await;
+        print(&text.map_err(CliError::new)??)?;
     }
-    // These subcommands do blocking file I/O.
-    let text =
-        tokio::task::spawn_blocking(move || execute(args.command, &dir, form)).await.map_err(CliError::new)??;
-    print(&text)
+    if let Some(warning) = warning {
+        warn(&warning);
+    }
+    Ok(())
 }
 
-fn has_node(cluster: &Path) -> bool {
-    std::fs::read_dir(cluster.join("nodes")).is_ok_and(|mut nodes| nodes.next().is_some())
+/// Returns a warning if `dir` is neither a node's directory nor that of a local cluster.
+fn unused_store(dir: &Path) -> Option<String> {
+    let has_nodes = std::fs::read_dir(dir.join("nodes")).is_ok_and(|mut nodes| nodes.next().is_some());
+    if has_nodes || NodeDir(dir.to_owned()).node_file().exists() {
+        return None;
+    }
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    Some(format!(
+        "warning: the image is stored only in {} on this machine, which no node uses. It was not sent to a cluster.\n\
+         For a running cluster, repeat this command on each node's machine with that node's --dir, or push the image \
+         to a registry. A node that you start with --dir {} will find it.",
+        images(&dir).display(),
+        dir.display()
+    ))
 }
 
 /// Pulls the images one by one, and prints each when it is complete.
@@ -279,6 +289,17 @@ fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn warning_names_a_store_that_no_node_uses() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = dir.path().join("nodes/n1");
+        let warning = unused_store(dir.path()).unwrap();
+        assert!(warning.contains(&format!("only in {}/images ", dir.path().display())), "{warning}");
+        std::fs::create_dir_all(&node).unwrap();
+        std::fs::write(NodeDir(node.clone()).node_file(), "").unwrap();
+        assert_eq!((unused_store(dir.path()), unused_store(&node)), (None, None));
+    }
 
     #[test]
     fn sizes_are_human_readable() {
