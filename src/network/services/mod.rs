@@ -540,7 +540,9 @@ impl Tables {
             return Ok(());
         }
         // Keep flows to the node's own DNS server, or a reply in flight would be lost.
-        let stale = |connection: &Connection| !(answered_here && connection.to == dns) && places.is_stale(connection);
+        let stale = |flow: &Connection| {
+            !(answered_here && flow.to == dns) && (places.is_stale(flow) || places.misses_node_port(flow))
+        };
         self.socket.forget_connections(number(Protocol::Udp), stale)
     }
 
@@ -571,13 +573,16 @@ impl Tables {
     }
 }
 
-/// Whether any port has lost an endpoint.
+/// Whether any port has lost an endpoint, got its first one, or changed its addresses.
 fn loses_endpoints(old: &[ServicePort], new: &[ServicePort]) -> bool {
     let before: HashMap<&str, &ServicePort> = old.iter().map(|port| (port.name.as_str(), port)).collect();
     let only_more = |port: &ServicePort| {
         before.get(port.name.as_str()).is_some_and(|old| {
             let stays = |endpoint| port.endpoints.contains(endpoint);
-            !old.endpoints.is_empty() && old.endpoints.iter().all(stays) && old.local_endpoints.iter().all(stays)
+            (old.port, old.node_port, old.protocol) == (port.port, port.node_port, port.protocol)
+                && (&old.cluster_ips, &old.external_ips) == (&port.cluster_ips, &port.external_ips)
+                && !old.endpoints.is_empty()
+                && old.endpoints.iter().chain(&old.local_endpoints).all(stays)
         })
     };
     !new.iter().all(only_more) || old.len() != new.len()
@@ -619,6 +624,13 @@ impl Places {
         // The same port number on another machine is not our node port, so ignore untranslated connections.
         let endpoints = self.node_ports.get(&connection.to.port());
         connection.answers != connection.to && endpoints.is_some_and(|all| !all.contains(&connection.answers))
+    }
+
+    /// Whether a flow may have begun before its node port was opened. It may also lead to another machine, but an entry
+    /// without any translation holds no state that its next packet does not restore.
+    fn misses_node_port(&self, flow: &Connection) -> bool {
+        let endpoints = self.node_ports.get(&flow.to.port());
+        (flow.answers, flow.client) == (flow.to, flow.from) && endpoints.is_some_and(|all| !all.contains(&flow.to))
     }
 }
 

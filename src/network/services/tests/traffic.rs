@@ -155,6 +155,23 @@ fn connections_live_on_when_their_endpoint_leaves_the_service() {
 }
 
 #[test]
+fn udp_client_that_began_before_a_node_port_was_opened_reaches_it() {
+    let Some(node) = Node::new() else { return };
+    // The Service is new, or gets a node port while its endpoints stay.
+    for before in [service("b"), ServicePort { node_port: None, ..udp("b") }] {
+        node.replace(vec![before]);
+        let askers = [&node.outside, &node.host].map(|from| Asker::new(from, NODE_PORT));
+        for asker in &askers {
+            assert_eq!(asker.ask().unwrap_err(), ErrorKind::ConnectionRefused);
+        }
+        node.apply(vec![udp("b")], &[]);
+        for asker in &askers {
+            assert_eq!(asker.ask().unwrap().0, "b");
+        }
+    }
+}
+
+#[test]
 fn session_affinity_survives_service_changes() {
     let Some(node) = Node::new() else { return };
     let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
