@@ -11,8 +11,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use hickory_proto::op::{Edns, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::BinEncoder;
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
+use hickory_server::net::xfer::Protocol;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use parking_lot::RwLock;
@@ -238,7 +240,14 @@ impl RequestHandler for Handler {
         if let Some(edns) = &edns {
             builder.edns(edns);
         }
-        let response = builder.build(metadata, &reply.answers, &[], &reply.authority, &[]);
+        // Some clients of SRV records take their targets' addresses only from the additional section. It is optional,
+        // so it must not cause a retry over TCP.
+        let has_targets = reply.answers.iter().any(|record| record.record_type() == RecordType::SRV);
+        let mut targets = if has_targets { self.zone.read().targets(&reply.answers) } else { Vec::new() };
+        if !targets.is_empty() && !fits(request, edns.as_ref(), &reply.answers, &targets) {
+            targets.clear();
+        }
+        let response = builder.build(metadata, &reply.answers, &[], &reply.authority, &targets);
         match to.send_response(response).await {
             Ok(info) => info,
             Err(error) => {
@@ -247,6 +256,20 @@ impl RequestHandler for Handler {
             }
         }
     }
+}
+
+/// Whether the response with these records would be sent without truncation.
+fn fits(request: &Request, edns: Option<&Edns>, answers: &[Record], additionals: &[Record]) -> bool {
+    let mut builder = MessageResponseBuilder::from_message_request(request);
+    if let Some(edns) = edns {
+        builder.edns(edns);
+    }
+    let mut bytes = Vec::new();
+    let mut encoder = BinEncoder::new(&mut bytes);
+    let is_udp = request.protocol() == Protocol::Udp;
+    encoder.set_max_size(if is_udp { request.max_payload().min(UDP_ANSWER_BYTES_MAX) } else { u16::MAX });
+    let response = builder.build(Metadata::response_from_request(&request.metadata), answers, &[], &[], additionals);
+    response.destructive_emit(&mut encoder).is_ok_and(|info| !info.truncation)
 }
 
 fn error_reply(code: ResponseCode) -> Reply {

@@ -152,6 +152,23 @@ impl Zone {
         }
     }
 
+    /// The address records of the SRV targets in an answer, which all belong to one Service.
+    pub(super) fn targets(&self, answers: &[Record]) -> Vec<Record> {
+        let targets = answers.iter().filter_map(|record| match &record.data {
+            RData::SRV(srv) => Some(&srv.target),
+            _ => None,
+        });
+        let targets: BTreeSet<&Name> = targets.collect();
+        let labels = targets.first().copied().map(labels).unwrap_or_default();
+        let Some([_, namespace, service, ..]) = labels.strip_prefix(self.domain.as_slice()) else { return Vec::new() };
+        let key = ServiceKey::new(namespace.as_str(), service.as_str());
+        let (Some(held), Some(host)) = (self.services.get(&key), self.host(&key)) else { return Vec::new() };
+        let own = held.own.iter().map(|ip| (host.clone(), *ip));
+        let endpoints = held.endpoints().filter_map(|(_, at, ip)| Some((endpoint_name(at, ip, &host)?, ip)));
+        let found: BTreeSet<(Name, IpAddr)> = own.chain(endpoints).filter(|(name, _)| targets.contains(name)).collect();
+        found.into_iter().map(|(name, ip)| record(&name, RData::from(ip))).collect()
+    }
+
     /// The SOA record for negative responses, which lets clients cache them.
     pub fn authority(&self) -> Record {
         let host = |name: &str| Name::from_ascii(name).and_then(|name| name.append_domain(&self.apex));

@@ -109,6 +109,27 @@ async fn long_response_is_truncated_over_udp_and_complete_over_tcp() {
 }
 
 #[tokio::test]
+async fn srv_answers_carry_the_addresses_of_their_targets_if_these_fit() {
+    let endpoints: Vec<_> = (1..=7).map(|n| json!({"addresses": [format!("10.244.0.{n}")]})).collect();
+    let slice = json!({"metadata": {"name": "s", "namespace": "shop", "labels": {"kubernetes.io/service-name": "db"}},
+        "addressType": "IPv4", "endpoints": endpoints, "ports": [{"name": "sql", "port": 5432}]});
+    let headless = service("db", json!({"clusterIP": "None", "clusterIPs": ["None"]}));
+    let node = Node::start(Vec::new(), [web("10.96.0.20"), headless, applied("EndpointSlice", slice)]).await;
+    let targets = |message: &Message| -> Vec<String> {
+        message.additionals.iter().map(|record| format!("{} {}", record.name, record.data)).collect()
+    };
+    let answer = node.udp("_http._tcp.web.shop.svc.cluster.local", RecordType::SRV, None).await;
+    assert_eq!(targets(&answer), ["web.shop.svc.cluster.local. 10.96.0.20"]);
+    let name = "_sql._tcp.db.shop.svc.cluster.local";
+    for whole in [node.tcp(name, RecordType::SRV).await, node.udp(name, RecordType::SRV, Some(1232)).await] {
+        assert_eq!(targets(&whole).len(), 7);
+        assert_eq!(targets(&whole)[0], "10-244-0-1.db.shop.svc.cluster.local. 10.244.0.1");
+    }
+    let short = node.udp(name, RecordType::SRV, None).await;
+    assert_eq!((short.metadata.truncation, short.answers.len(), short.additionals.len()), (false, 7, 0));
+}
+
+#[tokio::test]
 async fn external_names_are_forwarded_and_cached() {
     // The upstream is another instance of this server, with its own domain.
     let outside = Arc::new(RwLock::new(Zone::new("example.org").unwrap()));
