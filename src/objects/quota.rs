@@ -135,7 +135,11 @@ impl Registry {
             if quota::counted(quota, &names).is_empty() && !kind.is("", "Pod") && !storage {
                 continue;
             }
-            let objects = self.list(kind, Some(meta::namespace(quota)), options).await?.items;
+            let objects = match kind.custom {
+                // Only their number counts. A conversion webhook that is down must not block the whole quota.
+                Some(_) => vec![Value::Null; self.stored_count(kind, meta::namespace(quota), options).await?],
+                None => self.list(kind, Some(meta::namespace(quota)), options).await?.items,
+            };
             for object in objects.iter().filter(|object| quota::is_for(quota, kind, object)) {
                 for (name, amount) in quota::counted(quota, &quota::usage(kind, object)) {
                     let sum = used.get(&name).map_or(amount, |sum| sum.plus(&amount));

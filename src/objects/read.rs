@@ -261,6 +261,13 @@ impl Registry {
         }
     }
 
+    /// The number of stored objects of a kind in a namespace. Unlike a list, it needs no conversion webhook.
+    pub(super) async fn stored_count(&self, kind: &Kind, namespace: &str, at: &ListOptions) -> Result<usize, Status> {
+        let (consistency, revision) = self.freshness(at).await?;
+        let range = RangeRequest { revision, limit: 1, ..RangeRequest::prefix(&codec::prefix(kind, Some(namespace))) };
+        Ok(self.store.range(range, consistency).await.map_err(|error| list_status(error, false))?.count)
+    }
+
     /// Lists a built-in kind from the local replica, decoding only the fields that [`ObjectWatch::in_outline`] keeps.
     /// Yields to other tasks periodically.
     ///

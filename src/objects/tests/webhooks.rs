@@ -345,6 +345,30 @@ async fn conversion_webhook_converts_custom_objects_to_each_version() {
 }
 
 #[tokio::test]
+async fn quota_counts_custom_objects_while_their_conversion_webhook_is_down() {
+    let (cluster, _) = start().await;
+    let [v1, _] = define_widgets(&cluster).await;
+    let (registry, options) = (&cluster.registry, WriteOptions::default());
+    for name in ["a", "b"] {
+        let widget = json!({"apiVersion": "example.org/v1", "kind": "Widget", "metadata": {"name": name}});
+        registry.create(&v1, Some("default"), widget, &options).await.unwrap();
+    }
+    let (definitions, name) = (cluster.kind("customresourcedefinition"), "widgets.example.org");
+    let mut definition = registry.get(&definitions, None, name).await.unwrap();
+    definition["spec"]["versions"][0]["served"] = false.into();
+    definition["spec"]["conversion"]["webhook"]["clientConfig"]["url"] = "https://hook.example/down".into();
+    registry.update(&definitions, None, name, None, definition, &options).await.unwrap();
+
+    let (quotas, hard) = (cluster.kind("resourcequota"), json!({"count/widgets.example.org": "5", "secrets": "5"}));
+    let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "q"}, "spec": {"hard": hard}});
+    registry.create(&quotas, Some("default"), quota, &options).await.unwrap();
+    assert!(registry.recount("default").await.unwrap());
+    let quota = registry.get(&quotas, Some("default"), "q").await.unwrap();
+    assert_eq!(quota["status"]["used"]["count/widgets.example.org"], "2");
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn field_managers_are_checked_in_the_version_they_applied() {
     let (cluster, _) = start().await;
     let [v1, v2] = define_widgets(&cluster).await;
