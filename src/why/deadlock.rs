@@ -74,6 +74,21 @@ pub fn surge(pod: &Value, facts: &Facts) -> Option<Finding> {
     Some(Finding::new(obstacle).helped_by(format!("set {change} in {set}, or delete {old}")).by([written(unscheduled)]))
 }
 
+/// The cause and the advice, if a rollout keeps the old pods that fill the quota which rejects its new ones.
+pub fn quota(set: &Value, quota: &str) -> Option<(String, String)> {
+    let (setting, change) = keeps_old_pods(set)?;
+    let count = |field: &str| set["status"][field].as_i64().unwrap_or_default();
+    let old = match str_at(set, "/kind") {
+        "DaemonSet" => count("currentNumberScheduled") - count("updatedNumberScheduled"),
+        _ => count("replicas") - count("updatedReplicas"),
+    };
+    let cause = format!(
+        "The rollout is deadlocked: the old pods count against the quota, and are kept until a new pod is ready \
+         ({setting})."
+    );
+    (old > 0).then(|| (cause, format!("raise the ResourceQuota {quota}, or set {change} in {}", named(set))))
+}
+
 /// If a rollout removes no pod before a new one is ready: the setting that causes this, and the one that would not.
 fn keeps_old_pods(set: &Value) -> Option<(&'static str, &'static str)> {
     let percent = |value: &Value| value.as_str()?.strip_suffix('%')?.parse::<i64>().ok();

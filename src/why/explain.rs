@@ -31,7 +31,7 @@ pub fn explain(facts: &Facts) -> Vec<Told> {
     for pod in counting(facts) {
         let found = match str_at(object, "/kind") {
             "Pod" | "PersistentVolumeClaim" => Vec::new(),
-            "Node" => pod::held_on_node(pod, facts).into_iter().collect(),
+            "Node" => limits::held_on_node(pod, facts).into_iter().collect(),
             _ if pod::is_well(pod) => pod::reported(pod),
             _ => pod::findings(pod, facts),
         };
@@ -81,8 +81,9 @@ fn own(facts: &Facts) -> Vec<Finding> {
         "HorizontalPodAutoscaler" => autoscaler::findings(object),
         "CronJob" => schedule::findings(object, facts),
         "ResourceQuota" => limits::quota(object).into_iter().collect(),
-        "PodDisruptionBudget" => limits::budget(object).into_iter().collect(),
+        "PodDisruptionBudget" => limits::budget(object, facts).into_iter().collect(),
         "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" => webhook::findings(object, facts),
+        "CustomResourceDefinition" => webhook::conversion(object, facts).into_iter().collect(),
         _ => workload::findings(object, facts),
     }
 }

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
-    container, daemonset, deadlock, disk_space, events, history, ingress, placement, pod, service, storage, workload,
+    container, daemonset, deadlock, disk_space, events, history, ingress, placement, pod, service, storage, webhook,
+    workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
@@ -202,7 +203,7 @@ impl<A: Api> Seen<'_, A> {
             "PersistentVolumeClaim" => return self.behind_claim(object, facts).await,
             "CronJob" => ("Job", format!("/apis/batch/v1{within}/jobs")),
             "DaemonSet" if daemonset::is_nowhere(object) => ("Node", "/api/v1/nodes".to_owned()),
-            "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" => {
+            "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" | "CustomResourceDefinition" => {
                 return self.behind_hooks(object, facts).await;
             }
             _ => return Ok(()),
@@ -272,7 +273,7 @@ impl<A: Api> Seen<'_, A> {
 
     /// Fetches the Services of webhooks and their EndpointSlices.
     async fn behind_hooks(&mut self, object: &Value, facts: &mut Facts) -> Result<(), A::Error> {
-        let hooks = text::list_at(object, "/webhooks").iter().map(|hook| &hook["clientConfig"]["service"]);
+        let hooks = webhook::hooks(object).map(|hook| &hook["clientConfig"]["service"]);
         let named: BTreeSet<(&str, &str)> = hooks
             .filter(|service| service.is_object())
             .map(|service| (str_at(service, "/namespace"), str_at(service, "/name")))

@@ -2,11 +2,16 @@
 //!
 //! Pure.
 
+use phalanx_api::disruption;
 use phalanx_api::quantity::Quantity;
 use serde_json::Value;
 
-use crate::facts::{Finding, stated, written};
-use crate::text::{counted, int_at, listed, scalar};
+use crate::facts::{Facts, Finding, is_ready, stated, written};
+use crate::text::{counted, int_at, listed, name, scalar, str_at};
+
+/// More replicas do not help if they fail too.
+const UNREADY_HELP: &str =
+    "fix the pods that are not ready, or set unhealthyPodEvictionPolicy: AlwaysAllow in the budget";
 
 /// Returns a finding if the ResourceQuota is exhausted.
 pub fn quota(object: &Value) -> Option<Finding> {
@@ -27,16 +32,47 @@ pub fn quota(object: &Value) -> Option<Finding> {
 }
 
 /// Returns a finding if the PodDisruptionBudget allows no disruptions.
-pub fn budget(object: &Value) -> Option<Finding> {
-    let status = |field: &str| int_at(object, &format!("/status/{field}"));
-    let (healthy, desired, expected) = (status("currentHealthy"), status("desiredHealthy"), status("expectedPods"));
-    if expected == 0 || status("disruptionsAllowed") > 0 {
+pub fn budget(object: &Value, facts: &Facts) -> Option<Finding> {
+    if int_at(object, "/status/expectedPods") == 0 || int_at(object, "/status/disruptionsAllowed") > 0 {
         return None;
     }
-    let pods = counted(desired, "healthy pod");
-    let there = if healthy == 1 { "there is 1".to_owned() } else { format!("there are {healthy}") };
-    let finding =
-        Finding::new(format!("It allows no evictions, which blocks drains: it requires {pods}, and {there}."));
-    let finding = finding.helped_by("add replicas, or relax the budget");
+    let finding = Finding::new(format!("It allows no evictions, which blocks drains: it {}.", requirement(object)));
+    let keeps_unready = facts.pods.iter().any(|pod| !is_ready(pod) && keeps(object, pod));
+    let finding = finding.helped_by(if keeps_unready { UNREADY_HELP } else { "add replicas, or relax the budget" });
     Some(finding.by(stated(object, "DisruptionAllowed").map(written)))
+}
+
+/// Returns a finding if PodDisruptionBudgets keep the pod on a cordoned node.
+pub fn held_on_node(pod: &Value, facts: &Facts) -> Option<Finding> {
+    let node = str_at(pod, "/spec/nodeName");
+    facts.node(node).filter(|node| node["spec"]["unschedulable"] == true && !disruption::is_over(pod))?;
+    let held = |why: String| Finding::new(format!("It cannot be evicted from the cordoned node {node}: {why}."));
+    let budgets: Vec<&Value> = facts.budgets_of(pod).collect();
+    if budgets.len() > 1 {
+        let names: Vec<&str> = budgets.iter().map(|budget| name(budget)).collect();
+        let finding = held(format!("the PodDisruptionBudgets {} select it, and only one may", listed(&names)));
+        return Some(finding.helped_by("delete all but one of these budgets, or change their selectors"));
+    }
+    let budget = budgets.into_iter().find(|budget| keeps(budget, pod))?;
+    let finding = held(format!("the PodDisruptionBudget {} {}", name(budget), requirement(budget)));
+    Some(match is_ready(pod) {
+        true => finding.helped_by(format!("add replicas, or relax the budget {}", name(budget))),
+        false => finding.helped_by(UNREADY_HELP),
+    })
+}
+
+/// Whether a budget refuses the eviction of one of its pods, by the rules of the eviction API.
+fn keeps(budget: &Value, pod: &Value) -> bool {
+    let (healthy, desired) = (int_at(budget, "/status/currentHealthy"), int_at(budget, "/status/desiredHealthy"));
+    let frees_unready =
+        budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow" || (desired > 0 && healthy >= desired);
+    let is_exempt = disruption::is_over(pod) || (frees_unready && !is_ready(pod));
+    !is_exempt && int_at(budget, "/status/disruptionsAllowed") <= 0
+}
+
+/// A clause such as `requires 2 healthy pods, and there is 1`.
+fn requirement(budget: &Value) -> String {
+    let healthy = int_at(budget, "/status/currentHealthy");
+    let there = if healthy == 1 { "there is 1".to_owned() } else { format!("there are {healthy}") };
+    format!("requires {}, and {there}", counted(int_at(budget, "/status/desiredHealthy"), "healthy pod"))
 }

@@ -12,8 +12,8 @@ use phalanx_api::quantity::human_duration;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, is_ready, stated, written};
-use crate::text::{self, because, counted, int_at, list_at, str_at};
-use crate::{conditions, container, deadlock, ending, events, node, placement, storage};
+use crate::text::{self, because, counted, list_at, str_at};
+use crate::{conditions, container, deadlock, ending, events, limits, node, placement, storage};
 
 /// Whether the pod is healthy: running and ready, or succeeded, and not being deleted.
 pub fn is_well(pod: &Value) -> bool {
@@ -123,9 +123,9 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
     found.extend(containers);
     found.extend(resize(pod));
     if found.is_empty() && !is_well(pod) {
-        found.push(begins(pod, facts));
+        found.push(outlived(pod).unwrap_or_else(|| begins(pod, facts)));
     }
-    found.extend(held_on_node(pod, facts));
+    found.extend(limits::held_on_node(pod, facts));
     found
 }
 
@@ -314,20 +314,19 @@ fn begins(pod: &Value, facts: &Facts) -> Finding {
     }
 }
 
-/// Returns a finding if a PodDisruptionBudget keeps the pod on a cordoned node.
-pub fn held_on_node(pod: &Value, facts: &Facts) -> Option<Finding> {
-    let name = str_at(pod, "/spec/nodeName");
-    facts.node(name).filter(|node| node["spec"]["unschedulable"] == true)?;
-    let budget = facts.budgets_of(pod).find(|budget| int_at(budget, "/status/disruptionsAllowed") <= 0)?;
-    let (healthy, desired) = (int_at(budget, "/status/currentHealthy"), int_at(budget, "/status/desiredHealthy"));
-    let (budget, pods) = (text::name(budget), counted(desired, "healthy pod"));
-    let there = if healthy == 1 { "there is 1".to_owned() } else { format!("there are {healthy}") };
-    Some(
-        Finding::new(format!(
-            "It cannot be evicted from the cordoned node {name}: the PodDisruptionBudget {budget} requires {pods}, and {there}."
-        ))
-        .helped_by(format!("add replicas, or relax the budget {budget}")),
-    )
+/// Returns a finding if the pod would have completed, but for containers that still run.
+fn outlived(pod: &Value) -> Option<Finding> {
+    let in_state = |state: &str| -> Vec<&str> {
+        let all = list_at(pod, "/status/containerStatuses").iter();
+        all.filter(|status| status["state"][state].is_object()).map(|status| str_at(status, "/name")).collect()
+    };
+    let (done, running) = (in_state("terminated"), in_state("running"));
+    if done.is_empty() || running.is_empty() || !matches!(str_at(pod, "/spec/restartPolicy"), "Never" | "OnFailure") {
+        return None;
+    }
+    let (done, running) = (text::listed(&done), text::listed(&running));
+    let obstacle = format!("It completes only when all containers have exited. Exited: {done}. Running: {running}.");
+    Some(Finding::new(obstacle).helped_by("move sidecars to initContainers, with restartPolicy: Always"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::disk_space;
 use crate::facts::{Facts, Finding, condition, named, written};
 use crate::text::{self, because, list_at, parse_time, sentence, str_at};
-use crate::workload::suspended;
+use crate::workload::{refusal, suspended};
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     if object["spec"]["suspend"] == true {
@@ -39,7 +39,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
         ));
         found.push(finding.helped_by(format!("check why job/{name} is taking so long, or allow concurrent jobs")));
     }
-    found.extend(disk_space::finding(facts));
+    found.extend(disk_space::finding(facts).or_else(|| refusal(object, facts).filter(|_| is_late(object, facts.now))));
     found.extend(last_failure(object, facts));
     found
 }

@@ -3,6 +3,8 @@
 //! Pure. As in Kubernetes, a pod selected by any ingress NetworkPolicy accepts only connections that one of those
 //! policies allows.
 
+use std::net::Ipv4Addr;
+
 use phalanx_api::{LabelSelector, meta};
 use serde_json::Value;
 
@@ -55,8 +57,11 @@ fn mistakes(one: &str, other: &str) -> usize {
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     // The built-in `kube-dns` needs no endpoints: each node answers at its address.
     let proxy = &object["metadata"]["labels"]["service.kubernetes.io/service-proxy-name"];
-    if object["spec"]["type"] == "ExternalName" || proxy == "dns.phalanx.dev" {
+    if proxy == "dns.phalanx.dev" {
         return Vec::new();
+    }
+    if object["spec"]["type"] == "ExternalName" {
+        return alias(str_at(object, "/spec/externalName")).into_iter().collect();
     }
     let selector = text::pairs(&object["spec"]["selector"], "=").join(",");
     let mut found = Vec::new();
@@ -75,6 +80,19 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     }
     found.extend(outside(object, facts));
     found
+}
+
+/// Returns a finding if the target of an ExternalName Service cannot be a complete DNS name.
+fn alias(target: &str) -> Option<Finding> {
+    let target = target.trim_end_matches('.');
+    let unresolved = |why: &str| Finding::new(format!("Its name does not resolve: its externalName {target} {why}."));
+    if target.parse::<Ipv4Addr>().is_ok() {
+        let finding = unresolved("is an IP address, but is looked up as a name");
+        return Some(finding.helped_by("use a Service without a selector, and an EndpointSlice with that address"));
+    }
+    target.ends_with(".svc").then(|| {
+        unresolved("lacks the cluster domain").helped_by(format!("use the full name, such as {target}.cluster.local"))
+    })
 }
 
 /// A sentence that names the NetworkPolicies restricting access, if there are any.

@@ -1,4 +1,4 @@
-//! Checks whether the webhooks of a configuration are reachable.
+//! Checks whether admission and conversion webhooks are reachable.
 //!
 //! Pure. Webhooks configured with a URL are not checked.
 
@@ -12,19 +12,35 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     list_at(object, "/webhooks").iter().filter_map(|hook| finding(hook, facts)).collect()
 }
 
-fn finding(hook: &Value, facts: &Facts) -> Option<Finding> {
+/// Returns a finding if the conversion webhook of a CustomResourceDefinition is unreachable.
+pub fn conversion(object: &Value, facts: &Facts) -> Option<Finding> {
+    let why = unreachable(hooks(object).next()?, facts)?;
+    let obstacle = format!(
+        "The API server cannot reach its conversion webhook: {why}. Objects that need conversion cannot be read, \
+         written or deleted."
+    );
+    Some(Finding::new(obstacle).helped_by("start the webhook server"))
+}
+
+/// The webhooks of a configuration or of a CustomResourceDefinition.
+pub fn hooks(object: &Value) -> impl Iterator<Item = &Value> {
+    list_at(object, "/webhooks").iter().chain(object.pointer("/spec/conversion/webhook"))
+}
+
+/// Why a webhook's Service leads nowhere, if that is known.
+fn unreachable(hook: &Value, facts: &Facts) -> Option<String> {
     let service = hook["clientConfig"]["service"].as_object()?;
     let text = |field: &str| service.get(field).and_then(Value::as_str).unwrap_or_default();
     let (within, service) = (text("namespace"), text("name"));
-    let is_there = facts.others("Service")?.iter().any(|known| name(known) == service && namespace(known) == within);
-    let slices = facts.others("EndpointSlice");
-    let why = if !is_there {
-        format!("there is no Service {within}/{service}")
-    } else if slices?.iter().any(|slice| serves(slice, within, service)) {
-        return None;
-    } else {
-        format!("there are no ready endpoints for the Service {within}/{service}")
-    };
+    if !facts.others("Service")?.iter().any(|known| name(known) == service && namespace(known) == within) {
+        return Some(format!("there is no Service {within}/{service}"));
+    }
+    let is_served = facts.others("EndpointSlice")?.iter().any(|slice| serves(slice, within, service));
+    (!is_served).then(|| format!("there are no ready endpoints for the Service {within}/{service}"))
+}
+
+fn finding(hook: &Value, facts: &Facts) -> Option<Finding> {
+    let why = unreachable(hook, facts)?;
     let follows = match str_at(hook, "/failurePolicy") {
         "Ignore" => "Matching requests are admitted without it.",
         _ => "Matching requests are rejected.",

@@ -10,7 +10,7 @@ use crate::daemonset;
 use crate::events;
 use crate::facts::{Facts, Finding, condition, named, written};
 use crate::text::{self, because, counted, int_at, list_at, str_at};
-use crate::{conditions, disk_space, pod};
+use crate::{conditions, deadlock, disk_space, pod};
 
 /// The condition reason of a Deployment whose rollout has made no progress for too long.
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
@@ -131,7 +131,7 @@ pub fn to_come(facts: &Facts) -> Option<Finding> {
     (start..start + wanted).contains(&own).then(|| finding.helped_by(format!("run `phalanx why {first}`")))
 }
 
-/// Explains why the last pod creation was rejected, from a condition or from events.
+/// Explains why the last creation of a pod, or of a CronJob's job, was rejected, from a condition or from events.
 pub fn refusal(object: &Value, facts: &Facts) -> Option<Finding> {
     let (message, evidence) = match condition(object, "ReplicaFailure") {
         Some(failure) => (str_at(failure, "/message"), written(failure)),
@@ -144,12 +144,16 @@ pub fn refusal(object: &Value, facts: &Facts) -> Option<Finding> {
             (str_at(last, "/message"), events::describe(last, facts.now))
         }
     };
-    let why = message.trim_start_matches("Error creating: ");
+    let why = message.trim_start_matches("Error creating: ").trim_start_matches("Error creating job: ");
+    let what = if object["kind"] == "CronJob" { "jobs" } else { "pods" };
     if let Some(quota) = named_after(OVER_QUOTA, why).filter(|quota| has_room(quota, why, facts)) {
-        let obstacle = format!("Its pods were rejected because the ResourceQuota {quota} was full.");
+        let obstacle = format!("Its {what} were rejected because the ResourceQuota {quota} was full.");
         return Some(Finding::new(format!("{obstacle} The quota has capacity now, and creation will be retried.")));
     }
-    let finding = Finding::new(because("Its pods are rejected", why)).by([evidence]);
+    let finding = Finding::new(because(&format!("Its {what} are rejected"), why)).by([evidence]);
+    if let Some((cause, help)) = named_after(OVER_QUOTA, why).and_then(|quota| deadlock::quota(object, quota)) {
+        return Some(Finding { obstacle: format!("{} {cause}", finding.obstacle), ..finding }.helped_by(help));
+    }
     Some(match remedy(why) {
         Some(help) => finding.helped_by(help),
         None => finding,

@@ -120,3 +120,74 @@ fn deleted_definition_names_the_webhook_instead_of_its_finalizer() {
     let told = said(&of(json!({"kind": "CustomResourceDefinition", "metadata": metadata, "status": status})));
     assert!(told.contains("start that conversion webhook") && !told.contains("finalizer"), "{told}");
 }
+
+#[test]
+fn rollout_whose_old_pods_fill_the_quota_is_a_deadlock() {
+    let failure = json!({"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: q, requested: x"});
+    let told = |unavailable: u32, updated: u32| {
+        let spec = json!({"replicas": 2, "strategy": {"rollingUpdate": {"maxUnavailable": unavailable}}});
+        let status = json!({"replicas": 2, "updatedReplicas": updated, "conditions": [failure]});
+        said(&of(json!({"kind": "Deployment", "metadata": {"name": "d"}, "spec": spec, "status": status})))
+    };
+    assert!(told(0, 0).contains("ResourceQuota q, or set maxUnavailable to 1 in deployment/d"), "{}", told(0, 0));
+    assert!(!told(1, 0).contains("deadlock") && !told(0, 2).contains("deadlock"));
+}
+
+#[test]
+fn definition_names_its_unreachable_conversion_webhook() {
+    let webhook = json!({"clientConfig": {"service": {"namespace": "shop", "name": "convert"}}});
+    let definition = json!({"kind": "CustomResourceDefinition", "spec": {"conversion": {"webhook": webhook}}});
+    let told = said(&Facts { others: [("Service", Vec::new())].into(), ..of(definition.clone()) });
+    assert!(told.contains("its conversion webhook: there is no Service shop/convert."), "{told}");
+    assert_eq!(said(&of(definition)), "", "the user may not read Services");
+}
+
+#[test]
+fn budget_is_blamed_only_for_the_evictions_that_it_refuses() {
+    let node = json!({"kind": "Node", "metadata": {"name": "n1"}, "spec": {"unschedulable": true}});
+    let budget = |name: &str, policy: &str, healthy: u32| {
+        json!({"metadata": {"name": name}, "spec": {"selector": {}, "unhealthyPodEvictionPolicy": policy},
+            "status": {"currentHealthy": healthy, "desiredHealthy": 1}})
+    };
+    let told = |phase: &str, budgets: Vec<Value>| {
+        let pods = vec![pod("p", "a", json!({"nodeName": "n1"}), phase, json!([]))];
+        said(&Facts { pods, nodes: vec![node.clone()], budgets, ..of(node.clone()) })
+    };
+    assert!(told("Running", vec![budget("b", "", 0)]).contains("unhealthyPodEvictionPolicy: AlwaysAllow"));
+    assert!(told("Running", vec![budget("b", "", 1), budget("c", "", 1)]).contains("Budgets b and c select it"));
+    for (phase, policy, healthy) in [("Pending", "", 0), ("Running", "AlwaysAllow", 0), ("Running", "", 1)] {
+        let told = told(phase, vec![budget("b", policy, healthy)]);
+        assert!(!told.contains("cannot be evicted"), "{told}");
+    }
+}
+
+#[test]
+fn container_that_keeps_a_job_from_completing_is_named() {
+    let mut pod = pod("p", "a", json!({"nodeName": "n1", "restartPolicy": "Never"}), "Running", json!([]));
+    pod["status"]["containerStatuses"] = json!([
+        {"name": "work", "state": {"terminated": {"exitCode": 0}}}, {"name": "proxy", "state": {"running": {}}},
+    ]);
+    let told = said(&of(pod));
+    assert!(told.contains("Exited: work. Running: proxy.") && told.contains("restartPolicy: Always"), "{told}");
+}
+
+#[test]
+fn cron_job_reports_a_rejected_job_while_one_is_due() {
+    let told = |now: &str| {
+        let cron = json!({"kind": "CronJob", "metadata": {"name": "c"}, "spec": {"schedule": "0 * * * *"},
+            "status": {"lastScheduleTime": "2026-01-01T00:00:00Z"}});
+        let event = json!({"reason": "FailedCreate", "message": "Error creating job: no",
+            "involvedObject": {"kind": "CronJob", "name": "c"}});
+        said(&Facts { events: vec![event], now: now.parse().unwrap(), ..of(cron) })
+    };
+    assert_eq!(told("2026-01-01T01:30:00Z"), "cronjob/c: Its jobs are rejected: no.");
+    assert_eq!(told("2026-01-01T00:30:00Z"), "");
+}
+
+#[test]
+fn external_name_that_cannot_resolve_is_reported() {
+    let told = |to: &str| said(&of(json!({"kind": "Service", "spec": {"type": "ExternalName", "externalName": to}})));
+    assert!(told("192.0.2.7").contains("is an IP address"));
+    assert!(told("db.shop.svc").contains("db.shop.svc.cluster.local"));
+    assert_eq!(told("db.example.org."), "");
+}
