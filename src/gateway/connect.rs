@@ -59,6 +59,8 @@ const FIRST_SIZE: Duration = Duration::from_millis(250);
 const PING: Duration = Duration::from_secs(2);
 /// How long a client gets to close the connection. Closing it from our side may lose the last output.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client gets to read the end of a pod's output, of which the socket buffers can hold megabytes.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the input of a disconnected client is kept for a command that has not read it yet.
 const INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -233,6 +235,19 @@ fn upgrade_to_spdy(connection: Connection, head: &mut Parts, ports: bool, wanted
     Ok(response)
 }
 
+/// Waits until the client has read all output and has `closed` the connection. If the server closed it first, the
+/// client's next ping would reset it, and the unread output would be lost.
+async fn wait_for_close(stopping: &CancellationToken, closed: impl Future<Output = ()>) {
+    let stopped = async {
+        stopping.cancelled().await;
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        _ = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, closed) => {}
+        () = stopped => {}
+    }
+}
+
 impl Connection {
     /// Relays a container's streams. Returns true when the exit status was sent, and false if the client disconnects
     /// first.
@@ -305,6 +320,28 @@ impl Connection {
             () = up => false,
             finished = down => finished,
             () = self.stopping.cancelled() => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_client_gets_time_to_read_unless_the_server_stops() {
+        let (stopping, minute) = (CancellationToken::new(), Duration::from_secs(60));
+        for (stops, reading, expected) in
+            [(false, minute, minute), (false, 60 * minute, OUTPUT_DRAIN_TIMEOUT), (true, minute, CLOSE_TIMEOUT)]
+        {
+            if stops {
+                stopping.cancel();
+            }
+            let start = Instant::now();
+            wait_for_close(&stopping, sleep(reading)).await;
+            assert_eq!(start.elapsed().as_secs(), expected.as_secs());
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::websocket::resize;
-use super::{CLOSE_TIMEOUT, Connection, INPUT_DRAIN_TIMEOUT, PING, Wanted};
+use super::{CLOSE_TIMEOUT, Connection, INPUT_DRAIN_TIMEOUT, PING, Wanted, wait_for_close};
 use crate::{Destination, Streams, Way};
 use phalanx_api::Status;
 use phalanx_runtime::attach::{self, Channel};
@@ -271,7 +271,7 @@ pub async fn remote_command(
         };
         let _ = tokio::time::timeout(STREAMS_DEADLINE, gathered).await;
         let is_complete = streams.len() == expected;
-        let Some(error) = streams.remove("error").filter(|_| is_complete) else { return };
+        let Some(error) = streams.remove("error").filter(|_| is_complete) else { return false };
         let (stdout, stderr) = (streams.remove("stdout"), streams.remove("stderr"));
         let stdin = pieces(streams.remove("stdin")).flat_map(|piece| {
             let Some(bytes) = piece else { return futures::stream::iter(vec![attach::Frame::end_of(Channel::Stdin)]) };
@@ -296,18 +296,26 @@ pub async fn remote_command(
                 _ => Ok(()),
             }
         });
-        connection.relay(wanted, Box::pin(from_client), Box::pin(to_client)).await;
+        let finished = connection.relay(wanted, Box::pin(from_client), Box::pin(to_client)).await;
         for stream in [&stdout, &stderr, &Some(error)].into_iter().flatten() {
             stream.finish().await;
         }
+        finished
     };
     let mut serve = std::pin::pin!(serve);
-    let _ = tokio::select! {
+    let finished = tokio::select! {
         // The client has disconnected, but its last input may still be buffered.
-        () = &mut speaking => tokio::time::timeout(INPUT_DRAIN_TIMEOUT, serve).await,
-        // The client closes the connection after reading everything.
-        () = &mut serve => tokio::time::timeout(CLOSE_TIMEOUT, speaking).await,
+        () = &mut speaking => {
+            let _ = tokio::time::timeout(INPUT_DRAIN_TIMEOUT, serve).await;
+            return;
+        }
+        finished = &mut serve => finished,
     };
+    if finished {
+        wait_for_close(&connection.stopping, speaking).await;
+    } else {
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, speaking).await;
+    }
 }
 
 /// The data that a client sends on a stream; empty if it did not open the stream.

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::{CLOSE_TIMEOUT, Connection, PING, Wanted};
+use super::{CLOSE_TIMEOUT, Connection, PING, Wanted, wait_for_close};
 use crate::{Destination, Streams, Way};
 use phalanx_api::Status;
 use phalanx_runtime::TerminalSize;
@@ -105,18 +105,20 @@ pub async fn remote_command(connection: Connection, socket: WebSocket, wanted: W
         .flat_map(move |message| futures::stream::iter(frames(dialect.read(message))));
     let to_client = (&mut to).with(move |frame: Frame| ready(Ok::<_, axum::Error>(dialect.message(frame))));
     if connection.relay(wanted, &mut from, Box::pin(to_client)).await {
-        good_bye(to, from).await;
+        wait_for_close(&connection.stopping, close(to, from)).await;
     }
 }
 
+/// Closes the WebSocket, and waits briefly for the client to do the same.
+pub async fn good_bye<T>(to: impl Sink<Message> + Unpin, from: impl Stream<Item = T> + Unpin) {
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, close(to, from)).await;
+}
+
 /// Closes the WebSocket and waits for the client to do the same. Unread input would otherwise reset the connection.
-pub async fn good_bye<T>(mut to: impl Sink<Message> + Unpin, mut from: impl Stream<Item = T> + Unpin) {
-    let closing = async {
-        let normal = CloseFrame { code: close_code::NORMAL, reason: "".into() };
-        let _ = to.send(Message::Close(Some(normal))).await;
-        while from.next().await.is_some() {}
-    };
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+async fn close<T>(mut to: impl Sink<Message> + Unpin, mut from: impl Stream<Item = T> + Unpin) {
+    let normal = CloseFrame { code: close_code::NORMAL, reason: "".into() };
+    let _ = to.send(Message::Close(Some(normal))).await;
+    while from.next().await.is_some() {}
 }
 
 /// Converts a client message to frames for the container.
@@ -210,7 +212,7 @@ pub async fn forward_ports(connection: Connection, socket: WebSocket, ports: Vec
         () = connection.stopping.cancelled() => false,
     };
     if finished {
-        good_bye(to, from).await;
+        wait_for_close(&connection.stopping, close(to, from)).await;
     }
 }
 
