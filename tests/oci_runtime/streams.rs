@@ -109,10 +109,28 @@ async fn slow_attached_client_does_not_block_main_process() {
     drop((active, stdin));
     // More output than a pipe holds, with no reader.
     logged(&node, "got flood\n").await;
+    let lost = tokio::time::timeout(TIMEOUT, stalled.control.wait()).await.expect("the client is notified");
+    assert!(lost.message.unwrap().contains("the output is incomplete"));
     drop(stalled);
     let again = container.attach().await.unwrap();
     again.stdin.unwrap().write_all(b"two\n").await.unwrap();
     logged(&node, "got two\n").await;
+}
+
+#[tokio::test]
+async fn attached_client_that_reads_slowly_gets_all_output() {
+    let Some(node) = node() else { return };
+    node.runtime.create_sandbox(node.pod("p")).await.unwrap();
+    let spec = ContainerSpec { stdin: true, ..node.spec("p", "c", "read word; head -c 3000000 /dev/zero") };
+    let container = node.start(spec).await;
+    let mut session = container.attach().await.unwrap();
+    session.stdin.as_mut().unwrap().write_all(b"go\n").await.unwrap();
+    let (mut stdout, mut chunk, mut total) = (session.stdout.take().unwrap(), vec![0; 32 * 1024], 0);
+    while let count @ 1.. = tokio::time::timeout(TIMEOUT, stdout.read(&mut chunk)).await.expect("output").unwrap() {
+        total += count;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!((total, session.control.wait().await.code), (3_000_000, 0));
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ use crate::{
 /// The timeout for an answer from a running shim.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT: Duration = Duration::from_millis(5);
-/// How far an attached client may fall behind before it is dropped.
+/// The capacity of an attached client's pipes; see `held`.
 const FOLLOWER_BYTES: i32 = 1024 * 1024;
 
 /// Makes the names of the console sockets in one directory unique.
@@ -250,7 +250,7 @@ impl Container for OciContainer {
                 Some(file) => (None, Some(Box::pin(pipe::Sender::from_owned_fd(file)?) as _)),
                 None => (None, None),
             };
-            let control = WatchControl { exit: self.exit.clone(), terminal, _link: link };
+            let control = WatchControl::new(self.exit.clone(), terminal, link);
             let stderr = (!self.spec.tty).then_some(stderr);
             Ok(Session { stdin, stdout: Some(stdout), stderr, control: Arc::new(control) })
         };

@@ -1,15 +1,18 @@
 //! The shim's state for one container: copies its output to the log and to attached clients, and keeps its stdin for
 //! them.
 //!
-//! Never blocks: a client that does not read is dropped and the container keeps running. Driven by `shim`.
+//! Never blocks. The container's output waits for a slow client, but a client that has stopped reading is dropped and
+//! the container keeps running. Driven by `shim`.
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use nix::fcntl::{FcntlArg, fcntl};
+use rustix::io::ioctl_fionread;
 
 use super::cgroup::Cgroup;
 use super::wire::{self, Answer, Main};
@@ -18,6 +21,8 @@ use crate::{ContainerSpec, ExitStatus, terminal};
 
 /// The maximum output to drain after all writers have exited.
 const DRAIN_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How long a container's output waits for a client that does not read.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub enum Phase {
     /// `launch` is running.
@@ -43,6 +48,8 @@ pub struct Held {
     /// The socket on which the terminal is received.
     pub console: Option<UnixListener>,
     pub followers: Vec<Follower>,
+    /// The clients that have missed output, and have not been notified yet.
+    pub dropped: Vec<u64>,
     /// When SIGKILL was first sent to the whole container.
     pub killed_at: Option<Instant>,
     log: LogFile,
@@ -70,6 +77,21 @@ pub struct Follower {
     pub client: u64,
     pub stdout: Option<File>,
     pub stderr: Option<File>,
+    /// Since when the client has had too much unread output.
+    pub behind_since: Option<Instant>,
+}
+
+impl Follower {
+    /// Records whether one of the client's pipes is a quarter full. The remaining room is for the output that is
+    /// drained when the container exits, and for partly filled pages.
+    pub fn measure(&mut self) {
+        let is_behind = |pipe: &File| {
+            let capacity = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).map_or(0, i32::unsigned_abs);
+            ioctl_fionread(pipe).is_ok_and(|unread| unread > u64::from(capacity / 4))
+        };
+        let behind = self.stdout.iter().chain(&self.stderr).any(is_behind);
+        self.behind_since = behind.then(|| self.behind_since.unwrap_or_else(Instant::now));
+    }
 }
 
 /// Makes a descriptor non-blocking.
@@ -90,6 +112,7 @@ impl Held {
             input: None,
             console: None,
             followers: Vec::new(),
+            dropped: Vec::new(),
             killed_at: None,
             records: Vec::new(),
         }
@@ -100,6 +123,11 @@ impl Held {
             Phase::Running(main) => Some(main.pid),
             _ => None,
         }
+    }
+
+    /// Whether the output must not be read until a client has caught up.
+    pub fn is_paused(&self) -> bool {
+        self.followers.iter().filter_map(|follower| follower.behind_since).any(|since| since.elapsed() < STALL_TIMEOUT)
     }
 
     /// Receives the main process's terminal, which was sent before the process became ready.
@@ -142,7 +170,12 @@ impl Held {
                 Stream::Stderr => &mut follower.stderr,
             };
             // Drop the client after a partial write too, since its stream would have a gap.
-            to.as_mut().is_none_or(|to| matches!(to.write(&buffer[..count]), Ok(written) if written == count))
+            let stays =
+                to.as_mut().is_none_or(|to| matches!(to.write(&buffer[..count]), Ok(written) if written == count));
+            if !stays {
+                self.dropped.push(follower.client);
+            }
+            stays
         });
         count
     }

@@ -50,6 +50,8 @@ const LEFTOVERS_POLL_MS: u16 = 5;
 /// The poll interval for processes that survive SIGKILL because an NFS server does not respond, and the interval
 /// between forced unmounts.
 const STUCK_POLL_MS: u16 = 1_000;
+/// The poll interval while a container's output waits for an attached client.
+const PAUSED_POLL_MS: u16 = 5;
 const READ_BYTES: usize = 32 * 1024;
 
 /// Runs the shim for the sandbox in `dir` until it is shut down. `users` is the lock file that keeps the [`rootless`]
@@ -199,6 +201,7 @@ impl Shim {
                     }
                 }
             }
+            self.check_followers();
             self.enforce_fencing();
             self.abort_stuck_nfs();
             if self.leaving {
@@ -212,8 +215,11 @@ impl Shim {
     /// Waits until something is ready or due.
     fn wait(&self) -> io::Result<Vec<Event>> {
         let held = || self.containers.values();
+        let reading: Vec<(&PathBuf, &Held)> = self.containers.iter().filter(|(_, held)| !held.is_paused()).collect();
         let timeout = if self.leaving || held().any(|held| matches!(held.phase, Phase::Ending { .. })) {
             PollTimeout::from(LEFTOVERS_POLL_MS)
+        } else if reading.len() < self.containers.len() {
+            PollTimeout::from(PAUSED_POLL_MS)
         } else if let Some(poll_ms) = held().filter_map(|held| Bound::of(&held.spec).next_look_ms()).min() {
             PollTimeout::from(poll_ms)
         } else if !self.pod.nfs.is_empty() && held().any(|held| held.killed_at.is_some()) {
@@ -224,7 +230,7 @@ impl Shim {
         let mut known: Vec<(Event, BorrowedFd<'_>)> =
             vec![(Event::Signals, self.signals.as_fd()), (Event::Listener, self.listener.as_fd())];
         known.extend(self.clients.iter().map(|client| (Event::Client(client.id), client.stream.as_fd())));
-        for (dir, held) in &self.containers {
+        for (dir, held) in reading {
             let outputs = [(Stream::Stdout, &held.stdout), (Stream::Stderr, &held.stderr)];
             known.extend(
                 outputs
@@ -302,6 +308,19 @@ impl Shim {
         let sent = line(answer).and_then(|line| Ok(send(&client.stream, &line, &files)? == line.len()));
         if !sent.unwrap_or(false) {
             self.forget_client(id);
+        }
+    }
+
+    /// Measures how far attached clients are behind, and notifies those that have missed output.
+    fn check_followers(&mut self) {
+        let mut dropped = Vec::new();
+        for held in self.containers.values_mut() {
+            held.followers.iter_mut().for_each(Follower::measure);
+            dropped.append(&mut held.dropped);
+        }
+        for id in dropped {
+            let why = "the output is incomplete, because the client stopped reading it; see the container's log";
+            self.answer(id, &Answer::Failed(why.to_owned()), None);
         }
     }
 
@@ -554,6 +573,8 @@ impl Shim {
             done.push((dir.clone(), killed_for_memory, memory_peak_bytes));
         }
         for (dir, killed_for_memory, memory_peak_bytes) in done {
+            // A client that was dropped during the drain must learn that before the exit.
+            self.check_followers();
             let Some(Held { phase: Phase::Ending { mut exit, refusal, .. }, .. }) = self.containers.remove(&dir) else {
                 continue;
             };
@@ -630,7 +651,7 @@ impl Shim {
         let held = running.ok_or_else(|| io::Error::other("the container is not running"))?;
         let mut files = files.into_iter().map(|file| nonblocking(file).map(File::from));
         let (stdout, stderr) = (files.next().transpose()?, files.next().transpose()?);
-        held.followers.push(Follower { client, stdout, stderr });
+        held.followers.push(Follower { client, stdout, stderr, behind_since: None });
         if held.spec.stdin_once && !held.spec.tty {
             return Ok(held.input.take());
         }

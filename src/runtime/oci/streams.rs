@@ -8,12 +8,13 @@ use std::os::fd::OwnedFd;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::task::AbortHandle;
 
 use super::client::Link;
 use super::held::nonblocking;
 use super::wire::Answer;
+use crate::attach::SESSION_LOST;
 use crate::{
     ExitStatus, Input, Output, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE, SessionControl, TerminalSize,
     seen_end, terminal,
@@ -90,10 +91,26 @@ impl SessionControl for ExecControl {
 
 /// Controls an attach session. Dropping it detaches the client.
 pub struct WatchControl {
-    pub exit: watch::Receiver<Option<ExitStatus>>,
-    pub terminal: Option<Terminal>,
+    exit: watch::Receiver<Option<ExitStatus>>,
+    terminal: Option<Terminal>,
     /// The shim sends output for as long as this connection is open.
-    pub _link: Link,
+    link: tokio::sync::Mutex<Link>,
+    /// Why the shim has dropped this client.
+    dropped: OnceCell<String>,
+}
+
+impl WatchControl {
+    /// `link` is the connection on which the attach was requested.
+    pub fn new(exit: watch::Receiver<Option<ExitStatus>>, terminal: Option<Terminal>, link: Link) -> Self {
+        Self { exit, terminal, link: tokio::sync::Mutex::new(link), dropped: OnceCell::new() }
+    }
+
+    /// Resolves only if the shim drops this client.
+    async fn wait_until_dropped(&self) -> String {
+        let answer = self.link.lock().await.answer().await;
+        let Ok(Answer::Failed(why)) = answer else { return std::future::pending().await };
+        why
+    }
 }
 
 #[async_trait]
@@ -103,6 +120,12 @@ impl SessionControl for WatchControl {
     }
 
     async fn wait(&self) -> ExitStatus {
-        seen_end(&self.exit).await
+        tokio::select! {
+            biased;
+            why = self.dropped.get_or_init(|| self.wait_until_dropped()) => {
+                ExitStatus::exited(START_ERROR_EXIT_CODE).because(SESSION_LOST, why.as_str())
+            }
+            exit = seen_end(&self.exit) => exit,
+        }
     }
 }
