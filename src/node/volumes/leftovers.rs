@@ -1,16 +1,17 @@
 //! Unmounts what a killed agent left on the host: CSI volumes, and mounts that privileged containers made in volumes
-//! with `mountPropagation: Bidirectional`.
+//! with `mountPropagation: Bidirectional`. The latter are also unmounted when their pod's volumes are removed.
 //!
 //! An agent that stops cleanly has drivers unmount their volumes. After a kill they stay mounted, and removing the
 //! agent's directory would delete their data. They are therefore detached, as a reboot would do; a later agent has the
 //! drivers undo the rest. Must never unmount what an administrator mounted for the agent, such as a disk for all
 //! volumes.
+use std::io;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::csi;
+use super::{csi, tree};
 use crate::Layout;
 use phalanx_runtime::proc;
 
@@ -21,6 +22,27 @@ use phalanx_runtime::proc;
 pub fn unmount(agent: &Path) -> Result<(), String> {
     let mounted: Vec<PathBuf> = proc::mounts().map(|mount| mount.mount_point).collect();
     detach_mounts(agent, Path::new(csi::KUBELET), &mounted)
+}
+
+/// Removes the directory of a pod whose containers have ended. What is mounted inside is detached and keeps its files.
+pub(super) fn remove(pod: &Path) -> io::Result<()> {
+    remove_with(pod, || proc::mounts().map(|mount| mount.mount_point).collect())
+}
+
+/// The mounts are listed only after a failure, since few pods leave any.
+fn remove_with(pod: &Path, mounted: impl FnOnce() -> Vec<PathBuf>) -> io::Result<()> {
+    tree::remove(pod).or_else(|error| {
+        let real = pod.canonicalize().map_err(|_| error)?;
+        let inside: Vec<PathBuf> = mounted().into_iter().filter(|at| at.starts_with(&real) && *at != real).collect();
+        // Otherwise unmounting the copy of a host's directory would also unmount the original's submounts.
+        for place in &inside {
+            let _ = mount(None::<&str>, place, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
+        }
+        for place in inside.iter().rev() {
+            let _ = umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+        }
+        tree::remove(pod)
+    })
 }
 
 /// `mounted` lists all mount points, each after those that it is stacked on.
@@ -49,7 +71,6 @@ fn detach_mounts(agent: &Path, kubelet: &Path, mounted: &[PathBuf]) -> Result<()
 mod tests {
     use std::os::unix::fs::symlink;
 
-    use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};
     use serde_json::json;
 
@@ -100,5 +121,40 @@ mod tests {
         };
         let left = std::thread::scope(|scope| scope.spawn(work).join());
         assert_eq!(left.unwrap(), [volumes, elsewhere]);
+    }
+
+    #[test]
+    fn mounts_in_a_removed_volume_are_detached_and_their_sources_are_kept() {
+        if !nix::unistd::geteuid().is_root() {
+            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
+            return eprintln!("skipped: mounting needs root");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let (pod, host, disk) = (root.join("pod"), root.join("host"), root.join("host/disk"));
+        let (copy, log) = (pod.join("volume/copy"), pod.join("volume/log"));
+        let work = || {
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            let set = |at: &Path, flags| mount(None::<&str>, at, None::<&str>, flags, None::<&str>).unwrap();
+            set(Path::new("/"), MsFlags::MS_REC | MsFlags::MS_PRIVATE);
+            for place in [&host, &disk] {
+                std::fs::create_dir(place).unwrap();
+                mount(Some("tmpfs"), place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+                set(place, MsFlags::MS_SHARED);
+            }
+            let data = disk.join("data");
+            std::fs::create_dir_all(&copy).unwrap();
+            for file in [&data, &log] {
+                std::fs::write(file, "kept").unwrap();
+            }
+            for (from, to) in [(&host, &copy), (&data, &log)] {
+                mount(Some(from), to, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>).unwrap();
+            }
+            remove_with(&pod, || mounted(&root)).unwrap();
+            assert!(!pod.exists() && data.exists());
+            mounted(&root)
+        };
+        let left = std::thread::scope(|scope| scope.spawn(work).join());
+        assert_eq!(left.unwrap(), [host, disk]);
     }
 }

@@ -735,7 +735,7 @@ fn nfs(
 }
 
 fn discard(path: &Path) {
-    if let Err(error) = tree::remove(path) {
+    if let Err(error) = leftovers::remove(path) {
         tracing::warn!(dir = %path.display(), %error, "cannot remove a volume");
     }
 }
