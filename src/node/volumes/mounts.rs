@@ -181,9 +181,9 @@ impl PodVolumes {
         {
             return Err(format!("subPath {path:?} must be relative and without '..'"));
         }
-        let destination = Path::new("/").join(&wanted.mount_path);
-        if destination.components().any(|part| part == Component::ParentDir) || destination == Path::new("/") {
-            return Err("it must be a path below / without '..'".to_owned());
+        let destination = destination(wanted);
+        if destination == Path::new("/") {
+            return Err("it must be a path below /".to_owned());
         }
         let read_only = volume.read_only || wanted.read_only == Some(true);
         let propagation = match wanted.mount_propagation.as_deref() {
@@ -199,7 +199,7 @@ impl PodVolumes {
             sub_path: sub_path.map(PathBuf::from),
             // As with the kubelet, even in a read-only volume such as a missing optional ConfigMap.
             create_sub_path: true,
-            destination: destination.components().collect(),
+            destination,
             read_only,
             recursive_read_only: read_only
                 && matches!(wanted.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible")),
@@ -208,17 +208,38 @@ impl PodVolumes {
     }
 }
 
+/// Returns a mount's absolute path in the container. As with a kubelet, `mountPath` may be relative or contain `..`.
+fn destination(mount: &VolumeMount) -> PathBuf {
+    let mut path = PathBuf::from("/");
+    for part in Path::new(&mount.mount_path).components() {
+        if part == Component::ParentDir {
+            path.pop();
+        } else if let Component::Normal(name) = part {
+            path.push(name);
+        }
+    }
+    path
+}
+
 /// Returns the paths inside `volume` at which one of the pod's containers mounts another volume.
 pub(super) fn nested(pod: &Pod, volume: &str) -> Vec<PathBuf> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let regular = spec.containers.iter().chain(spec.init_containers.iter().flatten()).map(|of| &of.volume_mounts);
     let ephemeral = spec.ephemeral_containers.iter().flatten().map(|of| &of.volume_mounts);
-    let path = |mount: &VolumeMount| Path::new("/").join(&mount.mount_path);
+    // In most images `/var/run` is a link to `/run`, which puts the token inside a volume at `/run/secrets`.
+    let paths = |mount: &VolumeMount| {
+        let path = destination(mount);
+        match path.strip_prefix("/var/run") {
+            Ok(below) => vec![Path::new("/run").join(below), path.clone()],
+            Err(_) => vec![path.clone()],
+        }
+    };
     let is_whole = |mount: &VolumeMount| mount.sub_path.iter().chain(&mount.sub_path_expr).all(String::is_empty);
     let mut points = Vec::new();
     for mounts in regular.chain(ephemeral).flatten() {
-        for outer in mounts.iter().filter(|mount| mount.name == volume && is_whole(mount)).map(path) {
-            points.extend(mounts.iter().filter_map(|inner| Some(path(inner).strip_prefix(&outer).ok()?.to_owned())));
+        for outer in mounts.iter().filter(|mount| mount.name == volume && is_whole(mount)).map(destination) {
+            let inner = mounts.iter().flat_map(paths);
+            points.extend(inner.filter_map(|inner| Some(inner.strip_prefix(&outer).ok()?.to_owned())));
         }
     }
     // Names that begin with `..` leave the volume, or belong to its updates.
@@ -314,6 +335,23 @@ mod tests {
     }
 
     #[test]
+    fn mount_path_is_normalized() {
+        for path in ["a/b", "//a/./b/", "/x/../a/b", "../../a/b"] {
+            let found = mounts(json!([{"name": "data", "mountPath": path}])).unwrap();
+            assert_eq!(places(&found)[0], ("/v/data", "/a/b"), "{path}");
+        }
+    }
+
+    #[test]
+    fn volume_at_run_secrets_has_a_mount_point_for_the_token() {
+        let mounts = json!([{"name": "own", "mountPath": "/run/secrets"},
+                            {"name": "token", "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount"}]);
+        let pod = json!({"spec": {"containers": [{"name": "c", "volumeMounts": mounts}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        assert!(nested(&pod, "own").contains(&PathBuf::from("kubernetes.io/serviceaccount")));
+    }
+
+    #[test]
     fn device_appears_at_the_requested_path() {
         let disk = Made { is_block: true, ..Made::at("/dev/sdb".into(), true) };
         let volumes = PodVolumes::new([("disk".to_owned(), disk)].into(), Vec::new());
@@ -353,7 +391,7 @@ mod tests {
                 json!({"name": "data", "mountPath": "/d", "subPathExpr": "$(NO)"}),
                 "subPathExpr \"$(NO)\" needs NO, which the container's environment lacks",
             ),
-            (json!({"name": "data", "mountPath": "/d/../x"}), "it must be a path below / without '..'"),
+            (json!({"name": "data", "mountPath": "/d/.."}), "it must be a path below /"),
             (
                 json!({"name": "data", "mountPath": "/d", "mountPropagation": "Bidirectional"}),
                 "only privileged containers propagate mounts to the host",
