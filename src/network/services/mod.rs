@@ -197,7 +197,11 @@ impl ServiceFilter {
 #[async_trait]
 impl ServiceTable for ServiceFilter {
     async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
-        self.with(move |tables| tables.replace(all)).await?;
+        self.with(move |tables| {
+            let all = tables.permitted(all);
+            tables.replace(all)
+        })
+        .await?;
         self.forget_unanswered();
         Ok(())
     }
@@ -207,6 +211,7 @@ impl ServiceTable for ServiceFilter {
             // The state stays unknown unless the kernel accepts the whole change.
             let known =
                 tables.known.take().ok_or("the kernel's state is unknown, so all services must be replaced first")?;
+            let changed = tables.permitted(changed);
             Ok(tables.apply(known, changed, &removed)?)
         })
         .await?;
@@ -284,6 +289,15 @@ impl Tables {
                 Ranges { pods: cluster.pods_v6.map(IpNet::V6), own: own.map(IpNet::V6), mixed }
             }
         }
+    }
+
+    /// Removes external addresses that are in the Service range. Users choose them freely, and must not receive
+    /// traffic for a cluster IP, such as DNS over TCP. No real network is in that range, or the node would not start.
+    fn permitted(&self, mut ports: Vec<ServicePort>) -> Vec<ServicePort> {
+        for port in &mut ports {
+            port.external_ips.retain(|ip| !self.config.cluster.services().any(|range| range.contains(ip)));
+        }
+        ports
     }
 
     // ---- changes -------------------------------------------------------------------------------------------------------------

@@ -141,6 +141,21 @@ fn service_without_endpoints_rejects_and_deleted_service_is_unknown() {
 }
 
 #[test]
+fn an_external_ip_in_the_service_range_gets_no_traffic() {
+    let Some(node) = Node::new() else { return };
+    let external_ips = ["10.96.0.10", "203.0.113.7"].map(|ip| ip.parse().unwrap()).to_vec();
+    let tenant = ServicePort { external_ips, ..service("b") };
+    let check = || {
+        assert_eq!(node.pods[0].ask("10.96.0.10:80").unwrap_err(), ErrorKind::ConnectionRefused);
+        assert_eq!(names(&answers(&node.pods[0], EXTERNAL, 1)), "b");
+    };
+    node.replace(vec![tenant.clone()]);
+    check();
+    node.apply(vec![tenant], &[]);
+    check();
+}
+
+#[test]
 fn connections_live_on_when_their_endpoint_leaves_the_service() {
     let Some(node) = Node::new() else { return };
     node.replace(vec![service("b"), udp("b")]);
