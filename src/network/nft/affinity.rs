@@ -5,7 +5,7 @@
 //! members   service's fields . address . port                                      the valid endpoints, written by Phalanx
 //! ```
 //! A connection passes these rules in order: [`Rule::stay`], [`Rule::return_to`], [`Rule::forget`], [`Rule::remember`],
-//! and then a rule that sends it to the remembered endpoint.
+//! and [`Rule::return_to`] again.
 use std::time::Duration;
 
 use super::rule::{Field, KEY, Rule};

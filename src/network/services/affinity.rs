@@ -1,7 +1,6 @@
 //! A backup of the kernel's session affinity maps, which are lost if another program deletes the table.
 //!
-//! A client that first connected after the last backup is assigned by its address hash again. That gives the same
-//! endpoint unless the Service has changed meanwhile.
+//! A client that first connected after the last backup is assigned again.
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -10,8 +10,8 @@
 //! address.
 //!
 //! For session affinity, the kernel records each client's endpoint (`nft::Memory`) until the client is idle for
-//! `timeoutSeconds` or the endpoint leaves the Service. The first choice is a hash of the client's address (rendezvous
-//! hashing over fixed slots), so all nodes agree without coordination, and nothing is lost when an agent dies.
+//! `timeoutSeconds` or the endpoint leaves the Service. As in kube-proxy, each node then chooses at random. The record
+//! outlives the agent.
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::net::{IpAddr, SocketAddr};
@@ -28,7 +28,7 @@ pub const MASQUERADE_MARK: u32 = 0x4000;
 pub const REJECT: &str = "reject";
 /// The first index of this node's local endpoints in the endpoint maps.
 const NEAR: u32 = 1 << 16;
-/// The hash seed. It only has to be the same on all nodes; the key distinguishes Services.
+/// The seed of the hash for clients that the kernel has no room to record.
 const SEED: u32 = 0x7068_616c;
 
 /// The sets and maps of a table.
@@ -159,7 +159,7 @@ impl Face {
 pub struct Pick {
     /// Whether to pick among this node's local endpoints.
     near: bool,
-    /// The affinity timeout. If set, the first pick is by source hash instead of random.
+    /// The affinity timeout.
     sticky_s: Option<u32>,
     count: u32,
 }
@@ -167,14 +167,6 @@ pub struct Pick {
 impl Pick {
     fn offset(self) -> u32 {
         if self.near { NEAR } else { 0 }
-    }
-
-    fn field(self) -> Field {
-        let (modulus, offset) = (self.count, self.offset());
-        match self.sticky_s {
-            Some(_) => Field::SourceHash { modulus, seed: SEED, offset },
-            None => Field::Random { modulus, offset },
-        }
     }
 
     fn memory(self, face: Face) -> Option<Memory<'static>> {
@@ -275,11 +267,15 @@ impl ChainSpec {
         let first = Field::Random { modulus: 1, offset: pick.offset() };
         let key = |number| -> Vec<Field> { self.face.key().iter().copied().chain([number]).collect() };
         let endpoints = self.face.endpoints().name();
+        let (modulus, offset) = (pick.count, pick.offset());
+        let mut choice = Field::Random { modulus, offset };
         if let Some(memory) = pick.memory(self.face) {
             rules.extend([matching().stay(&memory), matching().return_to(&memory), matching().forget(&memory)]);
-            rules.push(matching().remember(&memory, &key(pick.field()), endpoints));
+            rules.extend([matching().remember(&memory, &key(choice), endpoints), matching().return_to(&memory)]);
+            // If the map is full, a hash keeps the client at one endpoint until the endpoints change.
+            choice = Field::SourceHash { modulus, seed: SEED, offset };
         }
-        for number in [pick.field(), first] {
+        for number in [choice, first] {
             rules.push(matching().dnat_from(&key(number), endpoints));
         }
     }
@@ -305,9 +301,8 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
     let of = |address: &&IpAddr| Ip::of(**address) == ip;
     let spread = |near: bool| {
         let endpoints = if near { &port.local_endpoints } else { &port.endpoints };
-        let endpoints: Vec<SocketAddr> = endpoints.iter().copied().filter(|e| Ip::of(e.ip()) == ip).collect();
+        let slots: Vec<SocketAddr> = endpoints.iter().copied().filter(|e| Ip::of(e.ip()) == ip).collect();
         let sticky_s = port.affinity_s;
-        let slots = if sticky_s.is_some() && endpoints.len() > 1 { slots(&endpoints) } else { endpoints };
         // Local endpoints start at index `NEAR`, far above any real endpoint count.
         let count = u32::try_from(slots.len()).unwrap_or(NEAR).min(NEAR);
         (count > 0).then_some(Spread { pick: Pick { near, sticky_s, count }, slots })
@@ -385,29 +380,6 @@ pub fn number(protocol: Protocol) -> u8 {
     }
 }
 
-/// The initial endpoints for session affinity. A client's address selects a slot, and rendezvous hashing gives each
-/// slot an endpoint. All nodes get the same result, and adding or removing an endpoint changes only its own slots.
-fn slots(endpoints: &[SocketAddr]) -> Vec<SocketAddr> {
-    // Several slots per endpoint give an even spread. Using only two sizes keeps the count stable.
-    let count: u32 = if endpoints.len() <= 16 { 64 } else { 1024 };
-    let best = |slot: u32| endpoints.iter().copied().max_by_key(|endpoint| (weight(slot, *endpoint), *endpoint));
-    (0..count).filter_map(best).collect()
-}
-
-/// FNV-1a with MurmurHash3's finalizer, which is stable across nodes and versions.
-fn weight(slot: u32, endpoint: SocketAddr) -> u64 {
-    let address = match endpoint.ip() {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
-    let bytes = slot.to_be_bytes().into_iter().chain(address).chain(endpoint.port().to_be_bytes());
-    let hash =
-        bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
-    let hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
-    let hash = (hash ^ (hash >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
-    hash ^ (hash >> 33)
-}
-
 /// The first and last address of each network of this IP version. Nested networks are omitted, because ranges must not
 /// overlap.
 fn ranges(nets: &[IpNet], ip: Ip) -> Vec<(IpAddr, IpAddr)> {
@@ -480,20 +452,6 @@ mod tests {
         for set in [Ip::V4, Ip::V6].into_iter().flat_map(sets) {
             let given = if let Some(Gives::Values(types)) = &set.gives { types.len() } else { 0 };
             assert!(set.key.len().max(given) <= TYPES_MAX, "{set:?}");
-        }
-    }
-
-    #[test]
-    fn removing_an_endpoint_moves_only_its_own_clients() {
-        let endpoints: Vec<SocketAddr> = (1..=8).map(|n| SocketAddr::from(([10, 244, n, 2], 80))).collect();
-        let before = slots(&endpoints);
-        let after = slots(&endpoints[1..]);
-        for endpoint in &endpoints {
-            let had = before.iter().filter(|e| *e == endpoint).count();
-            assert!((1..=24).contains(&had), "{endpoint} has {had} of 64 slots");
-        }
-        for (before, after) in before.iter().zip(&after) {
-            assert!(before == after || *before == endpoints[0], "{before} moved to {after}");
         }
     }
 

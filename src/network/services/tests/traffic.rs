@@ -190,7 +190,7 @@ fn udp_client_that_began_before_a_node_port_was_opened_reaches_it() {
 fn session_affinity_survives_service_changes() {
     let Some(node) = Node::new() else { return };
     let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
-    // Try each, because a new endpoint takes its share of the slots.
+    // Try each, because a client that is assigned again may get the same endpoint.
     for first in ["a", "b", "c"] {
         node.replace(vec![sticky(first)]);
         for address in [VIP, NODE_PORT] {
@@ -239,17 +239,24 @@ fn session_affinity_survives_table_deletion() {
 #[test]
 fn session_affinity_expires_after_timeout() {
     let Some(node) = Node::new() else { return };
-    let sticky = |pods| ServicePort { affinity_s: Some(1), ..service(pods) };
-    node.replace(vec![sticky("abc")]);
-    let at_first = names(&answers(&node.host, VIP, 5));
-    let other = if at_first == "a" { "b" } else { "a" };
-    node.apply(vec![sticky(other)], &[]);
-    assert_eq!(names(&answers(&node.host, VIP, 1)), other);
-    node.apply(vec![sticky("abc")], &[]);
+    // Each port is a session of its own. With twenty, all stay by chance less than once in a billion runs.
+    let sticky = |pods: &str| -> Vec<ServicePort> {
+        let port = |port: u16| ServicePort {
+            name: format!("default/web:{port}"),
+            port,
+            node_port: None,
+            affinity_s: Some(1),
+            ..service(pods)
+        };
+        (1..=20).map(port).collect()
+    };
+    let round = || -> String { (1..=20).map(|port| node.host.ask(&format!("10.96.0.20:{port}")).unwrap().0).collect() };
+    node.replace(sticky("abc"));
+    let at_first = round();
     while node.host.command("nft", "list map ip phalanx-services-10.244.1.0 clients").contains("elements") {
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert_eq!(names(&answers(&node.host, VIP, 1)), at_first);
+    assert_ne!(round(), at_first);
 }
 
 #[test]
