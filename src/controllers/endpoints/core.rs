@@ -14,6 +14,7 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::topology::{self, Zones};
 use crate::ownership::{Labels, controller_of, controller_reference};
 use crate::pods::failover::Doubt;
 use crate::pods::{is_finished, is_ready, is_terminating, node_name};
@@ -30,8 +31,6 @@ const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// The manager of slices that mirror Endpoints.
 pub const MIRROR: &str = "endpointslicemirroring-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
-/// The annotations that request automatic topology hints, in order of precedence.
-const TOPOLOGY_MODES: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 pub const LEGACY_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 
@@ -191,16 +190,10 @@ fn endpoint(
     }
 }
 
-/// An endpoint's topology hints, from its Service's `trafficDistribution` (Kubernetes' `trafficdist`). The
-/// annotation for automatic hints takes precedence, and means `PreferSameZone`.
+/// An endpoint's topology hints, from its Service's `trafficDistribution` (Kubernetes' `trafficdist`).
 fn hints(service: &Service, endpoint: &Endpoint) -> Option<EndpointHints> {
     let is_ready = endpoint.conditions.as_ref().and_then(|of| of.ready) == Some(true);
-    let mode = TOPOLOGY_MODES.iter().find_map(|key| service.metadata.annotations.as_ref()?.get(*key));
-    let distribution = match mode.map(String::as_str) {
-        Some("Auto" | "auto") => "PreferSameZone",
-        _ => service.spec.as_ref()?.traffic_distribution.as_deref()?,
-    };
-    let for_nodes = match distribution {
+    let for_nodes = match service.spec.as_ref()?.traffic_distribution.as_deref()? {
         "PreferClose" | "PreferSameZone" => None,
         "PreferSameNode" => endpoint.node_name.clone().map(|name| vec![ForNode { name }]),
         _ => return None,
@@ -255,12 +248,23 @@ pub fn plan(
     zone: &dyn Fn(&str) -> Option<String>,
     slices: &[Arc<EndpointSlice>],
 ) -> Plan {
+    plan_with_zones(service, pods, zone, slices, &Zones::new())
+}
+
+/// Like [`plan`], with the capacities that automatic topology hints need.
+pub(super) fn plan_with_zones(
+    service: &Service,
+    pods: &[Arc<Pod>],
+    zone: &dyn Fn(&str) -> Option<String>,
+    slices: &[Arc<EndpointSlice>],
+    zones: &Zones,
+) -> Plan {
     let mut whole = Plan::default();
     let mut rest = slices.to_vec();
     for family in families(service) {
         let (own, others) = rest.into_iter().partition(|slice| slice.address_type == family.name());
         rest = others;
-        let part = plan_family(service, family, pods, zone, &own);
+        let part = plan_family(service, family, pods, zone, &own, zones);
         whole.create.extend(part.create);
         whole.update.extend(part.update);
         whole.delete.extend(part.delete);
@@ -275,7 +279,9 @@ fn plan_family(
     pods: &[Arc<Pod>],
     zone: &dyn Fn(&str) -> Option<String>,
     slices: &[Arc<EndpointSlice>],
+    zones: &Zones,
 ) -> Plan {
+    let is_auto = topology::is_auto(service);
     let mut groups: BTreeMap<Ports, BTreeMap<&str, Endpoint>> = BTreeMap::new();
     let has_ready = pods.iter().any(|pod| is_ready(pod) && !is_terminating(pod) && !is_finished(pod));
     for pod in pods.iter().filter(|pod| !is_finished(pod)) {
@@ -283,8 +289,11 @@ fn plan_family(
         let ports = ports_of(service, pod);
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let mut endpoint = endpoint(service, pod, address, has_ready, zone);
-        endpoint.hints = hints(service, &endpoint);
+        endpoint.hints = hints(service, &endpoint).filter(|_| !is_auto);
         groups.entry(ports).or_default().insert(uid, endpoint);
+    }
+    if is_auto {
+        topology::assign(groups.values_mut().flat_map(|group| group.values_mut()), zones);
     }
     let mut sorted: Vec<&Arc<EndpointSlice>> = slices.iter().collect();
     sorted.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));

@@ -15,6 +15,7 @@ mod fixed;
 mod legacy;
 mod mirror;
 mod slices;
+mod topology;
 
 pub use api::ApiService;
 pub use dns::DnsService;

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
 use super::core::{self, Plan};
+use super::topology::{self, Capacity, Zones};
 use crate::index::Index;
 use crate::ownership::{Labels, key_of};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
@@ -32,6 +33,8 @@ pub struct EndpointSlices {
     services: Mutex<Labelled<Service>>,
     pods: Mutex<Labelled<Pod>>,
     slices: Mutex<Index<EndpointSlice>>,
+    /// The nodes that count for automatic topology hints, by name.
+    capacities: Mutex<HashMap<String, Capacity>>,
     synced: Synced,
 }
 
@@ -92,7 +95,8 @@ impl EndpointSlices {
             services: Mutex::default(),
             pods: Mutex::default(),
             slices: Mutex::default(),
-            synced: Synced::of(3),
+            capacities: Mutex::default(),
+            synced: Synced::of(4),
         }
     }
 
@@ -176,6 +180,24 @@ impl EndpointSlices {
         keys.extend(self.slices.lock().shown(event).and_then(|slice| core::owner(slice)).map(Key::from));
     }
 
+    fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
+        let (node, now) = match event {
+            InformerEvent::Applied { new, .. } => (new, topology::capacity(new)),
+            InformerEvent::Deleted(old) => (old, None),
+            InformerEvent::Resynced => return self.synced.mark(3),
+        };
+        let name = node.metadata.name.clone().unwrap_or_default();
+        let before = match now.clone() {
+            Some(now) => self.capacities.lock().insert(name, now),
+            None => self.capacities.lock().remove(&name),
+        };
+        if before != now {
+            let services = self.services.lock();
+            let concerned = services.index.all().filter(|service| topology::is_auto(service));
+            keys.extend(concerned.map(|service| Key::from(key_of(&service.metadata))));
+        }
+    }
+
     fn selected(&self, service: &Service, selector: &Labels) -> Vec<Arc<Pod>> {
         let pods = self.pods.lock();
         let keys = label_of(service).and_then(|label| pods.by_label.get(&label));
@@ -207,11 +229,12 @@ impl Reconciler for EndpointSlices {
     const NAME: &'static str = "endpointslices";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let (services, pods, slices) = (Arc::clone(self), Arc::clone(self), Arc::clone(self));
+        let (services, pods, slices, nodes) = (Arc::clone(self), Arc::clone(self), Arc::clone(self), Arc::clone(self));
         vec![
             feed(self.watches.services.subscribe(), move |event, keys| services.on_service(event, keys)),
             feed(self.watches.pods.subscribe(), move |event, keys| pods.on_pod(event, keys)),
             feed(self.watches.endpoint_slices.subscribe(), move |event, keys| slices.on_slice(event, keys)),
+            feed(self.watches.nodes.subscribe(), move |event, keys| nodes.on_node(event, keys)),
         ]
     }
 
@@ -239,7 +262,11 @@ impl Reconciler for EndpointSlices {
             slices.owned_by(service.metadata.uid.as_deref().unwrap_or_default())
         };
         let zone = |node: &str| nodes.get(node)?.metadata.labels.as_ref()?.get(ZONE_LABEL).cloned();
-        let plan = core::plan(&service, &pods, &zone, &slices);
+        let zones = match topology::is_auto(&service) {
+            true => topology::zones(self.capacities.lock().values()),
+            false => Zones::new(),
+        };
+        let plan = core::plan_with_zones(&service, &pods, &zone, &slices, &zones);
         if !plan.is_empty() {
             self.carry_out(plan).await?;
         }

@@ -249,20 +249,30 @@ fn endpoints_written_by_hand_become_slices_of_one_family_each() {
 #[test]
 fn endpoint_hints_follow_the_traffic_distribution() {
     let hints = |distribution: &str, changes: &[(&str, Value)]| {
-        let mut service = service(json!({"trafficDistribution": distribution}));
-        if distribution == "Auto" {
-            let mode = ("service.kubernetes.io/topology-mode".to_owned(), distribution.to_owned());
-            service.metadata.annotations = Some([mode].into());
-        }
+        let service = service(json!({"trafficDistribution": distribution}));
         let plan = plan(&service, &[pod(1, changes)], &zone, &[]);
         serde_json::to_value(&plan.create[0].endpoints.as_ref().unwrap()[0].hints).unwrap()
     };
     let zone = json!([{"name": "z1"}]);
-    for distribution in ["Auto", "PreferClose", "PreferSameZone"] {
+    for distribution in ["PreferClose", "PreferSameZone"] {
         assert_eq!(hints(distribution, &[]), json!({"forZones": zone}), "{distribution}");
     }
     assert_eq!(hints("PreferSameNode", &[]), json!({"forNodes": [{"name": "n1"}], "forZones": zone}));
     assert_eq!(hints("PreferSameZone", &[("/spec/nodeName", json!("n2"))]), Value::Null, "nobody knows its zone");
     let unready = [("/status/conditions/0/status", json!("False"))];
     assert_eq!(hints("PreferSameZone", &unready), Value::Null);
+}
+
+#[test]
+fn automatic_hints_take_precedence_and_follow_the_zones_cpu() {
+    let mut service = service(json!({"trafficDistribution": "PreferSameZone"}));
+    service.metadata.annotations = Some([("service.kubernetes.io/topology-mode".to_owned(), "Auto".to_owned())].into());
+    let hints = |zones: &[&str]| {
+        let zones = zones.iter().map(|zone| ((*zone).to_owned(), 1_000)).collect();
+        let slices = carried_out(&[], plan_with_zones(&service, &pods(2), &zone, &[], &zones));
+        assert!(plan_with_zones(&service, &pods(2), &zone, &slices, &zones).is_empty());
+        json!(endpoints(&slices).into_iter().map(|endpoint| endpoint.hints).collect::<Vec<_>>())
+    };
+    assert_eq!(hints(&["z1", "z2"]), json!([{"forZones": [{"name": "z1"}]}, {"forZones": [{"name": "z2"}]}]));
+    assert_eq!(hints(&["z1"]), json!([null, null]));
 }
