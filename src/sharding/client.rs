@@ -35,8 +35,6 @@ const RETRY_MAX: Duration = Duration::from_millis(100);
 /// How long a call still waits after its node's session has ended. The last replies of a node that leaves can arrive
 /// after that news.
 const LAST_REPLY_WAIT: Duration = Duration::from_millis(100);
-/// How long a call that has lost its connection waits for the transport to remove that connection.
-const DISCONNECT_WAIT: Duration = Duration::from_millis(250);
 /// Longer timeouts are shortened to this, about 49 days.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
 
@@ -332,14 +330,6 @@ impl Target {
                 return Err(self.interrupted(format_args!("node {node} was lost")).into());
             }
         };
-        if matches!(reply, Err(AskError::NoConnection { .. })) {
-            // The transport reports the node as connected for a moment longer. A call that is repeated at once must
-            // wait for the next owner, and not fail on the same connection.
-            let end = Instant::now() + DISCONNECT_WAIT;
-            while route.transport.is_connected(node) && Instant::now() < end {
-                sleep(RETRY_MIN).await;
-            }
-        }
         Err(Attempt::Failed(match reply {
             Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(Refusal::Retry(reason))) => return Err(Attempt::Retry(reason)),

@@ -99,7 +99,8 @@ impl Request {
             self.ask_own(body).await?
         } else {
             let link = self.link().await?;
-            self.ask_link(&link, &body).await?
+            let answer = self.ask_link(&link, &body).await;
+            self.after_loss(&link, answer).await?
         };
         self.outcome(status, reply)
     }
@@ -202,7 +203,26 @@ impl Request {
             let _ = send.set_priority(BODY_PRIORITY);
             Ok(stream::quic(send, recv, Some(permit)))
         };
-        timeout_at(self.deadline, opening).await.unwrap_or_else(|_| Err(self.timed_out()))
+        let opened = timeout_at(self.deadline, opening).await.unwrap_or_else(|_| Err(self.timed_out()));
+        self.after_loss(&link, opened).await
+    }
+
+    /// Delays a failure on a closed connection until its link is removed, which happens once the data that arrived
+    /// before the close is handled. Otherwise the caller would find the node connected, and fail on the same link again.
+    async fn after_loss<T>(&self, link: &Arc<Link>, result: Result<T, AskError>) -> Result<T, AskError> {
+        if matches!(result, Err(AskError::NoConnection { .. }))
+            && link.conn.close_reason().is_some()
+            && let Some(slot) = self.own.peer(&self.node)
+        {
+            let (mut links, mut phase) = (slot.links(), self.own.phase.subscribe());
+            let removed = links.wait_for(|now| now.as_ref().is_none_or(|now| !Arc::ptr_eq(now, link)));
+            tokio::select! {
+                biased;
+                _ = timeout_at(self.deadline, removed) => {}
+                _ = phase.wait_for(|p| *p != Phase::Running) => {}
+            }
+        }
+        result
     }
 
     /// Returns the link to the node, waiting for it until the deadline.

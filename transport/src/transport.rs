@@ -258,6 +258,9 @@ impl Transport {
     }
 
     /// Returns whether `node` is connected. Always true for this node.
+    ///
+    /// A closed connection counts until its last messages are handled and its loss is reported. A request that fails
+    /// because of the loss returns only after that, unless its deadline comes first.
     pub fn is_connected(&self, node: &str) -> bool {
         self.is_own(node) || self.node.peer(node).is_some_and(|slot| slot.link().is_some())
     }

@@ -403,3 +403,23 @@ async fn closed_transport_drops_its_handlers() {
     close(&[&a]).await;
     assert_eq!(within(dropped.recv()).await, None);
 }
+
+#[tokio::test]
+async fn a_request_fails_on_a_closed_connection_only_when_the_node_is_disconnected() {
+    for is_stream in [false, true] {
+        let ca = Ca::new();
+        let mut config = ca.config("a", 1);
+        // On this thread, the transport can remove the link only while the test waits.
+        config.driver = Some(tokio::runtime::Handle::current());
+        let (a, b) = (Transport::start(config).expect("starts"), ca.start("b", 1));
+        connect(&a, &b).await;
+        a.remove_peer("b");
+        let error = match is_stream {
+            true => a.open_stream("b", "echo", bytes::Bytes::new(), TIMEOUT).await.err(),
+            false => echo(&a, "b", "echo").await.err(),
+        };
+        assert_eq!(error, Some(phalanx_transport::AskError::NoConnection { node: "b".into() }));
+        assert!(!a.is_connected("b"));
+        close(&[&a, &b]).await;
+    }
+}
