@@ -20,6 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 use url::{Position, Url};
 
+use super::groups::Groups;
 use super::token::{KeySet, Token, Verification};
 use crate::callout::{trust, tunnel};
 
@@ -52,6 +53,8 @@ pub struct Keys {
     tried: tokio::sync::Mutex<Option<Tried>>,
     waiting: Arc<Semaphore>,
     pace: Duration,
+    /// The distributed groups that this issuer's tokens refer to.
+    pub groups: Groups,
 }
 
 impl Keys {
@@ -64,6 +67,7 @@ impl Keys {
             tried: tokio::sync::Mutex::default(),
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             pace,
+            groups: Groups::default(),
         }
     }
 
@@ -99,12 +103,12 @@ impl Keys {
         asking.await.unwrap_or_else(|error| Err(error.to_string()))
     }
 
-    /// Fetches the token that holds a distributed claim, trusting the same CAs as for the keys.
+    /// Fetches the token that holds a distributed claim, trusting the same CAs as for the keys. Has no deadline.
     ///
     /// # Errors
     /// Why the fetch failed.
     pub async fn claim_token(&self, endpoint: &str, access_token: Option<&str>) -> Result<String, String> {
-        let body = within_deadline(get(endpoint, &self.authorities, access_token)).await?;
+        let body = get(endpoint, &self.authorities, access_token).await?;
         Ok(String::from_utf8_lossy(&body).trim().to_owned())
     }
 
@@ -145,7 +149,7 @@ impl Keys {
     }
 }
 
-async fn within_deadline<T>(fetch: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+pub async fn within_deadline<T>(fetch: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let fetched = tokio::time::timeout(DEADLINE, fetch).await;
     fetched.unwrap_or_else(|_| Err(format!("no response within {} s", DEADLINE.as_secs())))
 }

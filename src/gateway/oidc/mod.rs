@@ -5,6 +5,7 @@
 //! config  the file: trusted issuers, audiences and claim mappings ── claims (pure) ──▶ User
 //! token   parses a JSON Web Token and verifies its signature (pure)
 //! keys    caches an issuer's keys; refreshes them periodically, and when a token names an unknown key
+//! groups  caches distributed groups
 //! ```
 //! A rejected token gets 401, and the reason is logged at most once a second. An unreachable issuer delays only
 //! requests that need an unknown key or a distributed claim. This module must contact only the configured issuers, and
@@ -12,6 +13,7 @@
 
 mod claims;
 mod config;
+mod groups;
 mod keys;
 mod token;
 
@@ -30,7 +32,7 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use self::config::Issuer;
-use self::keys::Keys;
+use self::keys::{Keys, within_deadline};
 use self::token::{Token, Verification};
 use super::flow;
 use super::user::User;
@@ -139,11 +141,19 @@ impl Issuers {
         let Some((name, source)) = issuer.distributed_groups(claims).map_err(|why| refused(&why))? else {
             return Ok(None);
         };
-        let place = keys.place().ok_or_else(flow::full)?;
         let endpoint = source["endpoint"].as_str().unwrap_or_default();
-        let text = keys.claim_token(endpoint, source["access_token"].as_str()).await.map_err(|why| refused(&why))?;
-        drop(place);
-        let token = Token::read(&text).map_err(|why| refused(&format!("the response is not a token: {why}")))?;
+        let access_token = source["access_token"].as_str();
+        let response = keys.groups.response(endpoint, access_token, tokio::time::Instant::now());
+        let text = match response.get() {
+            Some(text) => text,
+            None => {
+                let _place = keys.groups.place().ok_or_else(flow::full)?;
+                // If a shared fetch fails, the waiting requests try in turn, so the deadline covers the wait too.
+                let fetch = response.get_or_try_init(|| keys.claim_token(endpoint, access_token));
+                within_deadline(fetch).await.map_err(|why| refused(&why))?
+            }
+        };
+        let token = Token::read(text).map_err(|why| refused(&format!("the response is not a token: {why}")))?;
         let (signer, keys) = self.issuer_of(&token).ok_or_else(|| refused("their issuer is not configured"))?;
         self.verify(signer, keys, &token).await?;
         let groups = token.claims.get(name).ok_or_else(|| refused("the response does not contain the claim"))?;

@@ -216,7 +216,13 @@ async fn distributed_groups_must_be_signed_by_a_configured_issuer() {
         issuers.fetch_groups(issuer, keys, &claims).await.map_err(|status| status.http_code())
     };
     let good = mock.token("phalanx", 60);
-    assert_eq!(fetch(&good).await, Ok(Some(("jti".to_owned(), json!("j")))));
+    let (first, second) = tokio::join!(fetch(&good), fetch(&good));
+    assert_eq!(first, Ok(Some(("jti".to_owned(), json!("j")))));
+    assert_eq!((second, mock.asked()), (first, 3), "two documents for the keys, and one for the groups");
+    // Requests that wait for keys do not keep others from fetching their groups.
+    let waiting: Vec<_> = std::iter::from_fn(|| keys.place()).collect();
+    assert!(fetch(&mock.token("phalanx", 120)).await.is_ok());
+    drop(waiting);
     let unsigned = format!("{}.{}", good.rsplit_once('.').unwrap().0, URL_SAFE_NO_PAD.encode([0_u8; 64]));
     for bad in [unsigned, mock.token("another", 60), Mock::start().await.token("phalanx", 60)] {
         assert_eq!(fetch(&bad).await, Err(401));
