@@ -26,6 +26,11 @@ pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub const BALANCED: &str = "phalanx.dev/load-balancer-address";
 /// The annotation with the node that serves that address.
 pub const BALANCED_BY: &str = "phalanx.dev/load-balancer-node";
+/// The condition that replaces both annotations. With it, the address in the status is one that this cluster allocated.
+/// While it is true, its message is the name of the node that serves the address.
+pub const ANNOUNCED: &str = "phalanx.dev/Announced";
+/// The declared feature of a node that understands [`ANNOUNCED`].
+pub const ANNOUNCED_FEATURE: &str = "PhalanxAnnouncedCondition";
 
 /// An IP family, as in `ipFamilies`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -147,9 +152,15 @@ pub fn holdings(service: &Object) -> BTreeSet<Holding> {
     held.extend(node_ports.filter_map(port_number).map(Holding::NodePort));
     if text(spec, "type") == "LoadBalancer" {
         let address = annotation(service, BALANCED).and_then(|address| address.parse().ok());
-        held.extend(address.map(Holding::LoadBalancer));
+        held.extend(address.or_else(|| announced(&service["status"])).map(Holding::LoadBalancer));
     }
     held
+}
+
+/// The address in a status that has the condition [`ANNOUNCED`].
+fn announced(status: &Value) -> Option<IpAddr> {
+    let is_ours = status["conditions"].as_array()?.iter().any(|condition| condition["type"] == ANNOUNCED);
+    status["loadBalancer"]["ingress"][0]["ip"].as_str().filter(|_| is_ours)?.parse().ok()
 }
 
 /// The allocations that a Service still needs.

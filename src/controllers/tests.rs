@@ -35,6 +35,7 @@ mod dns;
 mod failover;
 mod garbage;
 mod job;
+mod load_balancers;
 mod policies;
 mod ranges;
 mod workloads;

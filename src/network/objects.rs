@@ -47,7 +47,7 @@ pub const FOLLOWED: &[Followed] = &[
         group: "",
         version: "v1",
         kind: "Service",
-        fields: &["spec", "status.loadBalancer", "metadata.annotations"],
+        fields: &["spec", "status.loadBalancer", "status.conditions", "metadata.annotations"],
         only_with: None,
     },
     Followed {

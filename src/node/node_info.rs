@@ -36,6 +36,7 @@ use super::volumes::csi::Drivers;
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
 use phalanx_api::runtime_class;
+use phalanx_api::service::ANNOUNCED_FEATURE;
 use phalanx_network::ingress::{INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
@@ -239,6 +240,7 @@ impl NodeInfo {
             allocatable: Some(self.allocatable()),
             capacity: Some(self.capacity()),
             conditions: Some(self.conditions()),
+            declared_features: Some(vec![ANNOUNCED_FEATURE.to_owned()]),
             node_info: Some(NodeSystemInfo {
                 architecture: go_arch().to_owned(),
                 boot_id: phalanx_sys::boot_id(),

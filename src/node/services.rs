@@ -28,7 +28,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus, Service};
 use parking_lot::{Mutex, RwLock};
 use phalanx_actors::{Actor, Ctx, Exit};
-use phalanx_api::service::{BALANCED, BALANCED_BY};
+use phalanx_api::service::{ANNOUNCED, BALANCED, BALANCED_BY};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -75,8 +75,16 @@ const TABLE_RETRY_MS: u64 = 1_000;
 fn held_here(service: &Service, node: &str) -> Option<Ipv4Addr> {
     let annotation = |name: &str| service.metadata.annotations.as_ref()?.get(name);
     let is_balanced = service.spec.as_ref()?.type_.as_deref() == Some("LoadBalancer");
-    annotation(BALANCED_BY).filter(|holder| is_balanced && *holder == node)?;
-    annotation(BALANCED)?.parse().ok()
+    let (holder, address) = match annotation(BALANCED) {
+        Some(address) => (annotation(BALANCED_BY)?, address),
+        None => {
+            let status = service.status.as_ref()?;
+            let condition =
+                status.conditions.iter().flatten().find(|of| of.type_ == ANNOUNCED && of.status == "True")?;
+            (&condition.message, status.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.as_ref()?)
+        }
+    };
+    address.parse().ok().filter(|_| is_balanced && holder == node)
 }
 
 /// This node's view of the cluster's Services.
@@ -669,6 +677,22 @@ mod tests {
             _ = futures::future::join_all(kept) => {}
             written = timeout(Duration::from_secs(3_600), are_written) => written.unwrap(),
         }
+    }
+
+    #[test]
+    fn a_node_learns_its_load_balancer_addresses_from_the_condition_or_else_from_annotations() {
+        let feed = phalanx_network::objects::FOLLOWED.iter().find(|row| row.kind == "Service").unwrap();
+        let held = |annotations: Value| {
+            let condition = json!({"type": ANNOUNCED, "status": "True", "reason": "NodeChosen", "message": "n1",
+                "lastTransitionTime": "2026-01-01T00:00:00Z"});
+            let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}, "conditions": [condition]});
+            let service =
+                json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}, "status": status});
+            let Ok(Some(Object::Service(service))) = Object::parse("Service", feed.reduce(&service)) else { panic!() };
+            ["n1", "n2"].map(|node| held_here(&service, node).map(|address| address.octets()[3]))
+        };
+        assert_eq!(held(json!({})), [Some(1), None]);
+        assert_eq!(held(json!({BALANCED: "192.0.2.2", BALANCED_BY: "n2"})), [None, Some(2)]);
     }
 
     #[test]

@@ -212,7 +212,10 @@ impl Registry {
             }
             // Only the controller knows the valid load balancer addresses.
             Holding::LoadBalancer(address) => {
-                let field = format!("metadata.annotations[{}]", service::BALANCED);
+                let field = match meta::annotation(object, service::BALANCED) {
+                    Some(_) => format!("metadata.annotations[{}]", service::BALANCED),
+                    None => "status.loadBalancer.ingress[0].ip".to_owned(),
+                };
                 let taken = format!("another service has the address {address}");
                 (field, json!(address.to_string()), None, taken)
             }

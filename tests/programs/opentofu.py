@@ -12,10 +12,7 @@ terraform {
   }
 }
 
-# As docs/services.md advises. Otherwise every plan would remove the annotations of the LoadBalancer Service.
-provider "kubernetes" {
-  ignore_annotations = ["^phalanx[.]dev/load-balancer-"]
-}
+provider "kubernetes" {}
 
 variable "color" { default = "blue" }
 

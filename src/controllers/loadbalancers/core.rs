@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, Service, ServiceSpec, ServiceStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-use phalanx_api::service::{BALANCED, BALANCED_BY};
+use phalanx_api::service::{ANNOUNCED, ANNOUNCED_FEATURE, BALANCED, BALANCED_BY};
 use phalanx_network::load_balancer::{AddressPool, Networks, ON_NETWORKS};
 
 /// The `spec.loadBalancerClass` that this cluster serves, besides Services without a class.
@@ -52,19 +54,36 @@ pub fn is_ours(service: &Service) -> bool {
 
 /// The address that a service was given. Its status still has it after a client has replaced the annotations.
 pub fn address(service: &Service) -> Option<Ipv4Addr> {
-    annotated(service).or_else(|| {
-        let status = service.status.as_ref().filter(|_| is_ours(service))?;
-        status.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.as_ref()?.parse().ok()
-    })
+    reserved(service).or_else(|| shown(service).filter(|_| is_ours(service)))
 }
 
-fn annotated(service: &Service) -> Option<Ipv4Addr> {
+/// The address that the store has reserved for a Service.
+fn reserved(service: &Service) -> Option<Ipv4Addr> {
+    annotated(service).or_else(|| announcement(service).and_then(|_| shown(service)))
+}
+
+pub fn annotated(service: &Service) -> Option<Ipv4Addr> {
     service.metadata.annotations.as_ref()?.get(BALANCED)?.parse().ok()
+}
+
+fn shown(service: &Service) -> Option<Ipv4Addr> {
+    service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.as_ref()?.parse().ok()
+}
+
+/// A Service's condition [`ANNOUNCED`].
+pub fn announcement(service: &Service) -> Option<&Condition> {
+    service.status.as_ref()?.conditions.iter().flatten().find(|condition| condition.type_ == ANNOUNCED)
 }
 
 /// The address that `other` keeps from `service`. An outdated status does not take an address from its holder.
 pub fn taken_by(other: &Service, service: &Service) -> Option<Ipv4Addr> {
-    annotated(other).or_else(|| address(other).filter(|address| annotated(service) != Some(*address)))
+    reserved(other).or_else(|| address(other).filter(|address| reserved(service) != Some(*address)))
+}
+
+/// Whether a node is of an earlier version, which reads only the annotations.
+pub fn needs_annotations(node: &Node) -> bool {
+    let mut features = node.status.iter().flat_map(|status| status.declared_features.iter().flatten());
+    !features.any(|feature| feature == ANNOUNCED_FEATURE)
 }
 
 /// Whether a node can announce addresses: it is ready, and its pods have an isolated network.
@@ -98,6 +117,7 @@ pub fn plan(service: &Service, view: &View<'_>) -> Plan {
     let is_far = !able.iter().any(|node| is_near(node));
     able.retain(|node| is_far || is_near(node));
     let now = service.metadata.annotations.as_ref().and_then(|all| all.get(BALANCED_BY));
+    let now = now.or_else(|| announcement(service).map(|condition| &condition.message));
     let node = now.filter(|now| able.contains(now));
     // Rendezvous hashing spreads the addresses, and moves only those of a node that leaves.
     let node = node.or_else(|| able.into_iter().max_by_key(|node| weight(address, node)));
@@ -151,6 +171,28 @@ pub fn status(service: &Service, plan: &Plan) -> ServiceStatus {
     };
     let balancer = LoadBalancerStatus { ingress: plan.address.map(|address| vec![ingress(address)]) };
     ServiceStatus { load_balancer: Some(balancer), ..service.status.clone().unwrap_or_default() }
+}
+
+/// A Service's desired conditions. Unrelated ones are kept.
+pub fn conditions(service: &Service, plan: &Plan, now: Timestamp) -> Vec<Condition> {
+    let mut conditions = service.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    let (status, reason, message) = match plan.node.as_deref() {
+        Some(node) => ("True", "NodeChosen", node),
+        None => ("False", "NoNode", "no node can announce the address"),
+    };
+    if plan.address.is_some() && announcement(service).is_some_and(|of| of.status == status && of.message == message) {
+        return conditions;
+    }
+    conditions.retain(|condition| condition.type_ != ANNOUNCED);
+    conditions.extend(plan.address.map(|_| Condition {
+        type_: ANNOUNCED.to_owned(),
+        status: status.to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        last_transition_time: Time(now),
+        observed_generation: None,
+    }));
+    conditions
 }
 
 #[cfg(test)]
@@ -221,6 +263,23 @@ mod tests {
         assert_eq!((taken_by(&replaced, &holder), taken_by(&holder, &replaced)), (None, Some(ip(3))));
         replaced.spec.as_mut().unwrap().load_balancer_class = Some("example.com/other".to_owned());
         assert_eq!(address(&replaced), None, "another controller wrote that status");
+    }
+
+    #[test]
+    fn the_condition_keeps_the_address_and_the_node() {
+        let (pool, all) = ("192.168.1.1-192.168.1.3".parse::<AddressPool>().unwrap(), nodes(&["n1", "n2"]));
+        let view = View { pool: Some(&pool), taken: BTreeSet::new(), nodes: &all, local: BTreeSet::new() };
+        for node in ["n1", "n2"] {
+            let given = Plan { address: Some(ip(3)), node: Some(node.to_owned()), ..Plan::default() };
+            let mut outdated = service(json!({}), json!({}));
+            outdated.status = Some(status(&outdated, &given));
+            let (mut holder, written) = (outdated.clone(), conditions(&outdated, &given, Timestamp::UNIX_EPOCH));
+            holder.status.as_mut().unwrap().conditions = Some(written.clone());
+            assert_eq!(plan(&holder, &view), given);
+            assert_eq!(conditions(&holder, &given, Timestamp::MAX), written);
+            assert!(conditions(&holder, &Plan::default(), Timestamp::MAX).is_empty());
+            assert_eq!((taken_by(&outdated, &holder), taken_by(&holder, &outdated)), (None, Some(ip(3))));
+        }
     }
 
     #[test]

@@ -1,13 +1,17 @@
 //! Assigns each LoadBalancer Service an address from the configured pool, and a node that announces it.
 //!
-//! Both are annotations of the Service, so the address is reserved in the same transaction that assigns it, and nodes
-//! learn their addresses from the feed. The pool is the ConfigMap [`POOL`] in `kube-system`. Must never touch a Service
-//! of another class.
+//! Both are in the Service's status, so the address is reserved in the same transaction that assigns it, and nodes
+//! learn their addresses from the feed. Earlier versions read two annotations instead, which tools such as OpenTofu
+//! report as changes. So a Service gets those only while such a node exists, and keeps them until a client removes them.
+//!
+//! The pool is the ConfigMap [`POOL`] in `kube-system`. Must never touch a Service of another class.
 mod core;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Service, ServiceStatus};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
@@ -36,6 +40,8 @@ pub struct LoadBalancers {
     services: Mutex<Index<Service>>,
     slices: Mutex<Index<EndpointSlice>>,
     nodes: Mutex<Nodes>,
+    /// The nodes that need the annotations, whether or not they are ready: any server may become the leader.
+    earlier: Mutex<BTreeSet<String>>,
     pool: Mutex<Option<AddressPool>>,
     synced: Synced,
 }
@@ -43,7 +49,8 @@ pub struct LoadBalancers {
 impl LoadBalancers {
     pub fn new(writer: Writer, watches: Watches) -> LoadBalancers {
         let (services, slices, nodes) = (Mutex::default(), Mutex::default(), Mutex::default());
-        LoadBalancers { writer, watches, services, slices, nodes, pool: Mutex::default(), synced: Synced::of(4) }
+        let (earlier, pool) = (Mutex::default(), Mutex::default());
+        LoadBalancers { writer, watches, services, slices, nodes, earlier, pool, synced: Synced::of(4) }
     }
 
     /// Adds the keys of all Services that have or need an address.
@@ -93,8 +100,14 @@ impl LoadBalancers {
             InformerEvent::Resynced => return self.synced.mark(2),
         };
         let name = node.metadata.name.clone().unwrap_or_default();
+        let mut changed = false;
+        if matches!(event, InformerEvent::Applied { .. }) && core::needs_annotations(node) {
+            changed = self.earlier.lock().insert(name.clone());
+        } else {
+            self.earlier.lock().remove(&name);
+        }
         let mut nodes = self.nodes.lock();
-        let changed = nodes.get(&name) != now.as_ref();
+        changed |= nodes.get(&name) != now.as_ref();
         match now {
             Some(networks) => drop(nodes.insert(name, networks)),
             None => drop(nodes.remove(&name)),
@@ -139,22 +152,29 @@ impl LoadBalancers {
     }
 
     async fn write(&self, service: &Service, plan: &Plan) -> Result<(), Status> {
-        let annotations = core::annotations(service, plan);
+        let none = Plan::default();
+        let has_annotations = core::annotated(service).is_some() || !self.earlier.lock().is_empty();
+        let (in_annotations, in_condition) = if has_annotations { (plan, &none) } else { (&none, plan) };
+        let annotations = core::annotations(service, in_annotations);
         let mut written = service.clone();
-        if service.metadata.annotations.clone().unwrap_or_default() != annotations {
+        let is_annotated = service.metadata.annotations.clone().unwrap_or_default() == annotations;
+        if !is_annotated {
             written.metadata.annotations = Some(annotations);
             written = self.writer.update(&written).await?;
-            // Warn once, and not whenever one of its pods changes.
-            if let Some(warning) = &plan.warning {
-                self.writer.note(service, EventType::Warning, "NotOnNetwork", warning);
-            }
         }
-        let status = core::status(&written, plan);
-        let shown = |status: Option<&k8s_openapi::api::core::v1::ServiceStatus>| {
-            status.and_then(|status| status.load_balancer.as_ref()?.ingress.clone()).unwrap_or_default()
-        };
-        if shown(written.status.as_ref()) != shown(Some(&status)) {
+        let before = written.status.clone().unwrap_or_default();
+        let conditions = core::conditions(&written, in_condition, Timestamp::now());
+        let is_announced = before.conditions.as_deref().unwrap_or_default() == conditions.as_slice();
+        let conditions = Some(conditions).filter(|all| !all.is_empty());
+        let status = ServiceStatus { conditions, ..core::status(&written, plan) };
+        let shown =
+            |of: &ServiceStatus| of.load_balancer.as_ref().and_then(|of| of.ingress.clone()).unwrap_or_default();
+        if !is_announced || shown(&before) != shown(&status) {
             self.writer.update_status(&Service { status: Some(status), ..written }).await?;
+        }
+        // Warn once, and not whenever one of its pods changes.
+        if let Some(warning) = plan.warning.as_ref().filter(|_| !is_annotated || !is_announced) {
+            self.writer.note(service, EventType::Warning, "NotOnNetwork", warning);
         }
         Ok(())
     }
@@ -185,7 +205,7 @@ impl Reconciler for LoadBalancers {
         self.synced.wait().await;
         let Some(service) = self.services.lock().get(&key).cloned() else { return Ok(Next::Gone) };
         let had = core::address(&service);
-        if !core::is_ours(&service) && had.is_none() {
+        if !core::is_ours(&service) && had.is_none() && core::announcement(&service).is_none() {
             return Ok(Next::Settled);
         }
         let plan = self.plan(&key, &service);
