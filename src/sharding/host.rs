@@ -298,7 +298,8 @@ impl Shared {
         // The first thread is reserved for the lease.
         let arbiter = 1 + (at + usize::from(shard.number)) % self.arbiters.saturating_sub(1).max(1);
         let (kind, link, actors) = (kind.clone(), self.link.clone(), self.actors.nested());
-        Shard::start(Site { kind, shard, link, actors, is_ready: true.into() }, &self.system, parent, arbiter).await
+        let site = Site { kind, shard, link, actors, is_ready: true.into(), unanswered: Default::default() };
+        Shard::start(site, &self.system, parent, arbiter).await
     }
 
     /// Returns whether the coordinator may still assign a shard to this node, or waits for it to release one.

@@ -50,6 +50,11 @@ impl Instance {
         Self::new(self.0.site.clone(), self.0.key.clone())
     }
 
+    #[cfg(test)]
+    pub(crate) fn site(&self) -> &Site {
+        &self.0.site
+    }
+
     /// Returns the entity's key. It is empty for a singleton or a replica.
     pub fn key(&self) -> &str {
         &self.0.key
@@ -119,7 +124,8 @@ impl Instance {
     /// Reads the saved state, with a linearizable read.
     pub async fn load<T: DeserializeOwned>(&self) -> Result<Option<T>, StateError> {
         let mut revision = self.0.revision.lock().await;
-        let loaded = self.request(Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() }).await?;
+        let load = Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() };
+        let loaded = self.request(load, &mut false).await?;
         let state = loaded.as_ref().map(|(_, value)| rmp_serde::from_slice(value)).transpose();
         let state = state.map_err(|error| StateError::Encoding(error.to_string()))?;
         let found = loaded.map_or(0, |(revision, _)| revision);
@@ -155,11 +161,24 @@ impl Instance {
             return Err(StateError::Conflict);
         }
         let (key, write) = (self.key().to_owned(), site.link.writes.fetch_add(1, Ordering::Relaxed));
-        *revision = self.request(Save { shard: site.shard.clone(), key, expected: *revision, write, value }).await?;
+        let entry = |write: u64| (self.0.key.clone(), write);
+        // A first save expects no state, so a late attempt would undo a delete unless that leaves a tombstone.
+        if *revision == 0 && value.is_some() {
+            site.unanswered.lock().insert(entry(write));
+        }
+        let value = value.or_else(|| site.unanswered.lock().range(entry(0)..entry(write)).next().map(|_| Bytes::new()));
+        let save = Save { shard: site.shard.clone(), key, expected: *revision, write, value };
+        let mut is_unanswered = false;
+        let saved = self.request(save, &mut is_unanswered).await;
+        if !is_unanswered {
+            site.unanswered.lock().remove(&entry(write));
+        }
+        *revision = saved?;
         Ok(())
     }
 
-    async fn request<M, T>(&self, request: M) -> Result<T, StateError>
+    /// Repeats a request until it is answered. Sets `is_unanswered` if the outcome of an attempt is unknown.
+    async fn request<M, T>(&self, request: M, is_unanswered: &mut bool) -> Result<T, StateError>
     where
         M: Remote<Reply = Result<T, Denial>>,
     {
@@ -170,7 +189,9 @@ impl Instance {
         let slot = timeout_at(deadline, self.0.site.link.state_slots.acquire()).await;
         let _slot = slot.map_err(|_| StateError::Unavailable("too many loads and saves are in flight".into()))?;
         loop {
-            match self.0.site.link.ask(&request, deadline.saturating_duration_since(Instant::now())).await {
+            let reply = self.0.site.link.ask(&request, deadline.saturating_duration_since(Instant::now())).await;
+            *is_unanswered |= matches!(reply, Err(Denial::Retry(_)));
+            match reply {
                 Ok(reply) => return Ok(reply),
                 Err(Denial::Retry(_)) if Instant::now() + RETRY < deadline => {}
                 Err(Denial::Retry(reason) | Denial::Failed(reason)) => return Err(StateError::Unavailable(reason)),

@@ -13,7 +13,7 @@ pub(crate) const RETRY: Duration = Duration::from_millis(20);
 
 /// How many loads and saves are in flight; further ones wait. Renewals of the lease must not queue behind them in the
 /// transport.
-const STATE_REQUESTS_MAX: usize = 128;
+pub(crate) const STATE_REQUESTS_MAX: usize = 128;
 
 pub(crate) struct Link {
     pub transport: Transport,

@@ -44,6 +44,7 @@ pub(crate) struct ShardRecord {
 pub(crate) struct StateRecord {
     pub token: u64,
     pub write: u64,
+    /// Empty in a tombstone.
     pub value: Bytes,
 }
 

@@ -4,7 +4,7 @@
 //! closed for it and its calls have completed. Later calls are refused before delivery, so their callers can retry.
 //! A singleton or a replica is a shard with one permanent actor.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,6 +34,8 @@ pub(crate) struct Site {
     pub link: Arc<Link>,
     pub actors: Actors,
     pub is_ready: AtomicBool,
+    /// The keys and numbers of first saves that have an unanswered attempt, which may still reach the store.
+    pub unanswered: Mutex<BTreeSet<(Arc<str>, u64)>>,
 }
 
 pub(crate) struct Shard {

@@ -1,5 +1,7 @@
 //! The server's side of saved state. Only the node that has a shard may read or write the state of its keys.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use phalanx_store::{Compare, Consistency, Op, Store, StoreError, Txn};
 
@@ -30,41 +32,44 @@ pub(crate) async fn load(store: &dyn Store, node: &str, load: Load) -> Result<Op
     let (state, _) = store.get(&state_key(&load.shard, &load.key), Consistency::Linearizable).await?;
     check_owner(store, node, &load.shard).await?;
     let Some(state) = state else { return Ok(None) };
-    Ok(Some((state.mod_revision, records::decode::<StateRecord>(&state)?.value)))
+    let value = records::decode::<StateRecord>(&state)?.value;
+    Ok((!value.is_empty()).then_some((state.mod_revision, value)))
 }
 
 pub(crate) async fn save(store: &dyn Store, node: &str, save: Save) -> Result<u64, Denial> {
-    let Save { shard, key, expected, write, value } = save;
+    let Save { shard, key, mut expected, write, value } = save;
     if key.len() > KEY_BYTES_MAX || value.as_ref().is_some_and(|value| value.len() > STATE_BYTES_MAX) {
         return Err(Denial::Failed("the key or the state exceeds the limits of the leader's version".into()));
     }
     check_owner(store, node, &shard).await?;
-    let (key, is_delete) = (state_key(&shard, &key), value.is_none());
-    let txn = Txn {
-        compares: vec![
-            Compare::ModRevision { key: shard_key(&shard.kind, shard.number), equals: shard.token },
-            Compare::ModRevision { key: key.clone(), equals: expected },
-        ],
-        failure: vec![Op::Get { key: key.clone() }],
-        success: vec![match value {
-            Some(value) => Op::Put { key, value: records::encode(&StateRecord { token: shard.token, write, value }) },
-            None => Op::Delete { key },
-        }],
-    };
-    let result = store.txn(txn).await?;
-    if result.succeeded {
-        return Ok(if is_delete { 0 } else { result.revision });
-    }
-    check_owner(store, node, &shard).await?;
-    // An earlier attempt of this request may have succeeded.
-    match result.first() {
-        None if is_delete => Ok(0),
-        None => Err(Denial::Conflict),
-        Some(current) => {
-            let record: StateRecord = records::decode(current)?;
-            ((record.token, record.write) == (shard.token, write))
-                .then_some(current.mod_revision)
-                .ok_or(Denial::Conflict)
+    let (key, is_delete) = (state_key(&shard, &key), value.as_ref().is_none_or(Bytes::is_empty));
+    let replaces_tombstone = is_delete || expected == 0;
+    let record = value.map(|value| records::encode(&StateRecord { token: shard.token, write, value }));
+    loop {
+        let txn = Txn {
+            compares: vec![
+                Compare::ModRevision { key: shard_key(&shard.kind, shard.number), equals: shard.token },
+                Compare::ModRevision { key: key.clone(), equals: expected },
+            ],
+            failure: vec![Op::Get { key: key.clone() }],
+            success: vec![match record.clone() {
+                Some(value) => Op::Put { key: key.clone(), value },
+                None => Op::Delete { key: key.clone() },
+            }],
+        };
+        let result = store.txn(txn).await?;
+        if result.succeeded {
+            return Ok(if is_delete { 0 } else { result.revision });
+        }
+        check_owner(store, node, &shard).await?;
+        // An earlier attempt of this request may have succeeded.
+        let Some(current) = result.first() else { return if is_delete { Ok(0) } else { Err(Denial::Conflict) } };
+        let found: StateRecord = records::decode(current)?;
+        match ((found.token, found.write).cmp(&(shard.token, write)), found.value.is_empty()) {
+            (Ordering::Less, true) if replaces_tombstone => expected = current.mod_revision,
+            (_, true) if is_delete => return Ok(0),
+            (Ordering::Equal, false) => return Ok(current.mod_revision),
+            _ => return Err(Denial::Conflict),
         }
     }
 }

@@ -98,6 +98,7 @@ pub(crate) struct Save {
     pub expected: u64,
     /// Unique under the token, so that a repeated request recognizes its own write.
     pub write: u64,
+    /// `None` deletes the state. So does an empty value, which stays as a tombstone that rejects earlier writes.
     pub value: Option<Bytes>,
 }
 

@@ -317,6 +317,37 @@ async fn state_that_is_too_large_or_was_not_loaded_is_not_saved() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_attempt_of_a_first_save_does_not_undo_a_delete() {
+    use phalanx_store::Consistency;
+
+    let mut world = World::new().await;
+    let node = world.host("a").await;
+    assert_eq!(node.counter("k").ask(Add(1)).await, Ok(1));
+    let instance = world.census.instance("k").expect("it runs");
+    let site = instance.site();
+    assert_eq!(instance.delete().await, Ok(()));
+    let (stored, _) = world.store.get(&records::state_key(&site.shard, "k"), Consistency::Local).await.expect("read");
+    assert!(stored.is_none(), "an answered save needs no tombstone");
+
+    // This save is abandoned, and arrives after the delete.
+    let write = site.link.writes.load(std::sync::atomic::Ordering::Relaxed);
+    let slots = site.link.state_slots.acquire_many(link::STATE_REQUESTS_MAX as u32).await.expect("open");
+    assert_eq!(instance.save(&2_u64).now_or_never(), None);
+    drop(slots);
+    assert_eq!(instance.delete().await, Ok(()));
+    let late = Save { shard: site.shard.clone(), key: "k".into(), expected: 0, write, value: Some(vec![2].into()) };
+    assert_eq!(state::save(&world.store, "a", late.clone()).await, Err(Denial::Conflict));
+    assert_eq!(instance.load::<u64>().await, Ok(None));
+
+    // A later save replaces the tombstone, and the next delete leaves one again.
+    assert_eq!(instance.restarted().save(&3_u64).await, Ok(()));
+    assert_eq!(instance.load().await, Ok(Some(3_u64)));
+    assert_eq!(instance.delete().await, Ok(()));
+    assert_eq!(state::save(&world.store, "a", late).await, Err(Denial::Conflict));
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_save_recognizes_only_its_own_write() {
     let mut world = World::new().await;
     let node = world.host("a").await;
