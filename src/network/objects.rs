@@ -100,6 +100,10 @@ impl Followed {
         for path in always.iter().chain(&["metadata.creationTimestamp"]).chain(self.fields) {
             copy(object, path, &mut reduced);
         }
+        // Another program's condition may be incomplete, which would make the whole object undecodable.
+        if let Some(Value::Array(conditions)) = reduced.get_mut("status").and_then(|of| of.get_mut("conditions")) {
+            conditions.retain(|of| of["type"].as_str().is_some_and(|name| name.starts_with("phalanx.dev/")));
+        }
         reduced
     }
 }

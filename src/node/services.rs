@@ -685,7 +685,8 @@ mod tests {
         let held = |annotations: Value| {
             let condition = json!({"type": ANNOUNCED, "status": "True", "reason": "NodeChosen", "message": "n1",
                 "lastTransitionTime": "2026-01-01T00:00:00Z"});
-            let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}, "conditions": [condition]});
+            let conditions = json!([{"type": "Incomplete"}, condition]);
+            let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}, "conditions": conditions});
             let service =
                 json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}, "status": status});
             let Ok(Some(Object::Service(service))) = Object::parse("Service", feed.reduce(&service)) else { panic!() };

@@ -82,8 +82,9 @@ pub fn taken_by(other: &Service, service: &Service) -> Option<Ipv4Addr> {
 
 /// Whether a node is of an earlier version, which reads only the annotations.
 pub fn needs_annotations(node: &Node) -> bool {
-    let mut features = node.status.iter().flat_map(|status| status.declared_features.iter().flatten());
-    !features.any(|feature| feature == ANNOUNCED_FEATURE)
+    let Some(status) = &node.status else { return false };
+    let is_agent = status.node_info.as_ref().is_some_and(|info| info.kubelet_version.contains("+phalanx"));
+    is_agent && !status.declared_features.iter().flatten().any(|feature| feature == ANNOUNCED_FEATURE)
 }
 
 /// Whether a node can announce addresses: it is ready, and its pods have an isolated network.
@@ -263,6 +264,15 @@ mod tests {
         assert_eq!((taken_by(&replaced, &holder), taken_by(&holder, &replaced)), (None, Some(ip(3))));
         replaced.spec.as_mut().unwrap().load_balancer_class = Some("example.com/other".to_owned());
         assert_eq!(address(&replaced), None, "another controller wrote that status");
+    }
+
+    #[test]
+    fn only_agents_without_the_feature_need_annotations() {
+        let needs = |status: Value| needs_annotations(&serde_json::from_value(json!({"status": status})).unwrap());
+        let info = json!({"kubeletVersion": "v1.36.0+phalanx.0.1.0"});
+        assert!(needs(json!({"nodeInfo": info})));
+        assert!(!needs(json!({"nodeInfo": info, "declaredFeatures": [ANNOUNCED_FEATURE]})));
+        assert!(!needs(json!({})), "it has not reported yet");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! Both are in the Service's status, so the address is reserved in the same transaction that assigns it, and nodes
 //! learn their addresses from the feed. Earlier versions read two annotations instead, which tools such as OpenTofu
-//! report as changes. So a Service gets those only while such a node exists, and keeps them until a client removes them.
+//! report as changes. So a Service gets those only while such a node exists, and keeps them until they are removed.
 //!
 //! The pool is the ConfigMap [`POOL`] in `kube-system`. Must never touch a Service of another class.
 mod core;

@@ -1,6 +1,7 @@
 //! Where the address of a LoadBalancer Service is recorded, with all controllers.
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
+use phalanx_api::Patch;
 use phalanx_api::service::{ANNOUNCED, BALANCED};
 use phalanx_objects::WriteOptions;
 use serde_json::{Value, json};
@@ -38,6 +39,8 @@ async fn a_load_balancer_is_annotated_only_for_nodes_of_an_earlier_version() {
     let nodes = cluster.registry.api::<Node>();
     let earlier: Node = serde_json::from_value(json!({"metadata": {"name": "earlier"}})).unwrap();
     nodes.create(None, &earlier, &options).await.unwrap();
+    let status = Patch::Merge(json!({"status": {"nodeInfo": {"kubeletVersion": "v1.36.0+phalanx.0.1.0"}}}));
+    nodes.patch(None, "earlier", Some("status"), &status, &options).await.unwrap();
     let is_annotated = |of: &Value| of["metadata"]["annotations"][BALANCED] == ADDRESS && !has_condition(of);
     web(&cluster, "the same address in an annotation", |of| has_address(of) && is_annotated(of)).await;
     cluster.stop().await;
