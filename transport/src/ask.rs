@@ -208,7 +208,7 @@ impl Request {
     }
 
     /// Delays a failure on a closed connection until its link is removed, which happens once the data that arrived
-    /// before the close is handled. Otherwise the caller would find the node connected, and fail on the same link again.
+    /// before the close is handled. Otherwise a caller would find the node connected, and retry on the same link.
     async fn after_loss<T>(&self, link: &Arc<Link>, result: Result<T, AskError>) -> Result<T, AskError> {
         if matches!(result, Err(AskError::NoConnection { .. }))
             && link.conn.close_reason().is_some()

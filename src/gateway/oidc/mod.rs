@@ -149,7 +149,7 @@ impl Issuers {
             None => {
                 let _place = keys.groups.place().ok_or_else(flow::full)?;
                 // If a shared fetch fails, the waiting requests try in turn, so the deadline covers the wait too.
-                let fetch = response.get_or_try_init(|| keys.claim_token(endpoint, access_token));
+                let fetch = response.get_or_try_init(|| Box::pin(keys.claim_token(endpoint, access_token)));
                 within_deadline(fetch).await.map_err(|why| refused(&why))?
             }
         };
