@@ -80,11 +80,16 @@ impl StatefulSets {
         }
     }
 
-    /// Only the deletion of a claim matters, since a pod may be waiting for it.
+    /// A claim matters when it is deleted, since a pod may be waiting for it, and when it loses its controller flag.
     fn on_claim(&self, event: &InformerEvent<PersistentVolumeClaim>, keys: &mut Vec<Key>) {
         match event {
             InformerEvent::Applied { new, .. } => {
                 self.claims.lock().applied(new);
+                // Not when it loses the whole reference: the set may be orphaning it, and must not take it back.
+                let namespace = new.metadata.namespace.as_deref().unwrap_or_default();
+                let owners = new.metadata.owner_references.iter().flatten();
+                let demoted = owners.filter(|owner| owner.kind == KIND && owner.controller != Some(true));
+                keys.extend(demoted.map(|owner| Key::from(format!("{namespace}/{}", owner.name))));
             }
             InformerEvent::Deleted(old) => {
                 self.claims.lock().deleted(old);

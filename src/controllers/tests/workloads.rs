@@ -127,6 +127,23 @@ async fn a_stateful_pod_is_kept_while_its_replacement_is_invalid() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_claim_gets_its_controller_flag_back_without_a_change_of_its_set() {
+    let cluster = Cluster::start(1).await;
+    let mut manifest = deployment("db", 1);
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    manifest["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": spec}]);
+    manifest["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenDeleted": "Delete"});
+    cluster.create::<StatefulSet>(manifest).await;
+    cluster.until::<Pod>("the pod", |pods| pods.len() == 1).await;
+    let owners = cluster.get::<PersistentVolumeClaim>("data-db-0").await.metadata.owner_references;
+    let mut demoted = json!(owners);
+    demoted[0]["controller"] = json!(false);
+    cluster.patch::<PersistentVolumeClaim>("data-db-0", json!({"metadata": {"ownerReferences": demoted}})).await;
+    cluster.until::<PersistentVolumeClaim>("the flag", |claims| claims[0].metadata.owner_references == owners).await;
+    cluster.stop().await;
+}
+
 async fn hears(mut listener: Listener, of: &str) {
     tokio::time::timeout(WITHIN, listener.opened()).await.expect(of);
 }
