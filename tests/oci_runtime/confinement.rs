@@ -1,7 +1,7 @@
 //! Container confinement: resource limits, capabilities, system calls, files and users.
 use std::os::unix::fs::MetadataExt;
 
-use phalanx::runtime::{AppArmor, IdRange, Mount, Privileges, Resources, Seccomp, Tmpfs, User};
+use phalanx::runtime::{AppArmor, DeviceNode, IdRange, Mount, Privileges, Resources, Seccomp, Tmpfs, User};
 
 use super::*;
 
@@ -202,6 +202,16 @@ async fn a_container_and_its_commands_run_under_their_profile_of_apparmor() {
     isolation(&mut spec).privileges.apparmor = AppArmor::Localhost("no-such-profile".into());
     let refused = node.runtime.start(spec).await.map(|_| ()).unwrap_err().to_string();
     assert_eq!(refused, "apparmor profile not found no-such-profile");
+}
+
+#[tokio::test]
+async fn an_assigned_device_belongs_to_the_containers_user() {
+    let Some(node) = node() else { return };
+    let ran = node.run("stat -c %u:%g /dev/own", |_, spec| {
+        isolation(spec).user = User { uid: Some(1000), gid: Some(2000), ..User::default() };
+        isolation(spec).devices = vec![DeviceNode { source: "/dev/zero".into(), path: "/dev/own".into() }];
+    });
+    assert_eq!(ran.await, (0, "1000:2000\n".to_owned()));
 }
 
 #[tokio::test]
