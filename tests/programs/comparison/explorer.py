@@ -59,6 +59,8 @@ class Explorer:
     def _with_additions(self, manifest: Object) -> Object:
         """Returns the manifest with as many optional fields as both servers accept together."""
         shallow = [each for each in self.additions if len(each[0][0]) <= COMBINED_DEPTH_MAX]
+        # An empty `resources` gives a pod different QoS classes, and then no status would fit both servers.
+        shallow = [each for each in shallow if each != [(("spec", "resources"), {})]]
         for addition in shallow[:COMBINED_ADDITIONS_MAX]:
             pair = Pair(self.servers, self.collection, manifest, "create")
             if both_accept(pair.send(addition, dotted(addition[0][0]), "added to others")):

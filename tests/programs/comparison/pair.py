@@ -98,7 +98,7 @@ def stored(servers: Servers, collection: str, manifest: Object) -> Iterator[bool
     if not any(answer.body.get("reason") == "AlreadyExists" for answer in answers):
         servers.tally.add(Case("create", manifest["kind"], UNCHANGED, "stored"), [manifest, manifest], answers)
     if both_accept(answers):
-        _align_status(servers, url)
+        _align(servers, url)
     yield both_accept(answers)
     for client, answer in zip(servers.both, answers):
         if answer.accepted:
@@ -107,8 +107,8 @@ def stored(servers: Servers, collection: str, manifest: Object) -> Iterator[bool
                 client.wait(url, lambda answer: answer.code == 404)
 
 
-def _align_status(servers: Servers, url: str) -> None:
-    """Copies the status from Phalanx's controllers to the reference, because update rules depend on the old status."""
+def _align(servers: Servers, url: str) -> None:
+    """Copies what Phalanx's controllers wrote to the reference, because update rules depend on the old object."""
     current = servers.phalanx.require("GET", url)
     for _ in range(QUIET_ROUNDS_MAX):  # No event announces that the controllers have finished.
         time.sleep(QUIET_SECONDS)
@@ -118,6 +118,8 @@ def _align_status(servers: Servers, url: str) -> None:
     if "status" in current:
         body = {**servers.reference.require("GET", url), "status": current["status"]}
         servers.reference.request("PUT", f"{url}/status", body)
+    if "aggregationRule" in current:
+        servers.reference.require("PUT", url, {**servers.reference.require("GET", url), "rules": current.get("rules")})
 
 
 def _is_dropped(sent: Object, returned: Object, path: FieldPath) -> bool:

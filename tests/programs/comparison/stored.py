@@ -8,6 +8,8 @@ from typing import Any
 from .values import FieldPath, Object, dotted
 
 ABSENT = "(absent)"
+EMPTY: tuple[Any, ...] = (None, "", [])
+"""What Go writes for many absent fields."""
 CONTROLLER_ANNOTATIONS = [
     "autoscaling.alpha.kubernetes.io/conditions",
     "autoscaling.alpha.kubernetes.io/current-metrics",
@@ -45,8 +47,7 @@ def differences(reference: Any, phalanx: Any, path: FieldPath = ()) -> Iterator[
     """Yields each field that differs, with both values."""
     if isinstance(reference, dict) and isinstance(phalanx, dict):
         for key in sorted(reference.keys() | phalanx.keys()):
-            # Go writes null or an empty string for many absent fields.
-            if reference.get(key) not in (None, "") or phalanx.get(key) not in (None, ""):
+            if reference.get(key) not in EMPTY or phalanx.get(key) not in EMPTY:
                 yield from differences(reference.get(key, ABSENT), phalanx.get(key, ABSENT), (*path, key))
     elif isinstance(reference, list) and isinstance(phalanx, list) and len(reference) == len(phalanx):
         for index, (left, right) in enumerate(zip(reference, phalanx)):
