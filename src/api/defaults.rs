@@ -25,9 +25,7 @@ pub fn set_defaults(kind: &Kind, obj: &mut Object) {
 /// An earlier release may have stored a pod or a workload without some of today's defaults. The parts that the writer
 /// did not change stay as they were stored, because a changed template replaces pods, and many fields are immutable.
 pub fn set_defaults_on_update(kind: &Kind, old: &Object, new: &mut Object) {
-    if pod_spec_path(kind).is_none() {
-        return set_defaults(kind, new);
-    }
+    let Some(path) = pod_spec_path(kind) else { return set_defaults(kind, new) };
     let has_same_status = old["status"] == new["status"];
     set_defaults(kind, new);
     if has_same_status && old["status"].is_object() && old["status"] != new["status"] {
@@ -45,6 +43,15 @@ pub fn set_defaults_on_update(kind: &Kind, old: &Object, new: &mut Object) {
         {
             *value = stored.clone();
         }
+    }
+    // A template that was stored without the alias never gets it. During an upgrade, an old server would drop it again,
+    // and an old leader would take that for a new template.
+    let lacks_alias = |spec: &Value| spec["serviceAccount"].is_null() && !text(spec, "serviceAccountName").is_empty();
+    if old.pointer(path).is_some_and(lacks_alias)
+        && let Some(spec) = new.pointer_mut(path).and_then(Value::as_object_mut)
+        && spec.get("serviceAccount") == spec.get("serviceAccountName")
+    {
+        spec.remove("serviceAccount");
     }
 }
 
@@ -65,15 +72,23 @@ pub(crate) fn keep_pull_policies(kind: &Kind, old: &Object, new: &mut Object) {
     let (Some(before), Some(after)) = (old.pointer(path), new.pointer_mut(path).and_then(Value::as_object_mut)) else {
         return;
     };
-    for list in ["containers", "initContainers"] {
-        for container in each(after, list).filter(|container| !container.contains_key("imagePullPolicy")) {
-            let is_same = |of: &&Value| ["name", "image"].iter().all(|field| of.get(*field) == container.get(*field));
-            let Some(stored) = items(&before[list]).iter().find(is_same) else { continue };
-            let image = text(stored, "image");
-            let tag = image.rsplit('/').next().and_then(|last| last.split_once(':')).map_or("latest", |(_, tag)| tag);
-            let earlier = if tag == "latest" && !image.contains('@') { "Always" } else { "IfNotPresent" };
-            if stored["imagePullPolicy"] == earlier {
-                absent(container, "imagePullPolicy", earlier);
+    let keep = |stored: &Value, new: &mut Map<String, Value>, reference: &str, policy: &str| {
+        let image = text(stored, reference);
+        let tag = image.rsplit('/').next().and_then(|last| last.split_once(':')).map_or("latest", |(_, tag)| tag);
+        let earlier = if tag == "latest" && !image.contains('@') { "Always" } else { "IfNotPresent" };
+        if stored[policy] == earlier && stored.get(reference) == new.get(reference) {
+            absent(new, policy, earlier);
+        }
+    };
+    for list in ["containers", "initContainers", "volumes"] {
+        for item in each(after, list) {
+            let Some(stored) = items(&before[list]).iter().find(|of| of.get("name") == item.get("name")) else {
+                continue;
+            };
+            if list != "volumes" {
+                keep(stored, item, "image", "imagePullPolicy");
+            } else if let Some(image) = present(item, "image") {
+                keep(&stored["image"], image, "reference", "pullPolicy");
             }
         }
     }

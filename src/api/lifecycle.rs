@@ -281,6 +281,9 @@ mod tests {
         assert_eq!(new["spec"]["template"], old["spec"]["template"]);
         new["spec"]["template"]["spec"]["hostname"] = "h".into();
         prepare_update(kind, "", &old, &mut new, now());
+        assert_eq!(new["spec"]["template"]["spec"].get("serviceAccount"), None, "an old server would drop it");
+        let (_, without_account) = created(deployment(2));
+        prepare_update(kind, "", &without_account, &mut new, now());
         assert_eq!(new["spec"]["template"]["spec"]["serviceAccount"], "robot");
     }
 
@@ -293,11 +296,14 @@ mod tests {
         ] {
             let (kinds, mut old) = created(deployment(2));
             old["spec"]["template"]["spec"]["containers"][0]["image"] = image.into();
+            old["spec"]["template"]["spec"]["volumes"] = json!([{"name": "v", "image": {"reference": image}}]);
             let mut new = old.clone();
             old["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = stored.into();
+            old["spec"]["template"]["spec"]["volumes"][0]["image"]["pullPolicy"] = stored.into();
             replace(&mut new["spec"]["template"]["spec"]["containers"][0], "imagePullPolicy", Value::Null);
             prepare_update(kinds.of(&old).expect("served"), "", &old, &mut new, now());
             assert_eq!(new["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"], expected, "{image}");
+            assert_eq!(new["spec"]["template"]["spec"]["volumes"][0]["image"]["pullPolicy"], expected, "{image}");
         }
     }
 
