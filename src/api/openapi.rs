@@ -130,6 +130,8 @@ fn type_schema(ty: &'static Type) -> Value {
             schema.insert("type".to_owned(), "string".into());
             schema.insert("format".to_owned(), "date-time".into());
         }
+        // Parts of a CRD's schema that need not be objects, such as a `default`. kubectl would reject other values.
+        Form::Any if ty.short_name().starts_with("JSON") => {}
         Form::Any | Form::Object => {
             schema.insert("type".to_owned(), "object".into());
         }
@@ -440,6 +442,17 @@ mod tests {
         assert_eq!(review["required"], json!(["spec"]));
         for (_, ty) in schema::types() {
             assert!(ty.field("metadata").is_none_or(|field| !field.required), "{}", ty.name);
+        }
+    }
+
+    /// kubectl validates the items of a `List` against these schemas.
+    #[test]
+    fn a_default_in_a_crd_may_have_any_type() {
+        let document = document(&Kinds::builtin(), "apis/apiextensions.k8s.io/v1").expect("served");
+        for name in ["JSON", "JSONSchemaPropsOrBool"] {
+            let name = format!("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.{name}");
+            let schema = &document["components"]["schemas"][&name];
+            assert!(schema.is_object() && schema.get("type").is_none(), "{name}: {schema}");
         }
     }
 
