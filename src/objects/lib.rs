@@ -23,6 +23,7 @@
 //! - `texts` serves the stored text without decoding it, to callers that only pass objects on.
 //! - `versions` keeps replaced and deleted objects readable for a while.
 //! - `allocation` gives Services their addresses and ports, from `ranges`.
+//! - `inheritance` lets controllers copy the templates that an earlier release stored.
 //! - `served` tracks which kinds are currently served.
 //! - `tokens` (with the keys in `keyring`) and `bootstrap_tokens` authenticate bearer tokens.
 //! - `bootstrap` and `roles` create the objects that every cluster has.
@@ -61,6 +62,7 @@ pub mod failover;
 mod followed;
 mod guard;
 mod informer;
+mod inheritance;
 mod keyring;
 mod notes;
 mod orphans;

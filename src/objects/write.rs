@@ -163,6 +163,8 @@ impl Registry {
         let mut causes = validate_create(kind, &object);
         if options.by_user {
             causes.extend(validate_user(kind, None, &object));
+        } else if !causes.is_empty() || kind.is("apps", "ReplicaSet") {
+            Box::pin(self.inherit(kind, namespace, &mut object, &mut causes)).await;
         }
         if !causes.is_empty() {
             return Err(Status::invalid(kind, &name, causes));

@@ -63,6 +63,60 @@ async fn undecodable_object_hides_no_other_and_is_not_treated_as_deleted() {
     cluster.end().await;
 }
 
+/// Creates a workload, then adds `more` to its pod spec in the store, as an earlier release could have.
+async fn stored_earlier(cluster: &Cluster, kind: &str, more: &Value) -> Value {
+    let mut workload = deployment("old");
+    workload["kind"] = kind.into();
+    let mut workload = cluster.create(workload).await.unwrap();
+    meta::metadata_mut(&mut workload).remove("resourceVersion");
+    meta::child_mut(&mut workload["spec"]["template"], "spec").extend(more.as_object().unwrap().clone());
+    let key = cluster.kind(kind).storage_key("default", "old");
+    cluster.store.txn(Txn::put(key, serde_json::to_vec(&workload).unwrap())).await.unwrap();
+    workload
+}
+
+/// What a controller would create from the template of `owner`: a ReplicaSet or a pod.
+fn child_of(owner: &Value) -> Value {
+    let spec = &owner["spec"];
+    let mut child = if owner["kind"] == "Deployment" {
+        json!({"apiVersion": "apps/v1", "kind": "ReplicaSet",
+            "spec": {"selector": spec["selector"], "template": spec["template"]}})
+    } else {
+        json!({"apiVersion": "v1", "kind": "Pod", "spec": spec["template"]["spec"]})
+    };
+    child["metadata"] = json!({"generateName": "child-", "ownerReferences": [{"apiVersion": "apps/v1",
+        "kind": owner["kind"], "name": meta::name(owner), "uid": meta::uid(owner), "controller": true}]});
+    child
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn controllers_copy_templates_that_an_earlier_release_stored() {
+    let cluster = Cluster::start().await;
+    let terms = json!([{"topologyKey": "zone", "namespaces": [""]}]);
+    let mut more = json!({
+        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}},
+        "serviceAccountName": "default",
+    });
+    let owner = stored_earlier(&cluster, "Deployment", &more).await;
+    let set = cluster.create(child_of(&owner)).await.unwrap();
+    assert_eq!(set["spec"]["template"], owner["spec"]["template"], "an old leader compares them exactly");
+    cluster.create(child_of(&set)).await.unwrap();
+
+    let mut worse = child_of(&set);
+    worse["spec"]["hostname"] = "Not A Name".into();
+    assert_eq!(code(cluster.create(worse).await), 422, "the template does not have this error");
+    let (pods, by_user) = (cluster.kind("pods"), WriteOptions { by_user: true, ..WriteOptions::default() });
+    assert_eq!(code(cluster.registry.create(&pods, Some("default"), child_of(&set), &by_user).await), 422);
+
+    let owner = stored_earlier(&cluster, "StatefulSet", &more).await;
+    cluster.create(child_of(&owner)).await.unwrap();
+    cluster.delete("sts", "old", DeleteOptions::default()).await.unwrap();
+    more["volumes"] = json!([{"name": "../v", "emptyDir": {}}]);
+    let owner = stored_earlier(&cluster, "StatefulSet", &more).await;
+    assert_eq!(code(cluster.create(child_of(&owner)).await), 422, "no release accepted this pod");
+    cluster.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn critical_pods_get_their_class_priority() {
     let cluster = Cluster::start().await;
