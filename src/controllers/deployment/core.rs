@@ -174,14 +174,16 @@ pub fn after_refusal(deployment: &Deployment, why: &str, now: Timestamp) -> Opti
 }
 
 impl Pass<'_> {
-    /// The oldest set of the current template.
+    /// The oldest set of the current template. An earlier release may have created a set for each way to write that
+    /// template; then the one that was used last counts, so that its pods stay.
     fn find_new(&self) -> Option<usize> {
         let template = &self.deployment.spec.as_ref()?.template;
-        let same = |at: &usize| {
-            let own = self.members[*at].set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-            own.is_some_and(|own| same_template(own, template))
-        };
-        (0..self.members.len()).filter(same).min_by_key(|&at| self.member_age(at))
+        let own = |at: usize| self.members[at].set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+        let is_same = |at: &usize| own(*at).is_some_and(|own| same_template(own, template));
+        let same: Vec<usize> = (0..self.members.len()).filter(is_same).collect();
+        let last = same.iter().copied().max_by_key(|&at| revision(&self.members[at].set.metadata))?;
+        let spec = |at: usize| own(at).map(|own| &own.spec);
+        same.into_iter().filter(|&at| spec(at) == spec(last)).min_by_key(|&at| self.member_age(at))
     }
 
     /// Orders sets from the oldest; a set that is not stored yet is the youngest.

@@ -59,19 +59,15 @@ pub fn sort(revisions: &mut [Arc<ControllerRevision>]) {
 /// Finds the revision with `data` in `known`, which must be sorted.
 pub fn find(known: &[Arc<ControllerRevision>], data: &Value) -> Found {
     let next = known.last().map_or(1, |newest| newest.revision.saturating_add(1));
-    let holds = |revision: &&Arc<ControllerRevision>| revision.data.as_ref().is_some_and(|own| own.0 == *data);
     let normalized = |data: &Value| {
         let template: PodTemplateSpec = phalanx_api::typed_of(data.pointer("/spec/template")?).ok()?;
         Some((template.metadata, with_both_account_fields(template.spec?)))
     };
-    let equivalent = || {
-        let wanted = normalized(data)?;
-        known
-            .iter()
-            .rev()
-            .find(|revision| revision.data.as_ref().and_then(|own| normalized(&own.0)).as_ref() == Some(&wanted))
+    let is_equivalent = |own: &Value| normalized(own).is_some_and(|own| Some(own) == normalized(data));
+    let holds = |revision: &&Arc<ControllerRevision>| {
+        revision.data.as_ref().is_some_and(|own| own.0 == *data || is_equivalent(&own.0))
     };
-    match known.iter().rev().find(holds).or_else(equivalent) {
+    match known.iter().rev().find(holds) {
         Some(same) if same.revision.saturating_add(1) == next => Found::Newest(Arc::clone(same)),
         Some(same) => Found::Again(Box::new(ControllerRevision { revision: next, ..(**same).clone() })),
         None => Found::None(next),
@@ -164,6 +160,8 @@ mod tests {
         let revision =
             Arc::new(ControllerRevision { data: Some(RawExtension(data(&stored))), ..(*made("a", 1)).clone() });
         assert_eq!(find(std::slice::from_ref(&revision), &data(&defaulted)), Found::Newest(revision.clone()));
+        let older = ControllerRevision { data: Some(RawExtension(data(&defaulted))), ..(*made("a", 0)).clone() };
+        assert_eq!(find(&[Arc::new(older), revision.clone()], &data(&defaulted)), Found::Newest(revision));
         assert!(crate::deployment::template::same_template(&stored, &defaulted));
     }
 

@@ -225,6 +225,19 @@ fn note(set: &ReplicaSet, key: &str) -> String {
 }
 
 #[test]
+fn of_two_sets_that_differ_only_in_the_account_alias_the_one_in_use_stays() {
+    let mut sim = Sim::new(json!({}));
+    sim.settle();
+    sim.now += SignedDuration::from_secs(1);
+    sim.change(|spec| spec.template.spec.as_mut().unwrap().service_account_name = Some("robot".to_owned()));
+    sim.settle();
+    let unused = sim.sets[0].spec.as_mut().unwrap().template.as_mut().unwrap();
+    unused.spec.as_mut().unwrap().service_account = Some("robot".to_owned());
+    sim.settle();
+    assert_eq!(sim.sets.iter().map(replicas).collect::<Vec<_>>(), [0, 4]);
+}
+
+#[test]
 fn the_first_pass_creates_a_set_of_full_size() {
     let mut sim = Sim::new(json!({}));
     sim.pass();
