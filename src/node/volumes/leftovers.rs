@@ -33,13 +33,15 @@ pub(super) fn remove(pod: &Path) -> io::Result<()> {
 fn remove_with(pod: &Path, mounted: impl FnOnce() -> Vec<PathBuf>) -> io::Result<()> {
     tree::remove(pod).or_else(|error| {
         let real = pod.canonicalize().map_err(|_| error)?;
-        let inside: Vec<PathBuf> = mounted().into_iter().filter(|at| at.starts_with(&real) && *at != real).collect();
-        // Otherwise unmounting the copy of a host's directory would also unmount the original's submounts.
+        let mut inside = mounted();
+        inside.retain(|at| at.starts_with(&real) && *at != real);
+        // Parents first, each with its submounts. A path is listed once for each mount that is stacked on it.
+        inside.sort();
         for place in &inside {
-            let _ = mount(None::<&str>, place, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
-        }
-        for place in inside.iter().rev() {
-            let _ = umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+            // Otherwise unmounting the copy of a host's directory would also unmount the original's submounts.
+            if mount(None::<&str>, place, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>).is_ok() {
+                let _ = umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+            }
         }
         tree::remove(pod)
     })
@@ -150,6 +152,8 @@ mod tests {
             for (from, to) in [(&host, &copy), (&data, &log)] {
                 mount(Some(from), to, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>).unwrap();
             }
+            // A restarted container mounts on top of what it mounted before.
+            mount(Some("tmpfs"), &copy, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
             remove_with(&pod, || mounted(&root)).unwrap();
             assert!(!pod.exists() && data.exists());
             mounted(&root)
