@@ -215,7 +215,7 @@ fn is_substitute(at: &Path, shown: &Shown) -> bool {
     at.as_os_str().is_empty() && shown.iter().any(|(other, _)| other == Path::new(HOST))
 }
 
-/// Adds the node's directories to a container's mounts. `shown` has an entry for each mount. Pure.
+/// Adds the node's directories to a container's mounts. `shown` has an entry for each mount.
 pub(super) fn show(mounts: &mut Vec<Mount>, shown: &[&Shown]) {
     let asked: Vec<PathBuf> = mounts.iter().map(|mount| mount.destination.clone()).collect();
     let shared = mounts.iter().filter(|mount| mount.propagation == Propagation::Bidirectional);
@@ -228,9 +228,10 @@ pub(super) fn show(mounts: &mut Vec<Mount>, shown: &[&Shown]) {
         }
         let parts = mount.sub_path.iter().flat_map(|path| path.components());
         let sub_path: PathBuf = parts.filter(|part| *part != Component::CurDir).collect();
-        // A `subPath` is resolved on the machine, where the links of a substitute for the whole volume lead nowhere.
-        let is_whole = sub_path.as_os_str().is_empty();
-        for (at, source) in shown.iter().filter(|(at, _)| is_whole || !is_substitute(at, shown)) {
+        // A `subPath` is resolved on the machine, where a substitute's links lead nowhere. Any other name stays in the
+        // substitute, because the node may be unable to create it in the machine's directory.
+        let is_linked = |source: &Path| sub_path.iter().next().is_some_and(|name| source.join(name).is_symlink());
+        for (at, source) in shown.iter().filter(|(at, source)| !(is_substitute(at, shown) && is_linked(source))) {
             if let Ok(rest) = sub_path.strip_prefix(at) {
                 mount.source.clone_from(source);
                 mount.sub_path = (!rest.as_os_str().is_empty()).then(|| rest.to_owned());
@@ -299,10 +300,12 @@ mod tests {
         let shown: Shown = vec![("".into(), substitute.clone()), (HOST.into(), machine.clone())];
         let whole = Mount { source: machine, destination: "/l".into(), ..Mount::default() };
         let part = Mount { sub_path: Some("syslog".into()), destination: "/s".into(), ..whole.clone() };
-        let mut mounts = vec![whole.clone(), part.clone()];
-        show(&mut mounts, &[&shown, &shown]);
+        let new = Mount { sub_path: Some("app".into()), destination: "/a".into(), ..whole.clone() };
+        let mut mounts = vec![whole.clone(), part.clone(), new.clone()];
+        show(&mut mounts, &[&shown, &shown, &shown]);
+        let new = Mount { source: substitute.clone(), ..new };
         let host = Mount { destination: "/l/.host".into(), ..whole.clone() };
-        assert_eq!(mounts, [Mount { source: substitute, ..whole }, part, host]);
+        assert_eq!(mounts, [Mount { source: substitute, ..whole }, part, new, host]);
     }
 
     #[test]
