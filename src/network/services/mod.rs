@@ -640,11 +640,12 @@ impl Places {
         connection.answers != connection.to && endpoints.is_some_and(|all| !all.contains(&connection.answers))
     }
 
-    /// Whether a flow may have begun before its node port was opened. It may also lead to another machine, but an entry
-    /// without any translation holds no state that its next packet does not restore.
+    /// Whether a flow may have begun before its node port was opened. One that has had a reply belongs to another
+    /// server with this port number, and without its entry a firewall or a network policy would drop further replies.
     fn misses_node_port(&self, flow: &Connection) -> bool {
         let endpoints = self.node_ports.get(&flow.to.port());
-        (flow.answers, flow.client) == (flow.to, flow.from) && endpoints.is_some_and(|all| !all.contains(&flow.to))
+        let is_untranslated = (flow.answers, flow.client) == (flow.to, flow.from);
+        is_untranslated && !flow.answered && endpoints.is_some_and(|all| !all.contains(&flow.to))
     }
 }
 

@@ -187,6 +187,14 @@ fn udp_client_that_began_before_a_node_port_was_opened_reaches_it() {
 }
 
 #[test]
+fn answered_udp_flow_to_another_server_with_a_node_ports_number_is_kept() {
+    let places = Places::of(Protocol::Udp, [(&udp("b"), true)].into_iter());
+    let (from, to) = (SocketAddr::from(([10, 244, 1, 2], 40_000)), NODE_PORT.parse().unwrap());
+    let is_cleared = |answered| places.misses_node_port(&Connection { from, to, answers: to, client: from, answered });
+    assert_eq!([false, true].map(is_cleared), [true, false]);
+}
+
+#[test]
 fn session_affinity_survives_service_changes() {
     let Some(node) = Node::new() else { return };
     let sticky = |pods: &str| ServicePort { affinity_s: Some(10_800), ..service(pods) };
