@@ -126,7 +126,9 @@ impl Instance {
         let mut revision = self.0.revision.lock().await;
         let load = Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() };
         let loaded = self.request(load, &mut false).await?;
-        let state = loaded.as_ref().map(|(_, value)| rmp_serde::from_slice(value)).transpose();
+        // A leader of an earlier version returns a tombstone as if it were state.
+        let saved = loaded.as_ref().filter(|(_, value)| !value.is_empty());
+        let state = saved.map(|(_, value)| rmp_serde::from_slice(value)).transpose();
         let state = state.map_err(|error| StateError::Encoding(error.to_string()))?;
         let found = loaded.map_or(0, |(revision, _)| revision);
         if std::mem::replace(&mut *revision, found) != found {
