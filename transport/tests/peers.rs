@@ -415,7 +415,7 @@ async fn a_request_fails_on_a_closed_connection_only_when_the_node_is_disconnect
         connect(&a, &b).await;
         a.remove_peer("b");
         let error = match is_stream {
-            true => a.open_stream("b", "echo", bytes::Bytes::new(), TIMEOUT).await.err(),
+            true => a.open_stream("b", "echo", bytes::Bytes::new()).await.err(),
             false => echo(&a, "b", "echo").await.err(),
         };
         assert_eq!(error, Some(phalanx_transport::AskError::NoConnection { node: "b".into() }));
