@@ -71,7 +71,9 @@ impl<R: Read> Entries<R> {
     pub(super) fn next(&mut self) -> io::Result<Option<Entry>> {
         let mut extended = Extended::default();
         loop {
-            skip(&mut self.from, self.content.saturating_add(self.padding))?;
+            skip(&mut self.from, self.content)?;
+            // Some writers, such as umoci, omit the last padding and the end marker. Go's reader accepts that.
+            io::copy(&mut self.from.by_ref().take(self.padding), &mut io::sink())?;
             (self.content, self.padding) = (0, 0);
             let Some(header) = self.header()? else { return Ok(None) };
             let kind = header.entry_type();
@@ -79,6 +81,9 @@ impl<R: Read> Entries<R> {
                 EntryType::XHeader | EntryType::XGlobalHeader | EntryType::GNULongName | EntryType::GNULongLink => {
                     field(&header.as_old().size, || header.entry_size())?
                 }
+                // These have no content, whatever size their header states.
+                EntryType::Link | EntryType::Symlink | EntryType::Directory => 0,
+                EntryType::Char | EntryType::Block | EntryType::Fifo => 0,
                 _ => extended.bytes.map_or_else(|| field(&header.as_old().size, || header.entry_size()), Ok)?,
             };
             self.content = bytes;

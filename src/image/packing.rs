@@ -36,9 +36,11 @@ pub(crate) fn check_type(media_type: &MediaType) -> Result<(), ImageError> {
 
 /// Detects the media type of a layer or archive from its first bytes.
 pub(crate) fn type_of(begin: &[u8]) -> MediaType {
+    // pzstd starts with such a frame.
+    let is_skippable_frame = matches!(begin, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]);
     if begin.starts_with(&GZIP) {
         MediaType::ImageLayerGzip
-    } else if begin.starts_with(&ZSTD) {
+    } else if begin.starts_with(&ZSTD) || is_skippable_frame {
         MediaType::ImageLayerZstd
     } else {
         MediaType::ImageLayer
@@ -129,6 +131,7 @@ mod tests {
         // Layers with a table of contents end with a skippable frame.
         zstd.extend([0x50, 0x2a, 0x4d, 0x18, 3, 0, 0, 0, 1, 2, 3]);
         assert_eq!(read(zstd.clone()).expect("zstd"), all);
+        assert_eq!(read([&zstd[zstd.len() - 11..], &zstd[..]].concat()).expect("skippable frame first"), all);
         zstd.pop();
         assert!(read(zstd.clone()).is_err());
         zstd.truncate(zstd.len() / 2);

@@ -166,7 +166,13 @@ impl<'a> Tree<'a> {
                 _ => Err(refused("it replaces the root directory")),
             };
         };
-        let parent = self.parent(path.parent().unwrap_or(Path::new("")))?;
+        let parent = match self.parent(path.parent().unwrap_or(Path::new(""))) {
+            // A file has replaced the directory, and already hides its content.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData && name.as_bytes().starts_with(WHITEOUT) => {
+                return Ok(());
+            }
+            parent => parent?,
+        };
         if name.as_bytes() == OPAQUE {
             return set_opaque(&parent);
         }

@@ -211,6 +211,27 @@ fn whiteout_hides_lower_layers_but_not_its_own() {
 }
 
 #[test]
+fn irregular_archives_of_image_builders_are_unpacked() {
+    let mut layer = Layer::new()
+        .entry(EntryType::Directory, "d/", "", b"", |header| header.set_size(4_096))
+        .file("d/x", "in")
+        .entry(EntryType::Link, "same", "d/x", b"", |header| header.set_size(2))
+        .file("was-directory", "in")
+        .file("was-directory/.wh.x", "")
+        .file("last", "in")
+        .0
+        .into_inner()
+        .expect("memory");
+    // Remove the end marker and the last padding.
+    layer.truncate(layer.len() - 1_024 - 510);
+    let dir = tempfile::tempdir().expect("a directory");
+    unpack(file(&layer), &digest_of(&layer).expect("SHA-256"), dir.path()).expect("in order");
+    for path in ["d/x", "same", "was-directory", "last"] {
+        assert_eq!(files::read_to_string(dir.path().join(path)).expect(path), "in");
+    }
+}
+
+#[test]
 fn absolute_path_stays_within_the_layer() {
     let dir = Layer::new().file("//etc//./x", "in").whole();
     assert_eq!(files::read_to_string(at(&dir, "etc/x")).expect("a file"), "in");
