@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::ImageError;
+use super::platform::respell;
 use super::registries::port_of;
 
 /// The username that marks an identity token, which is exchanged at the registry's token server. Docker's credential
@@ -49,6 +50,8 @@ struct Login {
     registrytoken: Option<String>,
 }
 
+const LOGIN_FIELDS: [&str; 5] = ["auth", "username", "password", "identitytoken", "registrytoken"];
+
 /// Base64 with optional padding, since tools differ.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
@@ -73,6 +76,7 @@ impl Credentials {
             return Ok(vec![]);
         }
         let mut file: Map<String, Value> = serde_json::from_slice(text).map_err(|_| wrong(FORM))?;
+        respell(&mut file, &["auths"]);
         let logins = match file.remove("auths") {
             Some(Value::Object(logins)) => logins,
             Some(Value::Null) => return Ok(vec![]),
@@ -81,7 +85,10 @@ impl Credentials {
             None => file.into_iter().filter(|(_, login)| is_login(login)).collect(),
         };
         let mut all = vec![];
-        for (registry, login) in logins {
+        for (registry, mut login) in logins {
+            if let Some(fields) = login.as_object_mut() {
+                respell(fields, &LOGIN_FIELDS);
+            }
             let login: Option<Login> = serde_json::from_value(login).map_err(|_| {
                 wrong(&format!("the entry for {registry} must have `auth`, or `username` and `password`"))
             })?;
@@ -139,11 +146,12 @@ impl Credentials {
 }
 
 fn is_login(value: &Value) -> bool {
-    ["auth", "username", "password", "identitytoken", "registrytoken"].iter().any(|field| value[*field].is_string())
+    let is_field = |name: &str| LOGIN_FIELDS.iter().any(|field| field.eq_ignore_ascii_case(name));
+    value.as_object().is_some_and(|fields| fields.iter().any(|(name, value)| is_field(name) && value.is_string()))
 }
 
 /// Decodes the username and password from `auth`.
-fn user_of(auth: &str) -> Option<(String, String)> {
+pub(super) fn user_of(auth: &str) -> Option<(String, String)> {
     let auth: String = auth.split_whitespace().collect();
     let both = String::from_utf8(BASE64.decode(auth).ok()?).ok()?;
     let (username, password) = both.split_once(':')?;
@@ -276,6 +284,7 @@ mod tests {
             (r#"{"auth": "bWU6cGFzczE"}"#, "me", "pass1"),
             (r#"{"auth": "bWU6cGFz\nczEy\n"}"#, "me", "pass12"),
             (r#"{"auth": "bWU6cGFzczE=", "username": "old", "password": "old"}"#, "me", "pass1"),
+            (r#"{"Username": "me", "PASSWORD": "pass1"}"#, "me", "pass1"),
             // `me:`, after the registry issued a token in exchange for the password.
             (r#"{"auth": "bWU6", "identitytoken": "token"}"#, IDENTITY_TOKEN, "token"),
             (r#"{"identitytoken": "", "registrytoken": "token"}"#, REGISTRY_TOKEN, "token"),

@@ -16,13 +16,17 @@ pub(super) const INSPECTED_MAX: usize = 64;
 /// Returns the entries of an index that may match this machine, best first. As in containerd, the configuration decides
 /// for an entry without a platform. An entry may be another index.
 pub(super) fn candidates(index: &ImageIndex) -> impl Iterator<Item = &Descriptor> {
-    let all = || index.manifests().iter();
-    let rank = |one: &&Descriptor| {
+    let unspecified = index.manifests().iter().filter(|one| one.platform().is_none());
+    best(index.manifests().iter()).into_iter().chain(unspecified.take(NO_PLATFORM_MAX))
+}
+
+/// Returns the entry whose platform matches this machine best.
+pub(super) fn best<'a>(entries: impl Iterator<Item = &'a Descriptor>) -> Option<&'a Descriptor> {
+    let rank = |one: &Descriptor| {
         let of = one.platform().as_ref().filter(|of| *of.os() == Os::default())?;
         rank(&Arch::default().to_string(), &of.architecture().to_string(), of.variant().as_deref())
     };
-    let ours = all().filter_map(|one| Some((rank(&one)?, one))).min_by_key(|(rank, _)| *rank).map(|(_, one)| one);
-    ours.into_iter().chain(all().filter(|one| one.platform().is_none()).take(NO_PLATFORM_MAX))
+    entries.filter_map(|one| Some((rank(one)?, one))).min_by_key(|(rank, _)| *rank).map(|(_, one)| one)
 }
 
 /// Ranks an architecture and variant for a machine as containerd does, with 0 as the best. 32-bit images match 64-bit
@@ -87,6 +91,12 @@ pub(super) fn configuration(written: &[u8]) -> Result<ImageConfiguration, Cause>
     let mut all: Map<String, Value> = serde_json::from_slice(written)?;
     all.values_mut().for_each(without_nulls);
     all.retain(|_, value| !value.is_null());
+    respell(&mut all, &["architecture", "os", "config", "rootfs"]);
+    if let Some(run) = all.get_mut("config").and_then(Value::as_object_mut) {
+        respell(run, &["User", "Env", "Entrypoint", "Cmd", "Volumes", "WorkingDir", "StopSignal"]);
+        // `ENTRYPOINT [""]` resets the entrypoint of the base image.
+        run.retain(|name, value| name != "Entrypoint" || *value != json!([""]));
+    }
     let is_missing = |value: Option<&Value>| value.and_then(Value::as_str).is_none_or(str::is_empty);
     for (name, usual) in [("os", Os::default().to_string()), ("architecture", Arch::default().to_string())] {
         if is_missing(all.get(name)) {
@@ -99,6 +109,18 @@ pub(super) fn configuration(written: &[u8]) -> Result<ImageConfiguration, Cause>
         layers.entry("diff_ids").or_insert_with(|| json!([]));
     }
     Ok(phalanx_yaml::of_value(Value::Object(all))?)
+}
+
+/// Renames the keys that differ from one of `names` only in case, because Go programs read JSON that way.
+pub(super) fn respell(fields: &mut Map<String, Value>, names: &[&str]) {
+    for name in names {
+        let other = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(key, _)| key.clone());
+        if !fields.contains_key(*name)
+            && let Some(value) = other.and_then(|other| fields.remove(&other))
+        {
+            fields.insert((*name).to_owned(), value);
+        }
+    }
 }
 
 fn without_nulls(value: &mut Value) {
@@ -132,6 +154,14 @@ mod tests {
         assert!(!is_ours(&other));
         assert_eq!(other.config().as_ref().and_then(|run| run.env().clone()), Some(vec!["A=b".to_owned()]));
         assert!(configuration(b"[]").is_err());
+    }
+
+    #[test]
+    fn config_is_read_as_containerd_reads_it() {
+        let written = json!({"Config": {"user": "web", "cmd": ["sh"], "Entrypoint": [""]}}).to_string();
+        let run = configuration(written.as_bytes()).expect("whole").config().clone().expect("present");
+        assert_eq!((run.user().as_deref(), run.cmd().clone()), (Some("web"), Some(vec!["sh".to_owned()])));
+        assert_eq!(*run.entrypoint(), None);
     }
 
     #[test]
