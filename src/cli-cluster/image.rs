@@ -44,7 +44,7 @@ pub struct ImageArgs {
 pub enum ImageCommand {
     /// Load images from an OCI layout or a `docker save` archive
     Load {
-        /// A directory or an archive, optionally compressed with gzip or zstd
+        /// A directory or an archive, optionally compressed with gzip or zstd, or - for standard input
         path: PathBuf,
         /// Name for the image, if there is only one
         #[arg(long, value_name = "NAME")]
@@ -192,6 +192,7 @@ fn execute(command: ImageCommand, dir: &Path, form: Output) -> Result<String, Cl
             }
         }
         ImageCommand::Load { path, name } => {
+            let path = if path.as_os_str() == "-" { PathBuf::from("/dev/stdin") } else { path };
             let loaded = load::load(&store, &path, name.as_deref()).map_err(CliError::new)?;
             for image in &loaded {
                 // Unpack now, so that the first pod does not have to wait.

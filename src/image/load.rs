@@ -1,5 +1,5 @@
 //! Loads images from files: OCI layouts (directories or tar archives) and `docker save` archives. Archives may be
-//! compressed with gzip or zstd.
+//! compressed with gzip or zstd, and may come from a pipe.
 //!
 //! An archive is read in place by entry name, so its paths are never resolved on the host. Loading is atomic: an
 //! incomplete image gets no name, and its imported blobs are removed again. Called by the `phalanx image` command.
@@ -32,14 +32,16 @@ pub struct Loaded {
 }
 
 /// Loads all images for this machine's platform from a file or directory. If `name` is given, there must be exactly one
-/// image, and it gets that name.
+/// image, and it gets that name. Images without a name are skipped if others have one.
 ///
 /// # Errors
 /// See [`ImageError`]. On an error, no image is loaded.
 pub fn load(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<Loaded>, ImageError> {
     let name = name.map(full_name).transpose()?;
+    // Before locking, so that a slow pipe does not block pulls.
+    let source = Source::open(store, path)?;
     let locked = store.lock()?;
-    let loaded = Source::open(store, path).and_then(|source| source.load(&locked, name));
+    let loaded = source.load(&locked, name);
     if loaded.is_err() {
         // Report the original error.
         let _ = locked.sweep();
@@ -68,6 +70,12 @@ enum Entry {
     Link(String),
 }
 
+/// The `index.json` of a layout.
+#[derive(Deserialize)]
+struct Listed {
+    manifests: Option<Vec<Descriptor>>,
+}
+
 /// One entry of `manifest.json` in a `docker save` archive.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -85,8 +93,8 @@ impl Source {
             return Ok(Self { path: path.to_owned(), files: Files::Dir });
         }
         let mut file = File::open(path).map_err(ImageError::io(path))?;
-        if type_of(&mut file).map_err(ImageError::io(path))? != MediaType::ImageLayer {
-            // Decompress to a temporary file, because entries are read in random order.
+        if !metadata.is_file() || type_of(&mut file).map_err(ImageError::io(path))? != MediaType::ImageLayer {
+            // Use a plain temporary file, because entries are read in random order.
             let mut plain = tempfile::tempfile_in(store.incoming()).map_err(ImageError::io(path))?;
             packing::unpacked(file)
                 .and_then(|mut packed| io::copy(&mut packed, &mut plain))
@@ -180,16 +188,37 @@ impl Source {
         ImageError::Unsupported(format!("{} has {count} images, but --name needs exactly one", self.path.display()))
     }
 
+    /// Fails if no image has a name, and warns if only some have none.
+    fn check_names(&self, named: usize, all: usize) -> Result<(), ImageError> {
+        if named == 0 {
+            return Err(ImageError::Nameless { path: self.path.clone(), count: all });
+        }
+        if named < all {
+            tracing::warn!("skipping {} images without a name in {}", all - named, self.path.display());
+        }
+        Ok(())
+    }
+
     // ---- OCI layouts -----------------------------------------------------------------------------------------------------
 
     fn load_layout(&self, store: &Locked<'_>, name: Option<String>) -> Result<Vec<Loaded>, ImageError> {
         let index = self.document("index.json")?;
         let index = index.ok_or_else(|| ImageError::damaged(self.path.display(), "index.json is missing"))?;
-        let index = serde_json::from_slice::<ImageIndex>(&index).map_err(|e| self.unreadable("index.json", e))?;
-        // An image with several names has one entry per name.
+        let index = serde_json::from_slice::<Listed>(&index).map_err(|e| self.unreadable("index.json", e))?;
+        let listed: Vec<_> = index.manifests.iter().flatten().map(|one| (one, name_of(one))).collect();
+        // Docker 25.0 lists an untagged image only in its own format.
+        if listed.is_empty()
+            && let Some(manifest) = self.document("manifest.json")?
+        {
+            return self.load_saved(store, &manifest, name);
+        }
+        // An image with several names has one entry per name, and a name may have one entry per platform.
         let mut named: Vec<(&Descriptor, Vec<String>)> = vec![];
-        for manifest in index.manifests() {
-            let name = name_of(manifest);
+        for (manifest, name) in listed.iter().cloned() {
+            let best = platform::best(listed.iter().filter(|other| other.1 == name).map(|other| other.0));
+            if manifest.platform().is_some() && best.is_some_and(|best| best.platform() != manifest.platform()) {
+                continue;
+            }
             match named.iter_mut().find(|(known, _)| known.digest() == manifest.digest()) {
                 Some((_, names)) => names.extend(name),
                 None => named.push((manifest, name.into_iter().collect())),
@@ -200,10 +229,9 @@ impl Source {
             let [(_, names)] = &mut named[..] else { return Err(self.not_one(count)) };
             *names = vec![name];
         }
-        let nameless = named.iter().filter(|(_, names)| names.is_empty()).count();
-        if nameless > 0 || named.is_empty() {
-            return Err(ImageError::Nameless { path: self.path.clone(), count: nameless });
-        }
+        let all = named.len();
+        named.retain(|(_, names)| !names.is_empty());
+        self.check_names(named.len(), all)?;
         let load = |(of, names): (&Descriptor, Vec<String>)| {
             let digest = self.load_manifest(store, of)?;
             let index = Some(of.digest().clone()).filter(|index| *index != digest);
@@ -288,10 +316,9 @@ impl Source {
             let [only] = &mut saved[..] else { return Err(self.not_one(count)) };
             only.repo_tags = Some(vec![name]);
         }
-        let nameless = saved.iter().filter(|image| image.repo_tags.iter().flatten().next().is_none()).count();
-        if nameless > 0 || saved.is_empty() {
-            return Err(ImageError::Nameless { path: self.path.clone(), count: nameless });
-        }
+        let all = saved.len();
+        saved.retain(|image| image.repo_tags.as_ref().is_some_and(|tags| !tags.is_empty()));
+        self.check_names(saved.len(), all)?;
         saved.iter().map(|image| self.load_one_saved(store, image)).collect()
     }
 

@@ -140,6 +140,8 @@ fn docker_save_archive_loads_with_a_generated_manifest() {
     fixture.refuses("nameless.tar", "give one with --name");
     let named = load(&fixture.store, &fixture.path("nameless.tar"), Some("mine")).expect("whole");
     assert_eq!(named[0].names, ["docker.io/library/mine:latest"]);
+    fs::write(fixture.path("mixed.tar"), archive(&json!([nameless[0], saved[0]]), &layers[1])).expect("writable");
+    assert_eq!(fixture.load("mixed.tar").expect("one has a name"), loaded);
     let outside = json!([{"Config": "../../etc/passwd", "RepoTags": ["web:1"], "Layers": []}]);
     fs::write(fixture.path("outside.tar"), archive(&outside, &layers[1])).expect("writable");
     fixture.refuses("outside.tar", "is missing");
@@ -162,6 +164,36 @@ fn multi_platform_index_loads_the_host_platform_image() {
     let index = fixture.put("all", MediaType::ImageIndex, index.to_string().as_bytes());
     fixture.index("all", &[(index, "web:1")]);
     fixture.refuses("all", "but for linux/s390x");
+}
+
+#[test]
+fn layout_skips_unnamed_images_and_other_platforms_of_a_name() {
+    let fixture = Fixture::new();
+    let image = |arch: Arch| {
+        let mut image = fixture.image("all", &[layer_with("a", &arch.to_string())]);
+        image.set_platform(PlatformBuilder::default().os(Os::default()).architecture(arch).build().ok());
+        image
+    };
+    let (ours, unnamed) = (image(Arch::default()), fixture.layout("all"));
+    fixture.index("all", &[(ours.clone(), "web:1"), (image(Arch::s390x), "web:1"), (unnamed, "")]);
+    let expected = [Loaded { names: vec![NAME.into()], digest: ours.digest().clone(), index: None }];
+    assert_eq!(fixture.load("all").expect("whole"), expected);
+}
+
+#[test]
+fn docker_archive_with_an_empty_index_loads_from_a_pipe() {
+    let fixture = Fixture::new();
+    fixture.layout("web");
+    let saved = json!([{"Config": "c.json", "RepoTags": ["web:1"], "Layers": []}]).to_string();
+    for (name, text) in [("index.json", r#"{"manifests": null}"#), ("manifest.json", &*saved), ("c.json", "{}")] {
+        fs::write(fixture.path("web").join(name), text).expect("writable");
+    }
+    let (pipe, archive) = (fixture.path("pipe"), fixture.archive("web", ""));
+    rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0).expect("a pipe");
+    std::thread::scope(|scope| {
+        scope.spawn(|| fs::write(&pipe, &archive).expect("read to the end"));
+        assert_eq!(fixture.load("pipe").expect("whole")[0].names, [NAME]);
+    });
 }
 
 #[test]
