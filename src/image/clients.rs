@@ -1,11 +1,18 @@
-//! Builds the HTTP clients for registries, with their CA certificates and this machine's proxy settings.
+//! Builds the HTTP clients for registries, with their certificates and this machine's proxy settings.
 //!
 //! This reads files, so it must not run on an async thread. Called by `remote`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::ring::{default_provider, sign::any_supported_type};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{DigitallySignedStruct, SignatureScheme};
 
 use super::ImageError;
 use super::failure::root_cause;
@@ -19,7 +26,7 @@ const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 /// Builds the client for an endpoint. Redirects are left to [`crate::redirects::send`].
 pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError> {
     // reqwest uses the process-wide crypto provider, and this program has only one.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = default_provider().install_default();
     let unusable = |why: String| ImageError::Setting { what: format!("registry {}", endpoint.host), why };
     let proxies = Proxies::from_env().map_err(unusable)?;
     let builder = reqwest::Client::builder()
@@ -28,15 +35,33 @@ pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError>
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
         .user_agent(USER_AGENT);
-    let builder = match endpoint.unverified {
-        true => builder.danger_accept_invalid_certs(true),
-        false => {
-            let trust = Trust::system_reloaded().with_bundle(endpoint.authorities.as_deref().unwrap_or_default());
-            let trust = trust.map_err(|why| unusable(format!("ca_file: {why}")))?;
-            builder.tls_backend_preconfigured(trust.client_config().map_err(unusable)?)
-        }
+    let trust = match endpoint.unverified {
+        true => Ok(Trust::none()),
+        false => Trust::system_reloaded().with_bundle(endpoint.authorities.as_deref().unwrap_or_default()),
     };
-    builder.build().map_err(|error| unusable(root_cause(&error)))
+    let mut tls = trust.map_err(|why| unusable(format!("ca_file: {why}")))?.client_config().map_err(unusable)?;
+    if endpoint.unverified {
+        tls.dangerous().set_certificate_verifier(Arc::new(Unverified));
+    }
+    if let Some(identity) = &endpoint.identity {
+        tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity.clone()));
+    }
+    builder.tls_backend_preconfigured(tls).build().map_err(|error| unusable(root_cause(&error)))
+}
+
+/// Reads a client certificate and its key from PEM files. The certificate is not parsed, because rustls rejects X.509
+/// version 1, which `openssl x509 -req` writes and registries accept.
+pub(super) fn identity(cert_file: &str, key_file: &str) -> Result<Arc<CertifiedKey>, String> {
+    let read = |file: &str| std::fs::read(file).map_err(|error| format!("{file}: {error}"));
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(&read(cert_file)?).map_while(Result::ok).collect();
+    if chain.is_empty() {
+        return Err(format!("{cert_file} has no PEM certificate"));
+    }
+    // The parser's error may quote the file.
+    let key = PrivateKeyDer::from_pem_slice(&read(key_file)?);
+    let key = key.map_err(|_| format!("{key_file} has no unencrypted PEM key"))?;
+    let key = any_supported_type(&key).map_err(|error| format!("{key_file}: {error}"))?;
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
 /// Names an endpoint in an error, with its proxy if it has one, because the response may be the proxy's.
@@ -46,5 +71,47 @@ pub(super) fn route(endpoint: &Endpoint) -> String {
     match url.and_then(|url| Proxies::from_env().ok()?.select(&url)) {
         Some(proxy) => format!("{host} through the proxy {}", proxy.host_str().unwrap_or_default()),
         None => host.clone(),
+    }
+}
+
+/// Accepts every server, for `insecure_skip_verify`.
+#[derive(Debug)]
+struct Unverified;
+
+impl ServerCertVerifier for Unverified {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        let mut schemes = default_provider().signature_verification_algorithms.supported_schemes();
+        // ring cannot verify it, and need not.
+        schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
+        schemes
     }
 }

@@ -10,25 +10,27 @@
 //! configs:                            # by host and port
 //!   mirror.example:5000:
 //!     auth: {username: me, password: secret}
-//!     tls: {ca_file: /etc/ssl/own.pem, insecure_skip_verify: false}
+//!     tls: {ca_file: /etc/ssl/own.pem, cert_file: /etc/ssl/node.pem, key_file: /etc/ssl/node.key}
 //! ```
 //! A registry on this machine (`localhost`, `127.0.0.1`) is accessed without TLS, unless an endpoint specifies
-//! otherwise. Invalid endpoints and settings that only k3s supports are ignored, with one warning per version of the
-//! file. Any other unknown setting is an error. Called by `pull`.
+//! otherwise. Invalid endpoints, logins and client certificates, and settings that have no effect in k3s either, are
+//! ignored with one warning per version of the file. Any other unknown setting is an error. Called by `pull`.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use regex::Regex;
+use rustls::sign::CertifiedKey;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::credentials::canonical;
-use super::{Credentials, ImageError};
+use super::credentials::{IDENTITY_TOKEN, canonical, user_of};
+use super::{Credentials, ImageError, clients};
 
 const FILE: &str = "registries.yaml";
 
@@ -71,32 +73,34 @@ struct Config {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Auth {
-    #[serde(default)]
-    username: String,
-    #[serde(default)]
-    password: String,
-    auth: Option<IgnoredAny>,
-    identity_token: Option<IgnoredAny>,
+    username: Option<String>,
+    password: Option<String>,
+    /// `user:password` in base64.
+    auth: Option<String>,
+    #[serde(alias = "identitytoken")]
+    identity_token: Option<String>,
+    /// The manual of k3s has shown this field, but k3s does not read it.
+    token: Option<IgnoredAny>,
 }
 
 impl std::fmt::Debug for Auth {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.username)
+        f.write_str(self.username.as_deref().unwrap_or_default())
     }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Tls {
-    ca_file: Option<PathBuf>,
+    ca_file: Option<String>,
     #[serde(default)]
     insecure_skip_verify: bool,
-    cert_file: Option<IgnoredAny>,
-    key_file: Option<IgnoredAny>,
+    cert_file: Option<String>,
+    key_file: Option<String>,
 }
 
 /// A server that may have an image.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Endpoint {
     /// The host, with the port unless that is the default.
     pub host: String,
@@ -110,6 +114,8 @@ pub(super) struct Endpoint {
     pub repository: Option<String>,
     /// CA certificates in PEM, trusted in addition to the machine's.
     pub authorities: Option<Vec<u8>>,
+    /// The client certificate and its key.
+    pub identity: Option<Arc<CertifiedKey>>,
     /// Skips verification of the server's certificate.
     pub unverified: bool,
     /// Credentials from the file. Pull secrets are tried first.
@@ -135,24 +141,24 @@ impl Registries {
         Ok(Self { file: file.into(), hash, ..parsed })
     }
 
-    /// Returns a warning about the endpoints and k3s settings that are ignored, if there are any.
+    /// Returns a warning about the endpoints and settings that are ignored, if there are any. Reads files.
     pub(super) fn unused(&self) -> Option<String> {
-        let mut names: Vec<String> = self.auths.iter().map(|_| "auths".to_owned()).collect();
-        for (host, Config { auth, tls }) in &self.configs {
-            let auth = auth.as_ref();
-            let fields = [
-                ("", (host == "*").then_some(IgnoredAny)),
-                (".auth.auth", auth.and_then(|auth| auth.auth)),
-                (".auth.identity_token", auth.and_then(|auth| auth.identity_token)),
-                (".tls.cert_file", tls.cert_file),
-                (".tls.key_file", tls.key_file),
-            ];
-            names.extend(fields.iter().filter(|of| of.1.is_some()).map(|of| format!("configs.{host}{}", of.0)));
-        }
         let endpoints = self.mirrors.values().flat_map(|mirror| &mirror.endpoint);
         let mut ignored: Vec<String> = endpoints.filter_map(|url| address(url).err()).collect();
+        let mut names: Vec<String> = self.auths.iter().map(|_| "auths".to_owned()).collect();
+        for (host, Config { auth, tls }) in &self.configs {
+            match auth {
+                Some(_) if host == "*" => names.push("configs.*.auth".to_owned()),
+                Some(Auth { token: Some(_), .. }) => names.push(format!("configs.{host}.auth.token")),
+                _ => {}
+            }
+            if auth.as_ref().and_then(|auth| given(&auth.auth)).is_some_and(|auth| user_of(auth).is_none()) {
+                ignored.push(format!("configs.{host}.auth.auth, which is not `user:password` in base64"));
+            }
+            ignored.extend(tls.identity().err().map(|why| format!("the client certificate of {host}: {why}")));
+        }
         if !names.is_empty() {
-            ignored.push(format!("settings that only k3s supports: {}", names.join(", ")));
+            ignored.push(format!("unsupported settings: {}", names.join(", ")));
         }
         (!ignored.is_empty()).then(|| format!("{}: ignoring {}", self.file, ignored.join("; ")))
     }
@@ -166,30 +172,36 @@ impl Registries {
     /// Returns the endpoints for a repository, in the order to try them. Reads files.
     pub(super) fn endpoints(&self, registry: &str, repository: &str) -> Result<Vec<Endpoint>, ImageError> {
         let mirror = entry(&self.mirrors, registry).or_else(|| self.mirrors.get("*"));
-        let mut asked: Vec<Endpoint> =
-            mirror.iter().flat_map(|mirror| &mirror.endpoint).filter_map(|url| address(url).ok()).collect();
-        if !asked.iter().any(|one| one.host == registry && one.root.is_none()) {
-            asked.push(Endpoint { host: registry.to_owned(), plain: is_local(registry), ..Endpoint::default() });
-        }
         let there = mirror.map_or(Ok(None), |mirror| mirror.rewritten(repository)).map_err(|why| self.wrong(why))?;
-        let endpoint = |address| self.endpoint(registry, address, there.clone());
-        asked.into_iter().map(endpoint).collect()
+        let listed = mirror.iter().flat_map(|mirror| &mirror.endpoint).filter_map(|url| address(url).ok());
+        let mut asked: Vec<Endpoint> = listed.map(|one| Endpoint { repository: there.clone(), ..one }).collect();
+        match asked.iter().find(|one| one.host == registry && one.root.is_none()).cloned() {
+            Some(_) if there.is_none() => {}
+            // The registry is its own endpoint, and may also have the image under its original name.
+            Some(own) => asked.push(Endpoint { repository: None, ..own }),
+            None => {
+                asked.push(Endpoint { host: registry.to_owned(), plain: is_local(registry), ..Endpoint::default() })
+            }
+        }
+        asked.into_iter().map(|address| self.endpoint(registry, address)).collect()
     }
 
-    fn endpoint(&self, registry: &str, address: Endpoint, there: Option<String>) -> Result<Endpoint, ImageError> {
-        let Endpoint { host, plain, root, .. } = address;
+    fn endpoint(&self, registry: &str, address: Endpoint) -> Result<Endpoint, ImageError> {
+        let Endpoint { host, plain, root, repository, .. } = address;
         let config = entry(&self.configs, &host);
-        let tls = config.map(|config| config.tls.clone()).unwrap_or_default();
-        let read = |file: PathBuf| {
-            let why = |error: io::Error| self.wrong(format!("configs.{host}.tls.ca_file: {}: {error}", file.display()));
-            fs::read(&file).map_err(why)
+        let mirror = host != registry || root.is_some();
+        // As in k3s, `*` has the TLS settings of the registries that the file does not name.
+        let default = self.configs.get("*").filter(|_| !mirror && entry(&self.mirrors, registry).is_none());
+        let tls = config.or(default).map(|config| config.tls.clone()).unwrap_or_default();
+        let read = |file: &str| {
+            fs::read(file).map_err(|error| self.wrong(format!("configs.{host}.tls.ca_file: {file}: {error}")))
         };
-        let authorities = tls.ca_file.map(read).transpose()?;
+        let authorities = given(&tls.ca_file).map(read).transpose()?;
         let credentials = config.and_then(|config| config.credentials(&host));
-        let others = self.configs.iter().filter_map(|(host, config)| config.credentials(host)).collect();
-        let (mirror, unverified) = (host != registry || root.is_some(), tls.insecure_skip_verify);
-        let repository = there.filter(|_| mirror);
-        Ok(Endpoint { host, plain, root, mirror, repository, authorities, unverified, credentials, others })
+        let named = self.configs.iter().filter(|(host, _)| *host != "*");
+        let others = named.filter_map(|(host, config)| config.credentials(host)).collect();
+        let (identity, unverified) = (tls.identity().unwrap_or_default(), tls.insecure_skip_verify);
+        Ok(Endpoint { host, plain, root, mirror, repository, authorities, identity, unverified, credentials, others })
     }
 
     fn wrong(&self, why: String) -> ImageError {
@@ -198,9 +210,26 @@ impl Registries {
 }
 
 impl Config {
+    /// Returns the login. Its forms have the same precedence as in containerd.
     fn credentials(&self, host: &str) -> Option<Credentials> {
-        let Auth { username, password, .. } = self.auth.as_ref().filter(|auth| !auth.username.is_empty())?;
-        Some(Credentials { registry: host.to_owned(), username: username.clone(), password: password.clone() })
+        let auth = self.auth.as_ref()?;
+        let (username, password) = match (given(&auth.username), given(&auth.identity_token)) {
+            (Some(username), _) => (username.to_owned(), auth.password.clone().unwrap_or_default()),
+            (None, Some(token)) => (IDENTITY_TOKEN.to_owned(), token.to_owned()),
+            (None, None) => user_of(given(&auth.auth)?)?,
+        };
+        Some(Credentials { registry: host.to_owned(), username, password })
+    }
+}
+
+impl Tls {
+    /// Reads the client certificate, if there is one.
+    fn identity(&self) -> Result<Option<Arc<CertifiedKey>>, String> {
+        match (given(&self.cert_file), given(&self.key_file)) {
+            (None, None) => Ok(None),
+            (Some(certificate), Some(key)) => clients::identity(certificate, key).map(Some),
+            _ => Err("it needs both cert_file and key_file".to_owned()),
+        }
     }
 }
 
@@ -221,6 +250,11 @@ impl Mirror {
         }
         Ok(None)
     }
+}
+
+/// Treats an empty value as absent, because generated files contain every field.
+fn given(value: &Option<String>) -> Option<&str> {
+    value.as_deref().filter(|value| !value.is_empty())
 }
 
 /// Returns the entry for a host. Docker Hub has several names.
@@ -314,8 +348,8 @@ mirrors:
     rewrite: {'^rancher/(.*)': 'other/$1', '^library/(.*)': 'hub/${1}-copy'}
   r.example: {endpoint: [r.example], rewrite: {library: x}}
 configs:
-  cache.example:5000: {auth: {auth: c2VjcmV0}, tls: {cert_file: a, key_file: b}}
-  '*': {tls: {insecure_skip_verify: true}}
+  cache.example:5000: {auth: {auth: c2VjcmV0, token: t}, tls: {cert_file: a}}
+  '*': {auth: {username: me}}
   r.example: {tls: {ca_file: /does/not/exist}}
 ";
         let some = Registries::parse("f", text).expect("whole");
@@ -323,9 +357,10 @@ configs:
         let plain = format!("http for 127.0.0.1:5000{there}");
         let others = ["localhost", "localhost:443", "cache.example:5000"].map(|host| format!("for {host}{there}"));
         assert_eq!(hosts(&some, "docker.io"), [&[plain][..], &others, &["docker.io".to_owned()]].concat());
-        let fields = "configs.*, configs.cache.example:5000.auth.auth, configs.cache.example:5000.tls.cert_file, \
-                      configs.cache.example:5000.tls.key_file";
-        assert_eq!(some.unused(), Some(format!("f: ignoring settings that only k3s supports: {fields}")));
+        let warning = "f: ignoring configs.cache.example:5000.auth.auth, which is not `user:password` in base64; \
+                       the client certificate of cache.example:5000: it needs both cert_file and key_file; \
+                       unsupported settings: configs.*.auth, configs.cache.example:5000.auth.token";
+        assert_eq!(some.unused().as_deref(), Some(warning));
         assert_eq!(Registries::default().unused(), None);
 
         let missing = some.endpoints("r.example", "library/web").expect_err("no such file").to_string();
@@ -333,6 +368,43 @@ configs:
         let wrong = Registries::parse("f", "mirrors: {'*': {rewrite: {'^(': x}}}").expect("YAML");
         let wrong = wrong.endpoints("docker.io", "library/web").expect_err("what does it mean?").to_string();
         assert_eq!(wrong, "f: rewrite: `^(` is not a valid regular expression: unclosed group");
+    }
+
+    #[test]
+    fn login_is_read_in_every_form_and_empty_fields_are_absent() {
+        for (auth, expected) in [
+            ("{username: me, password: 123456, auth: '', identity_token: ''}", Some(("me", "123456"))),
+            ("{username: '', password: null, auth: bWU6cGFzczE=}", Some(("me", "pass1"))),
+            ("{identity_token: t}", Some((IDENTITY_TOKEN, "t"))),
+            ("{identitytoken: t}", Some((IDENTITY_TOKEN, "t"))),
+            ("{username: '', auth: ''}", None),
+        ] {
+            let text = format!("configs: {{r: {{auth: {auth}, tls: {{ca_file: '', cert_file: '', key_file: ''}}}}}}");
+            let some = Registries::parse("f", &text).expect(auth);
+            let found = some.endpoints("r", "web").expect("no files");
+            assert_eq!(found[0].credentials.as_ref().map(|one| (&*one.username, &*one.password)), expected, "{auth}");
+            assert_eq!(some.unused(), None);
+        }
+    }
+
+    #[test]
+    fn wildcard_config_gives_tls_settings_to_unnamed_registries_and_no_login() {
+        let text = "
+mirrors: {mirrored: {endpoint: [cache]}}
+configs: {'*': {auth: {username: me}, tls: {insecure_skip_verify: true}}, named: {}}
+";
+        let some = Registries::parse("f", text).expect("whole");
+        for (registry, unverified) in [("other", true), ("named", false), ("mirrored", false)] {
+            for one in some.endpoints(registry, "web").expect("no files") {
+                assert_eq!((one.unverified, one.credentials, one.others), (unverified, None, vec![]), "{registry}");
+            }
+        }
+    }
+
+    #[test]
+    fn rewrite_applies_to_a_registry_that_is_its_own_endpoint() {
+        let some = Registries::parse("f", "mirrors: {r: {endpoint: ['http://r'], rewrite: {library: x}}}");
+        assert_eq!(hosts(&some.expect("whole"), "r"), ["http r/x/web", "http r"]);
     }
 
     #[test]

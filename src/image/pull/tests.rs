@@ -235,7 +235,7 @@ async fn mirrors_are_tried_first_and_each_failure_is_reported() {
     assert!(error.to_string().contains("refused"), "{error}");
     assert_eq!(error.reason(), "ErrImagePull");
     fs::write(fixture.store.root().join("registries.yaml"), "auths: {}").expect("writable");
-    refused(&fixture, &name, "registries.yaml: ignoring settings that only k3s supports: auths").await;
+    refused(&fixture, &name, "registries.yaml: ignoring unsupported settings: auths").await;
     fs::write(fixture.store.root().join("registries.yaml"), "mirror: {}").expect("writable");
     refused(&fixture, &name, "registries.yaml: ").await;
 }
@@ -473,20 +473,8 @@ async fn private_ca_is_trusted_when_configured() {
             rustls_pki_types::PrivateKeyDer::try_from(key.serialize_der()).expect("a key"),
         )
         .expect("a pair");
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let port = listener.local_addr().expect("bound").port();
     let to = plain.address;
-    // A TLS proxy in front of the plain registry.
-    let wrapper = tokio::spawn(async move {
-        let tls = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
-        while let Ok((socket, _)) = listener.accept().await {
-            let tls = tls.clone();
-            tokio::spawn(async move {
-                let mut inner = tokio::net::TcpStream::connect(to).await?;
-                tokio::io::copy_bidirectional(&mut tls.accept(socket).await?, &mut inner).await
-            });
-        }
-    });
+    let (port, wrapper) = behind_tls(to, tls).await;
     let host = format!("localhost:{port}");
     let name = format!("{host}/web:1");
     let write = |tls: serde_json::Value| {
@@ -508,4 +496,62 @@ async fn private_ca_is_trusted_when_configured() {
     .expect("writable");
     refused(&fixture, &plain.name("web:1"), "it does not use TLS").await;
     wrapper.abort();
+}
+
+#[tokio::test]
+async fn client_certificate_is_presented_when_configured() {
+    let fixture = Fixture::new();
+    let plain = Registry::over(&fixture, "r").await;
+    plain.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
+    let [(server, key), (client, _)] = ["localhost", "node"].map(|name| {
+        let key = rcgen::KeyPair::generate().expect("random");
+        let own = rcgen::CertificateParams::new([name.to_owned()]).expect("a name").self_signed(&key).expect("whole");
+        fs::write(fixture.path(&format!("{name}.pem")), own.pem()).expect("writable");
+        fs::write(fixture.path(&format!("{name}.key")), key.serialize_pem()).expect("writable");
+        (own.der().clone(), key)
+    });
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(client).expect("a certificate");
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
+    let tls = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("versions")
+        .with_client_cert_verifier(verifier.build().expect("a root"))
+        .with_single_cert(vec![server], rustls_pki_types::PrivateKeyDer::try_from(key.serialize_der()).expect("a key"))
+        .expect("a pair");
+    let (port, wrapper) = behind_tls(plain.address, tls).await;
+    let host = format!("localhost:{port}");
+    let name = format!("{host}/web:1");
+    let write = |key: &str, unverified: bool| {
+        let tls = json!({"ca_file": fixture.path("localhost.pem"), "insecure_skip_verify": unverified,
+            "cert_file": fixture.path("node.pem"), "key_file": fixture.path(key)});
+        let text =
+            json!({"mirrors": {&*host: {"endpoint": [format!("https://{host}")]}}, "configs": {&*host: {"tls": tls}}});
+        fs::write(fixture.store.root().join("registries.yaml"), text.to_string()).expect("writable");
+    };
+    write("node.pem", false);
+    refused(&fixture, &name, "node.pem has no unencrypted PEM key").await;
+    for unverified in [false, true] {
+        write("node.key", unverified);
+        pull(&fixture, &name, PullPolicy::Always).await.expect("let in");
+    }
+    wrapper.abort();
+}
+
+/// Starts a TLS proxy in front of a plain registry, and returns its port.
+async fn behind_tls(to: SocketAddr, tls: rustls::ServerConfig) -> (u16, tokio::task::JoinHandle<()>) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let port = listener.local_addr().expect("bound").port();
+    let wrapper = tokio::spawn(async move {
+        let tls = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
+        while let Ok((socket, _)) = listener.accept().await {
+            let tls = tls.clone();
+            tokio::spawn(async move {
+                let mut inner = tokio::net::TcpStream::connect(to).await?;
+                tokio::io::copy_bidirectional(&mut tls.accept(socket).await?, &mut inner).await
+            });
+        }
+    });
+    (port, wrapper)
 }
