@@ -37,6 +37,8 @@ const RETRY: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::fro
 const SOONEST: Duration = Duration::from_millis(5);
 /// The maximum requeue delay, because timers do not notice a clock change or a suspend.
 const LATEST: Duration = Duration::from_secs(300);
+/// How often an event about a lasting problem is repeated. Events expire, and `phalanx why` relies on them.
+pub(crate) const REMIND: Duration = LATEST;
 /// The pause between two batches of unchanged objects, which lets other work go first.
 const REST: Duration = Duration::from_millis(1);
 /// Restarts of one object's actor after a panic.

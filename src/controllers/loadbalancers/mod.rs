@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use self::core::{Nodes, Plan, View};
 use super::index::Index;
 use super::ownership::key_of;
-use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use super::reconcile::{Feed, Key, Next, REMIND, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use super::writer::Writer;
 use phalanx_api::Status;
@@ -221,6 +221,6 @@ impl Reconciler for LoadBalancers {
             let allocated_message = format!("the address of the load balancer is {address}");
             self.writer.note(&*service, EventType::Normal, "AddressAllocated", &allocated_message);
         }
-        Ok(Next::Settled)
+        Ok(if plan.complaint.is_some() { Next::After(REMIND) } else { Next::Settled })
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::core::{self, ClaimStep};
 use crate::index::Index;
 use crate::ownership::key_of;
-use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
+use crate::reconcile::{Feed, Key, Next, REMIND, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_api::Status;
@@ -204,7 +204,7 @@ impl Reconciler for Claims {
                     let is_wrong = matches!(reason, "ProvisioningFailed" | "VolumeMismatch");
                     let kind = if is_wrong { EventType::Warning } else { EventType::Normal };
                     self.writer.note(&*claim, kind, reason, &message);
-                    return Ok(Next::Settled);
+                    return Ok(if reason == "WaitForFirstConsumer" { Next::Settled } else { Next::After(REMIND) });
                 }
                 ClaimStep::Grow(volume) => {
                     let volume = match core::grown(&volume, &claim) {

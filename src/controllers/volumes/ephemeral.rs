@@ -11,8 +11,8 @@ use crate::ownership::key_of;
 use crate::pods::is_active;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Watches, feed};
-use crate::writer::Writer;
-use phalanx_objects::InformerEvent;
+use crate::writer::{Writer, is_namespace_terminating};
+use phalanx_objects::{EventType, InformerEvent};
 
 /// The controller of ephemeral volumes.
 pub struct EphemeralVolumes {
@@ -66,7 +66,13 @@ impl Reconciler for EphemeralVolumes {
         }
         for mut claim in core::ephemeral_claims(&pod) {
             // If another pod's claim has the name, this pod waits until that is deleted.
-            self.writer.create_own(&*pod, &mut claim).await?;
+            if let Err(status) = self.writer.create_own(&*pod, &mut claim).await {
+                if !is_namespace_terminating(&status) {
+                    let message = format!("ephemeral volume: {}", status.message);
+                    self.writer.note(&*pod, EventType::Warning, "FailedBinding", &message);
+                }
+                return Err(status.into());
+            }
         }
         Ok(Next::Settled)
     }
