@@ -88,7 +88,7 @@ fn is_error(condition: &Value) -> bool {
 }
 
 /// Whether a name in CamelCase describes a good state. `None` if its words do not show that.
-fn should_hold(name: &str) -> Option<bool> {
+pub fn should_hold(name: &str) -> Option<bool> {
     let starts: Vec<usize> = name.match_indices(|c: char| c.is_ascii_uppercase()).map(|(at, _)| at).collect();
     let ends = starts.iter().copied().skip(1).chain([name.len()]);
     let words: Vec<&str> = starts.iter().zip(ends).map(|(&start, end)| &name[start..end]).collect();

@@ -126,6 +126,17 @@ fn conflict(new: &Value, old: &Value, reasons: &str) -> Option<String> {
     if reasons.contains("anti-affinity") && (repels(new, old) || repels(old, new)) {
         return Some("excludes the new one by anti-affinity".to_owned());
     }
+    let counts_old = |spread: &Value| {
+        spread["whenUnsatisfiable"] == "DoNotSchedule"
+            && list_at(spread, "/matchLabelKeys").is_empty()
+            && spread["labelSelector"].is_object()
+            && LabelSelector::from_object(&spread["labelSelector"]).is_ok_and(|of| of.matches(meta::labels(old)))
+    };
+    let times = |words: &str| reasons.matches(words).count();
+    let is_skewed = times("didn't match pod topology spread") > times("(missing required label)");
+    if is_skewed && list_at(new, "/spec/topologySpreadConstraints").iter().any(counts_old) {
+        return Some("counts against the new one's topology spread constraints".to_owned());
+    }
     let (_, rest) = reasons.split_once("Insufficient ")?;
     let resource = rest.split([' ', ',', ';']).next()?.trim_end_matches('.');
     // With other requests, the new pod might not fit in the old one's place either.

@@ -10,6 +10,17 @@ use crate::facts::{Facts, Finding, condition, named, written};
 use crate::pod;
 use crate::text::{self, because, list_at, listed, str_at};
 
+/// The finalizer of an owner that waits for its dependents.
+pub use phalanx_objects::FOREGROUND;
+/// The key in [`Facts::others`] of a dependent that blocks the object's deletion.
+pub const DEPENDENT: &str = "Dependent";
+
+/// Whether `dependent` delays the foreground deletion of `owner`.
+pub fn blocks(dependent: &Value, owner: &Value) -> bool {
+    let mut references = meta::owner_references(dependent).iter();
+    references.any(|reference| reference["uid"] == meta::uid(owner) && reference["blockOwnerDeletion"] == true)
+}
+
 /// The finding for a deleted object that has no finalizers.
 pub fn unheld() -> Finding {
     Finding::new("It is being deleted and has no finalizers.")
@@ -21,7 +32,17 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
     let first = *finalizers.first()?;
     let held = |why: String| Finding::new(format!("Its deletion is pending: {why}"));
     let found = match first {
-        "foregroundDeletion" => held("its dependents must be deleted first.".to_owned()),
+        FOREGROUND => match facts.others(DEPENDENT).and_then(<[Value]>::first) {
+            Some(dependent) => {
+                let (shown, namespace) = (named(dependent), text::namespace(dependent));
+                let flag = if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") };
+                let own = meta::finalizers(dependent).into_iter().find(|own| *own != FOREGROUND);
+                let own = own.map_or_else(String::new, |own| format!(", which has the finalizer {own}"));
+                held(format!("its dependents must be deleted first, such as {shown}{own}."))
+                    .helped_by(format!("run `phalanx why {shown}{flag}`"))
+            }
+            None => held("its dependents must be deleted first.".to_owned()),
+        },
         "orphan" => held("its dependents must be orphaned first.".to_owned()),
         "batch.kubernetes.io/job-tracking" => held("its Job has not counted it yet.".to_owned()),
         PVC_PROTECTION => {

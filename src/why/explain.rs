@@ -6,7 +6,7 @@
 use phalanx_api::meta;
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, Told, named};
+use crate::facts::{Facts, Finding, Told, condition, named};
 use crate::text::{counted, str_at};
 use crate::{
     autoscaler, conditions, disk_space, ending, history, ingress, limits, node, pod, schedule, service, storage,
@@ -76,6 +76,8 @@ fn own(facts: &Facts) -> Vec<Finding> {
         "Pod" => pod::findings(object, facts),
         "Node" => node::findings(object),
         "PersistentVolumeClaim" => storage::claim(object, facts).into_iter().collect(),
+        "PersistentVolume" if str_at(object, "/status/phase") == "Released" => vec![storage::released(object, facts)],
+        "CertificateSigningRequest" => unsigned(object).into_iter().collect(),
         "Service" => service::findings(object, facts),
         "Ingress" => ingress::findings(object, facts),
         "HorizontalPodAutoscaler" => autoscaler::findings(object),
@@ -86,6 +88,20 @@ fn own(facts: &Facts) -> Vec<Finding> {
         "CustomResourceDefinition" => webhook::conversion(object, facts).into_iter().collect(),
         _ => workload::findings(object, facts),
     }
+}
+
+/// Returns a finding if a CertificateSigningRequest waits for its approval or its signer.
+fn unsigned(object: &Value) -> Option<Finding> {
+    let has = |kind: &str| condition(object, kind).is_some();
+    if has("Denied") || has("Failed") || !str_at(object, "/status/certificate").is_empty() {
+        return None;
+    }
+    Some(match has("Approved") {
+        true => Finding::new(format!("It is waiting for the signer {}.", str_at(object, "/spec/signerName")))
+            .helped_by("check that this signer is running, or request another"),
+        false => Finding::new("It is waiting for approval.")
+            .helped_by(format!("review it, then run `phalanx certificate approve {}`", meta::name(object))),
+    })
 }
 
 /// The summary for an object without findings.

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
-    container, daemonset, deadlock, disk_space, events, history, ingress, placement, pod, service, storage, webhook,
-    workload,
+    container, daemonset, deadlock, disk_space, ending, events, history, ingress, placement, pod, service, storage,
+    webhook, workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
@@ -29,6 +29,8 @@ const WORDS_LINES: usize = 3;
 const WORDS_CHARS_MAX: usize = 300;
 /// The maximum number of Services fetched for one webhook configuration.
 const HOOKS_MAX: usize = 10;
+/// The maximum number of objects of one kind that are searched for a dependent or a volume.
+const SEARCHED_MAX: usize = 500;
 
 /// Read access to the API, implemented by the CLI's client and, in process, by the API server.
 #[async_trait]
@@ -147,6 +149,8 @@ impl<A: Api> Seen<'_, A> {
             None => None,
         };
         let unbound = claims.iter().flatten().find(|claim| str_at(claim, "/status/phase") == "Pending");
+        let is_unbound = unbound.is_some()
+            || (object["kind"] == "PersistentVolumeClaim" && str_at(&object, "/status/phase") == "Pending");
         if let Some(claim) = unbound {
             // A claim's events explain why it has no volume. One request covers all claims.
             events.extend(self.events(claim, "").await?);
@@ -174,6 +178,19 @@ impl<A: Api> Seen<'_, A> {
         if facts.others("PersistentVolumeClaim").unwrap_or_default().iter().chain([&facts.object]).any(is_unexplained) {
             let classes = self.seen("/apis/storage.k8s.io/v1/storageclasses", "StorageClass").await?;
             facts.others.extend(classes.map(|classes| ("StorageClass", classes)));
+        }
+        if is_unbound {
+            let volumes = self.search("/api/v1/persistentvolumes", "PersistentVolume").await;
+            facts.others.extend(volumes.map(|volumes| ("PersistentVolume", volumes)));
+        }
+        if let Some(name) = workload::next_pod(&facts.object, &facts.pods) {
+            let path = format!("/api/v1{}/pods/{}", within(text::namespace(&facts.object)), percent::encode(&name));
+            let pod = self.api.get(&path).await.ok();
+            facts.others.extend(pod.map(|pod| (workload::NAMESAKE, vec![pod])));
+        }
+        if meta::is_terminating(&facts.object) && meta::finalizers(&facts.object).first() == Some(&ending::FOREGROUND) {
+            let dependent = self.dependent(&facts.object).await;
+            facts.others.extend(dependent.map(|dependent| (ending::DEPENDENT, vec![dependent])));
         }
         // Few users may read the server status, and it is not needed if a rejection already explains the missing pods.
         let is_refused = facts.object["kind"] != "CronJob" && workload::refusal(&facts.object, &facts).is_some();
@@ -231,6 +248,36 @@ impl<A: Api> Seen<'_, A> {
         let set = self.api.get(&path).await.ok()?;
         let pods = self.pods(&set).await.ok()?;
         Some((set, pods))
+    }
+
+    /// A dependent that blocks a foreground deletion. An owner does not list its dependents, so all kinds are searched.
+    async fn dependent(&self, owner: &Value) -> Option<Value> {
+        let (namespace, groups) = (text::namespace(owner), self.api.get("/apis").await.unwrap_or_default());
+        let mut roots = vec!["/api/v1".to_owned()];
+        for group in text::list_at(&groups, "/groups") {
+            roots.push(format!("/apis/{}", str_at(group, "/preferredVersion/groupVersion")));
+        }
+        for root in roots {
+            let served = self.api.get(&root).await.unwrap_or_default();
+            for resource in text::list_at(&served, "/resources") {
+                let (name, kind) = (str_at(resource, "/name"), str_at(resource, "/kind"));
+                let is_collected = text::list_at(resource, "/verbs").iter().any(|verb| verb == "watch");
+                if !is_collected || kind == "Event" || (!namespace.is_empty() && resource["namespaced"] != true) {
+                    continue;
+                }
+                let all = self.search(&format!("{root}{}/{name}", within(namespace)), kind).await;
+                if let Some(found) = all.into_iter().flatten().find(|other| ending::blocks(other, owner)) {
+                    return Some(found);
+                }
+            }
+        }
+        None
+    }
+
+    /// Lists the first objects of a kind. They only refine a finding, so errors are ignored.
+    async fn search(&self, path: &str, kind: &str) -> Option<Vec<Value>> {
+        let list = self.api.get(&format!("{path}?limit={SEARCHED_MAX}")).await.ok()?;
+        Some(items(&list, kind))
     }
 
     /// Fetches an Ingress's candidate classes, backend Services and their EndpointSlices.
@@ -347,6 +394,14 @@ impl<A: Api> Seen<'_, A> {
             "Pod" => return Ok(Vec::new()),
             "Node" => query(&[("fieldSelector", &format!("spec.nodeName={}", text::name(object)))]),
             "PersistentVolumeClaim" => String::new(),
+            "CronJob" => {
+                let jobs = text::list_at(object, "/status/active").iter();
+                let jobs = jobs.map(|job| str_at(job, "/name")).collect::<Vec<_>>().join(",");
+                if jobs.is_empty() {
+                    return Ok(Vec::new());
+                }
+                query(&[("labelSelector", &format!("batch.kubernetes.io/job-name in ({jobs})"))])
+            }
             _ => match selector_text(&object["spec"]["selector"]) {
                 Some(selector) => query(&[("labelSelector", &selector)]),
                 None => return Ok(Vec::new()),
@@ -527,6 +582,77 @@ mod tests {
         let later = "It has not been created yet: statefulset/db starts its next pod when pod/db-0 is ready.";
         assert_eq!(why("db-2").as_deref(), Ok(later));
         assert_eq!(["db-0", "db-3", "web-1", "db"].map(|pod| why(pod).err()), [Some(404); 4]);
+    }
+
+    /// A cluster that serves only these paths. The user may read nothing else.
+    struct Served(Value);
+
+    #[async_trait]
+    impl Api for Served {
+        type Error = u16;
+
+        async fn get(&self, path: &str) -> Result<Value, u16> {
+            self.0.get(path.split('?').next().unwrap_or(path)).cloned().ok_or(403)
+        }
+
+        async fn text(&self, _: &str) -> Result<String, u16> {
+            Err(403)
+        }
+
+        fn code(error: &u16) -> Option<u16> {
+            Some(*error)
+        }
+    }
+
+    fn said(paths: Value) -> String {
+        let served = Served(paths);
+        let asked = pin!(ask(&served, "/own")).poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Ok(facts)) = asked else { panic!("it is there") };
+        crate::lines(&facts).join("\n")
+    }
+
+    #[test]
+    fn blocking_dependent_is_found_in_any_kind_that_the_user_may_read() {
+        let metadata = json!({"name": "o", "namespace": "shop", "uid": "u", "finalizers": ["foregroundDeletion"],
+            "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let served = |name: &str| {
+            let resource = json!({"name": name, "kind": "Widget", "namespaced": true, "verbs": ["watch"]});
+            json!({"resources": [resource]})
+        };
+        let widget = |name: &str, blocks: bool| {
+            let owner = json!({"uid": "u", "blockOwnerDeletion": blocks});
+            json!({"metadata": {"name": name, "finalizers": ["x.org/keep"], "ownerReferences": [owner]}})
+        };
+        let told = said(json!({
+            "/own": {"kind": "ConfigMap", "metadata": metadata},
+            "/api/v1": served("secrets"),
+            "/apis": {"groups": [{"preferredVersion": {"groupVersion": "x.org/v1"}}]},
+            "/apis/x.org/v1": served("widgets"),
+            "/apis/x.org/v1/namespaces/shop/widgets": {"items": [widget("free", false), widget("held", true)]},
+        }));
+        assert!(told.contains("such as widget/held, which has the finalizer x.org/keep."), "{told}");
+    }
+
+    #[test]
+    fn pod_that_has_the_name_of_a_stateful_sets_pod_is_blamed() {
+        let told = |uid: &str| {
+            let owner = json!({"kind": "Job", "name": "j", "uid": uid, "controller": true});
+            said(json!({
+                "/own": {"kind": "StatefulSet", "metadata": {"name": "db", "uid": "u"}, "spec": {"replicas": 1}},
+                "/api/v1/pods/db-0": {"metadata": {"name": "db-0", "ownerReferences": [owner]}},
+            }))
+        };
+        assert!(told("other").contains("db-0: a pod of that name exists and belongs to another owner, Job j."));
+        assert_eq!(told("u"), "statefulset/db: It has no pods yet.");
+    }
+
+    #[test]
+    fn cron_job_is_explained_by_the_pods_of_its_active_job() {
+        let told = said(json!({
+            "/own": {"kind": "CronJob", "spec": {"schedule": "* * * * *"}, "status": {"active": [{"name": "j"}]}},
+            "/api/v1/pods": {"items": [{"metadata": {"name": "p"}, "spec": {"schedulingGates": [{"name": "g"}]}}]},
+        }));
+        assert!(told.starts_with("pod/p: It cannot be scheduled yet: it is gated by g."), "{told}");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //!                              ├── pod, placement, container
 //!                              ├── workload, daemonset, deadlock, schedule, autoscaler
 //!                              ├── service, ingress, webhook
-//!                              └── storage, node, limits, disk_space, ending, conditions
+//!                              └── storage, node, limits, disk_space, ending, conditions, symptoms
 //! ```
 //! [`Facts`] holds the object with its pods, events, nodes, policies, log tails and history. A [`Told`] is one finding.
 //!
@@ -35,6 +35,7 @@ mod pod;
 mod schedule;
 mod service;
 mod storage;
+mod symptoms;
 pub mod text;
 mod webhook;
 mod workload;

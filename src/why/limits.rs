@@ -7,7 +7,7 @@ use phalanx_api::quantity::Quantity;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, is_ready, stated, written};
-use crate::text::{counted, int_at, listed, name, scalar, str_at};
+use crate::text::{counted, int_at, listed, name, scalar, selector_text, str_at};
 
 /// More replicas do not help if they fail too.
 const UNREADY_HELP: &str =
@@ -31,9 +31,14 @@ pub fn quota(object: &Value) -> Option<Finding> {
     Some(finding.helped_by("raise it, or delete what is no longer needed"))
 }
 
-/// Returns a finding if the PodDisruptionBudget allows no disruptions.
+/// Returns a finding if the PodDisruptionBudget selects no pods, or allows no disruptions.
 pub fn budget(object: &Value, facts: &Facts) -> Option<Finding> {
-    if int_at(object, "/status/expectedPods") == 0 || int_at(object, "/status/disruptionsAllowed") > 0 {
+    if int_at(object, "/status/expectedPods") == 0 {
+        let selector = selector_text(&object["spec"]["selector"]).filter(|_| facts.pods.is_empty())?;
+        let finding = Finding::new(format!("It protects nothing: no pod has the labels {selector}."));
+        return Some(finding.helped_by("correct its selector or the pod labels"));
+    }
+    if int_at(object, "/status/disruptionsAllowed") > 0 {
         return None;
     }
     let finding = Finding::new(format!("It allows no evictions, which blocks drains: it {}.", requirement(object)));

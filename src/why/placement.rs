@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::facts::{Facts, Finding, condition, stated, written};
 use crate::pod::claims;
 use crate::text::{self, because, int_at, list_at, listed, str_at};
-use crate::{node, storage};
+use crate::{events, node, storage};
 
 /// Separates the reasons from the advice in a message from the scheduler or a node.
 pub const ADVICE: &str = " What would help: ";
@@ -17,6 +17,8 @@ pub const ADVICE: &str = " What would help: ";
 pub const TIE: &str = " It is tied to ";
 /// The scheduler's reason when a claim must be bound before the pod can be scheduled.
 const UNBOUND: &str = "unbound immediate PersistentVolumeClaims";
+/// The scheduler's reason when no existing volume suits a claim that waits for its first consumer.
+const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
 /// The taint of nodes without a pod network. Their `NetworkUnavailable` condition has the cause.
 const NO_NETWORK: &str = "node.kubernetes.io/network-unavailable";
 /// The scheduler's reason for lost nodes.
@@ -40,11 +42,7 @@ const REFUSALS: [(&str, &str, &str); 15] = [
         "cannot access the pod's volume",
         "cannot access the pod's volume",
     ),
-    (
-        "node(s) didn't find available persistent volumes to bind",
-        "has no available volume for the pod's claims",
-        "have no available volume for the pod's claims",
-    ),
+    (NO_VOLUME, "has no available volume for the pod's claims", "have no available volume for the pod's claims"),
     ("node(s) exceed max volume count", "has reached its volume limit", "have reached their volume limit"),
     ("cannot allocate all claims", "lacks free devices that the pod claims", "lack free devices that the pod claims"),
     (
@@ -121,6 +119,15 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
             && message.contains(&format!("persistentvolumeclaim {:?} ", text::name(claim)))
     };
     let message = if unbound.iter().any(is_past) { "" } else { message };
+    // Without events, the claim's finding would be a guess.
+    if message.is_empty()
+        && let Some(finding) = without_volume(pod, facts).filter(|finding| !finding.evidence.is_empty())
+    {
+        return finding;
+    }
+    if let Some(finding) = without_claim(pod, message, facts) {
+        return finding;
+    }
     if message.is_empty()
         && let Some(claim) = unbound.first().map(|claim| text::name(claim))
     {
@@ -140,6 +147,11 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     let (reasons, advice) = message.split_once(ADVICE).unwrap_or((message, ""));
     if reasons.contains(UNBOUND)
         && let Some(finding) = without_volume(pod, facts)
+    {
+        return finding.by(unscheduled.map(written));
+    }
+    if reasons.contains(NO_VOLUME)
+        && let Some(finding) = unbound.iter().find_map(|claim| of_pod(claim, storage::unsuited(claim, facts)?))
     {
         return finding.by(unscheduled.map(written));
     }
@@ -207,7 +219,28 @@ pub fn unbound<'a>(pod: &Value, facts: &'a Facts) -> Vec<&'a Value> {
 pub fn without_volume(pod: &Value, facts: &Facts) -> Option<Finding> {
     // A claim that waits for its first consumer does not block scheduling.
     let claim = unbound(pod, facts).into_iter().find(|claim| !storage::is_late(claim, facts))?;
-    let mut finding = storage::claim(claim, facts)?;
+    of_pod(claim, storage::claim(claim, facts)?)
+}
+
+/// Returns a finding if the scheduler waits for a claim that a controller has failed to create for the pod.
+fn without_claim(pod: &Value, message: &str, facts: &Facts) -> Option<Finding> {
+    let is_failure =
+        |event: &&Value| matches!(str_at(event, "/reason"), "FailedBinding" | "FailedResourceClaimCreation");
+    let event = facts.events_of(pod).filter(is_failure).last()?;
+    let is_awaited = match str_at(event, "/reason") {
+        "FailedBinding" => message.contains("persistentvolumeclaim") || message.contains("not created for pod"),
+        _ => {
+            let templated = |claim: &&Value| claim["resourceClaimTemplateName"].is_string();
+            let wanted = list_at(pod, "/spec/resourceClaims").iter().filter(templated).count();
+            list_at(pod, "/status/resourceClaimStatuses").len() < wanted
+        }
+    };
+    let finding = Finding::new(because("Its claim cannot be created", str_at(event, "/message")));
+    is_awaited.then(|| finding.by([events::describe(event, facts.now)]))
+}
+
+/// Makes the claim the subject of its finding.
+fn of_pod(claim: &Value, mut finding: Finding) -> Option<Finding> {
     let sentence = finding.obstacle.strip_prefix("It ")?;
     finding.obstacle = format!("Its claim {} {sentence}", text::name(claim));
     Some(finding)

@@ -12,6 +12,8 @@ use crate::events;
 use crate::facts::{Facts, Finding, is_ready};
 use crate::text::{self, because, int_at, list_at, listed, scalar, str_at};
 
+/// The `loadBalancerClass` of the built-in load balancer.
+const OWN_CLASS: &str = "phalanx.dev/load-balancer";
 /// Name suggestions tolerate one typo for this many letters.
 const LETTERS_PER_MISTAKE: usize = 3;
 
@@ -254,5 +256,11 @@ fn outside(object: &Value, facts: &Facts) -> Option<Finding> {
     let warning = facts.events_of(object).filter(|event| event["type"] == "Warning").last();
     let why = warning.map_or("", |event| str_at(event, "/message"));
     let finding = Finding::new(because("It has no external address yet", why));
+    let finding = match str_at(object, "/spec/loadBalancerClass") {
+        "" | OWN_CLASS => finding,
+        class => finding.helped_by(format!(
+            "check that the controller for the loadBalancerClass {class} is running, or recreate it without that class"
+        )),
+    };
     Some(finding.by(warning.map(|event| events::describe(event, facts.now))))
 }

@@ -3,22 +3,25 @@
 //! Pure. Reads the events of the binding controller, the claim status written by the CSI sidecars, and the container
 //! states reported by nodes.
 
-use phalanx_api::meta;
+use phalanx_api::quantity::Quantity;
+use phalanx_api::{LabelSelector, meta};
 use phalanx_pods::volumes::SELECTED_NODE;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, named, stated, written};
 use crate::placement::ADVICE;
-use crate::text::{self, because, list_at, str_at};
+use crate::text::{self, because, list_at, scalar, str_at};
 use crate::{events, node};
 
 /// The node label that local volumes use in their node affinity.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
+const REUSE: &str = "to bind a claim to that volume and its old data, remove spec.claimRef from the volume";
 
 pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
     let phase = str_at(object, "/status/phase");
     if phase == "Bound" {
-        return missing(object, facts).or_else(|| out_of_reach(object, facts)).or_else(|| attributes(object));
+        let unreachable = missing(object, facts).or_else(|| out_of_reach(object, facts));
+        return unreachable.or_else(|| attributes(object)).or_else(|| expansion(object, facts));
     }
     if phase == "Lost" {
         return Some(Finding::new(format!("Its volume {} no longer exists.", str_at(object, "/spec/volumeName"))));
@@ -40,8 +43,17 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
         );
     };
     let (reason, message) = (str_at(event, "/reason"), str_at(event, "/message"));
-    let class = str_at(object, "/spec/storageClassName");
+    let (class, volume) = (str_at(object, "/spec/storageClassName"), str_at(object, "/spec/volumeName"));
+    // Without a provisioner, only an existing volume can satisfy the claim.
+    let is_static = reason == "FailedBinding" || message.ends_with(&format!("{class:?} not found"));
+    if let Some(finding) = unsuited(object, facts).filter(|_| is_static) {
+        return Some(finding.by([events::describe(event, facts.now)]));
+    }
     let finding = match reason {
+        "FailedBinding" if !volume.is_empty() && message.ends_with("not found") => {
+            Finding::new(format!("It has no volume yet: there is no PersistentVolume {volume}."))
+                .helped_by("create that volume, or recreate the claim with another volumeName")
+        }
         "ProvisioningFailed"
             if !class.is_empty() && message.contains("storageclass") && message.ends_with("not found") =>
         {
@@ -60,6 +72,84 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
         _ => Finding::new(because("It has no volume yet", message)),
     };
     Some(finding.by([events::describe(event, facts.now)]))
+}
+
+/// Explains why the claim is not bound to the volume that it names, or to an unused volume of its class.
+pub fn unsuited(claim: &Value, facts: &Facts) -> Option<Finding> {
+    let (wanted, class) = (str_at(claim, "/spec/volumeName"), str_at(claim, "/spec/storageClassName"));
+    let is_candidate = |volume: &&Value| match wanted {
+        "" => str_at(volume, "/spec/storageClassName") == class && str_at(volume, "/status/phase") != "Bound",
+        name => text::name(volume) == name,
+    };
+    let candidates = facts.others("PersistentVolume")?.iter().filter(is_candidate);
+    // If one of them matches, the cause is elsewhere.
+    let all: Vec<_> = candidates.map(|volume| Some((volume, mismatch(volume, claim)?))).collect::<Option<_>>()?;
+    let (volume, (why, help)) = all.into_iter().next()?;
+    let volume = text::name(volume);
+    Some(Finding::new(format!("It has no volume yet: the PersistentVolume {volume} {why}.")).helped_by(help))
+}
+
+/// What keeps a volume from a claim, and the advice.
+fn mismatch(volume: &Value, claim: &Value) -> Option<(String, &'static str)> {
+    let (has, wants) = (&volume["spec"], &claim["spec"]);
+    let other = "create a matching PersistentVolume, or recreate the claim to match this one";
+    let holder = (str_at(has, "/claimRef/namespace"), str_at(has, "/claimRef/name"));
+    let (size, request) = (&has["capacity"]["storage"], &wants["resources"]["requests"]["storage"]);
+    let lacking = list_at(wants, "/accessModes").iter().find(|mode| !list_at(has, "/accessModes").contains(*mode));
+    let is_excluded = wants["selector"].is_object()
+        && LabelSelector::from_object(&wants["selector"]).is_ok_and(|of| !of.matches(meta::labels(volume)));
+    let is_released = str_at(volume, "/status/phase") == "Released";
+    let is_named = !str_at(wants, "/volumeName").is_empty();
+    Some(match lacking {
+        Some(mode) if !is_named => (format!("lacks the access mode {}", scalar(mode)), other),
+        _ if !is_named && is_less(size, request) => (format!("has only {}", scalar(size)), other),
+        _ if !is_named && is_excluded => ("does not match the claim's selector".to_owned(), other),
+        _ if has["volumeMode"] != wants["volumeMode"] => ("has another volumeMode".to_owned(), other),
+        _ if is_released && has["persistentVolumeReclaimPolicy"] == "Retain" => {
+            (format!("is still reserved for the deleted claim {}/{}", holder.0, holder.1), REUSE)
+        }
+        _ if !holder.1.is_empty() && (is_released || holder != (text::namespace(claim), text::name(claim))) => {
+            (format!("belongs to the claim {}/{}", holder.0, holder.1), "create another PersistentVolume, and claim it")
+        }
+        _ => return None,
+    })
+}
+
+fn is_less(one: &Value, other: &Value) -> bool {
+    Quantity::from_value(one).is_ok_and(|one| Quantity::from_value(other).is_ok_and(|other| one < other))
+}
+
+/// The finding for a volume whose claim was deleted.
+pub fn released(volume: &Value, facts: &Facts) -> Finding {
+    let claim = format!("{}/{}", str_at(volume, "/spec/claimRef/namespace"), str_at(volume, "/spec/claimRef/name"));
+    if volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain" {
+        let finding =
+            Finding::new(format!("No claim can bind it: it is still reserved for the deleted claim {claim}."));
+        return finding.helped_by(REUSE);
+    }
+    let warning = facts.events_of(volume).filter(|event| event["type"] == "Warning").last();
+    let what = format!("Its claim {claim} was deleted, but its storage has not been reclaimed yet");
+    Finding::new(because(&what, warning.map_or("", |event| str_at(event, "/message"))))
+        .helped_by("check that its provisioner is running")
+}
+
+/// Returns a finding if a bound claim requests more than its volume has.
+fn expansion(object: &Value, facts: &Facts) -> Option<Finding> {
+    let (size, request) =
+        (&object["status"]["capacity"]["storage"], &object["spec"]["resources"]["requests"]["storage"]);
+    if !is_less(size, request) {
+        return None;
+    }
+    let what = format!("Its volume has only {} of the requested {}", scalar(size), scalar(request));
+    let failed = ["ControllerResizeError", "NodeResizeError"].iter().find_map(|kind| condition(object, kind));
+    let warning = facts.events_of(object).filter(|event| event["reason"] == "VolumeResizeFailed").last();
+    let (why, help) = match (failed, condition(object, "FileSystemResizePending")) {
+        (None, Some(pending)) => {
+            (Some(pending), "start a pod that uses the claim, so that its node expands the volume")
+        }
+        _ => (failed.or(warning), "check that its driver can expand volumes and is running, or use a larger volume"),
+    };
+    Some(Finding::new(because(&what, why.map_or("", |why| str_at(why, "/message")))).helped_by(help))
 }
 
 /// Whether an unbound claim waits for its first consumer. Events expire, so without any its class decides.

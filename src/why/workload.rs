@@ -3,17 +3,23 @@
 //!
 //! Pure. Problems of individual pods are reported by `pod`.
 
-use phalanx_api::quota;
+use std::collections::BTreeSet;
+
+use phalanx_api::{meta, quota};
 use serde_json::Value;
 
 use crate::daemonset;
 use crate::events;
 use crate::facts::{Facts, Finding, condition, named, written};
 use crate::text::{self, because, counted, int_at, list_at, str_at};
-use crate::{conditions, deadlock, disk_space, pod};
+use crate::{conditions, deadlock, disk_space, pod, symptoms};
 
 /// The condition reason of a Deployment whose rollout has made no progress for too long.
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
+/// The `managedBy` of the Jobs that the cluster runs itself.
+const JOB_CONTROLLER: &str = "kubernetes.io/job-controller";
+/// The key in [`Facts::others`] of the pod that has the name which a StatefulSet needs next.
+pub const NAMESAKE: &str = "Namesake";
 /// Precedes the quota's name in a rejection message.
 const OVER_QUOTA: &str = "exceeded quota: ";
 
@@ -22,6 +28,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(refusal(object, facts).or_else(|| disk_space::finding(facts)));
     found.extend(condition(object, "Failed").map(|failed| end(object, failed)));
+    found.extend(taken(object, facts));
     found.extend(rollout(object, facts));
     if spec["paused"] == true {
         let finding = Finding::new("It is paused: template changes are not rolled out.");
@@ -34,14 +41,79 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
         let finding = Finding::new("It is scaled to zero.");
         found.push(finding.helped_by(format!("`phalanx scale {shown} --replicas 1`")));
     }
-    if found.is_empty() && facts.pods.is_empty() {
-        found.extend(conditions::findings(object));
-        found.extend(daemonset::nowhere(object, facts));
-        if int_at(object, "/spec/replicas") > 0 {
-            found.push(Finding::new("It has no pods yet."));
-        }
+    let pods = pod::but_replaced(&facts.pods);
+    if !found.is_empty() || !pods.iter().copied().all(pod::is_well) {
+        return found;
+    }
+    // The pods explain nothing.
+    found.extend(idle(object).or_else(|| unavailable(object)));
+    found.extend(conditions::findings(object));
+    found.extend(daemonset::nowhere(object, facts));
+    if found.is_empty() {
+        found.extend(symptoms::finding(object, facts));
+    }
+    let wanted = disk_space::wanted(object);
+    if pods.is_empty() && int_at(object, "/spec/replicas").max(int_at(object, "/status/desiredNumberScheduled")) > 0 {
+        found.push(Finding::new("It has no pods yet."));
+    } else if (1..wanted).contains(&pods.len()) {
+        found.push(Finding::new(format!("It has {} of {wanted} pods.", pods.len())));
     }
     found
+}
+
+/// Returns a finding if the cluster starts no pods for an unfinished Job.
+fn idle(object: &Value) -> Option<Finding> {
+    if object["kind"] != "Job" || condition(object, "Complete").is_some() {
+        return None;
+    }
+    let manager = str_at(object, "/spec/managedBy");
+    if !["", JOB_CONTROLLER].contains(&manager) && object["status"]["startTime"].is_null() {
+        let finding = Finding::new(format!("It is managed by {manager}, which has not started it."));
+        return Some(finding.helped_by("check that this controller is running, or recreate the Job without managedBy"));
+    }
+    (object["spec"]["parallelism"] == 0)
+        .then(|| Finding::new("It starts no pods: its parallelism is 0.").helped_by("raise its parallelism"))
+}
+
+/// Returns a finding if ready pods do not count as available yet, which holds up a rollout.
+fn unavailable(object: &Value) -> Option<Finding> {
+    let most = |one: &str, other: &str| int_at(&object["status"], one).max(int_at(&object["status"], other));
+    let young = most("/readyReplicas", "/numberReady") - most("/availableReplicas", "/numberAvailable");
+    let seconds = int_at(object, "/spec/minReadySeconds");
+    (young > 0 && seconds > 0).then(|| {
+        let young = counted(young, "pod");
+        Finding::new(format!("It is waiting for {young} to stay ready for its minReadySeconds of {seconds}."))
+    })
+}
+
+/// The name of the first pod that a StatefulSet should own and does not.
+pub fn next_pod(object: &Value, pods: &[Value]) -> Option<String> {
+    if object["kind"] != "StatefulSet" || meta::is_terminating(object) {
+        return None;
+    }
+    let (start, wanted) = (int_at(object, "/spec/ordinals/start"), object["spec"]["replicas"].as_i64().unwrap_or(1));
+    let own: BTreeSet<i64> = pods.iter().filter(|pod| controls(object, pod)).filter_map(ordinal).collect();
+    let next = (start..start + wanted).find(|number| !own.contains(number))?;
+    Some(format!("{}-{next}", text::name(object)))
+}
+
+fn controls(object: &Value, pod: &Value) -> bool {
+    meta::controller(pod).is_some_and(|owner| owner["uid"] == meta::uid(object))
+}
+
+/// Returns a finding if a StatefulSet cannot create a pod because of a name conflict, which no event reports.
+fn taken(object: &Value, facts: &Facts) -> Option<Finding> {
+    let pod = facts.others(NAMESAKE)?.first().filter(|pod| !controls(object, pod))?;
+    let whose = match meta::controller(pod) {
+        Some(owner) => format!("belongs to another owner, {} {}", str_at(owner, "/kind"), str_at(owner, "/name")),
+        None => "is not its own".to_owned(),
+    };
+    let name = text::name(pod);
+    let finding = Finding::new(format!("It cannot create the pod {name}: a pod of that name exists and {whose}."));
+    Some(finding.helped_by(match meta::is_terminating(pod) {
+        true => format!("run `phalanx why pod/{name}`"),
+        false => "delete that pod if it is no longer needed, or use another name for the StatefulSet".to_owned(),
+    }))
 }
 
 pub fn suspended(obstacle: &str, shown: &str) -> Finding {
@@ -84,7 +156,11 @@ fn rollout(object: &Value, facts: &Facts) -> Option<Finding> {
     }
     let status = |field: &str| &object["status"][field];
     let is_new = match str_at(object, "/kind") {
-        "StatefulSet" => status("currentRevision") != status("updateRevision"),
+        // With OnDelete, `currentRevision` never advances.
+        "StatefulSet" => {
+            status("currentRevision") != status("updateRevision")
+                && int_at(object, "/status/updatedReplicas") < int_at(object, "/status/replicas")
+        }
         "DaemonSet" => {
             int_at(object, "/status/updatedNumberScheduled") < int_at(object, "/status/desiredNumberScheduled")
         }
@@ -96,7 +172,14 @@ fn rollout(object: &Value, facts: &Facts) -> Option<Finding> {
                 .helped_by("delete them one at a time, or use RollingUpdate"),
         );
     }
-    ordered(object, facts, wanted)
+    let partition = int_at(object, "/spec/updateStrategy/rollingUpdate/partition");
+    let is_held = is_new && partition > 0 && int_at(object, "/status/updatedReplicas") >= wanted - partition;
+    ordered(object, facts, wanted).or_else(|| {
+        is_held.then(|| {
+            Finding::new(format!("Its pods below the partition {partition} keep their old template."))
+                .helped_by("lower updateStrategy.rollingUpdate.partition to continue the rollout")
+        })
+    })
 }
 
 /// Returns a finding if a StatefulSet is waiting for one pod before it starts the next.
@@ -195,6 +278,7 @@ fn remedy(why: &str) -> Option<String> {
         ("admission webhook", "comply with this webhook's rule, or change it"),
         ("serviceaccount", "create that ServiceAccount"),
         ("PriorityClass", "create that PriorityClass"),
+        ("pod rejected: RuntimeClass", "create that RuntimeClass, or use an existing one"),
         ("ValidatingAdmissionPolicy", "comply with that policy, or change it"),
     ];
     known.iter().find(|(mark, _)| why.contains(*mark)).map(|(_, help)| (*help).to_owned())

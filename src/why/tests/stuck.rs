@@ -191,3 +191,114 @@ fn external_name_that_cannot_resolve_is_reported() {
     assert!(told("db.shop.svc").contains("db.shop.svc.cluster.local"));
     assert_eq!(told("db.example.org."), "");
 }
+
+fn event(about: &Value, kind: &str, reason: &str, message: &str) -> Value {
+    let whom = json!({"kind": about["kind"], "name": about["metadata"]["name"]});
+    json!({"type": kind, "reason": reason, "message": message, "involvedObject": whom,
+        "lastTimestamp": "2026-01-01T12:00:00Z"})
+}
+
+#[test]
+fn object_that_waits_is_never_called_healthy() {
+    let serving = pod("p", "a", json!({"nodeName": "n1"}), "Running", json!([ready()]));
+    let old = json!({"currentRevision": "a", "updateRevision": "b", "replicas": 1});
+    let new = json!({"currentRevision": "a", "updateRevision": "b", "replicas": 1, "updatedReplicas": 1});
+    let on_delete = json!({"updateStrategy": {"type": "OnDelete"}});
+    let partition = json!({"updateStrategy": {"rollingUpdate": {"partition": 1}}});
+    let released = json!({"persistentVolumeReclaimPolicy": "Retain"});
+    let grown = json!({"resources": {"requests": {"storage": "2Gi"}}});
+    let bound = |size: &str| json!({"phase": "Bound", "capacity": {"storage": size}});
+    let approved = json!({"conditions": [{"type": "Approved", "status": "True"}]});
+    for (kind, spec, status, expected) in [
+        ("StatefulSet", json!({"replicas": 2}), json!({}), "It has 1 of 2 pods."),
+        ("StatefulSet", partition.clone(), old.clone(), "below the partition 1"),
+        ("StatefulSet", partition, new.clone(), ""),
+        ("StatefulSet", on_delete.clone(), old, "OnDelete"),
+        ("StatefulSet", on_delete, new, ""),
+        ("Deployment", json!({"minReadySeconds": 90}), json!({"readyReplicas": 1}), "minReadySeconds of 90"),
+        ("Job", json!({"parallelism": 0}), json!({}), "its parallelism is 0"),
+        ("Job", json!({"managedBy": "x.org/queue"}), json!({}), "managed by x.org/queue"),
+        ("PersistentVolume", released, json!({"phase": "Released"}), "remove spec.claimRef"),
+        ("PersistentVolumeClaim", grown.clone(), bound("1Gi"), "only 1Gi of the requested 2Gi"),
+        ("PersistentVolumeClaim", grown, bound("2048Mi"), ""),
+        ("CertificateSigningRequest", json!({}), json!({}), "waiting for approval"),
+        ("CertificateSigningRequest", json!({"signerName": "x.org/ca"}), approved, "the signer x.org/ca"),
+        ("VolumeAttachment", json!({}), json!({"attachError": {"message": "boom"}}), "boom"),
+        ("Widget", json!({}), json!({"phase": "PartiallyFailed", "message": "boom"}), "boom"),
+        ("Widget", json!({}), json!({"state": "pending"}), "Its state is pending."),
+        ("Widget", json!({}), json!({"observedGeneration": 1}), "has not processed its latest change"),
+        ("Widget", json!({}), json!({"phase": "Running", "observedGeneration": 2, "error": ""}), ""),
+    ] {
+        let object = json!({"kind": kind, "metadata": {"name": "x", "generation": 2}, "spec": spec, "status": status});
+        let told = said(&Facts { pods: vec![serving.clone()], ..of(object) });
+        assert!(told.contains(expected) && told.is_empty() == expected.is_empty(), "{kind} {expected:?}: {told}");
+    }
+}
+
+#[test]
+fn warning_applies_until_it_is_old_or_superseded() {
+    let told = |edited: &str, now: &str, kinds: &[&str]| {
+        let edit = json!({"time": format!("2026-01-01T{edited}:00Z")});
+        let widget = json!({"kind": "Widget", "metadata": {"name": "x", "managedFields": [edit]}});
+        let events = kinds.iter().map(|kind| event(&widget, kind, "Sync", "boom")).collect();
+        said(&Facts { events, now: format!("2026-01-01T{now}:00Z").parse().unwrap(), ..of(widget) })
+    };
+    assert_eq!(told("11:00", "12:10", &["Normal", "Warning"]), "widget/x: Its latest event is a warning: boom.");
+    assert_eq!(told("11:00", "12:10", &["Warning", "Normal"]), "");
+    assert_eq!(told("12:05", "12:10", &["Warning"]), "");
+    assert_eq!(told("11:00", "12:30", &["Warning"]), "");
+}
+
+#[test]
+fn unbound_claim_names_what_keeps_a_volume_from_it() {
+    let told = |mode: &str, size: &str, phase: &str| {
+        let spec = json!({"accessModes": [mode], "resources": {"requests": {"storage": size}}});
+        let claim = json!({"kind": "PersistentVolumeClaim", "metadata": {"name": "c"}, "spec": spec});
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+            "persistentVolumeReclaimPolicy": "Retain"});
+        let volume = json!({"metadata": {"name": "v"}, "spec": spec, "status": {"phase": phase}});
+        let events = vec![event(&claim, "Normal", "FailedBinding", "none")];
+        said(&Facts { events, others: [("PersistentVolume", vec![volume])].into(), ..of(claim) })
+    };
+    for (mode, size, phase, expected) in [
+        ("ReadWriteMany", "1Gi", "Available", "the PersistentVolume v lacks the access mode ReadWriteMany."),
+        ("ReadWriteOnce", "2Gi", "Available", "the PersistentVolume v has only 1Gi."),
+        ("ReadWriteOnce", "1Gi", "Released", "remove spec.claimRef"),
+        ("ReadWriteOnce", "1Gi", "Available", "It has no volume yet: none."),
+        ("ReadWriteOnce", "2Gi", "Bound", "It has no volume yet: none."),
+    ] {
+        let told = told(mode, size, phase);
+        assert!(told.contains(expected), "{told}");
+    }
+}
+
+#[test]
+fn unscheduled_pod_reports_why_its_claim_is_not_created() {
+    let told = |reason: &str, message: &str, spec: Value| {
+        let unscheduled = json!([{"type": "PodScheduled", "status": "False", "message": message}]);
+        let pod = pod("p", "a", spec, "Pending", unscheduled);
+        said(&Facts { events: vec![event(&pod, "Warning", reason, "boom")], ..of(pod) })
+    };
+    let devices = json!({"resourceClaims": [{"resourceClaimTemplateName": "gpu"}]});
+    let expected = "pod/p: Its claim cannot be created: boom.";
+    assert_eq!(told("FailedResourceClaimCreation", "waiting", devices), expected);
+    assert_eq!(told("FailedBinding", "persistentvolumeclaim \"p-v\" not found", json!({})), expected);
+    assert!(!told("FailedBinding", "Insufficient cpu", json!({})).contains("boom"));
+}
+
+#[test]
+fn surge_names_the_old_pod_that_counts_against_the_spread() {
+    let told = |reason: &str| {
+        let spread = json!({"whenUnsatisfiable": "DoNotSchedule", "labelSelector": {}});
+        let message = format!("0/1 nodes are available: 1 node(s) didn't match pod topology spread {reason}.");
+        let unscheduled = json!([{"type": "PodScheduled", "status": "False", "message": message}]);
+        let pods = vec![
+            pod("old", "a", json!({"nodeName": "n1"}), "Running", json!([ready()])),
+            pod("new", "b", json!({"topologySpreadConstraints": [spread]}), "Pending", unscheduled),
+        ];
+        let spec = json!({"replicas": 1, "strategy": {"rollingUpdate": {"maxUnavailable": 0}}});
+        said(&Facts { pods, ..of(json!({"kind": "Deployment", "spec": spec})) })
+    };
+    assert!(told("constraints").contains("deadlocked: the old pod/old counts against"));
+    assert!(!told("constraints (missing required label)").contains("deadlocked"));
+}
