@@ -64,8 +64,9 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
             Finding::new("It has no volume yet: no PersistentVolume matches, and it specifies no StorageClass.")
                 .helped_by("set a StorageClass, or create a matching PersistentVolume")
         }
-        "VolumeMismatch" => Finding::new(because("It has no volume yet", message))
-            .helped_by("use the volume's volumeMode in the claim, or claim another volume"),
+        "VolumeMismatch" => Finding::new(because("It has no volume yet", message)).helped_by(
+            "recreate the claim with the volume's storageClassName, size and modes, or claim another volume",
+        ),
         "ExternalProvisioning" => {
             Finding::new(because("It has no volume yet", message)).helped_by("check that this provisioner is running")
         }

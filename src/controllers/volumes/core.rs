@@ -72,6 +72,29 @@ fn is_other_mode(volume: &PersistentVolume, claim: &PersistentVolumeClaimSpec) -
     is_block(mode) != is_block(claim.volume_mode.as_deref())
 }
 
+/// Why a claim cannot have the volume that it names. The selector is ignored, and a volume that is reserved for the
+/// claim only needs the same mode.
+fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaimSpec) -> Option<&'static str> {
+    let spec = volume.spec.as_ref()?;
+    let offered = spec.access_modes.as_deref().unwrap_or_default();
+    if is_other_mode(volume, claim) {
+        Some("incompatible volumeMode")
+    } else if spec.claim_ref.is_some() || suits(volume, &PersistentVolumeClaimSpec { selector: None, ..claim.clone() })
+    {
+        None
+    } else if volume.metadata.deletion_timestamp.is_some() {
+        Some("the volume is marked for deletion")
+    } else if capacity(volume) < requested(claim).map_or(0, whole) {
+        Some("requested PV is too small")
+    } else if spec.storage_class_name.as_deref().unwrap_or_default() != class_of(claim) {
+        Some("storageClassName does not match")
+    } else if claim.access_modes.iter().flatten().any(|mode| !offered.contains(mode)) {
+        Some("incompatible accessMode")
+    } else {
+        Some("volumeAttributesClassName does not match")
+    }
+}
+
 /// Whether a volume is reserved for this claim. A reference without a UID matches any claim with the name.
 pub fn refers_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(reference) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
@@ -112,12 +135,13 @@ pub fn claim_step(
                     ClaimStep::Settled
                 }
             }
-            Some(volume) if !completed && (refers_to(volume, claim) || free(volume)) && is_other_mode(volume, spec) => {
-                let message = format!("Cannot bind to requested volume {name:?}: incompatible volumeMode");
-                ClaimStep::Wait("VolumeMismatch", message)
-            }
             Some(volume) if refers_to(volume, claim) || (free(volume) && !completed) => {
-                ClaimStep::Bind(Arc::clone(volume))
+                match mismatch(volume, spec).filter(|_| !completed) {
+                    Some(why) => {
+                        ClaimStep::Wait("VolumeMismatch", format!("Cannot bind to requested volume {name:?}: {why}"))
+                    }
+                    None => ClaimStep::Bind(Arc::clone(volume)),
+                }
             }
             _ if completed && phase == Some("Lost") => ClaimStep::Settled,
             _ if completed => ClaimStep::Lost,

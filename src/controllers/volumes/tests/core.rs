@@ -105,6 +105,24 @@ fn a_claim_gets_a_block_device_or_a_file_system_as_it_asks() {
 }
 
 #[test]
+fn a_claim_that_names_a_free_volume_gets_it_only_if_it_suits() {
+    let reserved = json!({"namespace": "default", "name": "data"});
+    for (mut spec, why) in [
+        (json!({"capacity": {"storage": "1Mi"}}), "requested PV is too small"),
+        (json!({"storageClassName": "other"}), "storageClassName does not match"),
+        (json!({"accessModes": ["ReadOnlyMany"]}), "incompatible accessMode"),
+    ] {
+        let named = claim(json!({"volumeName": "v"}));
+        let expected = ClaimStep::Wait("VolumeMismatch", format!("Cannot bind to requested volume \"v\": {why}"));
+        assert_eq!(step(&named, &[volume("v", "1Gi", spec.clone())], None), expected);
+        spec["claimRef"] = reserved.clone();
+        assert!(matches!(step(&named, &[volume("v", "1Gi", spec)], None), ClaimStep::Bind(_)), "{why}");
+    }
+    let selective = claim(json!({"volumeName": "v", "selector": {"matchLabels": {"a": "b"}}}));
+    assert!(matches!(step(&selective, &[volume("v", "1Gi", json!({}))], None), ClaimStep::Bind(_)));
+}
+
+#[test]
 fn binding_resumes_after_an_interruption_at_any_step() {
     let (free, mine) = (volume("v", "1Gi", json!({})), claim(json!({})));
     let bound = Arc::new(bound_volume(&free, &mine).expect("a change"));
