@@ -69,6 +69,12 @@ pub use isolation::{
 pub use session::{ExecRequest, Input, Output, Session, SessionControl, TerminalSize};
 pub use stats::{CgroupCounters, DeviceCounters, Stats};
 
+/// The tmpfs mounts on which a node may keep its Secret volumes, best first.
+#[doc(hidden)]
+pub const MEMORY_BASES: [&str; 2] = ["/run", "/dev/shm"];
+/// The prefix of a node's directory in one of [`MEMORY_BASES`].
+#[doc(hidden)]
+pub const MEMORY_PREFIX: &str = "phalanx-";
 /// The exit code of a container that could not be started, as containerd reports it.
 pub const START_ERROR_EXIT_CODE: i32 = 128;
 /// The exit code of a container that was killed by SIGKILL or whose exit was not observed (kubelet:

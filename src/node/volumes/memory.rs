@@ -9,10 +9,10 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
+use phalanx_runtime::{MEMORY_BASES, MEMORY_PREFIX};
+
 use super::tree;
 
-const BASES: [&str; 2] = ["/run", "/dev/shm"];
-const PREFIX: &str = "phalanx-";
 /// A symlink in the directory that points to its agent's directory.
 const OWNER: &str = ".owner";
 
@@ -29,7 +29,7 @@ fn elsewhere(agent: &Path) -> Option<PathBuf> {
     let agent = agent.canonicalize().unwrap_or_else(|_| agent.to_owned());
     let hash = ring::digest::digest(&ring::digest::SHA256, agent.as_os_str().as_encoded_bytes());
     let name: String = hash.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    bases().next().map(|base| base.join(format!("{PREFIX}{name}")))
+    bases().next().map(|base| base.join(format!("{MEMORY_PREFIX}{name}")))
 }
 
 fn bases() -> impl Iterator<Item = PathBuf> {
@@ -37,7 +37,7 @@ fn bases() -> impl Iterator<Item = PathBuf> {
         let access = nix::unistd::AccessFlags::W_OK | nix::unistd::AccessFlags::X_OK;
         is_memory(base) && nix::unistd::access(base, access).is_ok()
     };
-    BASES.into_iter().map(PathBuf::from).filter(usable)
+    MEMORY_BASES.into_iter().map(PathBuf::from).filter(usable)
 }
 
 #[cfg(target_os = "linux")]
@@ -98,7 +98,7 @@ pub fn forget(agent: &Path) {
 /// Removes the in-memory directories of agents whose own directory no longer exists.
 pub fn collect() {
     for entry in bases().filter_map(|base| std::fs::read_dir(base).ok()).flatten().flatten() {
-        let named = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        let named = entry.file_name().to_string_lossy().starts_with(MEMORY_PREFIX);
         let ours = entry.metadata().is_ok_and(|found| found.is_dir() && is_ours(&found));
         let orphaned = || {
             let owner = std::fs::read_link(entry.path().join(OWNER));

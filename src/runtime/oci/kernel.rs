@@ -1,7 +1,7 @@
 //! Tests whether the kernel can mount containers. The agent calls this once at startup. Nothing is left mounted.
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 
 use libcontainer::syscall::SyscallError;
@@ -10,6 +10,7 @@ use libcontainer::syscall::linux::{
 };
 use libcontainer::syscall::syscall::create_syscall;
 use nix::libc::{EIO, ENOSYS};
+use nix::sys::statvfs::{FsFlags, statvfs};
 
 /// The directory of the trial overlay.
 const TRIAL_DIR: &str = "overlay-trial";
@@ -17,7 +18,7 @@ const TRIAL_DIR: &str = "overlay-trial";
 const FSOPEN_CLOEXEC: u32 = 1;
 
 /// Checks that the kernel can run containers whose state is below `dir`. Logs a warning if their images will be copied
-/// instead of mounted.
+/// instead of mounted, or if they cannot execute files in their volumes.
 ///
 /// # Errors
 /// The kernel is too old.
@@ -44,6 +45,13 @@ pub fn check_kernel(dir: &Path) -> io::Result<()> {
         ),
         Verdict::Usable => {}
     }
+    if statvfs(dir).is_ok_and(|found| found.flags().contains(FsFlags::ST_NOEXEC)) {
+        tracing::warn!(
+            dir = %dir.display(),
+            "the node's directory is mounted noexec, so programs in emptyDir and other volumes in it fail with \
+             \"Permission denied\"; remount it with exec, or choose another with --dir"
+        );
+    }
     Ok(())
 }
 
@@ -69,10 +77,16 @@ fn decide(errno: Option<i32>, overlay: impl FnOnce() -> Result<(), String>) -> V
 fn try_overlay(trial: &Path) -> Result<(), SyscallError> {
     let kernel = create_syscall();
     let overlay = kernel.fsopen(Some("overlay"), FSOPEN_CLOEXEC)?;
+    let mut opened = Vec::new();
     for option in ["lowerdir", "upperdir", "workdir"] {
         let dir = trial.join(option);
         fs::create_dir_all(&dir)?;
-        kernel.fsconfig(overlay.as_fd(), FSCONFIG_SET_STRING as u32, Some(option), dir.to_str(), 0)?;
+        // The option cannot hold the real path: it is limited to 256 bytes, and colons and commas are separators.
+        let dir = File::open(dir)?;
+        let path = format!("/proc/self/fd/{}", dir.as_raw_fd());
+        kernel.fsconfig(overlay.as_fd(), FSCONFIG_SET_STRING as u32, Some(option), Some(path.as_str()), 0)?;
+        // Older kernels resolve the paths only when the file system is created.
+        opened.push(dir);
     }
     // Otherwise closing it would sync the whole disk.
     kernel.fsconfig(overlay.as_fd(), FSCONFIG_SET_FLAG as u32, Some("volatile"), None, 0)?;
@@ -90,6 +104,13 @@ mod tests {
         assert_eq!(decide(Some(nix::libc::EPERM), fails), Verdict::Usable);
         assert_eq!(decide(None, fails), Verdict::CopiesImages("EINVAL".to_owned()));
         assert_eq!(decide(None, || Ok(())), Verdict::Usable);
+    }
+
+    #[test]
+    fn overlay_trial_does_not_depend_on_the_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let works = |name: &str| try_overlay(&dir.path().join(name)).is_ok();
+        assert_eq!(works("usb-0:0 My Disk,1"), works("plain"));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt,
 use std::path::{Component, Path, PathBuf};
 
 use libcontainer::syscall::linux::{
-    AT_EMPTY_PATH, AT_RECURSIVE, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH, MountAttr,
+    AT_EMPTY_PATH, AT_RECURSIVE, MOUNT_ATTR_NOEXEC, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH, MountAttr,
 };
 use libcontainer::syscall::syscall::create_syscall;
 use nix::errno::Errno;
@@ -27,7 +27,7 @@ use super::copy::copy_layers;
 use super::error::{Context, OciError};
 use super::shared;
 use super::wire::Shim;
-use crate::{BlockVolume, DeviceNode, IdRange, Isolation, Mount, Propagation};
+use crate::{BlockVolume, DeviceNode, IdRange, Isolation, MEMORY_BASES, MEMORY_PREFIX, Mount, Propagation};
 
 /// The container's root.
 const ROOT: &str = "root";
@@ -60,9 +60,10 @@ pub struct Users {
     pub ids: IdRange,
 }
 
-/// Returns the directory for the mounts of the container whose state is in `dir`.
+/// Returns the directory for the mounts of the container whose state is in `dir`. Mount points are opened without
+/// following links, so those that lead to the node's directory are resolved here. No container can write to that part.
 fn place(dir: &Path, users: bool) -> io::Result<PathBuf> {
-    Ok(if users { Path::new(OPEN_DIR).join(dir.metadata()?.ino().to_string()) } else { dir.to_owned() })
+    if users { Ok(Path::new(OPEN_DIR).join(dir.metadata()?.ino().to_string())) } else { dir.canonicalize() }
 }
 
 /// Mounts the root of the container whose state is in `dir`. `layers`: the lowest first.
@@ -135,6 +136,7 @@ fn overlay(
     options: &[&str],
     users: Option<&Users>,
 ) -> Result<nix::Result<()>, OciError> {
+    let dir = place(dir, false)?;
     for (number, layer) in layers.iter().enumerate() {
         let name = dir.join(LAYERS).join(number.to_string());
         match users {
@@ -274,9 +276,28 @@ pub fn hold(
         if volume.propagation == Propagation::None {
             make_private(&at)?;
         }
+        if is_in_node_memory(&volume.source) {
+            // Scripts in Secrets must run, although many systems mount /run noexec. A rootless node cannot change that.
+            let _ = allow_execution(&at);
+        }
         Ok::<_, io::Error>(at)
     };
     held().context(what)
+}
+
+/// Whether `source` is in the directory that a node keeps on one of the machine's tmpfs mounts.
+fn is_in_node_memory(source: &Path) -> bool {
+    let mut below = MEMORY_BASES.into_iter().filter_map(|base| source.strip_prefix(base).ok()?.to_str());
+    below.any(|below| below.starts_with(MEMORY_PREFIX)) && source.components().all(|part| part != Component::ParentDir)
+}
+
+/// Clears `noexec` on the staged mount `at`. The host's mount is not affected.
+fn allow_execution(at: &Path) -> io::Result<()> {
+    let staged = open_exactly(at)?;
+    let attributes = MountAttr { attr_set: 0, attr_clr: MOUNT_ATTR_NOEXEC, propagation: 0, userns_fd: 0 };
+    create_syscall()
+        .mount_setattr(staged.as_fd(), Path::new(""), AT_EMPTY_PATH, &attributes, size_of::<MountAttr>())
+        .map_err(io::Error::other)
 }
 
 /// Creates a missing directory inside the root, such as the working directory. Links are resolved within the root. New
@@ -615,6 +636,24 @@ mod tests {
         }
         assert!(!needs("/dev/dri/null", "/dev/dri", Path::new("/dev")));
         assert!(!needs("/dev/fuse", "/dev", &volume));
+    }
+
+    #[test]
+    fn mount_points_can_be_opened_when_the_node_directory_is_a_symlink() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("disk/container")).unwrap();
+        symlink("disk", dir.path().join("node")).unwrap();
+        open_exactly(&place(&dir.path().join("node/container"), false).unwrap()).unwrap();
+    }
+
+    #[test]
+    fn noexec_is_cleared_only_for_volumes_in_the_nodes_memory() {
+        for own in ["/run/phalanx-0a1b/uid/scripts", "/dev/shm/phalanx-0a1b/uid/scripts"] {
+            assert!(is_in_node_memory(Path::new(own)), "{own}");
+        }
+        for other in ["/run", "/run/user", "/dev/shm", "/var/lib/phalanx-0a1b", "/run/phalanx-0a1b/../user"] {
+            assert!(!is_in_node_memory(Path::new(other)), "{other}");
+        }
     }
 
     #[test]
