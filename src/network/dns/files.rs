@@ -73,8 +73,8 @@ impl ResolvConf {
 
     /// Whether all servers are reachable only from the host itself.
     fn is_near(&self) -> bool {
-        let is_loopback = |server: &String| server.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        !self.nameservers.is_empty() && self.nameservers.iter().all(is_loopback)
+        let is_near = |server: &String| has_zone(server) || server.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        !self.nameservers.is_empty() && self.nameservers.iter().all(is_near)
     }
 
     /// The configuration of a pod, from its `dnsPolicy` and `dnsConfig`. `node` is [`Self::of_machine`].
@@ -88,7 +88,11 @@ impl ResolvConf {
             "Default" if node.is_near() && !on_host => {
                 Self { nameservers: cluster.addresses.iter().map(ToString::to_string).collect(), ..node.clone() }
             }
-            "Default" => node.clone(),
+            "Default" => {
+                let mut conf = node.clone();
+                conf.nameservers.retain(|server| on_host || !has_zone(server));
+                conf
+            }
             // A host-network pod uses the host's DNS unless it asks for `ClusterFirstWithHostNet`.
             "ClusterFirst" if on_host => node.clone(),
             _ => {
@@ -153,6 +157,11 @@ impl ResolvConf {
         }
         text
     }
+}
+
+/// Whether the address names an interface of the host, like `fe80::1%eth0`. Pods are not on that link.
+fn has_zone(server: &str) -> bool {
+    server.contains('%')
 }
 
 /// A pod's hostname: `spec.hostnameOverride`, else `spec.hostname`, else its name.
@@ -260,12 +269,16 @@ mod tests {
             (&[(MACHINE, STUB), (resolved, "nameserver 192.0.2.2\nsearch corp.example")], "192.0.2.2", "192.0.2.2"),
             (&[(MACHINE, "nameserver ::1"), (manager, "nameserver 192.0.2.3")], "192.0.2.3", "192.0.2.3"),
             (&[(MACHINE, STUB), (resolved, "# none")], "10.96.0.10", "127.0.0.53"),
+            (&[(MACHINE, "nameserver fe80::1%eth0")], "10.96.0.10", "fe80::1%eth0"),
         ] {
             assert_eq!(
                 (told(files, own.clone()), told(files, of_host.clone())),
                 (vec![pods.into()], vec![hosts.into()])
             );
         }
+        let mixed = [(MACHINE, "nameserver fe80::1%3\nnameserver 192.0.2.1")];
+        assert_eq!(told(&mixed, own.clone()), ["192.0.2.1"]);
+        assert_eq!(told(&mixed, of_host), ["fe80::1%3", "192.0.2.1"]);
         assert_eq!(told(&[], own), Vec::<String>::new());
     }
 

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
-use hickory_resolver::TokioResolver;
+use hickory_resolver::Resolver;
 use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolveHosts, ResolverConfig};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::files::{NAMESERVERS_MAX, ResolvConf};
+use super::scoped::{self, Sockets};
 use super::settings::Settings;
 use super::zone::dotted;
 
@@ -88,7 +88,7 @@ struct Present {
 }
 
 struct Server {
-    resolver: TokioResolver,
+    resolver: Resolver<Sockets>,
     /// When it last timed out, unless it has responded since.
     timed_out_at: Mutex<Option<Instant>>,
 }
@@ -175,8 +175,8 @@ fn read(upstreams: &Upstreams, never: &[IpAddr]) -> Vec<SocketAddr> {
         Upstreams::These(servers) => servers.clone(),
         Upstreams::File(path) => {
             let text = std::fs::read_to_string(path).unwrap_or_default();
-            let servers = ResolvConf::parse(&text).nameservers.into_iter().filter_map(|ip| ip.parse::<IpAddr>().ok());
-            servers.filter(|ip| !never.contains(ip)).map(|ip| SocketAddr::new(ip, 53)).collect()
+            let servers = ResolvConf::parse(&text).nameservers.into_iter().filter_map(|ip| scoped::parse(&ip, 53));
+            servers.filter(|server| !never.contains(&server.ip())).collect()
         }
     };
     all.into_iter().take(NAMESERVERS_MAX).collect()
@@ -186,14 +186,15 @@ fn resolvers(servers: &[SocketAddr]) -> Arc<[Server]> {
     servers.iter().filter_map(resolver).map(|resolver| Server { resolver, timed_out_at: Mutex::default() }).collect()
 }
 
-fn resolver(server: &SocketAddr) -> Option<TokioResolver> {
+fn resolver(server: &SocketAddr) -> Option<Resolver<Sockets>> {
+    let sockets = Sockets::new(*server);
     let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
         connection.port = server.port();
         connection
     });
     let server = NameServerConfig::new(server.ip(), true, connections.to_vec());
     let config = ResolverConfig::from_name_servers(vec![server]);
-    let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+    let mut builder = Resolver::builder_with_config(config, sockets);
     let options = builder.options_mut();
     options.timeout = Duration::from_millis(ATTEMPT_MS);
     options.attempts = RETRIES as usize;

@@ -11,6 +11,8 @@ pub mod files;
 #[cfg(feature = "networking")]
 mod forward;
 #[cfg(feature = "networking")]
+mod scoped;
+#[cfg(feature = "networking")]
 mod server;
 pub mod settings;
 #[cfg(feature = "networking")]
