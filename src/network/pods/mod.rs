@@ -70,6 +70,8 @@ pub type WayOut = EgressProxy;
 const CHANGES_MAX: usize = 16;
 /// The MTU that is assumed if the node has only a loopback address.
 const ETHERNET_MTU: u32 = 1500;
+/// A route with a shorter prefix is a part of a default route, not a network. VPNs add `0.0.0.0/1` and `128.0.0.0/1`.
+const NETWORK_PREFIX_MIN: u8 = 8;
 /// The network namespace's IP forwarding settings.
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 const FORWARDING_V6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
@@ -545,7 +547,7 @@ fn refuse_taken(
     pods: impl Iterator<Item = IpNet>,
 ) -> Result<(), NetworkError> {
     let own = own.map(IpNet::from);
-    let is_theirs = |of: &&Route| !of.ours && Some(of.to) != own;
+    let is_theirs = |of: &&Route| !of.ours && Some(of.to) != own && of.to.prefix_len() >= NETWORK_PREFIX_MIN;
     let theirs = |taken: &dyn Fn(&IpNet) -> bool| routes.iter().filter(is_theirs).map(|of| of.to).find(|to| taken(to));
     for services in services {
         if let Some(taken) = theirs(&|to| overlap(&services, to)) {
@@ -561,12 +563,25 @@ fn refuse_taken(
     Ok(())
 }
 
+/// Finds a directly connected network inside the cluster's pod range, which the routes to pods may hide.
+fn network_inside(routes: &[Route], pods: Ipv4Net) -> Option<IpNet> {
+    let connected = routes.iter().filter(|of| !of.ours && of.via.is_none() && of.link.is_some());
+    connected.map(|of| of.to).find(|to| IpNet::V4(pods).contains(to))
+}
+
 async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     repair::switch_on(&node)?;
     let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let routes = net.routes().await.doing(|| "list the routes".into())?;
     let own = node.ranges_of(node.config.number).filter(|_| !node.config.plugins);
     refuse_taken(&routes, node.own_v6(), node.config.cluster.services(), own)?;
+    let pods = node.config.cluster.pods;
+    if let Some(taken) = network_inside(&routes, pods).filter(|_| !node.config.plugins) {
+        tracing::warn!(
+            "{pods} is the pod range, but this machine has a route to {taken}, whose hosts may become unreachable: \
+             renumber that network, or create the cluster with another range (--pod-cidr)"
+        );
+    }
     let ip = node.config.node_ip;
     let own = net
         .route_to(ip)
@@ -684,4 +699,30 @@ async fn connect(
         }
     }
     if pod.host_ports.is_empty() { Ok(()) } else { filter::open_ports(node, pod) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn foreign(to: &str) -> [Route; 1] {
+        [Route { ours: false, ..Route::new(to.parse().unwrap(), Some(2)) }]
+    }
+
+    #[test]
+    fn parts_of_a_default_route_do_not_take_a_range() {
+        let plan = ClusterNetwork::default();
+        let is_free = |to: &str| refuse_taken(&foreign(to), None, plan.services(), plan.pods()).is_ok();
+        assert_eq!(["0.0.0.0/1", "8.0.0.0/6", "10.0.0.0/8", "10.100.0.0/16"].map(is_free), [true, true, false, false]);
+    }
+
+    #[test]
+    fn connected_network_inside_the_pod_range_is_found() {
+        let pods = ClusterNetwork::default().pods;
+        let [lan] = foreign("10.244.0.0/23");
+        assert_eq!(network_inside(&[lan], pods), Some(lan.to));
+        let routed = Route { via: Some(Ipv4Addr::new(192, 0, 2, 1).into()), ..lan };
+        assert_eq!(network_inside(&[routed, Route { ours: true, ..lan }], pods), None);
+        assert_eq!(network_inside(&foreign("192.0.2.0/24"), pods), None);
+    }
 }
