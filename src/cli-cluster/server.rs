@@ -484,7 +484,16 @@ async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, progr
 fn host_name() -> Result<String, CliError> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")
         .map_err(|e| CliError::new(format!("cannot determine the host name ({e}); set a name with --name")))?;
-    Ok(name.trim().to_ascii_lowercase())
+    Ok(node_name(&name))
+}
+
+/// Converts a host name to a node name, which is a DNS label. The domain is kept, because it may be all that tells two
+/// machines apart.
+fn node_name(host: &str) -> String {
+    const LABEL_CHARS_MAX: usize = 63;
+    let allowed = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    let name: String = host.trim().chars().map(allowed).take(LABEL_CHARS_MAX).collect();
+    name.trim_matches('-').to_owned()
 }
 
 #[cfg(test)]
@@ -498,6 +507,18 @@ mod tests {
         let matches = MemberArgs::augment_args(clap::Command::new("agent")).get_matches_from(line);
         let args = MemberArgs::from_arg_matches(&matches).expect("arguments");
         args.node(dir).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn host_names_become_valid_node_names() {
+        for (host, name) in [
+            ("web-1\n", "web-1"),
+            ("RPi_Node1", "rpi-node1"),
+            ("ip-10-0-0-1.ec2.internal.", "ip-10-0-0-1-ec2-internal"),
+        ] {
+            assert_eq!(node_name(host), name);
+        }
+        assert_eq!(node_name(&format!("{}.b", "a".repeat(62))), "a".repeat(62));
     }
 
     #[test]

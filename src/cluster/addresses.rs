@@ -217,6 +217,12 @@ fn assigned() -> Vec<(IpAddr, Interface)> {
     getifaddrs().into_iter().flatten().filter_map(assignment).collect()
 }
 
+/// Returns the first address in the family of `any`, preferring those that cannot be a load balancer's.
+fn first_address(any: IpAddr, assigned: &[(IpAddr, Interface)]) -> Option<IpAddr> {
+    let fitting = assigned.iter().filter(|(ip, _)| ip.is_ipv4() == any.is_ipv4());
+    fitting.min_by_key(|(_, on)| on.single).map(|(ip, _)| *ip)
+}
+
 /// Returns the address that replaces `old`. `routed` has the source addresses that the routing table selects, best
 /// first. They break ties between the addresses of the interface, and are the only candidates if the interface is
 /// unknown.

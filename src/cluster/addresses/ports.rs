@@ -147,6 +147,12 @@ pub(crate) fn reached(bound: SocketAddr) -> Option<IpAddr> {
     if ip.is_unspecified() { default_route_address().filter(|own| own.is_ipv4() == ip.is_ipv4()) } else { Some(ip) }
 }
 
+/// Like [`reached`], for the first start of a new cluster, which takes the machine's first address if it has no default
+/// route. A later start must not: the network may not be up yet, and only a local bridge may have an address.
+pub(crate) fn reached_at_founding(bound: SocketAddr) -> Option<IpAddr> {
+    reached(bound).or_else(|| super::first_address(bound.ip(), &super::assigned()))
+}
+
 /// Returns the address of the default route's interface, which is how Kubernetes chooses a node address.
 fn default_route_address() -> Option<IpAddr> {
     let routes = std::fs::read_to_string("/proc/self/net/route").ok()?;

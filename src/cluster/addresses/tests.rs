@@ -122,3 +122,12 @@ fn a_directory_copied_to_another_machine_is_detected() {
     layout::save(&dir.addresses(), &AddressFile { machine: Some("another".into()), ..file }).expect("written");
     assert_eq!(is_of_another_machine(&dir), machine().is_some());
 }
+
+#[test]
+fn a_founder_without_a_default_route_takes_the_first_address_of_its_family() {
+    let all = [("198.51.100.1", true), ("2001:db8::1", false), ("192.0.2.1", false), ("172.17.0.1", false)]
+        .map(|(address, single)| (ip(address), Interface { name: "eth0".to_owned(), single }));
+    assert_eq!(first_address(ip("0.0.0.0"), &all), Some(ip("192.0.2.1")));
+    assert_eq!(first_address(ip("::"), &all), Some(ip("2001:db8::1")));
+    assert_eq!(first_address(ip("::"), &all[..1]), None);
+}

@@ -102,10 +102,19 @@ pub(super) async fn appear(
         predecessors::stop(&config.dir, &node).await?;
     }
     let mut announced = ports::announced(transport.local_addr(), &config.dir.members()?);
+    if entry == Entry::Founds {
+        announced.set_ip(ports::reached_at_founding(announced).unwrap_or(announced.ip()));
+    }
     // An embedded founder knows which of its addresses reaches its peers, while the default route may use another.
     let is_embedded_founder = entry == Entry::Founds && matches!(config.containers, Containers::Given(_));
     if is_embedded_founder && transport.local_addr().ip().is_unspecified() {
         announced.set_ip(advertised.address.filter(|ip| !ports::is_elsewhere(*ip)).unwrap_or(announced.ip()));
+    }
+    if announced.ip().is_unspecified() && advertised.address.is_none() {
+        tracing::warn!(
+            "found no address to advertise for {announced}, so clients and other nodes cannot connect; restart the \
+             node once the machine has a default route, or give an address in --listen and --api, such as 127.0.0.1"
+        );
     }
     node.member.transport = announced.to_string();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());

@@ -115,7 +115,7 @@ fn found(config: &MemberConfig, network: ClusterNetwork, clock: &Clock) -> Resul
     names.extend(API_NAMES.map(str::to_owned));
     let mut ips = vec![[127, 0, 0, 1].into(), network.api_service().into()];
     let places = ports::places(config, &MemberRecord::default());
-    ips.extend(places.into_iter().filter_map(reached).filter(|ip| !ip.is_loopback()));
+    ips.extend(places.into_iter().filter_map(ports::reached_at_founding).filter(|ip| !ip.is_loopback()));
     let issued = authority.sign_node(&request.csr_pem()?, &config.name, &names, &ips)?;
     request.accept(issued).save(&pki).map_err(LayoutError::from)?;
     let member = MemberRecord {
