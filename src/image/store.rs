@@ -205,7 +205,8 @@ impl ImageStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Names::new()),
             read => read.map_err(ImageError::io(&path))?,
         };
-        serde_json::from_slice(&text).map_err(|e| ImageError::damaged(path.display(), e))
+        let remedy = "delete this file, and load the images again that cannot be pulled";
+        serde_json::from_slice(&text).map_err(|e| ImageError::damaged(path.display(), format!("{e}; {remedy}")))
     }
 
     /// A document of the store.
@@ -460,4 +461,20 @@ impl Locked<'_> {
 pub(super) fn sync_dir(path: &Path) -> Result<(), ImageError> {
     let dir = path.parent().unwrap_or(path);
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(ImageError::io(dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_list_of_names_is_reported_with_a_remedy_that_works() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(dir.path()).unwrap();
+        let file = store.root.join("names.json");
+        fs::write(&file, "").unwrap();
+        assert!(store.list().is_err_and(|error| error.to_string().contains("; delete this file")));
+        fs::remove_file(file).unwrap();
+        assert!(store.list().unwrap().is_empty());
+    }
 }
