@@ -21,13 +21,13 @@ def comparable(returned: Object, sent: Object, verb: str) -> Object:
     """Returns the object without what each server chooses for itself, and without what only controllers write."""
     text = json.dumps(returned)
     sent_metadata = sent.get("metadata") or {}
-    if uid := returned["metadata"].get("uid"):
-        text = text.replace(uid, "UID")
     if verb == "create" and not sent_metadata.get("name") and (name := returned["metadata"].get("name")):
         text = text.replace(name, "NAME")
+    if uid := returned["metadata"].get("uid"):
+        text = text.replace(uid, "UID")
     text = re.sub(r"kube-api-access-\w{5}", "kube-api-access", text)
     text = re.sub(r"X509SHA256=\w+", "CERTIFICATE", text)
-    text = re.sub(r'"(lastTransitionTime|lastPhaseTransitionTime|timeAdded)": "[^"]+"', r'"\1": "TIME"', text)
+    text = re.sub(r'"(lastTransitionTime|lastUpdateTime|lastPhaseTransitionTime|timeAdded)": "[^"]+"', r'"\1": "TIME"', text)
     value: Object = json.loads(text)
     if verb == "status":
         return {"status": value.get("status")}
