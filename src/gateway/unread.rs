@@ -1,9 +1,9 @@
 //! Drains a request body that its handler did not read.
 //!
 //! A rejected request's body is not read. Over HTTP/2, a stream reset then follows the response (RFC 9113, 8.1), and
-//! some clients drop the response because of it: curl reports `Stream error in the HTTP/2 framing layer`. The rest of
-//! the body is therefore discarded in the background, without delaying the response. For HTTP/1, hyper does this
-//! itself. Called by `server`.
+//! some clients drop the response because of it: curl reports `Stream error in the HTTP/2 framing layer`. Over
+//! HTTP/1, hyper closes the connection without notice, so that the client's next request fails. The rest of the body is
+//! therefore discarded in the background, without delaying the response. Called by `server`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,6 +13,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use hyper::header::EXPECT;
 use hyper::{Request, Version};
 use tokio::runtime::Handle;
 
@@ -57,8 +58,9 @@ impl Drop for Unread {
 
 /// Wraps the request's body so that it is drained on drop, if the client would otherwise see a reset.
 pub fn read_to_the_end(request: Request<Incoming>) -> Request<Body> {
-    let is_http2 = request.version() == Version::HTTP_2;
-    request.map(|body| match is_http2 && !body.is_end_stream() {
+    // Reading would send `100 Continue` to an HTTP/1 client that is still waiting for permission to send the body.
+    let is_sending = request.version() == Version::HTTP_2 || !request.headers().contains_key(EXPECT);
+    request.map(|body| match is_sending && !body.is_end_stream() {
         true => Body::new(Unread(Some(body))),
         false => Body::new(body),
     })

@@ -581,6 +581,23 @@ async fn http2_rejection_is_immediate_and_does_not_reset_stream() {
     server.end().await;
 }
 
+/// Python's clients write the body separately from the head, so it often arrives after a rejection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn http1_connection_survives_a_rejection() {
+    let server = Server::start().await;
+    let mut io = tls(server.address, server.authority.cert_pem()).await;
+    io.write_all(b"POST /api/v1/namespaces HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\n").await.unwrap();
+    let mut status = [0; 12];
+    tokio::time::timeout(WAIT, io.read_exact(&mut status)).await.expect("in time").unwrap();
+    assert_eq!(&status, b"HTTP/1.1 401");
+    io.write_all(b"{}GET /livez HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut rest = Vec::new();
+    let _ = tokio::time::timeout(WAIT, io.read_to_end(&mut rest)).await.expect("it is closed");
+    let rest = String::from_utf8_lossy(&rest);
+    assert!(rest.contains("HTTP/1.1 200"), "{rest}");
+    server.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_unauthenticated_clients_are_disconnected() {
     // Use one server per timeout, with all other timeouts long enough for a busy machine.
