@@ -259,7 +259,7 @@ pub fn write_options(query: &Query, headers: &HeaderMap) -> Result<WriteOptions,
     let agent: String = agent.split('/').next().unwrap_or_default().chars().take(MANAGER_BYTES_MAX).collect();
     Ok(WriteOptions {
         field_manager: [manager, &agent].into_iter().find(|name| !name.is_empty()).map(str::to_owned),
-        dry_run: dry_run("CreateOptions", query.text("dryRun"))?,
+        dry_run: dry_run("CreateOptions", query.all("dryRun"))?,
         field_validation: FieldValidation::parse(query.text("fieldValidation"))?,
         by_user: true,
         uid: requested_uid(),
@@ -288,19 +288,19 @@ pub fn wrong_option(field: &str, reason: &str, why: &str) -> Status {
     Status::invalid_kind("meta.k8s.io", "PatchOptions", "", vec![cause])
 }
 
-/// Parses the `dryRun` value of options such as `CreateOptions`.
+/// Parses the `dryRun` values of options such as `CreateOptions`.
 ///
 /// # Errors
-/// 422 unless the value is empty or `All`.
-pub fn dry_run(of: &str, text: &str) -> Result<bool, Status> {
-    match text {
-        "" => Ok(false),
+/// 422 unless each value is empty or `All`.
+pub fn dry_run<'a>(of: &str, mut values: impl Iterator<Item = &'a str>) -> Result<bool, Status> {
+    values.try_fold(false, |is_dry, value| match value {
+        "" => Ok(is_dry),
         "All" => Ok(true),
         other => {
             let cause = not_supported("dryRun", other, &["All"]);
             Err(Status::invalid_kind("meta.k8s.io", of, "", vec![cause]))
         }
-    }
+    })
 }
 
 /// Checks the syntax of the `timeout` parameter. Clients enforce the timeout themselves.

@@ -322,7 +322,7 @@ async fn bind(
     query: &Query,
     body: Body,
 ) -> Result<Response, Status> {
-    let dry_run = request::dry_run(CREATE, query.text("dryRun"))?;
+    let dry_run = request::dry_run(CREATE, query.all("dryRun"))?;
     let body = request::body(body).await?;
     let sent = ordered(registry, wanted, headers, &body)?;
     let node = sent["target"]["name"].as_str().unwrap_or_default();
@@ -360,7 +360,7 @@ async fn evict(
     query: &Query,
     body: Body,
 ) -> Result<Response, Status> {
-    let dry_run = request::dry_run(CREATE, query.text("dryRun"))?;
+    let dry_run = request::dry_run(CREATE, query.all("dryRun"))?;
     let body = request::body(body).await?;
     let eviction = ordered(registry, wanted, headers, &body)?;
     let mut options = options_of(&eviction["deleteOptions"], &Query::default())?;
@@ -383,7 +383,7 @@ async fn token(
     body: Body,
     form: &Form,
 ) -> Result<Response, Status> {
-    let dry_run = request::dry_run(CREATE, query.text("dryRun"))?;
+    let dry_run = request::dry_run(CREATE, query.all("dryRun"))?;
     let body = request::body(body).await?;
     let order = ordered(registry, wanted, headers, &body)?;
     let namespace = wanted.namespace.as_deref().unwrap_or_default();
@@ -394,7 +394,9 @@ async fn token(
 
 async fn delete_options(headers: &HeaderMap, query: &Query, body: Body) -> Result<DeleteOptions, Status> {
     let body = request::body(body).await?;
-    options_of(&decode_delete_options(media_type(headers), &body)?, query)
+    // Some clients serialize absent options.
+    let body: &[u8] = if body.trim_ascii() == b"null" { &[] } else { &body };
+    options_of(&decode_delete_options(media_type(headers), body)?, query)
 }
 
 fn options_of(given: &Object, query: &Query) -> Result<DeleteOptions, Status> {
@@ -429,12 +431,8 @@ fn options_of(given: &Object, query: &Query) -> Result<DeleteOptions, Status> {
 /// Whether a deletion is a dry run, by its options or by the URL. An unknown value is rejected, because ignoring it
 /// would delete the object.
 fn is_dry(given: &Object, query: &Query) -> Result<bool, Status> {
-    const DELETE: &str = "DeleteOptions";
-    let mut is_dry = request::dry_run(DELETE, query.text("dryRun"))?;
-    for value in given["dryRun"].as_array().into_iter().flatten() {
-        is_dry |= request::dry_run(DELETE, value.as_str().unwrap_or_default())?;
-    }
-    Ok(is_dry)
+    let in_body = given["dryRun"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    request::dry_run("DeleteOptions", query.all("dryRun").chain(in_body))
 }
 
 async fn delete(
@@ -445,16 +443,31 @@ async fn delete(
     body: Body,
     form: &Form,
 ) -> Result<Response, Status> {
-    let options = delete_options(headers, query, body).await?;
+    let mut options = delete_options(headers, query, body).await?;
+    let precondition = |name: &str| Some(query.text(name).to_owned()).filter(|text| !text.is_empty());
+    options.uid = options.uid.or(precondition("uid"));
+    options.resource_version = options.resource_version.or(precondition("resourceVersion"));
     let kind = &wanted.kind;
     let deleted = registry.delete(kind, wanted.namespace.as_deref(), &wanted.name, &options).await?;
     Ok(match deleted {
-        // Kubernetes returns the object for kinds with graceful deletion (pods), and while it still exists.
-        Deleted::Removed(object) if !kind.graceful_delete => {
+        Deleted::Removed(object) if !is_returned_by_delete(kind) => {
             respond::status(&Status::success_deleted(kind, meta::name(&object), meta::uid(&object)))
         }
         Deleted::Removed(last) | Deleted::Terminating(last) => object(200, form, wanted, last),
     })
+}
+
+/// Whether a DELETE returns the removed object instead of a Status, as in Kubernetes. Generated clients decode the
+/// response as that type.
+fn is_returned_by_delete(kind: &Kind) -> bool {
+    matches!(
+        (kind.group.as_str(), kind.kind.as_str()),
+        ("", "PersistentVolume" | "PersistentVolumeClaim" | "Pod" | "PodTemplate")
+            | ("", "ResourceQuota" | "Service" | "ServiceAccount")
+            | ("resource.k8s.io", _)
+            | ("storage.k8s.io", "CSIDriver" | "CSINode" | "StorageClass")
+            | ("storage.k8s.io", "VolumeAttachment" | "VolumeAttributesClass")
+    )
 }
 
 async fn delete_collection(
@@ -498,6 +511,7 @@ mod tests {
             (json!({"dryRun": []}), &all),
             (json!({"gracePeriodSeconds": 0}), &all),
             (Value::Null, &all),
+            (Value::Null, &Query::parse(Some("dryRun=&dryRun=All"))),
         ] {
             assert_eq!(dry(&given, query), Ok(true), "{given}");
         }

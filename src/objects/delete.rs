@@ -296,7 +296,9 @@ pub(super) fn check(kind: &Kind, object: &Object, options: &DeleteOptions) -> Re
 fn decide(kind: &Kind, object: &Object, options: &DeleteOptions, now: Timestamp) -> Step {
     let marked = meta::is_terminating(object);
     let mut next = object.clone();
-    set_finalizers(&mut next, options.propagation);
+    // The garbage collector does not watch Events, so it would never remove its finalizers from one.
+    let is_event = kind.is("", "Event") || kind.is("events.k8s.io", "Event");
+    set_finalizers(&mut next, if is_event { Some(Propagation::Background) } else { options.propagation });
     if !marked {
         kind.prepare_delete(&mut next, now);
         let grace = grace_seconds(kind, object, options);

@@ -38,6 +38,30 @@ async fn job_orphans_its_pods_only_if_a_client_names_no_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_takes_options_and_responds_as_in_kubernetes() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    let mut event = named("a");
+    event["involvedObject"] = json!({"kind": "Pod", "name": "p", "namespace": "default"});
+    for (resource, object, query, body, kind) in [
+        ("serviceaccounts", named("a"), "", "", "ServiceAccount"),
+        ("resourcequotas", named("a"), "", "", "ResourceQuota"),
+        ("configmaps", named("a"), "", "null", "Status"),
+        ("events", event, "propagationPolicy=Foreground", "", "Status"),
+    ] {
+        let list = format!("/api/v1/namespaces/default/{resource}");
+        assert_eq!(client.post(&list, &object).await.code, 201, "{resource}");
+        for stale in ["uid=other", "resourceVersion=99999999"] {
+            assert_eq!(client.send("DELETE", &format!("{list}/a?{stale}"), &[], "").await.code, 409, "{stale}");
+        }
+        let deleted = client.send("DELETE", &format!("{list}/a?{query}"), &[], body).await;
+        assert_eq!((deleted.code, deleted.json()["kind"].as_str()), (200, Some(kind)), "{}", deleted.text);
+        assert_eq!(client.get(&format!("{list}/a")).await.code, 404, "{resource}");
+    }
+    server.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn put_creates_some_kinds_for_users_who_may_create() {
     let server = Server::start().await;
     let mut admin = server.client().await;
