@@ -26,7 +26,8 @@ pub async fn serve(
     let container = container(&pod, query.text("container"))?;
     let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
     if node.is_empty() {
-        return Err(Status::bad_request(format!("pod {} does not have a host assigned", wanted.name)));
+        // Not an error in Kubernetes, so that one pending pod does not fail `kubectl logs --selector`.
+        return Ok(respond::of(204, "text/plain", Body::empty()));
     }
     let count = |name: &str| -> Result<Option<u64>, Status> {
         let Some(number) = query.number(name)? else { return Ok(None) };

@@ -12,6 +12,7 @@ use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::percent;
 
 use phalanx_api::kinds::go_duration;
+use phalanx_api::schema::type_of_kind;
 use phalanx_api::validate::not_supported;
 use phalanx_api::{FieldSelector, FieldValidation, Kind, Kinds, LabelSelector, Status};
 use phalanx_objects::{ListOptions, VersionMatch, WriteOptions, requested_uid};
@@ -202,7 +203,11 @@ pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Resu
         [resource, name, PROXY, ..] => (*resource, *name, PROXY),
         _ => return Err(Status::unknown_resource()),
     };
-    let kind = kinds.by_resource(group, version, resource).ok_or_else(Status::unknown_resource)?.clone();
+    let kind = match (group, resource) {
+        ("", "bindings") => bindings(),
+        _ => kinds.by_resource(group, version, resource).cloned(),
+    };
+    let kind = kind.ok_or_else(Status::unknown_resource)?;
     if !kind.namespaced && namespace.is_some() || kind.namespaced && namespace.is_none() && !name.is_empty() {
         return Err(Status::unknown_resource());
     }
@@ -231,6 +236,13 @@ pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Resu
         name: name.to_owned(),
         subresource: subresource.to_owned(),
     }))
+}
+
+/// The older form of `pods/NAME/binding`, which client libraries offer as `create_namespaced_binding`. Bindings are not
+/// stored, so the table of kinds does not have them.
+fn bindings() -> Option<Arc<Kind>> {
+    let schema = type_of_kind("", "v1", "Binding")?;
+    Some(Arc::new(Kind { verbs: vec!["create".to_owned()], ..Kind::new("", "v1", "Binding", "bindings", schema) }))
 }
 
 /// The verb for an HTTP method on an object, or on a collection if `name` is empty.

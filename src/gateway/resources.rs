@@ -55,7 +55,9 @@ pub async fn serve(
     match wanted.verb {
         Verb::Get => get(registry, wanted, query, &form).await,
         Verb::List | Verb::Watch => Box::pin(list(registry, wanted, query, &form)).await,
-        Verb::Create if wanted.subresource == "binding" => Box::pin(bind(registry, wanted, headers, query, body)).await,
+        Verb::Create if wanted.subresource == "binding" || wanted.kind.is("", "Binding") => {
+            Box::pin(bind(registry, wanted, headers, query, body)).await
+        }
         Verb::Create if wanted.subresource == "eviction" => {
             Box::pin(evict(registry, wanted, headers, query, body)).await
         }
@@ -179,7 +181,7 @@ fn ordered(registry: &Registry, wanted: &ResourceRequest, headers: &HeaderMap, b
     let order = decoded(registry, wanted, headers, body, FieldValidation::Ignore)?.object;
     registry.namespace_of(&wanted.kind, wanted.namespace.as_deref(), &order)?;
     let (kind, name) = (meta::kind(&order), meta::name(&order));
-    if name.is_empty() || name == wanted.name {
+    if name.is_empty() || wanted.name.is_empty() || name == wanted.name {
         return Ok(order);
     }
     if kind != "TokenRequest" {
@@ -314,7 +316,7 @@ async fn patch(
     Ok(respond::warn(written(code, form, wanted, patched.object, &patched.text), &patched.warnings))
 }
 
-/// `POST pods/NAME/binding`, which external schedulers send.
+/// `POST pods/NAME/binding` or `POST bindings`, which external schedulers send.
 async fn bind(
     registry: &Registry,
     wanted: &ResourceRequest,
@@ -325,6 +327,11 @@ async fn bind(
     let dry_run = request::dry_run(CREATE, query.all("dryRun"))?;
     let body = request::body(body).await?;
     let sent = ordered(registry, wanted, headers, &body)?;
+    let name = if wanted.name.is_empty() { meta::name(&sent) } else { wanted.name.as_str() };
+    if name.is_empty() {
+        return Err(Status::bad_request("the Binding must name its pod in metadata.name"));
+    }
+    let wanted = &ResourceRequest { name: name.to_owned(), ..wanted.clone() };
     let node = sent["target"]["name"].as_str().unwrap_or_default();
     if node.is_empty() {
         let cause = Cause {
@@ -362,7 +369,8 @@ async fn evict(
 ) -> Result<Response, Status> {
     let dry_run = request::dry_run(CREATE, query.all("dryRun"))?;
     let body = request::body(body).await?;
-    let eviction = ordered(registry, wanted, headers, &body)?;
+    let converted = eviction_as_v1(&body);
+    let eviction = ordered(registry, wanted, headers, converted.as_deref().unwrap_or(&body))?;
     let mut options = options_of(&eviction["deleteOptions"], &Query::default())?;
     // kubectl sets it in the delete options, other clients in the URL.
     options.dry_run |= dry_run;
@@ -371,6 +379,13 @@ async fn evict(
     done.details = None;
     done.code = 201;
     Ok(respond::status(&done))
+}
+
+/// Converts a `policy/v1beta1` Eviction in JSON, which Kubernetes still accepts. It has the same fields as in `v1`.
+fn eviction_as_v1(body: &[u8]) -> Option<Vec<u8>> {
+    let mut sent = serde_json::from_slice::<Value>(body).ok().filter(|sent| sent["apiVersion"] == "policy/v1beta1")?;
+    sent["apiVersion"] = "policy/v1".into();
+    Some(sent.to_string().into_bytes())
 }
 
 /// `POST serviceaccounts/NAME/token`. Tokens are not stored, so a dry run also returns one, as in Kubernetes. Webhooks

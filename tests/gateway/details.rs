@@ -62,6 +62,32 @@ async fn delete_takes_options_and_responds_as_in_kubernetes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pending_pod_has_no_log_and_accepts_older_bindings_and_evictions() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    const BINDINGS: &str = "/api/v1/namespaces/default/bindings";
+    let server = Server::start().await;
+    let mut admin = server.client().await;
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    assert_eq!(admin.post(PODS, &pod).await.code, 201);
+    assert_eq!(admin.get(&format!("{PODS}/p/log")).await.code, 204);
+
+    let binding = |pod: &str| json!({"metadata": {"name": pod}, "target": {"name": "n1"}});
+    let identity = server.authority.issue_client("eve", &[]).unwrap();
+    let mut eve = server.connect(Some(&identity), "h2").await.unwrap();
+    assert_eq!(eve.post(BINDINGS, &binding("p")).await.code, 403);
+    for (pod, code) in [("", 400), ("missing", 404), ("p", 201), ("p", 409)] {
+        let answer = admin.post(BINDINGS, &binding(pod)).await;
+        assert_eq!(answer.code, code, "{}", answer.text);
+    }
+    assert_eq!(admin.get(BINDINGS).await.code, 405);
+    assert_eq!(admin.get(&format!("{PODS}/p")).await.json()["spec"]["nodeName"], "n1");
+
+    let eviction = json!({"apiVersion": "policy/v1beta1", "kind": "Eviction", "metadata": {"name": "p"}});
+    assert_eq!(admin.post(&format!("{PODS}/p/eviction"), &eviction).await.code, 201);
+    server.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn put_creates_some_kinds_for_users_who_may_create() {
     let server = Server::start().await;
     let mut admin = server.client().await;
