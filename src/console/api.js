@@ -186,6 +186,7 @@ export async function* lines(path, options) {
 
 async function* pieces(path, { begun = () => {}, ...options }) {
   const answer = await ask('GET', path, options);
+  if (answer.status === 204) throw new Error('The pod has no log, because it is not scheduled yet.');
   begun();
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
   try {

@@ -431,6 +431,14 @@ fn options_of(given: &Object, query: &Query) -> Result<DeleteOptions, Status> {
         decided_by: None,
         propagation: match (propagation.as_deref(), orphan) {
             (None, None) => None,
+            (Some(policy), Some(_)) => {
+                let cause = Cause {
+                    reason: "FieldValueInvalid".to_owned(),
+                    message: format!("Invalid value: {policy:?}: cannot be set together with orphanDependents"),
+                    field: "propagationPolicy".to_owned(),
+                };
+                return Err(Status::invalid_kind("meta.k8s.io", "DeleteOptions", "", vec![cause]));
+            }
             (None, Some(true)) | (Some("Orphan"), _) => Some(Propagation::Orphan),
             (None, Some(false)) | (Some("Background"), _) => Some(Propagation::Background),
             (Some("Foreground"), _) => Some(Propagation::Foreground),
@@ -512,6 +520,8 @@ mod tests {
         assert_eq!(propagation("orphanDependents=true"), Some(Propagation::Orphan));
         assert_eq!(propagation("orphanDependents=false"), Some(Propagation::Background));
         assert_eq!(propagation(""), None);
+        let both = Query::parse(Some("orphanDependents=true&propagationPolicy=Background"));
+        assert_eq!(options_of(&Value::Null, &both).unwrap_err().code, 422);
     }
 
     #[test]
