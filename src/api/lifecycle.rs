@@ -170,7 +170,10 @@ fn count_generation(kind: &Kind, old: &Object, new: &mut Object) {
     let status = kind.custom.is_some() && !kind.has_status && old.get("status") != new.get("status");
     // A Deployment's annotations are copied to its ReplicaSet, so its controller has to observe them.
     let annotated = kind.is("apps", "Deployment") && !user_annotations(old).eq(user_annotations(new));
-    if kind.has_generation && (status || annotated || !content(old).eq(content(new))) {
+    // An EndpointSlice's labels say which Service it belongs to.
+    let labeled = kind.is("discovery.k8s.io", "EndpointSlice")
+        && entries(&old["metadata"]["labels"]) != entries(&new["metadata"]["labels"]);
+    if kind.has_generation && (status || annotated || labeled || !content(old).eq(content(new))) {
         let next = meta::generation(old) + 1;
         meta::metadata_mut(new).insert("generation".to_owned(), next.into());
     }

@@ -133,6 +133,10 @@ async fn parameters_tables_and_documents_match_kubernetes() {
         let versioned = json!({"metadata": {"name": name, "resourceVersion": "5"}});
         assert_eq!(client.post(MAPS, &versioned).await.code, code, "{name}");
     }
+    let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+    client.post(slices, &json!({"metadata": {"name": "a"}, "addressType": "IPv4", "endpoints": []})).await;
+    let labeled = client.patch(&format!("{slices}/a"), &json!({"metadata": {"labels": {"a": "b"}}})).await;
+    assert_eq!(labeled.json()["metadata"]["generation"], 2, "{}", labeled.text);
     assert!(client.get("/api/v1").await.text.contains("\"storageVersionHash\":\"xPOwRZ+Yhw8=\""), "that of pods");
     let checks = client.get("/metrics/slis").await.text;
     assert!(checks.contains("\nkubernetes_healthcheck{name=\"ping\",type=\"readyz\"} 1\n"), "{checks}");
