@@ -4,6 +4,7 @@
 //! Unmeasured values are omitted, and so are cgroups that are not containers. Called by `kubelet`.
 use std::fmt::Write;
 
+use phalanx_api::quantity::Quantity;
 use phalanx_api::{Object, meta};
 use phalanx_sys::metrics::quoted;
 use serde_json::Value;
@@ -11,7 +12,7 @@ use serde_json::Value;
 use super::kubelet::{number, second};
 
 /// Name, help text, type, and the JSON pointer into a container's summary.
-const CONTAINER_METRICS: [(&str, &str, &str, &str); 14] = [
+const CONTAINER_METRICS: [(&str, &str, &str, &str); 19] = [
     ("container_cpu_usage_seconds_total", "CPU time used, in seconds", "counter", "/cpu/usageCoreNanoSeconds"),
     ("container_memory_rss", "Anonymous memory, in bytes", "gauge", "/memory/rssBytes"),
     ("container_memory_usage_bytes", "Memory including caches, in bytes", "gauge", "/memory/usageBytes"),
@@ -27,6 +28,11 @@ const CONTAINER_METRICS: [(&str, &str, &str, &str); 14] = [
     ("container_cpu_cfs_throttled_seconds_total", "Time spent throttled", "counter", "/cgroup/throttledNanoSeconds"),
     ("container_memory_cache", "Page cache, in bytes", "gauge", "/cgroup/cacheBytes"),
     ("container_memory_mapped_file", "Memory-mapped files, in bytes", "gauge", "/cgroup/mappedFileBytes"),
+    ("container_memory_swap", "Swap in use, in bytes", "gauge", "/cgroup/swapBytes"),
+    ("container_spec_cpu_period", "Period of the CPU limit, in microseconds", "gauge", "/cgroup/periodMicroseconds"),
+    ("container_spec_cpu_quota", "CPU limit, in microseconds per period", "gauge", "/cgroup/quotaMicroseconds"),
+    ("container_spec_memory_limit_bytes", "Memory limit, or 0 without one", "gauge", "/cgroup/memoryLimitBytes"),
+    ("container_last_seen", "Time of the last sample, in seconds since the epoch", "gauge", "/cpu/time"),
     ("container_fs_usage_bytes", "Size of the writable layer", "gauge", "/rootfs/usedBytes"),
     ("container_fs_limit_bytes", "Size of the writable layer's file system", "gauge", "/rootfs/capacityBytes"),
     ("container_fs_inodes_free", "Free inodes of that file system", "gauge", "/rootfs/inodesFree"),
@@ -40,12 +46,19 @@ const DEVICE_METRICS: [(&str, &str, &str); 4] = [
     ("container_fs_writes_bytes_total", "Bytes written", "/writeBytes"),
 ];
 /// Name, help text and JSON pointer for a pod's network interface.
-const INTERFACE_METRICS: [(&str, &str, &str); 4] = [
+const INTERFACE_METRICS: [(&str, &str, &str); 8] = [
     ("container_network_receive_bytes_total", "Bytes received", "/rxBytes"),
     ("container_network_receive_errors_total", "Errors while receiving", "/rxErrors"),
+    ("container_network_receive_packets_total", "Packets received", "/rxPackets"),
+    ("container_network_receive_packets_dropped_total", "Packets dropped while receiving", "/rxDropped"),
     ("container_network_transmit_bytes_total", "Bytes transmitted", "/txBytes"),
     ("container_network_transmit_errors_total", "Errors while transmitting", "/txErrors"),
+    ("container_network_transmit_packets_total", "Packets transmitted", "/txPackets"),
+    ("container_network_transmit_packets_dropped_total", "Packets dropped while transmitting", "/txDropped"),
 ];
+/// Name, help text and resource of a node's capacity.
+const MACHINE_METRICS: [(&str, &str, &str); 2] =
+    [("machine_cpu_cores", "Logical CPUs", "cpu"), ("machine_memory_bytes", "Installed memory, in bytes", "memory")];
 
 /// Renders a kubelet `summary`. The node's `pods` supply the image names.
 pub fn metrics(summary: &Value, pods: &[Object]) -> String {
@@ -99,6 +112,17 @@ pub fn metrics(summary: &Value, pods: &[Object]) -> String {
     text
 }
 
+/// Renders the capacity of a Node.
+pub fn machine(node: &Object) -> String {
+    let mut text = String::new();
+    for (name, help, resource) in MACHINE_METRICS {
+        if let Ok(capacity) = Quantity::from_value(&node["status"]["capacity"][resource]) {
+            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {}", capacity.value());
+        }
+    }
+    text
+}
+
 fn items<'a>(of: &'a Value, place: &str) -> &'a [Value] {
     of.pointer(place).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
@@ -120,10 +144,14 @@ mod tests {
         let time = "1970-01-01T00:00:07Z";
         let container = json!({
             "name": "web", "cpu": {"time": time, "usageCoreNanoSeconds": 1_500_000_000_u64}, "memory": {"workingSetBytes": 4096},
-            "cgroup": {"throttledNanoSeconds": 500_000_000, "cacheBytes": 8, "devices": {"/dev/sda": {"readBytes": 3}}},
+            "cgroup": {
+                "throttledNanoSeconds": 500_000_000, "cacheBytes": 8, "swapBytes": 0, "memoryLimitBytes": 8192,
+                "quotaMicroseconds": 5000, "devices": {"/dev/sda": {"readBytes": 3}},
+            },
             "rootfs": {"usedBytes": 9},
         });
-        let network = json!({"time": time, "interfaces": [{"name": "eth0", "rxBytes": 5, "txBytes": 6}]});
+        let eth0 = json!({"name": "eth0", "rxBytes": 5, "txBytes": 6, "rxPackets": 2});
+        let network = json!({"time": time, "interfaces": [eth0]});
         let of = json!({"name": "p", "namespace": "d", "uid": "u"});
         let summary = json!({"pods": [{"podRef": of, "containers": [container], "network": network}]});
         let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [{"name": "web", "image": "nginx"}]}});
@@ -134,9 +162,14 @@ mod tests {
             format!("container_memory_working_set_bytes{{{labels}}} 4096 7000"),
             format!("container_cpu_cfs_throttled_seconds_total{{{labels}}} 0.5 7000"),
             format!("container_memory_cache{{{labels}}} 8 7000"),
+            format!("container_memory_swap{{{labels}}} 0 7000"),
+            format!("container_spec_memory_limit_bytes{{{labels}}} 8192 7000"),
+            format!("container_spec_cpu_quota{{{labels}}} 5000 7000"),
+            format!("container_last_seen{{{labels}}} 7 7000"),
             format!("container_fs_usage_bytes{{{labels}}} 9 7000"),
             format!("container_fs_reads_bytes_total{{{labels},device=\"/dev/sda\"}} 3 7000"),
             "container_network_transmit_bytes_total{interface=\"eth0\",namespace=\"d\",pod=\"p\"} 6 7000".to_owned(),
+            "container_network_receive_packets_total{interface=\"eth0\",namespace=\"d\",pod=\"p\"} 2 7000".to_owned(),
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
@@ -147,5 +180,13 @@ mod tests {
         let text = metrics(&summary, &[pod]);
         let label = r#"image="n\"} 1\ncontainer_cpu_usage_seconds_total{é=\"","#;
         assert!(text.contains(label), "{text}");
+    }
+
+    #[test]
+    fn machine_series_are_the_capacity_of_the_node() {
+        let text = machine(&json!({"status": {"capacity": {"cpu": "4", "memory": "2Ki"}}}));
+        let series: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
+        assert_eq!(series, ["machine_cpu_cores 4", "machine_memory_bytes 2048"]);
+        assert_eq!(machine(&json!({})), "");
     }
 }

@@ -1,5 +1,5 @@
-//! The kubelet endpoints under `nodes/NAME/proxy/`: `stats/summary`, `metrics/resource`, `metrics/cadvisor`, `metrics`,
-//! `pods` and `healthz`.
+//! The kubelet endpoints under `nodes/NAME/proxy/`: `stats/summary`, `metrics` and the paths below it, `pods` and
+//! `healthz`.
 //!
 //! No other kubelet endpoint is served. Called by `proxy`.
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<
     if wanted.verb != Verb::Get {
         return Err(Status::method_not_allowed());
     }
-    gate.registry.get(&wanted.kind, None, &wanted.name).await?;
+    let node = gate.registry.get(&wanted.kind, None, &wanted.name).await?;
     // The segments after `api/v1/nodes/NAME/proxy`.
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).skip(5).collect();
     match parts[..] {
@@ -32,10 +32,11 @@ pub async fn serve(gate: &Gate, wanted: &ResourceRequest, path: &str) -> Result<
         }
         ["metrics", "cadvisor"] => {
             let summary = gate.node_access.summary(&wanted.name).await?;
-            Ok(respond::of(200, METRICS, cadvisor::metrics(&summary, &pods(gate, &wanted.name).await?)))
+            let of_containers = cadvisor::metrics(&summary, &pods(gate, &wanted.name).await?);
+            Ok(respond::of(200, METRICS, of_containers + &cadvisor::machine(&node)))
         }
-        // There are no probe metrics, but a scraper must not get an error and consider the node down.
-        ["metrics", "probes"] => Ok(respond::of(200, METRICS, "")),
+        // A node has no such metrics, but kube-prometheus scrapes both paths, and an error raises its alert TargetDown.
+        ["metrics", "probes" | "slis"] => Ok(respond::of(200, METRICS, "")),
         ["pods"] => {
             let pods = pods(gate, &wanted.name).await?;
             let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});

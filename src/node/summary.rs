@@ -244,7 +244,7 @@ fn file_system(at: &str, path: &Path, used: Option<DiskUse>) -> Value {
 }
 
 /// The counters of `/proc/net/dev`, without host-internal interfaces. As with the kubelet, the first interface is the
-/// default.
+/// default. The packet counters are extensions to the kubelet's format.
 fn network(at: &str, path: &str) -> Option<Value> {
     let interfaces = interfaces(&std::fs::read_to_string(path).ok()?);
     let mut network = interfaces.first()?.clone();
@@ -259,9 +259,13 @@ fn interfaces(text: &str) -> Vec<Value> {
         let name = name.trim();
         let counters: Vec<u64> = counters.split_ascii_whitespace().map_while(|of| of.parse().ok()).collect();
         // Eight receive columns, then eight transmit columns.
-        let [rx_bytes, _, rx_errors, _, _, _, _, _, tx_bytes, _, tx_errors, ..] = counters[..] else { return None };
+        let (rx, tx) = (counters.get(..4)?, counters.get(8..12)?);
         (name != "lo").then(|| {
-            json!({"name": name, "rxBytes": rx_bytes, "rxErrors": rx_errors, "txBytes": tx_bytes, "txErrors": tx_errors})
+            json!({
+                "name": name,
+                "rxBytes": rx[0], "rxPackets": rx[1], "rxErrors": rx[2], "rxDropped": rx[3],
+                "txBytes": tx[0], "txPackets": tx[1], "txErrors": tx[2], "txDropped": tx[3],
+            })
         })
     };
     text.lines().filter_map(interface).collect()
@@ -306,9 +310,13 @@ mod tests {
         let text = "Inter-|   Receive                                                |  Transmit
  face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed
     lo:     120       2    0    0    0     0          0         0      120       2    0    0    0     0       0          0
-  eth0: 1024 7 1 0 0 0 0 0 2048 9 3 0 0 0 0 0
+  eth0: 1024 7 1 2 0 0 0 0 2048 9 3 4 0 0 0 0
 ";
-        let eth0 = json!({"name": "eth0", "rxBytes": 1024, "rxErrors": 1, "txBytes": 2048, "txErrors": 3});
+        let eth0 = json!({
+            "name": "eth0",
+            "rxBytes": 1024, "rxPackets": 7, "rxErrors": 1, "rxDropped": 2,
+            "txBytes": 2048, "txPackets": 9, "txErrors": 3, "txDropped": 4,
+        });
         assert_eq!(interfaces(text), [eth0]);
     }
 

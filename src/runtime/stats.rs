@@ -32,6 +32,12 @@ pub struct CgroupCounters {
     /// The periods in which it reached the limit.
     pub throttled_periods: Option<u64>,
     pub throttled_nano_seconds: Option<u64>,
+    /// The CPU limit: the CPU time that the container may use in each period.
+    pub quota_microseconds: Option<u64>,
+    pub period_microseconds: Option<u64>,
+    /// The memory limit, or 0 without one.
+    pub memory_limit_bytes: Option<u64>,
+    pub swap_bytes: Option<u64>,
     /// The page cache.
     pub cache_bytes: Option<u64>,
     pub mapped_file_bytes: Option<u64>,

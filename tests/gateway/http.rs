@@ -727,6 +727,8 @@ async fn usage_metrics_cover_only_responsive_nodes() {
         ("n1/proxy/stats/summary", 200, "\"nodeName\":\"n1\""),
         ("n1/proxy/metrics/cadvisor", 200, "# TYPE container_cpu_usage_seconds_total counter\n"),
         ("n1/proxy/metrics/resource", 200, "\nnode_cpu_usage_seconds_total 2 "),
+        ("n1/proxy/metrics/probes", 200, ""),
+        ("n1/proxy/metrics/slis", 200, ""),
         ("n1/proxy/metrics", 200, "kubelet_node_name{node=\"n1\"} 1"),
         ("n1/proxy/pods", 200, "\"kind\":\"PodList\""),
         ("n1/proxy/", 404, "404 page not found"),

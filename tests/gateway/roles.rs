@@ -86,6 +86,7 @@ async fn service_account_is_limited_to_its_role() {
         ("GET", "/metrics/state"),
         ("GET", "/api/v1/nodes/n1/proxy/metrics"),
         ("GET", "/api/v1/nodes/n1/proxy/metrics/cadvisor"),
+        ("GET", "/api/v1/nodes/n1/proxy/metrics/slis"),
         ("GET", "/api/v1/nodes/n1/proxy/stats/summary"),
         ("GET", "/apis/metrics.k8s.io/v1beta1/nodes/n1?past=true"),
         ("GET", "/api/v1/namespaces/default/pods/web/proxy/"),
