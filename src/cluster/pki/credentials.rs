@@ -13,6 +13,7 @@
 //! A certificate is saved only after the transport has accepted it. Only servers ever get the CA key.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -321,7 +322,7 @@ pub(crate) fn write_kubeconfig(path: &Path, new: &str) -> Result<(), FileError> 
     let known = phalanx_yaml::file(path).map_err(|error| error.to_string());
     let beside = path.parent().map(clusters_of).unwrap_or_default();
     match known.and_then(|text| kubeconfig_renewed_by(&text, new, &beside)) {
-        Ok(text) => replace_text(path, &text),
+        Ok(text) => replace_text(path, &text).or_else(keep_if_full),
         Err(why) => {
             // The file may not exist.
             let aside = path.with_extension("damaged");
@@ -331,6 +332,15 @@ pub(crate) fn write_kubeconfig(path: &Path, new: &str) -> Result<(), FileError> 
             write_secret(path, new.as_bytes())
         }
     }
+}
+
+/// A server must start on a full disk, so that users can delete things. The previous kubeconfig is then still in place.
+fn keep_if_full(error: FileError) -> Result<(), FileError> {
+    if !matches!(error.source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+        return Err(error);
+    }
+    tracing::warn!(error = in_one_line(&error), "the disk is full, so the kubeconfig was not updated");
+    Ok(())
 }
 
 /// Returns the clusters in a directory, which may hold both an `up` cluster and a standalone server. The one started
@@ -402,7 +412,7 @@ pub(crate) fn trusted_by(pki: &Path, chain_pem: &str) -> Result<String, MemberEr
 fn saved(pki: &Path) -> Result<(Revision, String), MemberError> {
     let text = match read_to_string(&pki.join(ROOTS_FILE)) {
         Ok(text) => text,
-        Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => String::new(),
+        Err(error) if error.source.kind() == ErrorKind::NotFound => String::new(),
         Err(error) => return Err(LayoutError::from(error).into()),
     };
     let parts = text.strip_prefix(AS_OF).and_then(|rest| rest.split_once('\n'));
@@ -498,6 +508,13 @@ mod tests {
         std::fs::write(&own, "users: ]").expect("written");
         write_kubeconfig(&path, new).expect("written");
         assert_eq!((read(&path).as_str(), read(&aside).as_str()), (new, "users: ]"));
+    }
+
+    #[test]
+    fn only_a_full_disk_excuses_an_unwritten_kubeconfig() {
+        let error = |kind: ErrorKind| FileError { verb: "write", path: "kubeconfig".into(), source: kind.into() };
+        let kinds = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::PermissionDenied];
+        assert_eq!(kinds.map(|kind| keep_if_full(error(kind)).is_ok()), [true, true, false]);
     }
 
     #[test]
