@@ -4,9 +4,9 @@
 //! in `phalanx_failover`.
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use super::AgentConfig;
 use super::control_plane::{ControlPlane, EventType};
 use super::devices::Plugins;
+use super::disk::Layout;
 use super::env::NodeFacts;
 use super::eviction::Pressure;
 use super::images::Images;
@@ -81,6 +82,12 @@ fn os_image() -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let name = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     name.map_or_else(|| std::env::consts::OS.to_owned(), |name| name.trim_matches('"').to_owned())
+}
+
+/// The message for a node whose directory `dir` is read-only, given the result of opening a file in it for writing.
+fn read_only(dir: &Path, opened: io::Result<File>) -> Option<String> {
+    let is_read_only = opened.is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem);
+    is_read_only.then(|| format!("the file system of {} is read-only, so no container can start", dir.display()))
 }
 
 /// The operating system under Go's name, which Kubernetes uses.
@@ -291,17 +298,23 @@ impl NodeInfo {
             Err(why) => condition(INGRESS_READY, false, "CannotListen", &why),
         });
         let isolates = self.runtimes.select(None).is_some_and(|default| default.isolates());
+        // `statvfs` does not show that an error has made ext4 read-only. Opening a file does, and writes nothing.
+        let opened = File::options().write(true).open(Layout::new(self.disk.clone()).lock());
         let mut conditions = vec![
             pressure(
                 Pressure::Memory,
                 ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
                 ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
             ),
-            pressure(
-                Pressure::Disk,
-                ("KubeletHasDiskPressure", "kubelet has disk pressure"),
-                ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
-            ),
+            match read_only(&self.disk, opened) {
+                // This condition only keeps new pods away. `Ready=False` would also evict the running ones.
+                Some(why) => condition(Pressure::Disk.condition(), true, "ReadOnlyFilesystem", &why),
+                None => pressure(
+                    Pressure::Disk,
+                    ("KubeletHasDiskPressure", "kubelet has disk pressure"),
+                    ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
+                ),
+            },
             pressure(
                 Pressure::Pid,
                 ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
@@ -453,6 +466,13 @@ mod tests {
         let found = ["MemTotal", "MemFree", "Mem", "MemAvailable"].map(|field| bytes_in(text, field));
         assert_eq!(found, [Some(24_683_724 * 1024), Some(21_412_780 * 1024), None, None]);
         assert!(meminfo().is_some_and(|text| text.ends_with('\n')), "all of it is read");
+    }
+
+    #[test]
+    fn only_a_read_only_file_system_is_reported_as_one() {
+        let of = |errno: nix::errno::Errno| read_only(Path::new("/data"), Err(errno.into()));
+        assert!(of(nix::errno::Errno::EROFS).is_some_and(|why| why.contains("/data is read-only")));
+        assert_eq!([nix::errno::Errno::EMFILE, nix::errno::Errno::ENOENT].map(of), [None, None]);
     }
 
     #[test]

@@ -328,6 +328,12 @@ fn usual(image: &str) -> &str {
 fn pull_help(message: &str) -> &'static str {
     let message = message.to_lowercase();
     let mentions = |words: &[&str]| words.iter().any(|word| message.contains(word));
+    if mentions(&["no space left on device", "disk quota exceeded"]) {
+        return "free disk space on the node";
+    }
+    if mentions(&["read-only file system"]) {
+        return "look for disk errors with `dmesg` on the node's machine, and repair the file system";
+    }
     // The second is containerd's wording.
     if mentions(&["invalid peer certificate", "x509: "]) {
         return "give the registry a valid certificate for its name, and make the node trust its CA";

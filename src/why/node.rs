@@ -59,6 +59,10 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         ("NetworkUnavailable", "fix the reported network problem"),
     ] {
         if let Some(pressed) = condition(object, kind) {
+            let help = match str_at(pressed, "/reason") {
+                "ReadOnlyFilesystem" => "look for disk errors with `dmesg` on its machine, and repair the file system",
+                _ => help,
+            };
             let finding =
                 Finding::new(because(&format!("It accepts fewer pods ({kind})"), str_at(pressed, "/message")));
             found.push(finding.helped_by(help).by([written(pressed)]));

@@ -167,6 +167,8 @@ fn image_is_named_once_before_its_error() {
     for (reason, message, expected, help) in [
         ("ErrImagePull", "cannot pull docker.io/library/web:1: r: gone", "r: gone", "correct the image name"),
         ("SignatureValidationFailed", unsigned, "it has no signature", "sign the image"),
+        ("ErrImagePull", "/d: No space left on device", "/d: No space left on device", "free disk space"),
+        ("ErrImagePull", "/d: Read-only file system", "/d: Read-only file system", "look for disk errors"),
         // The image of a volume, not the container's own.
         ("ErrImagePull", "r: invalid peer certificate", "r: invalid peer certificate", "give the registry a valid"),
         ("ErrImagePull", "cannot pull r/data:1: r: gone", "cannot pull r/data:1: r: gone", "correct the image name"),

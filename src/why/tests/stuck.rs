@@ -22,6 +22,15 @@ fn ready() -> Value {
 }
 
 #[test]
+fn read_only_node_is_not_told_to_free_space() {
+    let disk =
+        json!({"type": "DiskPressure", "status": "True", "reason": "ReadOnlyFilesystem", "message": "read-only"});
+    let node = json!({"kind": "Node", "metadata": {"name": "n1"}, "status": {"conditions": [ready(), disk]}});
+    let helps: Vec<_> = crate::node::findings(&node).into_iter().filter_map(|finding| finding.help).collect();
+    assert!(helps.len() == 1 && helps[0].contains("repair the file system"), "{helps:?}");
+}
+
+#[test]
 fn error_in_a_condition_is_reported_for_every_kind() {
     for (kind, status, reason, is_error) in [
         ("Synced", "False", "", true),
