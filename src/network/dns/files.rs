@@ -181,7 +181,9 @@ fn hostname_override(pod: &Pod) -> Option<&str> {
 pub fn hosts(pod: &Pod, ips: &[IpAddr], node: &str, domain: &str) -> String {
     let spec = pod.spec.as_ref();
     let mut text = if spec.and_then(|spec| spec.host_network) == Some(true) {
-        let end = if node.is_empty() || node.ends_with('\n') { "" } else { "\n" };
+        // A host can do without the file, because systemd resolves `localhost`. An image cannot.
+        let node = if node.trim().is_empty() { "127.0.0.1\tlocalhost\n::1\tlocalhost\n" } else { node };
+        let end = if node.ends_with('\n') { "" } else { "\n" };
         format!("# Kubernetes-managed hosts file (host network).\n{node}{end}")
     } else {
         let mut text = "# Kubernetes-managed hosts file.\n\
@@ -316,5 +318,7 @@ mod tests {
             of(json!({"hostNetwork": true})),
             "# Kubernetes-managed hosts file (host network).\n127.0.0.1 machine\n"
         );
+        let without_file = hosts(&pod(json!({"hostNetwork": true})), &ips, "", "cluster.local");
+        assert!(without_file.ends_with(".\n127.0.0.1\tlocalhost\n::1\tlocalhost\n"), "{without_file}");
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
@@ -77,6 +78,8 @@ pub(super) struct Forwarder {
     never: Vec<IpAddr>,
     present: Mutex<Present>,
     permits: Semaphore,
+    /// Whether the lack of a server has been logged.
+    has_warned: AtomicBool,
 }
 
 struct Present {
@@ -100,12 +103,24 @@ impl Forwarder {
         let present = Present { settings, default: resolvers(&servers), servers, stubs, checked_at: Instant::now() };
         // Each query holds its own sockets, so leave enough file descriptors for the node.
         let permits = usize::try_from(phalanx_sys::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
-        Self { upstreams, never, present: Mutex::new(present), permits: Semaphore::new(permits) }
+        Self {
+            upstreams,
+            never,
+            present: Mutex::new(present),
+            permits: Semaphore::new(permits),
+            has_warned: AtomicBool::new(false),
+        }
     }
 
     pub async fn ask(&self, name: &Name, kind: RecordType, settings: &Arc<Settings>) -> Forwarded {
         let Ok(_permit) = self.permits.try_acquire() else { return Forwarded::failed(ResponseCode::ServFail) };
         let servers = self.servers(name, settings);
+        if servers.is_empty() && !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "pods cannot resolve names outside the cluster: /etc/resolv.conf is missing or has no usable name \
+                 server; add one there, or set upstreamNameservers in the ConfigMap kube-dns in kube-system"
+            );
+        }
         let end = Instant::now() + Duration::from_millis(QUERY_MS);
         for (index, server) in servers.iter().enumerate() {
             let (now, remaining) = (Instant::now(), (servers.len() - index) as u32);
