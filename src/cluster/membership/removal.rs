@@ -17,7 +17,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use parking_lot::Mutex;
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::{NodeName, PeerEvent, Remote, Transport};
+use phalanx_transport::{NodeName, PeerEvent, Refusal, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
 
@@ -269,6 +269,7 @@ impl RemovalWatcher {
     pub async fn listen(self) {
         let Self { verdict: to, events, servers, me, boot, kept_out } = self;
         let mut events = events.lock().await;
+        let mut has_named_clock = false;
         loop {
             let is_server = |node: &str| node != me && servers.borrow().iter().any(|server| server == node);
             match events.recv().await {
@@ -283,6 +284,12 @@ impl RemovalWatcher {
                     });
                 }
                 Ok(PeerEvent::Refused { node: Some(node), reason, .. }) if is_server(&node) => {
+                    if is_not_valid_yet(&reason) && !std::mem::replace(&mut has_named_clock, true) {
+                        tracing::error!(
+                            "the certificate of {node} is not valid yet by this machine's clock; set the clock on both \
+                             machines, and {me} will connect without a restart"
+                        );
+                    }
                     if reason.revokes_ours(&me) {
                         to.send_replace(Verdict::Removed);
                         return std::future::pending().await;
@@ -293,7 +300,10 @@ impl RemovalWatcher {
                         let mut kept_out = kept_out.lock();
                         if kept_out.is_none() {
                             let why = format!(
-                                "other members have seen its start number {newest}, and this is number {boot}: its directory is an older copy. Start it from the newest one, or replace it, see `phalanx node remove`"
+                                "other members have seen its start number {newest}, and this is number {boot}: its \
+                                 directory is an older copy, or a clone of this machine has taken its place. If there \
+                                 is a clone, stop it and restart this node. Otherwise start this node from the newest \
+                                 copy, or replace it, see `phalanx node remove`"
                             );
                             tracing::error!("{me} is kept out of the cluster: {why}");
                             // Recorded for `phalanx status`, because no other member reports it.
@@ -328,6 +338,11 @@ impl RemovalWatcher {
     pub fn is_removed(&self) -> bool {
         *self.verdict.borrow() == Verdict::Removed
     }
+}
+
+/// Whether this node rejected a certificate from the future, as after a boot without a battery-backed clock.
+fn is_not_valid_yet(reason: &Refusal) -> bool {
+    matches!(reason, Refusal::Tls(why) if why.contains("certificate not valid yet"))
 }
 
 #[cfg(test)]

@@ -281,10 +281,20 @@ async fn a_member_that_lost_its_boot_number_rejoins_and_a_stale_copy_reports_rej
     eventually("it says why", || async { kept_out().is_some() }).await;
     let why = kept_out().unwrap_or_default();
     assert!(why.ends_with(", see `phalanx node remove`") && why.contains("this is number 3: "), "{why}");
+    assert!(why.contains("a clone of this machine"), "{why}");
     // A restarted server has forgotten the later incarnation.
     server.stop(true).await;
     let server = world.start("n1", TokenRole::Server, None).await.expect("comes back");
     eventually("who is let in is not called kept out", || async { kept_out().is_none() }).await;
     copy.stop(true).await;
     server.stop(true).await;
+}
+
+#[test]
+fn a_clock_that_is_behind_is_recognized_by_the_tls_error() {
+    let at = |secs| rustls::pki_types::UnixTime::since_unix_epoch(Duration::from_secs(secs));
+    let early = rustls::CertificateError::NotValidYetContext { time: at(1), not_before: at(2) };
+    let refusal = |error: rustls::CertificateError| Refusal::Tls(rustls::Error::from(error).to_string());
+    assert!(is_not_valid_yet(&refusal(early)));
+    assert!(!is_not_valid_yet(&refusal(rustls::CertificateError::UnknownIssuer)));
 }
