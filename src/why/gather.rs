@@ -407,7 +407,11 @@ impl<A: Api> Seen<'_, A> {
                 None => return Ok(Vec::new()),
             },
         };
-        let list = self.api.get(&format!("/api/v1{within}/pods{of}")).await?;
+        let list = match self.api.get(&format!("/api/v1{within}/pods{of}")).await {
+            // A CronJob's own findings do not depend on pods.
+            Err(error) if object["kind"] == "CronJob" && A::code(&error) == Some(403) => return Ok(Vec::new()),
+            list => list?,
+        };
         let mut pods = items(&list, "Pod");
         if object["kind"] == "PersistentVolumeClaim" {
             pods.retain(|pod| pod::uses(pod, text::name(object)));
@@ -653,6 +657,13 @@ mod tests {
             "/api/v1/pods": {"items": [{"metadata": {"name": "p"}, "spec": {"schedulingGates": [{"name": "g"}]}}]},
         }));
         assert!(told.starts_with("pod/p: It cannot be scheduled yet: it is gated by g."), "{told}");
+    }
+
+    #[test]
+    fn cron_job_is_explained_to_a_user_who_may_not_list_pods() {
+        let spec = json!({"schedule": "* * * * *", "suspend": true});
+        let told = said(json!({"/own": {"kind": "CronJob", "spec": spec, "status": {"active": [{"name": "j"}]}}}));
+        assert!(told.contains("suspended"), "{told}");
     }
 
     #[test]
