@@ -56,7 +56,7 @@ async function followLog(path, { tail = TAIL_LINES, ...parameters }, signal, add
         add(batch);
       }
       if (signal.aborted) return;
-      setStatus(parameters.previous ? 'End of the log.' : 'The container has stopped or its node is unreachable. New lines will appear when they arrive.');
+      setStatus(parameters.previous ? 'End of the log.' : 'The container is not running or its node is unreachable. New lines will appear when they arrive.');
       if (parameters.previous) return;
     } catch (error) {
       if (signal.aborted) return;
