@@ -1,7 +1,7 @@
 //! LoadBalancer addresses on the local network. Each address is announced by one node.
 //!
 //! ```text
-//!   nodes ── their attached networks ───── ──▶ controller ── annotations of the Service ──▶ feed ──▶ the node's services
+//!   nodes ── their attached networks ───── ──▶ controller ───── status of the Service ────▶ feed ──▶ the node's services
 //!                                                                  on the interface, and announced: hold ◀──┘
 //! ```
 //! An address is added to the interface with a lifetime of three seconds and renewed while the node holds it, so the
