@@ -312,7 +312,8 @@ fn item_operations(kind: &Kind, verbs: &[String], answer: &str, sub: &str) -> Ma
         // On the object itself `create` belongs to the collection.
         if verbs.iter().any(|allowed| allowed == verb) && !(verb == "create" && sub.is_empty()) {
             let status = status_name();
-            let answer = if verb == "delete" { &status } else { answer };
+            let answer =
+                if verb == "delete" && !(sub.is_empty() && kind.is_returned_by_delete()) { &status } else { answer };
             item.insert(method.to_owned(), operation(kind, verb, &format!("{verb}{sub}"), answer, &[]));
         }
     }
@@ -453,6 +454,15 @@ mod tests {
             let name = format!("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.{name}");
             let schema = &document["components"]["schemas"][&name];
             assert!(schema.is_object() && schema.get("type").is_none(), "{name}: {schema}");
+        }
+    }
+
+    #[test]
+    fn a_delete_is_documented_with_the_type_that_it_returns() {
+        let document = document(&Kinds::builtin(), "api/v1").expect("served");
+        for (resource, returned) in [("services", "v1.Service\""), ("configmaps", "v1.Status\"")] {
+            let delete = &document["paths"][format!("/api/v1/namespaces/{{namespace}}/{resource}/{{name}}")]["delete"];
+            assert!(delete["responses"].to_string().contains(returned), "{delete}");
         }
     }
 

@@ -473,24 +473,11 @@ async fn delete(
     let kind = &wanted.kind;
     let deleted = registry.delete(kind, wanted.namespace.as_deref(), &wanted.name, &options).await?;
     Ok(match deleted {
-        Deleted::Removed(object) if !is_returned_by_delete(kind) => {
+        Deleted::Removed(object) if !kind.is_returned_by_delete() => {
             respond::status(&Status::success_deleted(kind, meta::name(&object), meta::uid(&object)))
         }
         Deleted::Removed(last) | Deleted::Terminating(last) => object(200, form, wanted, last),
     })
-}
-
-/// Whether a DELETE returns the removed object instead of a Status, as in Kubernetes. Generated clients decode the
-/// response as that type.
-fn is_returned_by_delete(kind: &Kind) -> bool {
-    matches!(
-        (kind.group.as_str(), kind.kind.as_str()),
-        ("", "PersistentVolume" | "PersistentVolumeClaim" | "Pod" | "PodTemplate")
-            | ("", "ResourceQuota" | "Service" | "ServiceAccount")
-            | ("resource.k8s.io", _)
-            | ("storage.k8s.io", "CSIDriver" | "CSINode" | "StorageClass")
-            | ("storage.k8s.io", "VolumeAttachment" | "VolumeAttributesClass")
-    )
 }
 
 async fn delete_collection(

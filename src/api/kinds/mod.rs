@@ -359,6 +359,19 @@ impl Kind {
     pub fn is(&self, group: &str, kind: &str) -> bool {
         self.group == group && self.kind == kind
     }
+
+    /// Whether a DELETE returns the removed object instead of a Status, as in Kubernetes. Generated clients decode the
+    /// response as that type.
+    pub fn is_returned_by_delete(&self) -> bool {
+        matches!(
+            (self.group.as_str(), self.kind.as_str()),
+            ("", "PersistentVolume" | "PersistentVolumeClaim" | "Pod" | "PodTemplate")
+                | ("", "ResourceQuota" | "Service" | "ServiceAccount")
+                | ("resource.k8s.io", _)
+                | ("storage.k8s.io", "CSIDriver" | "CSINode" | "StorageClass")
+                | ("storage.k8s.io", "VolumeAttachment" | "VolumeAttributesClass")
+        )
+    }
 }
 
 /// `deployments.apps`, or `pods` for the core group.
