@@ -334,7 +334,10 @@ impl Disk {
 }
 
 fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collected, ImageError> {
-    store.settle()?;
+    // This writes files, so it fails on a full disk, when images must be removed most urgently.
+    if let Err(error) = store.settle() {
+        tracing::warn!(%error, "cannot mark layers as synced, so they are unpacked again after a reboot");
+    }
     let locked = store.lock()?;
     let mut collected = Collected { freed_bytes: locked.sweep()?, ..Collected::default() };
     let excess = disk.excess(settings).saturating_sub(collected.freed_bytes);

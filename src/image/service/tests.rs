@@ -132,6 +132,19 @@ async fn policy_applies_to_local_images_and_warns_before_rejecting() {
 }
 
 #[test]
+fn gc_continues_if_a_layer_cannot_be_marked_as_synced() {
+    let fixture = Fixture::new();
+    fixture.used_at("idle", 100);
+    for layer in fixture.store.unpack(&fixture.store.find("idle").expect("there")).expect("whole") {
+        std::os::unix::fs::symlink("/dev/full", layer.with_extension("json.new")).expect("writable");
+    }
+    assert!(fixture.store.settle().is_err());
+    let settings = Settings { idle_min: Duration::ZERO, ..Settings::default() };
+    let collected = collect(&fixture.store, &settings, Disk { total: 1_000_000, available: 0 }).expect("readable");
+    assert_eq!(collected.removed, ["docker.io/library/idle:latest"]);
+}
+
+#[test]
 fn gc_never_removes_loaded_images() {
     let fixture = Fixture::new();
     for name in ["pulled", "reloaded", "earlier", "confirmed"] {
