@@ -93,7 +93,9 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
     let cluster = global.directory();
     let adds = matches!(args.command, ImageCommand::Load { .. } | ImageCommand::Pull { .. });
     // Not an error, because images may be added before a node's first start.
-    let warning = (adds && args.store.is_none()).then(|| unused_store(&cluster)).flatten();
+    if let Some(warning) = (adds && args.store.is_none()).then(|| unused_store(&cluster)).flatten() {
+        warn(&warning);
+    }
     let dir = args.store.unwrap_or_else(|| images(&cluster));
     let form = global.output();
     if let ImageCommand::Pull { images, docker_config } = args.command {
@@ -102,9 +104,6 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
         // These subcommands do blocking file I/O.
         let text = tokio::task::spawn_blocking(move || execute(args.command, &dir, form)).await;
         print(&text.map_err(CliError::new)??)?;
-    }
-    if let Some(warning) = warning {
-        warn(&warning);
     }
     Ok(())
 }
@@ -117,9 +116,9 @@ fn unused_store(dir: &Path) -> Option<String> {
     }
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     Some(format!(
-        "warning: the image is stored only in {} on this machine, which no node uses. It was not sent to a cluster.\n\
+        "warning: images are stored only in {} on this machine, which no node uses. They are not sent to a cluster.\n\
          For a running cluster, repeat this command on each node's machine with that node's --dir, or push the image \
-         to a registry. A node that you start with --dir {} will find it.",
+         to a registry. A node that you start with --dir {} will find them.",
         images(&dir).display(),
         dir.display()
     ))
