@@ -66,7 +66,7 @@ fn victims(world: &World) -> Vec<Value> {
     recreate["spec"]["strategy"] = json!({"type": "Recreate"});
     let mut db = workload(world, "StatefulSet", "db", 1, json!({}));
     db["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}}}]);
+        "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "disk", "resources": {"requests": {"storage": "16Mi"}}}}]);
     let spec = &mut db["spec"]["template"]["spec"];
     spec["volumes"].as_array_mut().expect("a list").pop();
     spec["containers"][0]["readinessProbe"] =
@@ -88,6 +88,13 @@ impl Cluster {
         let pods = objects.len();
         objects.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "db"},
             "spec": {"selector": {"app": "db"}, "ports": [{"port": PORT}]}}));
+        // The default class would leave the claim's directory on the host.
+        objects.insert(
+            0,
+            json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "disk"},
+            "provisioner": "phalanx.dev/local-path", "volumeBindingMode": "WaitForFirstConsumer",
+            "parameters": {"path": world.dir().join("volumes")}}),
+        );
         world.apply(&objects.iter().map(Value::to_string).collect::<Vec<_>>().join("\n---\n"));
         world.wait_for("the victim's pods", |world| ready(world).len() == pods);
         others.iter().for_each(|node| drop(world.phalanx(0, &["uncordon", node])));
