@@ -25,6 +25,8 @@ pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 pub const KILLED: &str = "phalanx-killed";
 /// The label, with the value `up`, of a node that `phalanx up` started. `phalanx chaos` can restart such a node.
 pub const STARTED_BY: &str = "phalanx.dev/started-by";
+/// The annotation with the values of `--node-label` that were last applied to a Node, as `a=1,b=2`.
+pub const NODE_LABEL_FLAGS: &str = "phalanx.dev/node-labels";
 
 fn text<'a>(obj: &'a Object, field: &str) -> &'a str {
     obj["metadata"][field].as_str().unwrap_or_default()

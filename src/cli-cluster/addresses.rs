@@ -1,6 +1,6 @@
 //! The address flags of `server` and `agent`, and the restart of a node whose machine's address has changed.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const REAP_EVERY: Duration = Duration::from_secs(1);
 
 /// A flag's value, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OrNone<T>(Option<T>);
+pub struct OrNone<T>(pub Option<T>);
 
 fn or_none<T, E>(text: &str, parse: impl Fn(&str) -> Result<T, E>) -> Result<OrNone<T>, E> {
     (text != NONE).then(|| parse(text)).transpose().map(OrNone)
@@ -50,6 +50,11 @@ pub(crate) fn advertise_address(text: &str) -> Result<OrNone<IpAddr>, String> {
 /// Parses `--advertise-api`.
 pub(crate) fn advertise_api(text: &str) -> Result<OrNone<ApiEndpoint>, AddressError> {
     or_none(text, str::parse)
+}
+
+/// Parses `--virtual-ip`.
+pub(crate) fn virtual_ip(text: &str) -> Result<OrNone<Ipv4Addr>, &'static str> {
+    or_none(text, str::parse::<Ipv4Addr>).map_err(|_| "expected an IPv4 address without a port or prefix, or `none`")
 }
 
 /// Parses `--tls-san`.

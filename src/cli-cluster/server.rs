@@ -1,6 +1,6 @@
 //! `phalanx server`, and the code that it shares with `phalanx agent`: runs one node in this process.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use phalanx_cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine}
 use phalanx_cluster::launcher::restart::{self, Restarts};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::{CniDirs, Containers, DefaultRuntime};
+use phalanx_cluster::member::node_settings::NodeSettings;
 use phalanx_cluster::member::pod_paths::PodPathArgs;
 use phalanx_cluster::member::witness::Witness;
 use phalanx_cluster::member::{KUBELET_PORT_AUTO, Member, MemberConfig, MemberError};
@@ -51,7 +52,7 @@ pub struct ServerArgs {
 
     /// Run as a witness: a small third voter that lets a two-server cluster survive the loss of either. It stores a few
     /// megabytes, runs no pods and serves no API. Create its token with `phalanx token create --role witness`
-    #[arg(long, conflicts_with_all = ["api", "advertise_api", "tls_san", "shared_api", "kubelet_port", "load_balancer_addresses", "cluster", "pod_cidr", "service_cidr"])]
+    #[arg(long, conflicts_with_all = ["api", "advertise_api", "tls_san", "virtual_ip", "shared_api", "kubelet_port", "load_balancer_addresses", "cluster", "pod_cidr", "service_cidr"])]
     pub witness: bool,
 
     /// The flags shared with `agent`.
@@ -72,6 +73,11 @@ pub struct ServerArgs {
     /// clears them
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = addresses::tls_san)]
     pub tls_san: Vec<OrNone<String>>,
+
+    /// Unused IPv4 address of the servers' network, at which the API stays reachable when a server fails. Stored in the
+    /// cluster; `none` clears it
+    #[arg(long, value_name = "IP", value_parser = addresses::virtual_ip)]
+    pub virtual_ip: Option<OrNone<Ipv4Addr>>,
 
     /// Additional API address, shared by all servers on this machine that set it
     #[arg(long, value_name = "ADDR")]
@@ -137,6 +143,10 @@ pub struct MemberArgs {
     /// Remembered across restarts; `none` clears it
     #[arg(long, value_name = "IP", value_parser = addresses::advertise_address)]
     pub advertise_address: Option<OrNone<IpAddr>>,
+
+    /// Labels, taints, capacity and the cluster domain.
+    #[command(flatten)]
+    pub settings: NodeSettings,
 
     /// Runtime for pods without a runtime class
     #[arg(long, value_name = "NAME", value_enum, default_value_t)]
@@ -270,10 +280,11 @@ pub struct ServerPart {
 }
 
 /// Runs the command.
-pub async fn run(args: ServerArgs, global: &Global) -> Result<(), CliError> {
+pub async fn run(mut args: ServerArgs, global: &Global) -> Result<(), CliError> {
     if let Some(command) = args.command {
         return votes::run(*command, global).await;
     }
+    args.member.settings.virtual_ip = args.virtual_ip.map(|given| given.0);
     let beginning = (args.cluster, args.ranges.network()?);
     let server = ServerPart {
         api: args.api,
@@ -376,7 +387,7 @@ async fn run_to_its_end(
     let reaping = addresses::reap_earlier_children();
     let mut interrupts = Interrupts::listen()?;
     let started = tokio::select! {
-        started = Member::start_with(config, advertised, system_clock()) => started,
+        started = Member::start_with_settings(config, advertised, args.settings, system_clock()) => started,
         code = interrupts.next_exit_code() => {
             *restarts = None;
             return Err(CliError::interrupted(code));

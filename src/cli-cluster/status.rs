@@ -189,6 +189,10 @@ fn render(status: &Value) -> String {
         let names = hidden.join(", ");
         remarks.push(format!("permission denied for {names}, which another user runs; {AS_ITS_USER}"));
     }
+    if let Some(address) = status["virtualIp"]["address"].as_str() {
+        let holder = status["virtualIp"]["holder"].as_str().unwrap_or("no server that responds");
+        remarks.insert(0, format!("the virtual IP {address} is held by {holder}"));
+    }
     remarks.extend(advice(status));
     let mut lines: Vec<String> = table.lines().map(|line| line.trim().to_owned()).collect();
     lines.append(&mut remarks);

@@ -7,6 +7,7 @@ pub(crate) mod kubelet_port;
 pub mod logs;
 pub(crate) mod shared_address;
 pub mod streams;
+pub(crate) mod virtual_ip;
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -308,7 +309,15 @@ impl JoinHandler for Admission {
         let not_one = |e: serde_json::Error| Status::bad_request(format!("invalid join request: {e}"));
         let request: JoinRequest = serde_json::from_slice(&body).map_err(not_one)?;
         let returning: Returning = serde_json::from_slice(&body).map_err(not_one)?;
-        match self.admit(&request, &returning, peer.ip()).await {
+        let admitted = async {
+            if let Some(why) = self.membership.ignores_domain(&body).await? {
+                // Reveal the reason only to a client with a valid token.
+                self.membership.check_token(&request, now_s(&self.credentials.clock)).await?;
+                return Err(MembershipError::Refused(why));
+            }
+            self.admit(&request, &returning, peer.ip()).await
+        };
+        match admitted.await {
             Ok(response) => {
                 tracing::info!(node = request.node, role = ?request.role, %peer, "joined the cluster");
                 serde_json::to_value(response).map_err(Status::internal)

@@ -324,6 +324,7 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     let (label, cluster): (Label, ClusterRecord) = (record(&copy, LABEL_KEY)?, record(&copy, CLUSTER_KEY)?);
     let roots: Roots = record(&copy, ROOTS_KEY)?;
     copy.delete(LABEL_KEY);
+    super::membership::domain::restore(dir, &copy)?;
     let (name, now_s) = (name.unwrap_or(&label.by).to_owned(), now_s(clock));
     let Alone { members, me, gone } = leave_alone(&mut copy, &name, now_s)?;
     // Revoke the name's old certificates: the original machine may still be running.

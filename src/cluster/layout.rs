@@ -20,6 +20,9 @@
 //!                 /run.json          the running process; absent after a graceful stop
 //!                 /admin.sock        the admin socket
 //!                 /pod-network.json  --overlay and --mtu, if they were ever given
+//!                 /domain.json       the cluster domain, unless it is the default
+//!                 /taints.json       --node-taint at the last start, if it was ever given
+//!                 /virtual-ip.json   servers: the cluster's virtual IP, if it ever had one
 //!                 /api.sock          servers of `up`: passes the sockets of the shared API address to other servers
 //!                 /log               the process log
 //!                 /audit.log         servers: the audit log, rotated to audit-TIME.log

@@ -13,6 +13,7 @@ pub mod containers;
 mod error;
 pub mod identity;
 pub(crate) mod metrics;
+pub mod node_settings;
 mod pod_network;
 pub mod pod_paths;
 pub(crate) mod predecessors;
@@ -41,6 +42,7 @@ use phalanx_transport::Transport;
 use tokio::sync::watch;
 
 pub use self::error::MemberError;
+use self::node_settings::NodeSettings;
 pub(crate) use self::startup::Unfinished;
 use self::startup::{Startup, appear};
 use self::supervision::Supervision;
@@ -48,7 +50,7 @@ use self::tree::{INFRA, MEMBER, Tasks};
 use super::addresses::reachability::Reachability;
 use super::addresses::{self, Advertised, ports};
 use super::admin::handler::Administration;
-use super::api_server::{self, View, kubelet_port};
+use super::api_server::{self, View, kubelet_port, virtual_ip};
 use super::layout::NodeDir;
 use super::member::containers::{CniDirs, Containers};
 use super::member::identity::NodeIdentity;
@@ -185,10 +187,26 @@ impl Member {
         advertised: Option<Advertised>,
         clock: Clock,
     ) -> BoxFuture<'static, Result<Member, MemberError>> {
-        Box::pin(Self::begin(config, advertised, clock))
+        Self::start_with_settings(config, advertised, NodeSettings::default(), clock)
     }
 
-    async fn begin(config: MemberConfig, advertised: Option<Advertised>, clock: Clock) -> Result<Member, MemberError> {
+    /// Like [`Member::start_with`], with further settings.
+    pub fn start_with_settings(
+        config: MemberConfig,
+        advertised: Option<Advertised>,
+        settings: NodeSettings,
+        clock: Clock,
+    ) -> BoxFuture<'static, Result<Member, MemberError>> {
+        Box::pin(Self::begin(config, advertised, settings, clock))
+    }
+
+    async fn begin(
+        config: MemberConfig,
+        advertised: Option<Advertised>,
+        settings: NodeSettings,
+        clock: Clock,
+    ) -> Result<Member, MemberError> {
+        settings.check(&config)?;
         let limit = phalanx_sys::open_files::raise();
         if limit < phalanx_sys::open_files::RECOMMENDED_MIN {
             tracing::warn!(
@@ -196,9 +214,9 @@ impl Member {
                 "the open file limit is low, which limits connections; raise LimitNOFILE or ulimit -Hn"
             );
         }
-        let (me, entry, transport) = appear(&config, advertised, clock).await?;
+        let (me, entry, transport) = appear(&config, advertised, settings.cluster_domain.as_deref(), clock).await?;
         let unfinished = Unfinished::new(&transport);
-        let outcome = Self::assemble(config, me, entry, transport).await;
+        let outcome = Self::assemble(config, &settings, me, entry, transport).await;
         let member = unfinished.over(outcome).await?;
         if entry == Entry::Founds {
             member.shared().bootstrapped().await;
@@ -208,10 +226,12 @@ impl Member {
 
     async fn assemble(
         mut config: MemberConfig,
+        settings: &NodeSettings,
         mut me: NodeIdentity,
         entry: Entry,
         transport: Transport,
     ) -> Result<Member, MemberError> {
+        virtual_ip::check_flag(&me, settings.virtual_ip)?;
         // Bind the ports first, so that nothing has started yet if one is in use.
         let https = match me.node.member.server_id {
             Some(_) => Some(ports::https(&config, &me.node, entry).await?),
@@ -248,7 +268,12 @@ impl Member {
         }
 
         supervision.start(tree::member(&shared, config.profiles.clone())).await?;
-        let (agent, filter) = agent::start(&shared, &mut supervision, &config).await?;
+        let (agent, filter) = agent::start(&shared, &mut supervision, &config, settings).await?;
+        settings.note_taints(&shared.me.dir, entry, shared.name(), &agent);
+        if let (Some(server), Some(gateway)) = (&shared.server, &gateway) {
+            let child = virtual_ip::child(&shared, server, gateway.floating(), settings.virtual_ip);
+            supervision.add(MEMBER, vec![child]).await?;
+        }
 
         // The remaining children need the agent.
         let kubelet_for_pods = match &kubelet {
@@ -443,9 +468,15 @@ impl Shared {
 
     /// Writes an administrator's kubeconfig to the server's directory, preserving the user's edits.
     pub fn write_kubeconfig(&self) -> Result<(), String> {
-        let (server, path) = (self.as_server()?.url(), self.me.dir.0.join("kubeconfig"));
-        let written = self.me.credentials.write_kubeconfig(&path, &self.me.node.cluster, &server);
-        written.map_err(|error| in_one_line(&error))
+        let (server, path) = (self.as_server()?, self.me.dir.0.join("kubeconfig"));
+        loop {
+            let url = server.url();
+            let written = self.me.credentials.write_kubeconfig(&path, &self.me.node.cluster, &url);
+            // The server may have learned the virtual IP in the meantime.
+            if written.is_err() || url == server.url() {
+                return written.map_err(|error| in_one_line(&error));
+            }
+        }
     }
 
     /// Returns the error for a member that was removed.

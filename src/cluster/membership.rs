@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! /phalanx/cluster           {id, name, network, nextIndex}
+//! /phalanx/domain            the DNS domain, unless it is the default, see `domain`
 //! /phalanx/members/<name>    MemberRecord
 //! /phalanx/tokens/<id>       TokenRecord
 //! /phalanx/authority         Roots, from the first CA rotation on
@@ -12,6 +13,7 @@
 //! ```
 //! Two members never have the same index or the same name.
 pub(super) mod departed;
+pub(crate) mod domain;
 pub(crate) mod enroll;
 pub(super) mod list;
 pub(crate) mod quorum;
@@ -238,10 +240,14 @@ impl Membership {
         issued: IssuedCertificate,
     ) -> Result<JoinResponse, MembershipError> {
         let is_server = member.server_id.is_some();
+        let mut network = serde_json::json!(cluster.network);
+        if let Some(name) = self.domain().await? {
+            network[domain::FIELD] = name.into();
+        }
         Ok(JoinResponse {
             cluster_id: cluster.id,
             cluster: cluster.name,
-            network: serde_json::json!(cluster.network),
+            network,
             member,
             chain_pem: issued.chain_pem,
             ca_pem: authority.cert_pem().into(),

@@ -36,7 +36,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use super::endpoints::core::LEGACY_MANAGED_BY;
-use super::loadbalancers::POOL;
+use super::loadbalancers::{POOL, POOL_NAMESPACE, VIRTUAL_IP};
 use super::quota_wakeup::Room;
 use super::reconcile::{Feed, Key, Ready};
 use super::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE, SECRET_TYPE};
@@ -102,6 +102,8 @@ pub struct Watches {
     pub root_certificates: Hub<ConfigMap>,
     /// The ConfigMap with the addresses for load balancers, and any others with its name.
     pub balancer_pools: Hub<ConfigMap>,
+    /// The ConfigMap with the virtual IP of the API, and no other.
+    pub(crate) virtual_ip: Hub<ConfigMap>,
     /// The ConfigMap with the scheduler's profiles, and no other.
     pub scheduler_profiles: Hub<ConfigMap>,
     /// The ConfigMap with the failover settings, and no other.
@@ -160,6 +162,7 @@ impl Watches {
             default_accounts: Hub::start_named(registry, runtime, DEFAULT),
             root_certificates: Hub::start_named(registry, runtime, ROOT_CERTIFICATE),
             balancer_pools: Hub::start_named(registry, runtime, POOL),
+            virtual_ip: Hub::start_with(registry, runtime, one(POOL_NAMESPACE, VIRTUAL_IP)),
             scheduler_profiles: Hub::start_with(registry, runtime, one(profiles::CONFIG_NAMESPACE, profiles::CONFIG)),
             failover_settings: Hub::start_with(registry, runtime, one(SETTINGS_NAMESPACE, SETTINGS_NAME)),
             dns_settings: Hub::start_with(registry, runtime, one(settings::NAMESPACE, settings::NAME)),

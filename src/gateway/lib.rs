@@ -118,7 +118,7 @@ pub use identity::Identity;
 pub use kubelets::Kubelets;
 pub use oidc::{AuthenticationError, Issuers};
 pub use process::process_metrics;
-pub use server::{GatewayHandle, Loop, StartError};
+pub use server::{FloatingAddress, GatewayHandle, Loop, StartError};
 
 /// A stream of bytes. As in Kubernetes, an error after the response has started is sent as text.
 pub type ByteStream = Pin<Box<dyn Stream<Item = Result<Bytes, std::io::Error>> + Send>>;

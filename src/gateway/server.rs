@@ -9,9 +9,11 @@
 //! A server that stops while others keep running drains first: it accepts no new connections, serves requests on the
 //! open ones, and signals those clients to reconnect. No request is lost.
 
+mod floating;
+
 use std::convert::Infallible;
 use std::io;
-use std::net::{SocketAddr, TcpListener as StdListener, TcpStream as StdStream};
+use std::net::{IpAddr, SocketAddr, TcpListener as StdListener, TcpStream as StdStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -29,11 +31,12 @@ use hyper_util::service::TowerToHyperService;
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::open_files::{self, Purpose};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::floating::FloatingAddress;
 use super::certificates::{Certificates, Client};
 use super::kubelets::Kubelets;
 use super::long_running::{self, LongRunning};
@@ -95,6 +98,7 @@ pub struct GatewayHandle {
     tasks: JoinSet<()>,
     certificates: Certificates,
     kubelets: Kubelets,
+    floating: FloatingAddress,
 }
 
 impl GatewayHandle {
@@ -106,6 +110,11 @@ impl GatewayHandle {
     /// The handler for connections to the kubelet port.
     pub fn kubelets(&self) -> Kubelets {
         self.kubelets.clone()
+    }
+
+    /// A handle for serving an address that moves between machines.
+    pub fn floating(&self) -> FloatingAddress {
+        self.floating.clone()
     }
 
     pub fn local_addr(&self) -> SocketAddr {
@@ -187,7 +196,8 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
     gate.issuers = extras.issuers.map(Arc::new);
     gate.join_timeout = extras.patience.join;
     let gate = Arc::new(gate);
-    let end = End { leaving: leaving.clone(), stopping: stopping.clone(), patience: extras.patience };
+    let (patience, floating) = (extras.patience, watch::Sender::default());
+    let end = End { leaving: leaving.clone(), stopping: stopping.clone(), patience, floating };
     let kubelets = Kubelets { gate: Arc::clone(&gate), tls: tls.clone(), end: end.clone(), room: room() };
     let listeners = TaskTracker::new();
     // From now on `wait` returns whenever no listener loop is running.
@@ -228,6 +238,7 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
         );
     }
     let acceptor = Acceptor { room: room(), tls: tls.clone(), router: routes::router(Arc::clone(&gate)), end };
+    let floating = FloatingAddress { own: local_addr, acceptor: acceptor.clone(), listeners: listeners.clone() };
     if let Some(shared) = config.shared {
         let sharing = Arc::new(Mutex::new(Sharing { shared, sockets: Vec::new() }));
         let (acceptor, running) = (Acceptor { room: room(), ..acceptor.clone() }, listeners.clone());
@@ -247,7 +258,10 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
         }),
     );
     let tasks = JoinSet::new();
-    Ok((GatewayHandle { local_addr, leaving, stopping, listeners, tasks, certificates: tls, kubelets }, loops))
+    Ok((
+        GatewayHandle { local_addr, leaving, stopping, listeners, tasks, certificates: tls, kubelets, floating },
+        loops,
+    ))
 }
 
 /// What an accept loop needs to serve a connection.
@@ -268,6 +282,7 @@ struct Socket {
 
 impl Socket {
     fn new(listener: TcpListener) -> Arc<Mutex<Self>> {
+        floating::probe_often(&listener);
         Arc::new(Mutex::new(Self { listener: Some(listener), connections: JoinSet::new() }))
     }
 }
@@ -284,6 +299,8 @@ pub(super) struct End {
     leaving: CancellationToken,
     stopping: CancellationToken,
     patience: Patience,
+    /// The floating address that this machine holds.
+    floating: watch::Sender<Option<IpAddr>>,
 }
 
 /// Serves the shared address while `serving` is true.
@@ -458,8 +475,12 @@ async fn serve(tcp: TcpStream, address: SocketAddr, tls: Certificates, router: R
     // This only affects latency.
     let _ = tcp.set_nodelay(true);
     enable_keepalive(&tcp);
-    if let Err(error) = connection(tcp, address, tls, router, end).await {
-        tracing::debug!(%address, error = in_one_line(&*error), "an HTTPS connection failed");
+    let released = floating::released(&tcp, &end.floating);
+    tokio::select! {
+        served = connection(tcp, address, tls, router, end) => if let Err(error) = served {
+            tracing::debug!(%address, error = in_one_line(&*error), "an HTTPS connection failed");
+        },
+        () = released => {}
     }
 }
 
@@ -469,7 +490,7 @@ pub(super) async fn connection(
     address: SocketAddr,
     tls: Certificates,
     router: Router,
-    End { leaving, stopping, patience }: End,
+    End { leaving, stopping, patience, .. }: End,
 ) -> Result<(), Cause> {
     let (acceptor, by, clients) = tls.acceptor();
     let client = tokio::time::timeout(patience.handshake, acceptor.accept(client)).await??;

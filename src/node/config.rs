@@ -11,6 +11,7 @@ use super::addresses::PodNetwork;
 use super::crash_loop::CrashLoopTimes;
 use super::eviction;
 use super::pod_setup::Isolated;
+use super::reserved::Reserved;
 use phalanx_network::cni::PluginNetworks;
 use phalanx_network::dns::{CLUSTER_DOMAIN, ClusterDns};
 use phalanx_network::ingress::IngressPorts;
@@ -73,6 +74,16 @@ pub struct AgentConfig {
     pub seccomp: PathBuf,
     /// The registry of the agent's metrics.
     pub figures: Metrics,
+}
+
+/// Settings of an agent besides those of [`AgentConfig`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct AgentOptions {
+    /// Labels that are written to the Node only when they change here, so that an administrator can edit them.
+    pub labels: BTreeMap<String, String>,
+    /// The resources that pods must leave to the machine.
+    pub reserved: Reserved,
 }
 
 impl AgentConfig {

@@ -54,6 +54,7 @@ mod pod_setup;
 pub mod probe;
 mod prober;
 mod report;
+mod reserved;
 mod resize;
 mod services;
 mod shutdown;
@@ -66,7 +67,7 @@ mod termination;
 pub mod usage;
 pub mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -76,14 +77,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{FutureExt, Stream};
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use phalanx_actors::{Actor, Backoff, ChildSpec, Strategy, SupervisorSpec, System};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 pub use addresses::PodNetwork;
-pub use config::{AgentConfig, PODS_MAX};
+pub use config::{AgentConfig, AgentOptions, PODS_MAX};
 pub use container::ContainerActor;
 pub use crash_loop::CrashLoopTimes;
 pub use disk::{Assignment, Layout};
@@ -97,6 +97,7 @@ pub use phalanx_agent_api::{
 pub use pod::PodActor;
 pub use pod_setup::Isolated;
 pub use report::{EVENTS_WAITING_MAX, Reporter};
+pub use reserved::{Reserved, ReservedError};
 pub use services::{Services, ServicesActor};
 pub use shutdown::ShutdownGrace;
 pub use sync::{Fence, SyncActor, Unfence, is_exclusive};
@@ -179,6 +180,16 @@ impl Agent {
         runtimes: Runtimes,
         control: Arc<dyn ControlPlane>,
     ) -> Result<Arc<Self>, AgentError> {
+        Self::with_options(config, AgentOptions::default(), runtimes, control)
+    }
+
+    /// Like [`Agent::new`], with further settings.
+    pub fn with_options(
+        config: AgentConfig,
+        options: AgentOptions,
+        runtimes: Runtimes,
+        control: Arc<dyn ControlPlane>,
+    ) -> Result<Arc<Self>, AgentError> {
         let failed = |source| AgentError::Dir { dir: config.dir.clone(), source };
         let layout = Layout::new(std::path::absolute(&config.dir).map_err(failed)?);
         let assignments = Arc::new(Assignments::load(layout.clone()).map_err(failed)?);
@@ -209,6 +220,7 @@ impl Agent {
         let device_plugins = Arc::new(devices::Plugins::new(layout.root(), devices::DEVICE_PLUGINS.into()));
         let node = NodeInfo::new(
             config.clone(),
+            options,
             runtimes.clone(),
             images.clone(),
             device_plugins.clone(),
@@ -282,6 +294,12 @@ impl Agent {
                 "eviction",
                 EvictionActor {
                     settings: self.config.eviction.clone(),
+                    #[cfg(feature = "containers")]
+                    all_pods: self
+                        .config
+                        .isolated
+                        .is_some()
+                        .then(|| eviction::AllPods::new(&self.cgroup(), &self.node.options.reserved)),
                     assignments: self.assignments.clone(),
                     volumes: self.volumes.clone(),
                     runtimes: self.runtimes.clone(),
@@ -608,8 +626,8 @@ impl Agent {
         self.config.plugins()
     }
 
-    pub(crate) fn allocatable(&self) -> BTreeMap<String, Quantity> {
-        self.node.allocatable()
+    pub(crate) fn memory_capacity_bytes(&self) -> i64 {
+        self.node.capacity().get("memory").map_or(0, phalanx_pods::requests::whole)
     }
 
     pub(crate) fn facts(&self, pod_ips: Vec<IpAddr>) -> NodeFacts {

@@ -21,7 +21,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_actors::{Actor, Ctx, Exit};
 use tokio::sync::watch;
 
-use super::AgentConfig;
 use super::control_plane::{ControlPlane, EventType};
 use super::devices::Plugins;
 use super::disk::Layout;
@@ -34,8 +33,10 @@ use super::report::Recorder;
 use super::status::kube_time;
 use super::tasks;
 use super::volumes::csi::Drivers;
+use super::{AgentConfig, AgentOptions};
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
+use phalanx_api::meta::NODE_LABEL_FLAGS;
 use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
 use phalanx_network::ingress::{INGRESS_LABEL, INGRESS_READY, IngressPorts};
@@ -98,9 +99,24 @@ fn operating_system() -> &'static str {
     }
 }
 
+/// The machine's CPUs and memory, and the size of the disk that `disk` is on.
+pub(super) fn machine_capacity(disk: &Path) -> BTreeMap<String, Quantity> {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut capacity = BTreeMap::from([("cpu".to_owned(), Quantity(cpus.to_string()))]);
+    if let Some(bytes) = meminfo_bytes("MemTotal") {
+        capacity.insert("memory".to_owned(), Quantity(format!("{}Ki", bytes / 1024)));
+    }
+    if let Ok(disk) = nix::sys::statvfs::statvfs(disk) {
+        let bytes = disk.blocks() * disk.fragment_size();
+        capacity.insert("ephemeral-storage".to_owned(), Quantity(format!("{}Ki", bytes / 1024)));
+    }
+    capacity
+}
+
 /// The node's properties and reported state.
 pub(crate) struct NodeInfo {
     config: Arc<AgentConfig>,
+    pub(super) options: AgentOptions,
     pub(super) runtimes: Runtimes,
     images: Arc<Images>,
     devices: Arc<Plugins>,
@@ -120,6 +136,7 @@ pub(crate) struct NodeInfo {
 impl NodeInfo {
     pub(super) fn new(
         config: Arc<AgentConfig>,
+        options: AgentOptions,
         runtimes: Runtimes,
         images: Arc<Images>,
         devices: Arc<Plugins>,
@@ -128,6 +145,7 @@ impl NodeInfo {
     ) -> Self {
         Self {
             config,
+            options,
             runtimes,
             images,
             devices,
@@ -168,7 +186,10 @@ impl NodeInfo {
     /// The Node object to register.
     pub(super) fn object(&self) -> Node {
         let config = &self.config;
-        let mut labels = config.labels.clone();
+        let mut labels = self.options.labels.clone();
+        let flags: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let annotations = (!flags.is_empty()).then(|| BTreeMap::from([(NODE_LABEL_FLAGS.to_owned(), flags.join(","))]));
+        labels.extend(config.labels.clone());
         for (key, value) in [
             ("kubernetes.io/hostname", &*config.node),
             ("kubernetes.io/os", operating_system()),
@@ -186,7 +207,12 @@ impl NodeInfo {
         let ranges: Vec<String> =
             network.into_iter().flat_map(|of| of.ranges()).map(|range| range.to_string()).collect();
         let mut node = Node {
-            metadata: ObjectMeta { name: Some(config.node.clone()), labels: Some(labels), ..ObjectMeta::default() },
+            metadata: ObjectMeta {
+                name: Some(config.node.clone()),
+                labels: Some(labels),
+                annotations,
+                ..ObjectMeta::default()
+            },
             spec: Some(NodeSpec {
                 taints: (!config.taints.is_empty()).then(|| config.taints.clone()),
                 pod_cidr: ranges.first().cloned(),
@@ -199,28 +225,18 @@ impl NodeInfo {
         node
     }
 
-    fn capacity(&self) -> BTreeMap<String, Quantity> {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let mut capacity = BTreeMap::new();
-        capacity.insert("cpu".to_owned(), Quantity(cpus.to_string()));
+    pub(super) fn capacity(&self) -> BTreeMap<String, Quantity> {
+        let mut capacity = machine_capacity(&self.disk);
         capacity.insert("pods".to_owned(), Quantity(self.config.pods_max.to_string()));
-        if let Some(bytes) = meminfo_bytes("MemTotal") {
-            capacity.insert("memory".to_owned(), Quantity(format!("{}Ki", bytes / 1024)));
-        }
-        if let Ok(disk) = nix::sys::statvfs::statvfs(&self.disk) {
-            let bytes = disk.blocks() * disk.fragment_size();
-            capacity.insert("ephemeral-storage".to_owned(), Quantity(format!("{}Ki", bytes / 1024)));
-        }
         capacity.extend(self.config.capacity.iter().map(|(name, value)| (name.clone(), Quantity(value.clone()))));
         let devices = self.devices.amounts().into_iter();
         capacity.extend(devices.map(|(name, (all, _))| (name, Quantity(all.to_string()))));
         capacity
     }
 
-    /// The allocatable resources: the full capacity (nothing is reserved for the system), counting only healthy
-    /// devices.
+    /// The allocatable resources: the capacity less what is reserved, counting only healthy devices.
     pub(crate) fn allocatable(&self) -> BTreeMap<String, Quantity> {
-        let mut allocatable = self.capacity();
+        let mut allocatable = self.options.reserved.allocatable(self.capacity(), &self.config.eviction);
         let devices = self.devices.amounts().into_iter();
         allocatable.extend(devices.map(|(name, (_, usable))| (name, Quantity(usable.to_string()))));
         allocatable

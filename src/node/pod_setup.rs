@@ -182,7 +182,7 @@ impl Base {
     }
 
     fn place<'a>(&'a self, cgroup: &'a Path) -> Place<'a> {
-        let capacity = self.agent.allocatable().get("memory").map_or(0, phalanx_pods::requests::whole);
+        let capacity = self.agent.memory_capacity_bytes();
         let slot = match self.agent.assignments.find(self.uid()).and_then(|known| known.ip) {
             // The low bits of the address are unique among a cluster's pods on one machine. The high bits separate
             // clusters.

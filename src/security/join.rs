@@ -256,6 +256,9 @@ async fn exchange(
         request: &'a JoinRequest,
         #[serde(flatten)]
         returning: &'a Returning,
+        /// A cluster with a domain of its own rejects earlier versions, which would ignore it.
+        #[serde(rename = "readsDomain")]
+        reads_domain: bool,
     }
     let address = token.address.clone();
     let tls = connect(token, clock).await?;
@@ -263,7 +266,7 @@ async fn exchange(
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(stream).await.map_err(unreachable(&address))?;
     let driver = tokio::spawn(connection);
-    let body = serde_json::to_vec(&Body { request, returning }).map_err(nonsense(&address))?;
+    let body = serde_json::to_vec(&Body { request, returning, reads_domain: true }).map_err(nonsense(&address))?;
     let http = hyper::Request::post(JOIN_PATH)
         .header("host", &address)
         .header("content-type", "application/json")

@@ -93,7 +93,8 @@ fn alias(target: &str) -> Option<Finding> {
         return Some(finding.helped_by("use a Service without a selector, and an EndpointSlice with that address"));
     }
     target.ends_with(".svc").then(|| {
-        unresolved("lacks the cluster domain").helped_by(format!("use the full name, such as {target}.cluster.local"))
+        unresolved("lacks the cluster domain")
+            .helped_by(format!("append the cluster's domain, which by default gives {target}.cluster.local"))
     })
 }
 

@@ -4,7 +4,7 @@ use serde_json::Value;
 use crate::world::World;
 use crate::{ready, web};
 
-const SERVICE: &str = "
+pub const SERVICE: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: web}
@@ -12,7 +12,7 @@ spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, targetPort: 
 ";
 
 /// Returns the machines whose interface has `address`.
-fn holders(world: &World, address: &str) -> Vec<usize> {
+pub fn holders(world: &World, address: &str) -> Vec<usize> {
     let has = |machine: &usize| {
         let shown = world.machines[*machine].sh("ip -4 -o addr show dev eth0");
         String::from_utf8_lossy(&shown.stdout).contains(&format!(" {address}/32 "))

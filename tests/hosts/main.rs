@@ -27,6 +27,7 @@ mod short;
 mod shutdown;
 mod storage;
 mod switch;
+mod virtual_ip;
 mod world;
 
 use callers::{Callers, Page};

@@ -157,8 +157,10 @@ pub(crate) fn reached_at_founding(bound: SocketAddr) -> Option<IpAddr> {
 fn default_route_address() -> Option<IpAddr> {
     let routes = std::fs::read_to_string("/proc/self/net/route").ok()?;
     let interface = default_interface(&routes)?;
-    let mut all = nix::ifaddrs::getifaddrs().ok()?.filter(|of| of.interface_name == interface);
-    all.find_map(|of| Some(IpAddr::V4(of.address?.as_sockaddr_in()?.ip())))
+    let all = nix::ifaddrs::getifaddrs().ok()?.filter(|of| of.interface_name == interface);
+    let all = all.filter_map(|of| Some((of.address?.as_sockaddr_in()?.ip(), of.netmask?.as_sockaddr_in()?.ip())));
+    // A /32 may be the virtual IP or a load balancer's address, which moves to other machines.
+    all.min_by_key(|(_, mask)| mask.is_broadcast()).map(|(ip, _)| ip.into())
 }
 
 /// Returns the interface of the default route with the lowest metric in the kernel's routing table.

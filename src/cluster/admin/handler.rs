@@ -154,6 +154,7 @@ impl Shared {
     pub async fn status_as_written(&self) -> Value {
         let mut status = self.status();
         let Some(server) = &self.server else { return status };
+        status["virtualIp"] = server.virtual_ip.status();
         let membership = server.membership();
         // Only on the leader: a lagging server would mistake any cluster for an old one.
         if !self.leases.leases().is_empty() {

@@ -53,6 +53,7 @@ impl NodeAnswer {
 /// - `encryption`: problems with encryption at rest, one line each.
 /// - `replacingAuthority`: whether a CA replacement is unfinished.
 /// - `inheritsFencing`: whether the cluster still has the fencing default of an earlier version.
+/// - `virtualIp`: its `address`, its `holder` and the servers' `problems` with it; null if there is none.
 /// - `advice`: see [`advice`].
 ///
 /// A row has `name`, `roles`, `leader`, `address`, `api`, `pid`, `state`, `pods`, `fenced`, `leaseAgeMs`, `timeoutMs`,
@@ -152,6 +153,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "inheritsFencing": leading.is_some_and(|answer| answer["inheritsFencing"] == true),
         "neverConnected": knows.and_then(|answer| crate::addresses::reachability::never_connected(&answer["members"], nodes)),
     });
+    merged["virtualIp"] = crate::api_server::virtual_ip::merge(nodes);
     merged["advice"] = json!(advice(&merged));
     merged
 }
@@ -276,6 +278,8 @@ pub fn advice(status: &Value) -> Vec<String> {
         ));
     }
     lines.extend(status["neverConnected"].as_str().map(str::to_owned));
+    let virtual_ip = status["virtualIp"]["problems"].as_array().into_iter().flatten();
+    lines.extend(virtual_ip.filter_map(Value::as_str).map(str::to_owned));
     lines.extend(unisolated(status));
     lines.extend(crate::member::pod_paths::advice(status));
     lines

@@ -23,8 +23,9 @@ pub(crate) async fn follow(member: Shared) {
             let members = members.borrow_and_update();
             let others = members.iter().filter(|one| one.server_id.is_some() && one.name != member.name());
             // Add the server itself if it advertises an address, which may be unreachable from its own machine.
-            let advertised = &member.me.addresses.advertised;
-            let own = (advertised.address.is_some() || advertised.api.is_some()).then_some(&member.me.node.member);
+            let has_endpoint = member.server.as_ref().is_some_and(|server| server.endpoint().is_some());
+            let own =
+                (member.me.addresses.advertised.address.is_some() || has_endpoint).then_some(&member.me.node.member);
             let others = others.chain(own);
             others.filter_map(|one| Some((one.name.clone(), format!("https://{}", api_address(one)?)))).collect()
         };

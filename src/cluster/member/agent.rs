@@ -9,11 +9,13 @@ use phalanx_api::meta::STARTED_BY;
 
 use super::containers::{self, Isolation};
 use super::metrics;
+use super::node_settings::NodeSettings;
 use super::supervision::Supervision;
 use super::{MemberConfig, MemberError, Shared};
 use crate::api_server::serve_usage;
 use crate::api_server::{logs, streams};
 use crate::layout::seccomp;
+use crate::membership::domain;
 use crate::pki::token_key;
 use phalanx_network::dns::ClusterDns;
 use phalanx_network::services::ServiceFilter;
@@ -26,6 +28,7 @@ pub(crate) async fn start(
     member: &Shared,
     supervision: &mut Supervision,
     config: &MemberConfig,
+    settings: &NodeSettings,
 ) -> Result<(Arc<Agent>, Option<ServiceFilter>), MemberError> {
     let (node, dir) = (&member.me.node, &member.me.dir);
     let address = node.member.transport.parse::<SocketAddr>().map(|transport| transport.ip());
@@ -54,8 +57,10 @@ pub(crate) async fn start(
         host_ip,
         inner_ip: near.and_then(|network| network.isolated.network.inner_ip()),
         labels: member.server.iter().flat_map(|_| of_servers.clone()).chain(of_up).collect(),
+        taints: settings.taints(),
+        pods_max: settings.pods_max(),
         eviction: config.eviction.clone(),
-        cluster_dns: ClusterDns { addresses: vec![node.network.dns_service().into()], ..base.cluster_dns.clone() },
+        cluster_dns: ClusterDns { addresses: vec![node.network.dns_service().into()], domain: domain::load(dir)? },
         ingress: config.ingress,
         kubelet_port: config.kubelet_port,
         manifests: Some(config.manifests.clone().unwrap_or_else(|| dir.manifests())),
@@ -75,7 +80,8 @@ pub(crate) async fn start(
     let filter = network.map(|network| network.filter);
     let (transport, roster) = (&member.transport, &member.roster);
     let control = RemoteControlPlane::new(transport.clone(), member.leases.status(), roster.servers());
-    let agent = Agent::new(config, runtimes, control).map_err(|error| MemberError::Agent(error.into()))?;
+    let agent = Agent::with_options(config, settings.agent_options(), runtimes, control)
+        .map_err(|error| MemberError::Agent(error.into()))?;
     let lease = agent.lease();
     member.leases.inherit(|| lease.left_ms());
     member.leases.keep(move |until_ms, stands_still| match stands_still {

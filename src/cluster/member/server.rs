@@ -14,14 +14,14 @@ use tokio::runtime::Handle;
 use super::identity::NodeIdentity;
 use super::{MemberError, Shared};
 use crate::api_server::fail_fast::FailFastStore;
-use crate::api_server::{View, unreachable, with_liveness_check};
+use crate::api_server::{View, unreachable, virtual_ip, with_liveness_check};
 use crate::encryption;
 use crate::layout::{LayoutError, NodeDir};
 use crate::membership::enroll::Entry;
 use crate::membership::removal::Removal;
 use crate::membership::roster::{self, MEMBERSHIP_PATH, Roster};
 use crate::membership::votes::{may_vote, without_vote};
-use crate::membership::{ClusterRecord, Membership, MembershipError};
+use crate::membership::{ClusterRecord, Membership, MembershipError, domain};
 use crate::pki::credentials::Credentials;
 use crate::retry::retry;
 use phalanx_api::{Kinds, Status};
@@ -63,6 +63,7 @@ pub struct Server {
     pub(crate) shared_api: Option<SocketAddr>,
     /// `host:port` of a load balancer or a DNS name, for kubeconfigs and join tokens.
     endpoint: Option<String>,
+    pub(crate) virtual_ip: virtual_ip::State,
     network: ClusterNetwork,
     /// The admission webhooks for writes through this server.
     webhooks: Arc<Webhooks>,
@@ -173,6 +174,7 @@ impl Server {
             api,
             shared_api,
             endpoint,
+            virtual_ip: virtual_ip::State::default(),
             network,
             webhooks,
             metrics_reader,
@@ -248,9 +250,14 @@ impl Server {
         }
     }
 
-    /// Returns the URL for clients: the advertised endpoint, or else the shared address, or else the server's own.
+    /// Returns `host:port` of the advertised endpoint, or else of the virtual IP.
+    pub(crate) fn endpoint(&self) -> Option<String> {
+        self.endpoint.clone().or_else(|| self.virtual_ip.address.borrow().map(|address| address.to_string()))
+    }
+
+    /// Returns the URL for clients: the endpoint, or else the shared address, or else the server's own.
     pub(crate) fn url(&self) -> String {
-        format!("https://{}", self.endpoint.clone().unwrap_or_else(|| self.shared_api.unwrap_or(self.api).to_string()))
+        format!("https://{}", self.endpoint().unwrap_or_else(|| self.shared_api.unwrap_or(self.api).to_string()))
     }
 
     /// Creates a join token.
@@ -262,7 +269,7 @@ impl Server {
     ) -> Result<String, MembershipError> {
         let (signing, other_roots) = credentials.fingerprints()?;
         let expires_s = now_s(&credentials.clock).saturating_add(i64::try_from(ttl_s).unwrap_or(i64::MAX));
-        let address = self.endpoint.clone().unwrap_or_else(|| self.api.to_string());
+        let address = self.endpoint().unwrap_or_else(|| self.api.to_string());
         let mut token = self.membership().create_token(&address, &signing, role, expires_s).await?;
         // The signing root may change before the token is used.
         token.roots_sha256 = other_roots;
@@ -346,7 +353,8 @@ impl Server {
             (self.store.status().members, membership.members(Consistency::Local).await.is_ok_and(|all| all.is_empty()));
         let first = me.node.member.server_id == Some(FIRST_SERVER) && servers.len() < 2;
         if entry == Entry::Founds || (first && has_no_members) {
-            let begun = async { Ok::<_, MemberError>(self.begin_cluster(me, &membership).await?) };
+            let domain = domain::load(&me.dir)?;
+            let begun = async { Ok::<_, MemberError>(self.begin_cluster(me, &domain, &membership).await?) };
             unless_disk_full(&me.dir, self.store.takes_nothing(), begun).await?;
         } else if entry == Entry::Joins {
             unless_disk_full(&me.dir, self.store.takes_nothing(), enter_raft(me, roster, transport)).await?;
@@ -361,9 +369,15 @@ impl Server {
         Ok(true)
     }
 
-    async fn begin_cluster(&self, me: &NodeIdentity, membership: &Membership) -> Result<(), MembershipError> {
+    async fn begin_cluster(
+        &self,
+        me: &NodeIdentity,
+        domain: &str,
+        membership: &Membership,
+    ) -> Result<(), MembershipError> {
         self.store.bootstrap().await?;
         self.store.wait_for_leader(ADD_SERVER_DEADLINE).await?;
+        membership.set_domain(domain).await?;
         let node = &me.node;
         let (id, name, network) = (node.cluster_id.clone(), node.cluster.clone(), node.network);
         let record = ClusterRecord { id, name, network, next_index: node.member.index + 1 };

@@ -84,6 +84,7 @@ impl Startup {
 pub(super) async fn appear(
     config: &MemberConfig,
     advertised: Option<Advertised>,
+    domain: Option<&str>,
     clock: Clock,
 ) -> Result<(NodeIdentity, Entry, Transport), MemberError> {
     check_name(&config.name)?;
@@ -94,7 +95,7 @@ pub(super) async fn appear(
     for dir in [&config.dir.0, &config.dir.pki()] {
         remove_unfinished(dir);
     }
-    let (mut node, entry, advertised) = enroll::enter(config, advertised, &clock).await?;
+    let (mut node, entry, advertised) = enroll::enter(config, advertised, domain, &clock).await?;
     let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
     let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
     let transport = ports::transport(config, &node, entry, incarnation, &credentials).await?;

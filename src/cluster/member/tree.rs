@@ -14,6 +14,7 @@
 //! ├── membership, reachability, renewal, signing (S)
 //! ├── sharding (S)          on the leader: places the actors of embedding programs
 //! ├── leadership (S)        on the leader: node actors, scheduler, controllers; see `roles`
+//! ├── virtual-ip (S)        follows the setting, and holds the address on the leader
 //! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
 //! └── endpoints, discovery, actors-access     only in embedding programs; see `embedded`
 //! agent (P)                 pods and their containers; see `phalanx_node`

@@ -62,7 +62,7 @@ impl Witness {
     }
 
     async fn begin(config: MemberConfig, advertised: Option<Advertised>, clock: Clock) -> Result<Witness, MemberError> {
-        let (me, entry, transport) = appear(&config, advertised, clock).await?;
+        let (me, entry, transport) = appear(&config, advertised, None, clock).await?;
         let unfinished = Unfinished::new(&transport);
         let outcome = Self::assemble(&config, me, entry, transport).await;
         unfinished.over(outcome).await

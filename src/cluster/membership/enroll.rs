@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use super::{API_NAMES, MembershipError};
+use super::{API_NAMES, MembershipError, domain};
 use crate::addresses::ports::{self, reached};
 use crate::addresses::{AddressFile, Advertised};
 use crate::encryption;
@@ -39,6 +39,7 @@ pub(crate) enum Entry {
 pub(crate) async fn enter(
     config: &MemberConfig,
     advertised: Option<Advertised>,
+    domain: Option<&str>,
     clock: &Clock,
 ) -> Result<(NodeFile, Entry, Advertised), MemberError> {
     let mut known = config.dir.load(&config.name)?;
@@ -65,12 +66,14 @@ pub(crate) async fn enter(
         (None, None) if config.role == TokenRole::Server => {
             refuse_full_disk(&config.dir.0, free_bytes(&config.dir.0))?;
             let network = containers::ranges(config).await?;
+            domain::save(&config.dir, domain)?;
             (found(config, network, clock)?, Entry::Founds)
         }
         (None, None) => return Err(MemberError::NoCluster { dir: config.dir.0.display().to_string() }),
     };
     refuse_other_role(config, &node)?;
     refuse_other_ranges(config, &node)?;
+    refuse_other_domain(config, &node, domain)?;
     ensure_valid_certificate(config, &node, token, clock).await?;
     certify_names(config, &node, (&last.advertised, &advertised), clock)?;
     Ok((node, entry, advertised))
@@ -140,6 +143,7 @@ async fn join_cluster(config: &MemberConfig, token: &JoinToken, clock: &Clock) -
     let server = ports::resolve(&token.address).await;
     let places = ports::first_places(config, &server, &[]);
     let response = ask(config, (config.role, places), token, key, Returning::default(), clock).await?;
+    domain::save(&config.dir, response.network[domain::FIELD].as_str())?;
     let mut member = response.member;
     let [transport, api] = ports::first_places(config, &server, &response.members);
     member.transport = transport.to_string();
@@ -279,6 +283,7 @@ fn certify_names(
     let always = [Ipv4Addr::LOCALHOST, node.network.api_service()].map(IpAddr::from);
     let mut wanted: Vec<String> = here.chain(always).map(|ip| ip.to_string()).collect();
     wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));
+    wanted.push(domain::api_name(&domain::load(&config.dir)?));
 
     let (given, before) = (own_certificate(config)?, before.names());
     let present: BTreeSet<String> = given.names().into_iter().collect();
@@ -383,6 +388,16 @@ fn refuse_other_role(config: &MemberConfig, node: &NodeFile) -> Result<(), Membe
         false => (format!("the node {name}"), "a witness"),
     };
     Err(MemberError::Layout(LayoutError::Other { path: config.dir.0.clone(), found, wanted: wanted.into() }))
+}
+
+/// Rejects a change of the cluster domain, on which running pods depend.
+fn refuse_other_domain(config: &MemberConfig, node: &NodeFile, wanted: Option<&str>) -> Result<(), MemberError> {
+    let (cluster, known) = (&node.cluster, domain::load(&config.dir)?);
+    if wanted.is_none_or(|wanted| wanted == known) {
+        return Ok(());
+    }
+    let why = format!("the cluster {cluster} has the domain {known}, which cannot be changed; omit --cluster-domain");
+    Err(MembershipError::Refused(why).into())
 }
 
 /// Rejects a change of the pod or Service range, on which existing pods, Services and certificates depend.

@@ -25,7 +25,7 @@ pub type Nodes = BTreeMap<String, Option<Networks>>;
 pub struct View<'a> {
     /// `None` if no pool is configured.
     pub pool: Option<&'a AddressPool>,
-    /// The addresses of other Services.
+    /// The addresses of other Services, and the virtual IP of the API.
     pub taken: BTreeSet<Ipv4Addr>,
     pub nodes: &'a Nodes,
     /// The nodes with a ready endpoint of the Service.

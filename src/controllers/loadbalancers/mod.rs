@@ -8,6 +8,7 @@
 mod core;
 
 use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -32,6 +33,16 @@ use phalanx_objects::{EventType, InformerEvent};
 pub const POOL: &str = "load-balancer-addresses";
 pub const POOL_NAMESPACE: &str = "kube-system";
 pub const POOL_KEY: &str = "addresses";
+/// The ConfigMap in [`POOL_NAMESPACE`] with the virtual IP of the API, as `IP:PORT` under [`VIRTUAL_IP_KEY`]. No
+/// Service gets that address.
+pub const VIRTUAL_IP: &str = "virtual-ip";
+pub const VIRTUAL_IP_KEY: &str = "address";
+
+/// Returns the address in the ConfigMap [`VIRTUAL_IP`], if it has a valid one.
+pub fn virtual_ip_in(map: &ConfigMap) -> Option<SocketAddrV4> {
+    let address: SocketAddrV4 = map.data.as_ref()?.get(VIRTUAL_IP_KEY)?.trim().parse().ok()?;
+    (address.port() != 0).then_some(address)
+}
 
 /// The load balancer controller.
 pub struct LoadBalancers {
@@ -43,14 +54,15 @@ pub struct LoadBalancers {
     /// The nodes that need the annotations, whether or not they are ready: any server may become the leader.
     earlier: Mutex<BTreeSet<String>>,
     pool: Mutex<Option<AddressPool>>,
+    virtual_ip: Mutex<Option<Ipv4Addr>>,
     synced: Synced,
 }
 
 impl LoadBalancers {
     pub fn new(writer: Writer, watches: Watches) -> LoadBalancers {
         let (services, slices, nodes) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (earlier, pool) = (Mutex::default(), Mutex::default());
-        LoadBalancers { writer, watches, services, slices, nodes, earlier, pool, synced: Synced::of(4) }
+        let (earlier, pool, virtual_ip) = (Mutex::default(), Mutex::default(), Mutex::default());
+        LoadBalancers { writer, watches, services, slices, nodes, earlier, pool, virtual_ip, synced: Synced::of(5) }
     }
 
     /// Adds the keys of all Services that have or need an address.
@@ -138,10 +150,19 @@ impl LoadBalancers {
         self.all(keys);
     }
 
+    fn on_virtual_ip(&self, event: &InformerEvent<ConfigMap>, keys: &mut Vec<Key>) {
+        *self.virtual_ip.lock() = match event {
+            InformerEvent::Applied { new, .. } => virtual_ip_in(new).map(|address| *address.ip()),
+            InformerEvent::Deleted(_) => None,
+            InformerEvent::Resynced => return self.synced.mark(4),
+        };
+        self.all(keys);
+    }
+
     fn plan(&self, key: &str, service: &Service) -> Plan {
         let services = self.services.lock();
         let others = services.all().filter(|other| core::is_ours(other) && key_of(&other.metadata) != key);
-        let taken = others.filter_map(|other| core::taken_by(other, service)).collect();
+        let taken = others.filter_map(|other| core::taken_by(other, service)).chain(*self.virtual_ip.lock()).collect();
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let slices = self.slices.lock().in_namespace(namespace);
         let own = slices.iter().filter(|slice| service_of(slice) == service.metadata.name.as_deref());
@@ -189,11 +210,13 @@ impl Reconciler for LoadBalancers {
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         let (services, slices, nodes, pool) = (Arc::clone(self), Arc::clone(self), Arc::clone(self), Arc::clone(self));
+        let virtual_ip = Arc::clone(self);
         vec![
             feed(self.watches.services.subscribe(), move |event, keys| services.on_service(event, keys)),
             feed(self.watches.endpoint_slices.subscribe(), move |event, keys| slices.on_slice(event, keys)),
             feed(self.watches.nodes.subscribe(), move |event, keys| nodes.on_node(event, keys)),
             feed(self.watches.balancer_pools.subscribe(), move |event, keys| pool.on_pool(event, keys)),
+            feed(self.watches.virtual_ip.subscribe(), move |event, keys| virtual_ip.on_virtual_ip(event, keys)),
         ]
     }
 

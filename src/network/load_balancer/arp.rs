@@ -40,6 +40,15 @@ impl Arp {
         Ok(())
     }
 
+    /// Asks which machine has an address. The answer is a claim.
+    pub fn probe(&self, address: Ipv4Addr, link: &LinkAddr) -> io::Result<()> {
+        let mut frame = announcement(REQUEST, address, link.addr().unwrap_or_default());
+        // Without a sender address (RFC 5227, 2.1.1).
+        frame[28..32].fill(0);
+        sendto(self.0.as_raw_fd(), &frame, link, MsgFlags::empty())?;
+        Ok(())
+    }
+
     /// Waits until a machine claims an address, and returns the address and that machine's MAC.
     pub async fn next_claim(&self) -> io::Result<(Ipv4Addr, Mac)> {
         let mut frame = [0; FRAME_BYTES];

@@ -7,10 +7,13 @@
 //! An address is added to the interface with a lifetime of three seconds and renewed while the node holds it, so the
 //! kernel removes it if the agent is killed. A node that has lost contact with the control plane may be the only one
 //! left, so it keeps the address until another node announces it. The Services' packet filter forwards the traffic, as
-//! on every node. Started by `cluster` if the node may change the host's network.
+//! on every node. Started by `cluster` if the node may change the host's network. [`VirtualIp`] moves the
+//! servers' API address in the same way.
 mod arp;
+mod election;
 mod networks;
 mod pool;
+mod virtual_ip;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +29,7 @@ use self::arp::{Arp, Mac};
 use self::networks::interface_for;
 pub use self::networks::{Networks, ON_NETWORKS};
 pub use self::pool::AddressPool;
+pub use self::virtual_ip::VirtualIp;
 use super::catalog::ServiceKey;
 use super::pods::netlink::Netlink;
 

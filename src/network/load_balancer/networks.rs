@@ -86,9 +86,36 @@ pub(super) fn interface_for(address: Ipv4Addr, node_ip: IpAddr) -> io::Result<Op
     let near = attached(&all).filter(|(_, network)| network.contains(&address)).map(|(name, _)| name);
     let name = near.max_by_key(|name| Some(*name) == own).or(own);
     let name = name.ok_or_else(|| io::Error::other(format!("no interface has the node's address {node_ip}")))?;
+    Ok(ethernet(&all, name))
+}
+
+/// The interface on whose network `address` is, provided that this machine does not have it permanently.
+pub(super) fn vacant_on(address: Ipv4Addr) -> io::Result<LinkAddr> {
+    let all: Vec<InterfaceAddress> = getifaddrs()?.collect();
+    let refused =
+        |why: &str| io::Error::other(format!("{address} {why}; choose an unused address of the servers' network"));
+    let ip = |of: &InterfaceAddress| Some(of.address.as_ref()?.as_sockaddr_in()?.ip());
+    // An earlier process may have left it as a /32, which does not count as attached.
+    if all.iter().any(|of| ip(of) == Some(address) && attached(std::slice::from_ref(of)).next().is_some()) {
+        return Err(refused("is this machine's own address"));
+    }
+    let near = attached(&all).find(|(_, network)| network.contains(&address));
+    let (name, network) = near.ok_or_else(|| refused("is on no network that this machine is connected to"))?;
+    if [network.network(), network.broadcast()].contains(&address) {
+        return Err(refused("is not the address of a host"));
+    }
+    ethernet(&all, name).ok_or_else(|| refused(&format!("is on {name}, which does not use ARP")))
+}
+
+/// The MACs of this machine.
+pub(super) fn macs() -> io::Result<Vec<[u8; 6]>> {
+    Ok(getifaddrs()?.filter_map(|of| of.address?.as_link_addr()?.addr()).collect())
+}
+
+fn ethernet(all: &[InterfaceAddress], name: &str) -> Option<LinkAddr> {
     let mut links = all.iter().filter(|of| of.interface_name == name);
     let link = links.find_map(|of| of.address.as_ref()?.as_link_addr().copied());
-    Ok(link.filter(|link| link.addr().is_some_and(|mac| mac != [0; 6])))
+    link.filter(|link| link.addr().is_some_and(|mac| mac != [0; 6]))
 }
 
 #[cfg(test)]
@@ -123,6 +150,10 @@ mod tests {
             for (address, name) in [(near[0], "one"), (near[1], "two"), (far, "one")] {
                 let link = interface_for(address, own).unwrap().expect("one of Ethernet");
                 assert_eq!(link.ifindex(), if_nametoindex(name).unwrap() as usize, "{address}");
+            }
+            assert_eq!(vacant_on(near[1]).unwrap().ifindex(), if_nametoindex("two").unwrap() as usize);
+            for wrong in ["192.168.8.1", "192.168.8.255", "203.0.113.7", "127.0.0.2"] {
+                assert!(vacant_on(wrong.parse().unwrap()).is_err(), "{wrong}");
             }
             assert!(interface_for(near[0], Ipv4Addr::LOCALHOST.into()).unwrap().is_none());
         });

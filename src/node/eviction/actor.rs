@@ -51,6 +51,9 @@ const MEASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct EvictionActor {
     pub(crate) settings: Settings,
+    /// `None` if the node does not isolate pods.
+    #[cfg(feature = "containers")]
+    pub(crate) all_pods: Option<super::AllPods>,
     pub(crate) assignments: Arc<Assignments>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) runtimes: Runtimes,
@@ -65,6 +68,10 @@ impl Actor for EvictionActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let parent = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
         let evictor = Evictor { here: self.clone(), system: ctx.system(), pods: format!("{parent}/pods") };
+        #[cfg(feature = "containers")]
+        if let Some(all_pods) = self.all_pods.clone() {
+            ctx.spawn(limit_all_pods(all_pods));
+        }
         ctx.spawn(enforce_limits(evictor.clone()));
         ctx.spawn(handle_shortages(evictor));
         Ok(())
@@ -93,6 +100,20 @@ async fn handle_shortages(evictor: Evictor) {
             None => POLL_INTERVAL,
         };
         tokio::time::sleep(pause).await;
+    }
+}
+
+/// Sets the limits of all pods together. If the pods use more, it retries while eviction makes room.
+#[cfg(feature = "containers")]
+async fn limit_all_pods(all_pods: super::AllPods) {
+    let mut has_warned = false;
+    loop {
+        let all_pods = all_pods.clone();
+        let Ok(Err(error)) = tokio::task::spawn_blocking(move || all_pods.limit()).await else { return };
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(%error, "cannot limit the pods to the resources that are not reserved; retrying");
+        }
+        tokio::time::sleep(NOTHING_FREED_DELAY).await;
     }
 }
 
@@ -162,7 +183,12 @@ impl Evictor {
 
 impl EvictionActor {
     fn observe(&self) -> Observations {
-        observe(self.assignments.layout().root(), self.images.dir())
+        let seen = observe(self.assignments.layout().root(), self.images.dir());
+        #[cfg(feature = "containers")]
+        if let Some(all_pods) = &self.all_pods {
+            return all_pods.narrow(seen);
+        }
+        seen
     }
 
     fn report_pressures(&self, now: BTreeSet<Pressure>) {

@@ -8,6 +8,8 @@
 //! `core`, `limits` and `thresholds` are pure. Must never evict a critical pod. An evicted pod's controller replaces
 //! it.
 mod actor;
+#[cfg(feature = "containers")]
+mod all_pods;
 mod core;
 pub(super) mod limits;
 pub(super) mod measure;
@@ -17,6 +19,8 @@ pub mod thresholds;
 use k8s_openapi::api::core::v1::Pod;
 
 pub use self::actor::EvictionActor;
+#[cfg(feature = "containers")]
+pub(super) use self::all_pods::AllPods;
 pub(super) use self::observe::processes;
 pub use self::thresholds::{Pressure, Settings};
 use super::manifests::core::{MIRROR, SOURCE};

@@ -18,7 +18,6 @@ use crate::limits::{container_resources, pod_resources};
 use crate::resize::needs_restart;
 use crate::status::{Holding, RESIZE_IN_PROGRESS, RESIZE_PENDING};
 use phalanx_pods::pod_level;
-use phalanx_pods::requests::whole;
 use phalanx_runtime::{Container, Resources, RuntimeError};
 use phalanx_sys::errors::in_one_line;
 
@@ -146,7 +145,7 @@ impl PodActor {
             // A restarted container gets its allocated resources. The next evaluation continues from there.
             return;
         }
-        let capacity = self.agent.allocatable().get("memory").map_or(0, whole);
+        let capacity = self.agent.memory_capacity_bytes();
         let limits = |pod: &Pod, container: &ContainerV1, resources: &ResourceRequirements| {
             let container = ContainerV1 { resources: Some(resources.clone()), ..container.clone() };
             container_resources(pod, &container, capacity)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! node          the actor that records a node's lease state; on the leader
-//! session       serves agents, with `assignments`, `certificates`, `devices`, `volumes` and `storage`; on the leader
+//! session       serves agents, with `assignments`, `certificates`, `devices`, `labels`, `volumes` and `storage`
 //! relay         forwards the sessions of agents that cannot reach the leader; on each server
 //! pod_history   the events that record why pods restarted or left; on the leader
 //! feed, hub     the objects that every node's networking needs; on each server
@@ -15,6 +15,7 @@ mod certificates;
 mod devices;
 pub mod feed;
 mod hub;
+mod labels;
 pub mod node;
 mod pod_history;
 pub mod relay;

@@ -187,7 +187,7 @@ fn forbidden_changes(old: Option<&Map<String, Value>>, new: Option<&Map<String, 
 }
 
 /// Whether nodes must not set a label, because scheduling depends on it.
-fn is_restricted(label: &str) -> bool {
+pub fn is_restricted(label: &str) -> bool {
     let Some((domain, _)) = label.split_once('/') else { return false };
     let kubernetes = is_in(domain, "kubernetes.io") || is_in(domain, "k8s.io");
     let own = NODE_LABELS.contains(&label) || NODE_LABEL_DOMAINS.iter().any(|own| is_in(domain, own));

@@ -34,8 +34,7 @@ use phalanx_agent_api::{
     AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, SourceKind, keep_extended,
     keep_transitions,
 };
-use phalanx_api::meta::STARTED_BY;
-use phalanx_api::{Status, runtime_class, typed, typed_of, typed_text};
+use phalanx_api::{Status, typed, typed_of, typed_text};
 use phalanx_controllers::pods::is_active;
 use phalanx_controllers::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE};
 use phalanx_failover::taints::is_lost;
@@ -317,10 +316,7 @@ impl Desk {
             };
             // Keep what others have set on the node, and update what the agent owns.
             let mut next = known.clone();
-            let labels = next.metadata.labels.get_or_insert_default();
-            // The node may have fewer runtimes than last time, and may have been started differently.
-            labels.retain(|label, _| label != STARTED_BY && !label.starts_with(runtime_class::NODE_LABEL_PREFIX));
-            labels.extend(wanted.metadata.labels.clone().unwrap_or_default());
+            super::labels::update(&mut next.metadata, &wanted.metadata);
             advertised.write_to(&mut next);
             if next.metadata != known.metadata {
                 // A known node must be able to return while webhooks are down.
@@ -637,6 +633,7 @@ mod tests {
 
     use super::*;
     use phalanx_api::Kinds;
+    use phalanx_api::meta::STARTED_BY;
     use phalanx_api::webhook::Client;
     use phalanx_controllers::watches::Hub;
     use phalanx_objects::{Caller, InformerOptions, Webhooks};

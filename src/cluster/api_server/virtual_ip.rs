@@ -1,0 +1,256 @@
+//! The virtual IP: one API address for servers on several machines, which the leader holds.
+//!
+//! ```text
+//!   --virtual-ip ──▶ ConfigMap kube-system/virtual-ip ──▶ every server: certificate, kubeconfig, join tokens, listener
+//!                                                               └─▶ `network::load_balancer::VirtualIp` holds it
+//! ```
+//! Whoever may write that ConfigMap may change the address, as with the pool of load balancers. Each server keeps a
+//! copy in `virtual-ip.json`, so that it can report a lost quorum at the address after a restart.
+use std::convert::Infallible;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use parking_lot::Mutex;
+use phalanx_actors::ChildSpec;
+use phalanx_api::Status;
+use phalanx_api::selector::FieldSelector;
+use phalanx_controllers::loadbalancers::{POOL_NAMESPACE, VIRTUAL_IP, VIRTUAL_IP_KEY, virtual_ip_in};
+use phalanx_gateway::FloatingAddress;
+use phalanx_network::load_balancer::VirtualIp;
+use phalanx_objects::{Informer, InformerOptions, Registry};
+use phalanx_security::join::MemberRecord;
+use phalanx_security::{GivenCertificate, NodeRequest};
+use phalanx_sys::errors::in_one_line;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::admin::status::NodeAnswer;
+use crate::layout::{self, NodeDir};
+use crate::member::identity::NodeIdentity;
+use crate::member::server::Server;
+use crate::member::tree::{retrying, subtree, task};
+use crate::member::{MemberError, Shared, settings};
+use crate::membership::MembershipError;
+
+/// The delay after a failure.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The value of `--virtual-ip`, if it was given. `Some(None)` clears the address.
+type Flag = Option<Option<Ipv4Addr>>;
+
+/// What a server knows about the virtual IP.
+#[derive(Default)]
+pub(crate) struct State {
+    /// The port is that of the server which set the address, so it is the same on all servers.
+    pub address: watch::Sender<Option<SocketAddrV4>>,
+    /// Whether this server holds the address, or why it cannot.
+    holds: Mutex<Option<Result<bool, String>>>,
+}
+
+impl State {
+    /// This server's part of the status. Null without a virtual IP.
+    pub fn status(&self) -> Value {
+        let (address, holds) = (*self.address.borrow(), self.holds.lock().clone().unwrap_or(Ok(false)));
+        address.map_or(Value::Null, |at| json!({"address": at, "holds": holds == Ok(true), "problem": holds.err()}))
+    }
+}
+
+/// Merges the servers' reports into `{address, holder, problems}`. Null without a virtual IP.
+pub(crate) fn merge(nodes: &[NodeAnswer]) -> Value {
+    let reports = nodes.iter().filter_map(|node| Some((&node.name, node.answer.as_ref()?)));
+    let reports: Vec<_> = reports.filter(|(_, answer)| !answer["virtualIp"].is_null()).collect();
+    // A server that is cut off from the others may believe that it holds the address too.
+    let best = reports.iter().max_by_key(|(_, of)| (of["virtualIp"]["holds"] == true, of["fenced"] == false));
+    let Some((name, answer)) = best else { return Value::Null };
+    let problems = reports.iter().filter_map(|(name, of)| {
+        Some(format!("{name} cannot hold the virtual IP: {}", of["virtualIp"]["problem"].as_str()?))
+    });
+    let holder = (answer["virtualIp"]["holds"] == true).then_some(name);
+    json!({"address": answer["virtualIp"]["address"], "holder": holder, "problems": problems.collect::<Vec<_>>()})
+}
+
+/// Rejects a flag with a new address that this server could not hold. A known one does not prevent a start, because
+/// the network may not be up yet.
+pub(crate) fn check_flag(me: &NodeIdentity, flag: Flag) -> Result<(), MemberError> {
+    let Some(ip) = flag.flatten().filter(|ip| remembered(&me.dir).is_none_or(|known| known.ip() != ip)) else {
+        return Ok(());
+    };
+    let opened = check_unused(me, &me.dir.members()?, ip).and_then(|()| open(ip).map(drop));
+    Ok(opened.map_err(|why| MembershipError::Refused(format!("cannot use --virtual-ip {ip}: {why}")))?)
+}
+
+/// Returns the subtree `member/virtual-ip`. From now on, the server gives the address to clients.
+pub(crate) fn child(member: &Shared, server: &Arc<Server>, gateway: FloatingAddress, flag: Flag) -> ChildSpec {
+    let known = remembered(&member.me.dir);
+    server.virtual_ip.address.send_replace(flag.map_or(known, |ip| with_port(ip, known, server.api.port())));
+    let holder = Holder { member: member.clone(), server: server.clone(), gateway };
+    let setting = task("setting", server.clone(), move |server| follow(server, flag));
+    subtree(retrying("virtual-ip", vec![setting, task("holder", holder, Holder::run)]))
+}
+
+/// Adds the port to a flag's address. A known address keeps its port, because clients have it.
+fn with_port(ip: Option<Ipv4Addr>, known: Option<SocketAddrV4>, own_port: u16) -> Option<SocketAddrV4> {
+    ip.map(|ip| known.filter(|known| *known.ip() == ip).unwrap_or(SocketAddrV4::new(ip, own_port)))
+}
+
+/// Stores the flag in the cluster, and then follows the cluster's setting.
+async fn follow(server: Arc<Server>, mut flag: Flag) {
+    let registry = server.registry().unasked();
+    let (namespace, field) = (Some(POOL_NAMESPACE.to_owned()), FieldSelector::name(VIRTUAL_IP));
+    let options = InformerOptions { namespace, field, ..InformerOptions::default() };
+    let (_informer, mut changes) = Informer::<ConfigMap>::start(&registry, options);
+    loop {
+        match exchange(&registry, flag, server.api.port()).await {
+            Ok(address) => {
+                flag = None;
+                server.virtual_ip.address.send_if_modified(|known| std::mem::replace(known, address) != address);
+                if changes.recv().await.is_none() {
+                    return;
+                }
+            }
+            Err(status) => {
+                tracing::debug!(%status, "cannot read or write the virtual IP yet");
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+}
+
+/// Returns the cluster's address after applying the flag. The read needs a leader, because a replica may lag.
+async fn exchange(registry: &Registry, flag: Flag, own_port: u16) -> Result<Option<SocketAddrV4>, Status> {
+    let stored = match registry.api::<ConfigMap>().get(Some(POOL_NAMESPACE), VIRTUAL_IP).await {
+        Err(status) if status.http_code() == 404 => None,
+        map => virtual_ip_in(&map?),
+    };
+    let wanted = flag.map_or(stored, |ip| with_port(ip, stored, own_port));
+    if wanted != stored {
+        let text = wanted.map(|address| address.to_string()).unwrap_or_default();
+        settings::write(registry, VIRTUAL_IP, VIRTUAL_IP_KEY, &text).await?;
+    }
+    Ok(wanted)
+}
+
+/// Serves and holds the address on one server.
+#[derive(Clone)]
+struct Holder {
+    member: Shared,
+    server: Arc<Server>,
+    gateway: FloatingAddress,
+}
+
+impl Holder {
+    async fn run(self) {
+        let state = &self.server.virtual_ip;
+        let mut wanted = state.address.subscribe();
+        loop {
+            let address = *wanted.borrow_and_update();
+            let failure = tokio::select! {
+                _ = wanted.changed() => None,
+                Err(why) = self.serve(address) => Some(why),
+            };
+            self.gateway.set_held(None);
+            let before = std::mem::replace(&mut *state.holds.lock(), failure.clone().map(Err));
+            if let Some(why) = failure {
+                if before != Some(Err(why.clone())) {
+                    tracing::warn!(why, "this server cannot hold the virtual IP; retrying");
+                }
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+
+    async fn serve(&self, address: Option<SocketAddrV4>) -> Result<Infallible, String> {
+        let Self { member, server, gateway } = self;
+        if let Some(address) = address {
+            check_unused(&member.me, &member.roster.members().borrow(), *address.ip())?;
+        }
+        self.adopt(address)?;
+        let Some(address) = address else { return std::future::pending().await };
+        let ip = *address.ip();
+        let virtual_ip = open(ip)?;
+        let listener =
+            gateway.listen(address.into()).map_err(|error| format!("cannot listen on {address}: {error}"))?;
+        *server.virtual_ip.holds.lock() = Some(Ok(false));
+        let held = |holds: bool| {
+            tracing::info!(%ip, "{} the virtual IP", if holds { "took" } else { "released" });
+            gateway.set_held(holds.then_some(ip.into()));
+            *server.virtual_ip.holds.lock() = Some(Ok(holds));
+        };
+        let holding = virtual_ip.hold(member.me.node.member.index, || server.store.heard_ago().is_some(), held);
+        tokio::select! {
+            ended = holding => ended.map_err(|error| format!("cannot announce {ip}: {error}")),
+            never = listener => match never {},
+        }
+    }
+
+    /// Brings the certificate, the kubeconfig and the copy on disk up to date.
+    fn adopt(&self, address: Option<SocketAddrV4>) -> Result<(), String> {
+        let dir = &self.member.me.dir;
+        let before = remembered(dir);
+        if before.or(address).is_some() {
+            self.certify(before, address).map_err(|error| in_one_line(&error))?;
+        }
+        if before == address {
+            return Ok(());
+        }
+        // A full disk must not keep the server from holding the address.
+        let saved = layout::save(&file(dir), &address).map_err(|error| in_one_line(&error));
+        let written = if dir.0.join("kubeconfig").exists() { self.member.write_kubeconfig() } else { Ok(()) };
+        if let Err(error) = saved.and(written) {
+            tracing::warn!(error, "cannot record the virtual IP in the server's directory");
+        }
+        Ok(())
+    }
+
+    /// Replaces the address in the server's certificate.
+    fn certify(&self, before: Option<SocketAddrV4>, now: Option<SocketAddrV4>) -> Result<(), MemberError> {
+        let Shared { me, transport, .. } = &self.member;
+        let (credentials, name) = (&me.credentials, |at: SocketAddrV4| at.ip().to_string());
+        let roots = credentials.roots_known()?;
+        let given = GivenCertificate::read(&credentials.identity().chain_pem, &roots.roots_pem)?;
+        let (mut names, now) = (given.names(), now.map(name));
+        let outdated = before.map(name).filter(|old| Some(old) != now.as_ref());
+        let outdated = outdated.filter(|old| !me.addresses.advertised.names().contains(old));
+        names.retain(|name| Some(name) != outdated.as_ref());
+        let missing = now.filter(|now| !names.contains(now));
+        names.extend(missing);
+        if names == given.names() {
+            return Ok(());
+        }
+        let key = NodeRequest::generate()?;
+        let issued = given.with_names(&names).renew_at(&roots.authority, me.name(), &key.csr_pem()?, &[])?;
+        transport.set_identity(credentials.offer(key.accept(issued))?)?;
+        credentials.keep(transport)
+    }
+}
+
+/// Checks that the cluster does not use `ip` otherwise.
+fn check_unused(me: &NodeIdentity, members: &[MemberRecord], ip: Ipv4Addr) -> Result<(), String> {
+    if ip.is_loopback() || me.node.network.contains(ip.into()) {
+        return Err(format!(
+            "{ip} is a loopback, pod or Service address; choose an unused address of the servers' network"
+        ));
+    }
+    let is_at = |at: &String| at.parse::<SocketAddr>().is_ok_and(|at| at.ip() == IpAddr::V4(ip));
+    let mut all = members.iter().chain([&me.node.member]);
+    if let Some(owner) = all.find(|one| is_at(&one.transport) || one.api.as_ref().is_some_and(is_at)) {
+        return Err(format!("{ip} is the address of the node {}; choose an unused one", owner.name));
+    }
+    Ok(())
+}
+
+fn open(ip: Ipv4Addr) -> Result<VirtualIp, String> {
+    VirtualIp::open(ip).map_err(|error| error.to_string())
+}
+
+fn remembered(dir: &NodeDir) -> Option<SocketAddrV4> {
+    // It is only a copy, and is written again.
+    layout::load::<Option<SocketAddrV4>>(&file(dir)).ok().flatten().flatten()
+}
+
+fn file(dir: &NodeDir) -> PathBuf {
+    dir.0.join("virtual-ip.json")
+}

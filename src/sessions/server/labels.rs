@@ -1,0 +1,43 @@
+//! Updates the labels of a known Node when its agent registers again. Pure.
+//!
+//! A label from `--node-label` is written once for each change of the flag, so that an administrator's later edit
+//! survives restarts. It is never removed, because pods may depend on it.
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use phalanx_api::meta::{NODE_LABEL_FLAGS, STARTED_BY};
+use phalanx_api::runtime_class;
+
+/// Updates what the agent owns from `wanted`, and keeps what others have set.
+pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
+    let flags = |of: &ObjectMeta| of.annotations.as_ref().and_then(|all| all.get(NODE_LABEL_FLAGS)).cloned();
+    let before = flags(node).unwrap_or_default();
+    let is_applied = |key: &str, value: &str| before.split(',').any(|flag| flag.split_once('=') == Some((key, value)));
+    let labels = node.labels.get_or_insert_default();
+    // The node may have fewer runtimes than last time, and may have been started differently.
+    labels.retain(|label, _| label != STARTED_BY && !label.starts_with(runtime_class::NODE_LABEL_PREFIX));
+    labels.extend(wanted.labels.clone().into_iter().flatten().filter(|(key, value)| !is_applied(key, value)));
+    if let Some(now) = flags(wanted) {
+        node.annotations.get_or_insert_default().insert(NODE_LABEL_FLAGS.to_owned(), now);
+    } else if let Some(annotations) = &mut node.annotations {
+        annotations.remove(NODE_LABEL_FLAGS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn node(labels: Value, flags: &str) -> ObjectMeta {
+        serde_json::from_value(json!({"labels": labels, "annotations": {NODE_LABEL_FLAGS: flags}})).unwrap()
+    }
+
+    #[test]
+    fn only_changed_flags_override_an_administrator() {
+        let mut known = node(json!({"edited": "admin", "changed": "1", "old": "1"}), "changed=1,edited=1,gone=1,old=1");
+        let flags = "changed=2,edited=1,gone=1,new=";
+        update(&mut known, &node(json!({"changed": "2", "edited": "1", "gone": "1", "new": ""}), flags));
+        assert_eq!(known, node(json!({"changed": "2", "edited": "admin", "new": "", "old": "1"}), flags));
+    }
+}
