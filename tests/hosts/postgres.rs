@@ -53,7 +53,7 @@ fn manifest(bin: &Path, node: &str) -> String {
             }],
         }},
         "volumeClaimTemplates": [{"metadata": {"name": "data"},
-            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}],
+            "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "disk", "resources": {"requests": {"storage": "1Gi"}}}}],
     }});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "db"},
         "spec": {"selector": {"app": "db"}, "ports": [{"port": 5432}]}});
@@ -187,6 +187,7 @@ fn postgresql_is_never_restarted_and_loses_no_row() {
     }
     world.found(SERVERS);
     world.load_busybox();
+    world.add_storage_class();
     world.apply(&manifest(&bin, &world.machines[DATABASE].name));
     query(&world, &bin, "create table if not exists written (id bigint primary key)");
     let writer = Writer::start(psql(&world, &bin));

@@ -334,6 +334,14 @@ impl World {
         self.phalanx(0, &["apply", "-f", file.to_str().expect("UTF-8")]);
     }
 
+    /// Creates the StorageClass `disk`. The default class would leave the directories of claims on the host.
+    pub fn add_storage_class(&self) {
+        let class = serde_json::json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+            "metadata": {"name": "disk"}, "provisioner": "phalanx.dev/local-path",
+            "volumeBindingMode": "WaitForFirstConsumer", "parameters": {"path": self.dir().join("volumes")}});
+        self.apply(&class.to_string());
+    }
+
     pub fn wait_for(&self, what: &str, mut done: impl FnMut(&Self) -> bool) {
         self.wait_until_gone(what, |world| if done(world) { String::new() } else { "not yet".to_owned() });
     }

@@ -88,13 +88,7 @@ impl Cluster {
         let pods = objects.len();
         objects.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "db"},
             "spec": {"selector": {"app": "db"}, "ports": [{"port": PORT}]}}));
-        // The default class would leave the claim's directory on the host.
-        objects.insert(
-            0,
-            json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "disk"},
-            "provisioner": "phalanx.dev/local-path", "volumeBindingMode": "WaitForFirstConsumer",
-            "parameters": {"path": world.dir().join("volumes")}}),
-        );
+        world.add_storage_class();
         world.apply(&objects.iter().map(Value::to_string).collect::<Vec<_>>().join("\n---\n"));
         world.wait_for("the victim's pods", |world| ready(world).len() == pods);
         others.iter().for_each(|node| drop(world.phalanx(0, &["uncordon", node])));
