@@ -52,7 +52,7 @@ pub struct ServerArgs {
 
     /// Run as a witness: a small third voter that lets a two-server cluster survive the loss of either. It stores a few
     /// megabytes, runs no pods and serves no API. Create its token with `phalanx token create --role witness`
-    #[arg(long, conflicts_with_all = ["api", "advertise_api", "tls_san", "virtual_ip", "shared_api", "kubelet_port", "load_balancer_addresses", "cluster", "pod_cidr", "service_cidr"])]
+    #[arg(long, conflicts_with_all = ["api", "advertise_api", "tls_san", "virtual_ip", "shared_api", "kubelet_port", "load_balancer_addresses", "encrypt_pod_traffic", "cluster", "pod_cidr", "service_cidr"])]
     pub witness: bool,
 
     /// The flags shared with `agent`.
@@ -87,6 +87,11 @@ pub struct ServerArgs {
     /// cluster
     #[arg(long, value_name = "RANGES")]
     pub load_balancer_addresses: Option<AddressPool>,
+
+    /// Encrypt pod traffic between machines with WireGuard (UDP port 7445), or stop that with `=false`. Stored in the
+    /// cluster
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub encrypt_pod_traffic: Option<bool>,
 
     /// Round-trip time between servers in milliseconds, for distant servers. Set it on every server
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=ROUND_TRIP_MS_MAX))]
@@ -285,6 +290,7 @@ pub async fn run(mut args: ServerArgs, global: &Global) -> Result<(), CliError> 
         return votes::run(*command, global).await;
     }
     args.member.settings.virtual_ip = args.virtual_ip.map(|given| given.0);
+    args.member.pod_paths = args.member.pod_paths.encrypting(args.encrypt_pod_traffic);
     let beginning = (args.cluster, args.ranges.network()?);
     let server = ServerPart {
         api: args.api,

@@ -14,6 +14,7 @@ mod error;
 pub mod identity;
 pub(crate) mod metrics;
 pub mod node_settings;
+mod pod_encryption;
 mod pod_network;
 pub mod pod_paths;
 pub(crate) mod predecessors;
@@ -165,6 +166,8 @@ pub struct Shared {
     pub(super) pods_plain: Arc<OnceLock<String>>,
     /// Why pod traffic to other nodes fails, if it does.
     pub(super) pod_network: Arc<Mutex<Option<String>>>,
+    /// Which nodes cannot encrypt pod traffic although they should, one line each.
+    pub(super) pod_encryption: Arc<Mutex<Vec<String>>>,
     /// Whether `phalanx shutdown` has terminated the pods. The node accepts no new ones until its next start.
     pub(super) shut_down: Arc<AtomicBool>,
 }
@@ -289,7 +292,7 @@ impl Member {
             agent: agent.clone(),
             stopping: stopping.clone(),
         };
-        let mut infra = vec![tree::fencing(&shared, &agent, &supervision)];
+        let mut infra = vec![tree::fencing(&shared, &agent, &supervision), pod_encryption::child(&shared, &agent)];
         infra.extend(pod_network::child(&shared, &agent, filter.clone()));
         infra.push(tree::admin(&shared, move |request| administration.clone().answer(request))?);
         supervision.add(INFRA, infra).await?;

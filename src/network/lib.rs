@@ -4,6 +4,7 @@
 //! plan             the address ranges of pods, of each node and of Services
 //! pods             each pod's interface and the routes between pods; `cni` uses CNI plugins instead
 //! paths            probes the pod path to other machines: routes or VXLAN, the path MTU, unreachable nodes
+//! encryption       the keys and peers of the WireGuard tunnel between machines
 //! objects          the API objects that nodes receive; `catalog` indexes them by Service
 //! service          one Service port and its endpoints; `ports` derives them from the catalog
 //! table            the data plane interface: `services` (nftables), `proxy` (userspace) or `both_sides`
@@ -26,6 +27,7 @@ pub mod catalog;
 pub mod cni;
 pub mod dns;
 pub mod drift;
+pub mod encryption;
 pub mod health;
 pub mod ingress;
 mod link;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::disk::{Assignment, Assignments};
 use super::{Agent, AgentConfig, pod_setup};
 use phalanx_network::ClusterNetwork;
-use phalanx_network::paths::Report;
+use phalanx_network::paths::{Condition, Report};
 use phalanx_network::pods::Adopted;
 
 /// A range of IPv4 addresses.
@@ -172,6 +172,11 @@ impl Agent {
     pub fn set_pod_paths(&self, report: &Report) {
         self.node.pod_paths.send_replace(report.condition.clone());
         self.services.paths.send_replace(report.clone());
+    }
+
+    /// Sets or removes the node's condition `PodTrafficEncrypted`.
+    pub fn set_pod_encryption(&self, condition: Option<Condition>) {
+        self.node.pod_encryption.send_replace(condition);
     }
 
     /// The desired network state of every pod that has its own network namespace.

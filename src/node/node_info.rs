@@ -39,6 +39,7 @@ use phalanx_api::discovery::go_arch;
 use phalanx_api::meta::NODE_LABEL_FLAGS;
 use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
+use phalanx_network::encryption::POD_TRAFFIC_ENCRYPTED;
 use phalanx_network::ingress::{INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
@@ -128,6 +129,8 @@ pub(crate) struct NodeInfo {
     pub(super) openings: Arc<Openings>,
     /// Whether pod traffic passes between this node and others, once that is known.
     pub(super) pod_paths: watch::Sender<Option<paths::Condition>>,
+    /// `None` while the cluster does not encrypt pod traffic.
+    pub(super) pod_encryption: watch::Sender<Option<paths::Condition>>,
     shutting_down: AtomicBool,
     /// Whether the node is about to stop together with its pods.
     halts: watch::Sender<bool>,
@@ -154,6 +157,7 @@ impl NodeInfo {
             pressures: watch::Sender::default(),
             openings: Arc::default(),
             pod_paths: watch::Sender::default(),
+            pod_encryption: watch::Sender::default(),
             shutting_down: AtomicBool::default(),
             halts: watch::Sender::default(),
         }
@@ -352,6 +356,9 @@ impl NodeInfo {
         if let Some(paths) = &*self.pod_paths.borrow() {
             conditions.push(condition(POD_NETWORK_READY, paths.is_ready, paths.reason, &paths.message));
         }
+        if let Some(state) = &*self.pod_encryption.borrow() {
+            conditions.push(condition(POD_TRAFFIC_ENCRYPTED, state.is_ready, state.reason, &state.message));
+        }
         // A node that can announce load balancer addresses reports its networks.
         let can_answer = self.config.isolated.is_some() && !self.config.pod_reach.is_apart();
         if let Some(networks) = can_answer.then(Networks::here).and_then(Result::ok) {
@@ -402,7 +409,7 @@ impl Actor for NodeActor {
         ctx.spawn(async move {
             let mut reported: Option<(tokio::time::Instant, NodeStatus)> = None;
             let (mut pressures, mut halts) = (node.pressures.subscribe(), node.halts.subscribe());
-            let mut pod_paths = node.pod_paths.subscribe();
+            let (mut pod_paths, mut pod_encryption) = (node.pod_paths.subscribe(), node.pod_encryption.subscribe());
             let mut advertised = tasks::advertised(&node.runtimes);
             loop {
                 // Report at once any change that should move pods or clients elsewhere.
@@ -411,6 +418,7 @@ impl Actor for NodeActor {
                     _ = pressures.changed() => {}
                     _ = halts.changed() => {}
                     _ = pod_paths.changed() => {}
+                    _ = pod_encryption.changed() => {}
                     () = node.openings.changed() => {}
                     () = node.devices.changed() => {}
                     () = node.images.changed() => {}

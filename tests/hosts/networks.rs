@@ -144,3 +144,37 @@ fn node_behind_nat_is_reported_and_avoided_by_services_until_reachable() {
     wait_for_endpoints(1, [true; 3]);
     wait_for_download(&world, "h2", "h3");
 }
+
+#[test]
+fn node_that_cannot_encrypt_is_reported_and_sends_no_plain_text() {
+    let Some(mut world) = World::with(&["nft"], 3) else { return };
+    if world.machines[0].sh("ip link add trial type wireguard").status.success() {
+        // `tests/vm/encryption.py` covers kernels that have it.
+        return;
+    }
+    let status = |world: &World| String::from_utf8_lossy(&world.run(0, &["status"]).stdout).into_owned();
+    world.start_with(0, "server", None, &["--encrypt-pod-traffic"]);
+    world.wait_for("encryption", |world| status(world).contains("pod traffic must be encrypted"));
+    let token = world.phalanx(0, &["token", "create"]);
+    (1..3).for_each(|machine| world.start(machine, "agent", Some(token.trim())));
+    world.wait_for_nodes();
+    let set = |encrypt: &str| {
+        let metadata = json!({"name": "phalanx-pod-network", "namespace": "kube-system"});
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"encrypt": encrypt}});
+        world.apply(&map.to_string());
+    };
+    serve(&world);
+    let cut_off = "none passes between other machines and h2, which reports: cannot use WireGuard: its kernel has no";
+    world.wait_for("the refusal", |world| status(world).contains(cut_off));
+    let request = format!("timeout 1 wget -qO- http://{}:8080/", pod_ip(&world, "h2"));
+    assert_eq!(in_pod(&world, "h1", &request), "");
+    assert!(world.machines[1].must("nft list tables").contains("phalanx-encryption"));
+
+    set("false");
+    wait_for_download(&world, "h1", "h2");
+    // A running cluster is not cut off.
+    set("true");
+    world.wait_for("the warning", |world| status(world).contains("not encrypted yet, on any node, because h2 reports"));
+    assert_eq!(in_pod(&world, "h1", &request), "v1");
+    assert!(!world.machines[1].must("nft list tables").contains("phalanx-encryption"));
+}

@@ -235,6 +235,7 @@ impl Shared {
             "podsWait": self.pods_wait.get(),
             "podsPlain": self.pods_plain.get(),
             "podNetwork": *self.pod_network.lock(),
+            "podEncryption": *self.pod_encryption.lock(),
             "shutDown": self.shut_down.load(Ordering::Relaxed),
             "keptOut": self.me.kept_out.lock().as_ref().map(|(_, why)| why.clone()),
             "members": members,

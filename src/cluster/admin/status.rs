@@ -51,6 +51,7 @@ impl NodeAnswer {
 /// - `servers`: the state of the quorum, from `quorum::stand`.
 /// - `backups`: the current problem with scheduled backups, if any.
 /// - `encryption`: problems with encryption at rest, one line each.
+/// - `podEncryption`: the nodes that cannot encrypt pod traffic although they should, one line each.
 /// - `replacingAuthority`: whether a CA replacement is unfinished.
 /// - `inheritsFencing`: whether the cluster still has the fencing default of an earlier version.
 /// - `virtualIp`: its `address`, its `holder` and the servers' `problems` with it; null if there is none.
@@ -149,6 +150,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "servers": quorum::stand(leading, nodes),
         "backups": backups,
         "encryption": unencrypted(nodes),
+        "podEncryption": knows.map(|answer| &answer["podEncryption"]),
         "replacingAuthority": replacing,
         "inheritsFencing": leading.is_some_and(|answer| answer["inheritsFencing"] == true),
         "neverConnected": knows.and_then(|answer| crate::addresses::reachability::never_connected(&answer["members"], nodes)),
@@ -281,6 +283,8 @@ pub fn advice(status: &Value) -> Vec<String> {
     let virtual_ip = status["virtualIp"]["problems"].as_array().into_iter().flatten();
     lines.extend(virtual_ip.filter_map(Value::as_str).map(str::to_owned));
     lines.extend(unisolated(status));
+    let unable = status["podEncryption"].as_array().into_iter().flatten();
+    lines.extend(unable.filter_map(Value::as_str).map(str::to_owned));
     lines.extend(crate::member::pod_paths::advice(status));
     lines
 }

@@ -37,6 +37,8 @@ const MTU_RANGE: RangeInclusive<u32> = 626..=65_535;
 pub(crate) struct Settings {
     pub overlay: Overlay,
     pub mtu: Option<u32>,
+    /// The `--encrypt-pod-traffic` of the latest start, which the server writes to the cluster.
+    pub encrypt: Option<bool>,
 }
 
 impl Settings {
@@ -62,6 +64,9 @@ pub struct PodPathArgs {
     /// MTU. Remembered for later starts [default: auto]
     #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "BYTES", value_parser = parse_mtu))]
     mtu: Option<Mtu>,
+
+    #[cfg_attr(any(test, feature = "clap"), arg(skip))]
+    encrypt: Option<bool>,
 }
 
 /// `None`: `auto`.
@@ -69,18 +74,25 @@ pub struct PodPathArgs {
 struct Mtu(Option<u32>);
 
 impl PodPathArgs {
+    /// Adds a server's `--encrypt-pod-traffic`. Unlike the other flags, it applies only to this start.
+    #[must_use]
+    pub fn encrypting(self, encrypt: Option<bool>) -> Self {
+        Self { encrypt, ..self }
+    }
+
     /// Stores the flags that were given, for this and later starts of the member in `dir`.
     ///
     /// # Errors
     /// The file cannot be read or written.
     pub fn keep(self, dir: &NodeDir) -> Result<(), LayoutError> {
-        if self.overlay.is_none() && self.mtu.is_none() {
+        let kept_encrypt = Settings::load(dir).ok().and_then(|kept| kept.encrypt);
+        if self.overlay.is_none() && self.mtu.is_none() && self.encrypt == kept_encrypt {
             return Ok(());
         }
         layout::make_directory(&dir.0)?;
         let kept = Settings::load(dir)?;
         let (overlay, mtu) = (self.overlay.unwrap_or(kept.overlay), self.mtu.map_or(kept.mtu, |mtu| mtu.0));
-        layout::save(&file(dir), &Settings { overlay, mtu })
+        layout::save(&file(dir), &Settings { overlay, mtu, encrypt: self.encrypt })
     }
 }
 

@@ -74,6 +74,7 @@ impl Startup {
             pods_wait: Arc::default(),
             pods_plain: Arc::default(),
             pod_network: Arc::default(),
+            pod_encryption: Arc::default(),
             shut_down: Arc::default(),
         };
         Ok((shared, removal_watcher))

@@ -8,6 +8,7 @@
 //! ├── service-feed (S)      Services and endpoints, for all agents
 //! ├── api-server (S)        listeners, the audit monitor, and `tasks`: RBAC, flow control, aggregation ...
 //! ├── fencing (P)           stops and resumes exclusive pods with the lease
+//! ├── pod-encryption (P)    the WireGuard tunnel and its keys; servers also distribute the public keys
 //! ├── pod-network (P)       routes, DNS, load balancer addresses; only where pods are isolated
 //! └── admin                 the control socket
 //! member

@@ -151,8 +151,14 @@ impl Rule {
 
     /// The name of the input interface starts with this prefix.
     #[must_use]
-    pub(crate) fn arrives_on(mut self, prefix: &str) -> Self {
-        self.load(Field::InputInterface, KEY);
+    pub(crate) fn arrives_on(self, prefix: &str) -> Self {
+        self.starts_with(Field::InputInterface, prefix)
+    }
+
+    /// The name of the input or output interface has this prefix.
+    #[must_use]
+    pub(crate) fn starts_with(mut self, interface: Field, prefix: &str) -> Self {
+        self.load(interface, KEY);
         self.cmp(EQUAL, prefix.as_bytes());
         self
     }

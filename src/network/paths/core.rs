@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::{Condition, Member, Report};
+use crate::encryption;
 use crate::pods::{NodeRoute, Overlay, Path, PodNetworkConfig, VXLAN_PORT};
 
 /// The shortest time between two batches of rounds.
@@ -102,12 +103,18 @@ pub(super) struct Paths {
     /// Rounds start at a random number, so that a forged or very late probe acknowledges none.
     first_round: u64,
     blocked: usize,
+    is_encrypted: bool,
 }
 
 impl Paths {
     pub fn new(config: PodNetworkConfig, inherited: BTreeMap<u32, Path>, seed: u64) -> Self {
         let (nodes, peers, numbers) = Default::default();
-        Self { config, nodes, peers, numbers, inherited, first_round: seed >> 1, blocked: 0 }
+        Self { config, nodes, peers, numbers, inherited, first_round: seed >> 1, blocked: 0, is_encrypted: false }
+    }
+
+    /// Sets whether all paths use WireGuard, and returns whether that is a change.
+    pub fn set_encrypted(&mut self, is_encrypted: bool) -> bool {
+        std::mem::replace(&mut self.is_encrypted, is_encrypted) != is_encrypted
     }
 
     /// A peer whose address has changed starts afresh.
@@ -214,10 +221,18 @@ impl Paths {
         });
         let (reason, cause) = match (failure, translated) {
             (Some(error), _) => ("RouteFailed", error.to_owned()),
+            _ if self.is_encrypted => (
+                "TrafficBlocked",
+                format!(
+                    "it must be encrypted, but WireGuard does not carry it. Check the condition {} of these nodes, and allow UDP port {} between them",
+                    encryption::POD_TRAFFIC_ENCRYPTED,
+                    encryption::PORT
+                ),
+            ),
             (None, Some(seen)) => (
                 "BehindNAT",
                 format!(
-                    "this node is behind NAT (its address is {address}, but its packets arrive from {seen}). Give it an address that the other nodes can reach: a public one with --advertise-address, or one in a VPN"
+                    "this node is behind NAT (its address is {address}, but its packets arrive from {seen}). Give it an address that the other nodes can reach: a public one with --advertise-address, or one in a VPN. Or start a server with --encrypt-pod-traffic, whose tunnels pass NAT"
                 ),
             ),
             _ if conflict => ("OverlayMismatch", "their --overlay differs. Use the same value on all nodes".to_owned()),

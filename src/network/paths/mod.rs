@@ -156,6 +156,10 @@ impl Driver<'_> {
     }
 
     async fn apply(&mut self) -> Result<(), NetworkError> {
+        if self.paths.set_encrypted(self.interfaces.is_encrypted()) {
+            // The ceilings have changed.
+            self.applied = None;
+        }
         let wanted = self.paths.routing();
         let mut result = Ok(());
         if self.applied.as_ref() != Some(&wanted) {

@@ -1,9 +1,12 @@
 //! The links, routes and tunnel ends that `netlink` reads and changes, independent of their encoding.
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use nix::errno::Errno;
+
+use crate::encryption::{KeyPair, PublicKey};
 
 /// The properties of an interface that the pod network uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,6 +71,39 @@ pub(crate) struct TunnelEnd {
     /// `machine`.
     pub stand_in: IpAddr,
     pub machine: IpAddr,
+}
+
+/// The configuration of a WireGuard interface.
+#[derive(Debug, Default)]
+pub(crate) struct Device {
+    pub key: Option<PublicKey>,
+    pub port: u16,
+    pub peers: BTreeMap<PublicKey, DevicePeer>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct DevicePeer {
+    pub endpoint: Option<SocketAddr>,
+    /// The destinations that are sent to the peer, and the sources that are accepted from it.
+    pub ranges: BTreeSet<IpNet>,
+    pub keepalive_s: u16,
+    /// The wall clock time of the last handshake.
+    pub handshake_s: Option<i64>,
+}
+
+/// One change to a [`Device`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DeviceChange {
+    Key(KeyPair),
+    Port(u16),
+    /// Adds or changes a peer. `None` keeps the current value. A range is taken from the peer that had it.
+    Peer {
+        key: PublicKey,
+        endpoint: Option<SocketAddr>,
+        ranges: Option<BTreeSet<IpNet>>,
+        keepalive_s: u16,
+    },
+    Remove(PublicKey),
 }
 
 pub(super) fn is(error: &io::Error, errno: Errno) -> bool {

@@ -22,7 +22,7 @@ mod egress;
 mod filter;
 mod firewall;
 mod inventory;
-mod links;
+pub(super) mod links;
 #[cfg_attr(not(feature = "networking"), allow(dead_code))]
 mod names;
 mod namespace;
@@ -33,6 +33,7 @@ pub(crate) mod probe;
 #[cfg(feature = "networking")]
 mod rate;
 mod repair;
+mod wireguard;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -58,6 +59,7 @@ use self::inventory::{Known, Living};
 use self::links::{Link, Route, is};
 use self::netlink::Netlink;
 use super::drift::Found;
+use super::encryption::Stage;
 use super::nft::NftError;
 use super::plan::overlap;
 use super::{ClusterNetwork, Protocol, ServicePort};
@@ -256,6 +258,9 @@ struct Node {
     source: parking_lot::Mutex<Option<IpAddr>>,
     /// Whether any node is reached through a tunnel, which reduces the MTU.
     tunnelled: AtomicBool,
+    encryption: parking_lot::Mutex<Stage>,
+    /// See [`network_inside`].
+    network_inside: Option<IpNet>,
     living: parking_lot::Mutex<Living>,
     legacy: parking_lot::Mutex<firewall::LegacyCheck>,
 }
@@ -267,8 +272,14 @@ impl Node {
         let pods = config.cluster.pods;
         let range = config.cluster.node(config.number);
         let range = range.ok_or(NetworkError::NoRange { pods, number: config.number })?;
-        let (source, tunnelled, living, legacy) = Default::default();
-        Ok(Self { config, range, home, mtu: ETHERNET_MTU, source, tunnelled, living, legacy })
+        let (source, tunnelled, encryption, network_inside, living, legacy) = Default::default();
+        let mtu = ETHERNET_MTU;
+        Ok(Self { config, range, home, mtu, source, tunnelled, encryption, network_inside, living, legacy })
+    }
+
+    /// Whether pod traffic to other machines uses the WireGuard interface.
+    fn is_encrypted(&self) -> bool {
+        *self.encryption.lock() >= Stage::Routed
     }
 
     /// The ranges of a node's pods.
@@ -468,6 +479,7 @@ impl PodInterfaces {
             let net = Netlink::open().doing(doing)?;
             node_routes.nodes = Some(Vec::new());
             nodes::apply(node, &net, &mut node_routes).await?;
+            wireguard::remove(node, &net).await?;
             filter::remove(node)?;
             remove_left_pairs(node, &net).await?;
             let loopback = net.link("lo").await.doing(doing)?;
@@ -576,7 +588,8 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     let own = node.ranges_of(node.config.number).filter(|_| !node.config.plugins);
     refuse_taken(&routes, node.own_v6(), node.config.cluster.services(), own)?;
     let pods = node.config.cluster.pods;
-    if let Some(taken) = network_inside(&routes, pods).filter(|_| !node.config.plugins) {
+    node.network_inside = network_inside(&routes, pods);
+    if let Some(taken) = node.network_inside.filter(|_| !node.config.plugins) {
         tracing::warn!(
             "{pods} is the pod range, but this machine has a route to {taken}, whose hosts may become unreachable: \
              renumber that network, or create the cluster with another range (--pod-cidr)"
@@ -650,8 +663,13 @@ async fn pair(
         // The pair leads to the pod's previous namespace.
         host.remove_link(link.index).await.doing(doing)?;
     }
-    // Probes must be able to fill a plain route, too.
-    let overhead = if node.tunnelled.load(Ordering::Relaxed) && pod.uid != probe::UID { names::VXLAN_BYTES } else { 0 };
+    let overhead = match node.tunnelled.load(Ordering::Relaxed) {
+        // Probes must be able to fill a plain route, too.
+        _ if pod.uid == probe::UID => 0,
+        _ if node.is_encrypted() => names::WIREGUARD_BYTES,
+        true => names::VXLAN_BYTES,
+        false => 0,
+    };
     host.add_pair(&name, namespace, node.mtu - overhead).await.doing(doing)?;
     let link = host.link(&name).await.doing(doing)?;
     Ok((link.ok_or(Errno::ENODEV.into()).doing(doing)?, true))

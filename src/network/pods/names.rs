@@ -18,6 +18,8 @@ const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 pub(crate) const VXLAN_PORT: u16 = 4789;
 /// The VXLAN overhead over IPv4: Ethernet 14, IP 20, UDP 8, VXLAN 8.
 pub(super) const VXLAN_BYTES: u32 = 50;
+/// The WireGuard overhead over IPv6, which also leaves room for IPv4: IP 40, UDP 8, WireGuard 32.
+pub(super) const WIREGUARD_BYTES: u32 = 80;
 
 /// The gateway for an address of a pod.
 pub(super) fn gateway(pod: IpAddr) -> IpAddr {
@@ -45,6 +47,11 @@ fn host_ends(node: u32) -> String {
 /// The name of a node's tunnel interface, from its pod range.
 pub(super) fn tunnel(range: Ipv4Net) -> String {
     format!("{INTERFACE_PREFIX}-{:06x}-vxlan", tunnel_id(range))
+}
+
+/// The name of a node's WireGuard interface, from its pod range.
+pub(super) fn wireguard(range: Ipv4Net) -> String {
+    format!("{INTERFACE_PREFIX}-{:06x}-wg", tunnel_id(range))
 }
 
 /// The VXLAN network identifier of the node with this pod range: the range's 24-bit prefix. Packets to the node carry

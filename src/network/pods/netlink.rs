@@ -7,6 +7,8 @@
 //!
 //! The kernel applies a change during `send`, which can take tens of milliseconds, so use this module only on threads
 //! that may block. The functions are `async` only because their callers are.
+mod wireguard;
+
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -62,11 +64,7 @@ impl Netlink {
         let mut socket = self.0.lock();
         let mut once = || {
             let reply = socket.ask("a query", request.message_type(), flags, |w| encode(w, &request), read);
-            reply.map_err(|error| match error {
-                NftError::Refused { errno, .. } => errno.into(),
-                NftError::Socket(error) => error,
-                other => io::Error::other(other),
-            })
+            reply.map_err(io_error)
         };
         let (first, is_consistent) = once()?;
         if is_consistent {
@@ -126,6 +124,10 @@ impl Netlink {
     /// Succeeds if the link does not exist.
     pub async fn remove_link(&self, index: u32) -> io::Result<()> {
         unless(self.change(Request::DelLink(LinkUnspec::new_with_index(index).build()), 0), &[Errno::ENODEV])
+    }
+
+    pub async fn set_mtu(&self, index: u32, mtu: u32) -> io::Result<()> {
+        self.change(Request::SetLink(LinkUnspec::new_with_index(index).mtu(mtu).build()), 0)
     }
 
     pub async fn set_up(&self, index: u32) -> io::Result<()> {
@@ -261,6 +263,14 @@ impl Netlink {
     /// Limits the traffic that leaves an interface.
     pub async fn limit_rate(&self, link: u32, bits_per_second: u64) -> io::Result<()> {
         self.change(Request::NewQueueDiscipline(rate::token_bucket(link, bits_per_second)), REPLACE)
+    }
+}
+
+fn io_error(error: NftError) -> io::Error {
+    match error {
+        NftError::Refused { errno, .. } => errno.into(),
+        NftError::Socket(error) => error,
+        other => io::Error::other(other),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The routes to other machines' pods: direct if the machine is on the same network, otherwise through a VXLAN tunnel.
-//! `paths` overrides that choice, and lowers the MTU, where its probes show the need.
+//! `paths` overrides that choice, and lowers the MTU, where its probes show the need. With encryption, all routes use
+//! the WireGuard interface instead.
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -50,6 +51,10 @@ pub(super) enum NextHop {
     Tunnel {
         node: u32,
         machine: IpAddr,
+    },
+    /// The WireGuard interface. Without one, the range is unreachable.
+    Encrypted {
+        link: Option<u32>,
     },
 }
 
@@ -154,8 +159,30 @@ type Wanted = BTreeMap<IpNet, (NextHop, Option<u32>)>;
 /// Chooses the routes. Also updates the ceilings.
 async fn choose(node: &Node, net: &Netlink, node_routes: &mut NodeRoutes) -> Result<Wanted, NetworkError> {
     let (mut wanted, mut ceilings) = (Wanted::new(), BTreeMap::new());
+    let name = names::wireguard(node.range);
+    let encrypted = match node.is_encrypted() {
+        true => {
+            let link = net.link(&name).await.doing(|| format!("find {name}"))?;
+            Some(NextHop::Encrypted { link: link.filter(|link| link.is_up).map(|link| link.index) })
+        }
+        false => None,
+    };
     for other in node_routes.nodes.iter().flatten().filter(|other| other.number != node.config.number) {
         let (address, path) = (other.address, node_routes.paths.get(&other.number).copied().unwrap_or_default());
+        // Even if the address is this machine's: machines behind different NATs can have the same one.
+        if let Some(next_hop) = encrypted.filter(|_| !address.is_loopback()) {
+            let ceiling = node.mtu - names::WIREGUARD_BYTES;
+            let limit = path.mtu.filter(|mtu| *mtu < ceiling);
+            ceilings.insert(other.number, ceiling);
+            for pods in node.ranges_of(other.number) {
+                let min = if pods.addr().is_ipv4() { 0 } else { IPV6_MTU_MIN };
+                wanted.insert(pods, (next_hop, limit.map(|mtu| mtu.max(min))));
+            }
+            // Probes need their own route to try larger packets.
+            let probe = node.config.cluster.node(other.number).filter(|_| limit.is_some());
+            wanted.extend(probe.map(|range| (IpNet::V4(range.broadcast().into()), (next_hop, None))));
+            continue;
+        }
         let route = net.route_to(address).await.doing(|| format!("look up the route to {address}"))?;
         let next_hop_to = |to: IpNet, tunnel: bool| {
             // Keep the previous choice while a link is briefly down.
@@ -217,6 +244,7 @@ async fn make(
     for (pods, (next_hop, mtu)) in wanted {
         let (link, via) = match (*next_hop, tunnel) {
             (NextHop::Here, _) => (None, None),
+            (NextHop::Encrypted { link }, _) => (link, None),
             (NextHop::Neighbour { machine, link }, _) => (Some(link), Some(machine)),
             // No pod has the first address of a range, so it represents the node.
             (NextHop::Tunnel { node: other, .. }, Some(link)) => {

@@ -13,7 +13,7 @@ use super::inventory::Known;
 use super::links::{Link, Route, Sources, is};
 use super::netlink::Netlink;
 use super::nodes::{self, NodeRoutes};
-use super::{Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names};
+use super::{Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names, wireguard};
 use crate::drift::Found;
 
 /// The directory of the interface settings that [`open_link`] sets.
@@ -27,6 +27,7 @@ pub(super) async fn repair(node: &Node, node_routes: &mut NodeRoutes, found: &Fo
     }
     // Restore the tables first. Without them, packets leave with unroutable pod addresses.
     let mut repaired = filter::repair(node, found)?;
+    repaired |= wireguard::repair(node, found)?;
     repaired |= switch_on(node)?;
     let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let list = async || net.all_routes().await.doing(|| "list the routes".into());

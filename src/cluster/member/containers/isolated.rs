@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use super::{CniDirs, DefaultRuntime, IsolatedNetwork, Isolation, Refusal};
 use crate::layout::{NodeDir, NodeFile, images, pod_host};
 use crate::member::predecessors::owner;
-use crate::member::{MemberConfig, pod_paths};
+use crate::member::{MemberConfig, pod_encryption, pod_paths};
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::BothSides;
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
@@ -156,7 +156,7 @@ async fn open(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result
     let (cluster, number) = (node.network, node.member.index);
     let claim = Claim::new(&cluster, &node.cluster_id, number)?;
     let plugins = config.cni.is_some();
-    let pod_paths::Settings { overlay, mtu } = pod_paths::Settings::load(&config.dir)?;
+    let pod_paths::Settings { overlay, mtu, .. } = pod_paths::Settings::load(&config.dir)?;
     let network = PodNetworkConfig { cluster, number, node_ip, mtu, overlay, plugins };
     let images = ImageService::open(&images(&config.dir.0), Settings::default())?;
     let plugins = config.cni.clone().map(|CniDirs { networks, plugins }| {
@@ -164,7 +164,7 @@ async fn open(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result
         PluginNetworks::new(PluginConfig { networks, plugins, records, ranges })
     });
     let isolated = Isolated::new(images, network, claim, plugins);
-    isolated.interfaces().await?;
+    pod_encryption::resume(&config.dir, isolated.interfaces().await?).await;
     let range = cluster.node(number).ok_or_else(|| format!("no addresses are left for the pods of node {number}"))?;
     let filter = ServiceFilter::open(ServiceFilterConfig { cluster, range })?.at(node_ip);
     let filter = if config.cni.is_some() { filter.with_plugins() } else { filter };

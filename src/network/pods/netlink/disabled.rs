@@ -3,7 +3,7 @@ use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::links::{Link, Route, Sources, TunnelEnd};
+use super::links::{Device, DeviceChange, Link, Route, Sources, TunnelEnd};
 
 pub(crate) struct Netlink;
 
@@ -28,6 +28,10 @@ impl Netlink {
         fn add_pair(&str, &File, u32) -> ();
         fn add_tunnel(&str, u32, u32, Ipv4Addr, u32) -> ();
         fn remove_link(u32) -> ();
+        fn add_wireguard(&str) -> ();
+        fn wireguard(&str) -> Device;
+        fn change_wireguard(&str, &[DeviceChange]) -> ();
+        fn set_mtu(u32, u32) -> ();
         fn set_up(u32) -> ();
         fn set_up_checked(u32, &str, Sources, bool) -> ();
         fn add_address(u32, IpAddr) -> ();
