@@ -60,15 +60,15 @@ pub(super) async fn run(member: Shared, server: Arc<Server>) {
         }
     }
     let (latest, written) = (watch::Sender::<Option<Arc<Directory>>>::new(None), Arc::new(Notify::new()));
-    let state = (server.clone(), latest.subscribe(), written.clone());
+    let state = (server.store.clone(), latest.subscribe(), written.clone());
     member.transport.serve(PATH, move |peer, request: Exchange| {
-        let (server, latest, written) = state.clone();
+        let (store, latest, written) = state.clone();
         async move {
             let directory = latest.borrow().clone().ok_or("this server is starting")?;
             if let Some(report) = request.report.filter(|_| directory.mode != Mode::Off) {
                 directory.admit(&peer.node, &report)?;
                 let put = Txn::put(format!("{NODES_PREFIX}{}", peer.node), encoded(&report));
-                server.store.txn(put).await.map_err(|error| in_one_line(&error))?;
+                store.txn(put).await.map_err(|error| in_one_line(&error))?;
                 written.notify_one();
             }
             Ok((request.knows.as_ref() != Some(&directory.checksum)).then(|| Directory::clone(&directory)))
