@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::{default_provider, sign::any_supported_type};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{DigitallySignedStruct, SignatureScheme};
 
 use super::ImageError;
 use super::failure::root_cause;
@@ -41,7 +39,7 @@ pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError>
     };
     let mut tls = trust.map_err(|why| unusable(format!("ca_file: {why}")))?.client_config().map_err(unusable)?;
     if endpoint.unverified {
-        tls.dangerous().set_certificate_verifier(Arc::new(Unverified));
+        tls.dangerous().set_certificate_verifier(phalanx_security::unverified::verifier());
     }
     if let Some(identity) = &endpoint.identity {
         tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity.clone()));
@@ -71,47 +69,5 @@ pub(super) fn route(endpoint: &Endpoint) -> String {
     match url.and_then(|url| Proxies::from_env().ok()?.select(&url)) {
         Some(proxy) => format!("{host} through the proxy {}", proxy.host_str().unwrap_or_default()),
         None => host.clone(),
-    }
-}
-
-/// Accepts every server, for `insecure_skip_verify`.
-#[derive(Debug)]
-struct Unverified;
-
-impl ServerCertVerifier for Unverified {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let mut schemes = default_provider().signature_verification_algorithms.supported_schemes();
-        // ring cannot verify it, and need not.
-        schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
-        schemes
     }
 }

@@ -7,6 +7,7 @@
 //! service_account         service account tokens; `account_keys`: rotation of their keys
 //! at_rest, sealed         configuration of encryption at rest, and files encrypted with a passphrase
 //! trust, proxy            the CAs and the proxy that a client of an outside service uses
+//! unverified              the exception to verification, for pods and insecure registries
 //! aws                     AWS Signature Version 4 (deprecated)
 //! files                   writing secrets to disk
 //! ```
@@ -30,6 +31,7 @@ pub mod sealed;
 pub mod service_account;
 mod token;
 pub mod trust;
+pub mod unverified;
 
 pub use authority::{
     Authority, AuthorityError, ClientIdentity, IssuedCertificate, NODE_CERT_DAYS, NodeRequest, certificate_life,
