@@ -8,6 +8,8 @@
 //! it names. A host that the registry redirects to is answered with that host's own credentials, or anonymously. Called
 //! by `remote` and `referrers`.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
@@ -33,6 +35,8 @@ pub(super) struct Access {
     others: Vec<Credentials>,
     /// The authorization for the next request. `None` until it has been determined.
     shown: Mutex<Option<Authorization>>,
+    /// Whether one of `others` was used.
+    used_others: AtomicBool,
 }
 
 /// An `Authorization` header. `None` if the registry requires none or there are no credentials.
@@ -70,7 +74,12 @@ impl Access {
         user: Option<Credentials>,
         others: Vec<Credentials>,
     ) -> Self {
-        Self { http, base, repository, user, others, shown: Mutex::default() }
+        Self { http, base, repository, user, others, shown: Mutex::default(), used_others: AtomicBool::new(false) }
+    }
+
+    /// Whether no request so far has used credentials.
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.user.is_none() && !self.used_others.load(Ordering::Relaxed)
     }
 
     /// Sends a request and converts an unsuccessful response into a failure.
@@ -89,6 +98,7 @@ impl Access {
             return Ok(answer);
         }
         let other = self.redirected(answer.url());
+        self.used_others.fetch_or(other.user.is_some(), Ordering::Relaxed);
         let Some(shown) = other.authorization(&answer).await? else { return Ok(answer) };
         let query = answer.url().query().map(|query| format!("?{query}")).unwrap_or_default();
         let path = format!("{}{query}", answer.url().path());

@@ -4,6 +4,7 @@
 //! ```text
 //! service           the agent's interface; `uses` tracks which images are in use
 //! pull, remote      registries, with `access` (authentication), `failure` and `referrers` (signatures, reports)
+//! peers, warm       copies from other machines of the cluster, for pods and in advance
 //! providers         the machine's own credentials, from credential providers and helpers
 //! load              imports OCI layouts and archives
 //! layout            builds a layout from a static busybox
@@ -35,6 +36,7 @@ mod mock;
 mod names;
 mod packing;
 mod parts;
+pub mod peers;
 mod platform;
 mod policy;
 mod providers;
@@ -51,6 +53,7 @@ mod sparse;
 pub mod store;
 mod unpack;
 mod uses;
+pub mod warm;
 
 use std::io;
 use std::path::{Path, PathBuf};

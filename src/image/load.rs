@@ -4,18 +4,19 @@
 //! An archive is read in place by entry name, so its paths are never resolved on the host. Loading is atomic: an
 //! incomplete image gets no name, and its imported blobs are removed again. Called by the `phalanx image` command.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::{Descriptor, Digest, ImageIndex, ImageManifest, ImageManifestBuilder, MediaType, OciLayout};
 use phalanx_sys::errors::Cause;
 use serde::Deserialize;
 
+use super::peers::Held;
 use super::platform::{self, is_index};
 use super::store::{Locked, PIECE_BYTES};
-use super::{DOCUMENT_BYTES_MAX, Hash, ImageError, ImageStore, digest_of, full_name, packing};
+use super::{DOCUMENT_BYTES_MAX, Hash, ImageError, ImageStore, Use, digest_of, full_name, packing};
 
 /// The maximum number of links to follow to an archive entry.
 const LINKS_MAX: usize = 8;
@@ -37,6 +38,52 @@ pub struct Loaded {
 /// # Errors
 /// See [`ImageError`]. On an error, no image is loaded.
 pub fn load(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<Loaded>, ImageError> {
+    let (locked, loaded) = put(store, path, name)?;
+    for image in &loaded {
+        locked.mark_loaded(&image.digest)?;
+        locked.name(&image.digest, image.index.as_ref(), image.names.iter().cloned())?;
+    }
+    Ok(loaded)
+}
+
+/// Like [`load`], for a cluster: unpacks the images and returns them by name, but leaves the store's names unchanged.
+/// They stay in the store at least as long as the guards exist.
+///
+/// # Errors
+/// See [`ImageError`].
+pub fn import(
+    store: &ImageStore,
+    path: &Path,
+    name: Option<&str>,
+) -> Result<(BTreeMap<String, Held>, Vec<Use>), ImageError> {
+    let (locked, loaded) = put(store, path, name)?;
+    let used = loaded.iter().map(|image| store.begin_use(&image.digest)).collect::<Result<Vec<_>, _>>()?;
+    drop(locked);
+    let mut images = BTreeMap::new();
+    for Loaded { names, digest, index } in loaded {
+        let image = store.image(&digest, vec![], vec![])?;
+        store.unpack(&image)?;
+        let held = Held { index, ..Held::of(store, &image) };
+        images.extend(names.into_iter().map(|name| (name, held.clone())));
+    }
+    Ok((images, used))
+}
+
+/// Writes a directory that [`load`] accepts as a tar archive.
+///
+/// # Errors
+/// [`ImageError::Unknown`]; [`ImageError::Io`].
+pub fn pack(dir: &Path, out: impl Write) -> Result<(), ImageError> {
+    if !["oci-layout", "manifest.json"].iter().any(|file| dir.join(file).exists()) {
+        return Err(ImageError::Unknown(dir.to_owned()));
+    }
+    let mut archive = tar::Builder::new(out);
+    archive.sparse(false);
+    archive.append_dir_all(".", dir).and_then(|()| archive.finish()).map_err(ImageError::io(dir))
+}
+
+/// Imports the blobs of a file. Nothing keeps them once the returned lock is released.
+fn put<'a>(store: &'a ImageStore, path: &Path, name: Option<&str>) -> Result<(Locked<'a>, Vec<Loaded>), ImageError> {
     let name = name.map(full_name).transpose()?;
     // Before locking, so that a slow pipe does not block pulls.
     let source = Source::open(store, path)?;
@@ -46,12 +93,7 @@ pub fn load(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<L
         // Report the original error.
         let _ = locked.sweep();
     }
-    let loaded = loaded?;
-    for image in &loaded {
-        locked.mark_loaded(&image.digest)?;
-        locked.name(&image.digest, image.index.as_ref(), image.names.iter().cloned())?;
-    }
-    Ok(loaded)
+    Ok((locked, loaded?))
 }
 
 /// A directory or archive that contains images.

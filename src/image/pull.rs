@@ -1,21 +1,24 @@
 //! Pulls an image from a registry: resolves the name, then downloads the missing layers in parallel and verifies their
-//! digests.
+//! digests. Each layer is requested from peers first.
 //!
 //! A broken connection loses only the bytes in flight. A layer download resumes where it stopped, even after the
 //! process was killed or with another mirror. Credentials are sent only to their own registry. Called by `service`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{TryStreamExt, stream};
 use oci_spec::image::{Descriptor, Digest};
 use parking_lot::Mutex;
 
 use super::failure::Failure;
+use super::peers::Sources;
 use super::policy::{Attached, Needs};
 use super::registries::Registries;
 use super::remote::Remote;
 use super::service::blocking;
+use super::store::Origin;
 use super::{Credentials, Image, ImageError, ImageStore, Use, clients, providers, reference};
 
 /// The maximum number of an image's layers that are downloaded concurrently.
@@ -75,12 +78,22 @@ pub(super) struct Pull<'a> {
     /// The local image that currently has the name.
     pub known: Option<Image>,
     pub meter: &'a Meter,
+    pub peers: Option<Sources<'a>>,
+    /// Starts as true. False while the last registry that was asked has sent the manifest or a definite error.
+    pub is_unanswered: AtomicBool,
 }
 
 impl Pull<'_> {
     /// Downloads, unpacks and names the image.
     pub(super) async fn run(&self) -> Result<(Image, Use), ImageError> {
-        anywhere(self.store, self.name, self.credentials, async |remote| self.from(&remote).await).await
+        anywhere(self.store, self.name, self.credentials, async |remote| self.attempt(&remote).await).await
+    }
+
+    async fn attempt(&self, remote: &Remote) -> Result<(Image, Use), Failure> {
+        self.is_unanswered.store(true, Ordering::Relaxed);
+        let pulled = self.from(remote).await;
+        self.is_unanswered.store(matches!(pulled, Err(Failure::Registry { again: Some(_), .. })), Ordering::Relaxed);
+        pulled
     }
 
     async fn from(&self, remote: &Remote) -> Result<(Image, Use), Failure> {
@@ -91,6 +104,7 @@ impl Pull<'_> {
             return Ok((known.clone(), used));
         }
         let (image, documents) = remote.describe(self.name).await?;
+        self.is_unanswered.store(false, Ordering::Relaxed);
         let attached = check(remote, &image, self.name, self.needs).await?;
         let total = image.manifest.layers().iter().map(Descriptor::size).sum();
         let layers_total = image.manifest.layers().len();
@@ -113,6 +127,9 @@ impl Pull<'_> {
             .try_for_each_concurrent(CONCURRENT_LAYERS, |(layer, diff_id)| {
                 let shared = shared.clone();
                 async move {
+                    if let Some(peers) = &self.peers {
+                        peers.layer(layer).await?;
+                    }
                     remote.layer(self.store, layer, self.meter).await?;
                     let diff_id: Digest = diff_id.parse().map_err(|e| ImageError::damaged(diff_id, e))?;
                     let store = self.store.clone();
@@ -124,8 +141,9 @@ impl Pull<'_> {
             .await?;
         let image = Image::clone(&shared);
         let (store, named, name) = (self.store.clone(), image.clone(), self.name.to_owned());
+        let origin = Origin { public: remote.is_anonymous(), ..Origin::default() };
         blocking(move || {
-            store.lock()?.name(&named.digest, named.indexes.first(), [name])?;
+            store.lock()?.name_as(&named.digest, named.indexes.first(), [name], origin)?;
             store.end_pull(&named.digest)
         })
         .await?;

@@ -57,6 +57,8 @@ pub(super) struct Remote {
     pub(super) image: Reference,
     /// The path of the API, usually `/v2`.
     root: String,
+    /// Whether the connection has a client certificate.
+    has_identity: bool,
 }
 
 /// The fields that distinguish an index from a manifest.
@@ -96,7 +98,12 @@ impl Remote {
         // Skipping verification for one host must not expose the passwords of others.
         let others = if endpoint.unverified { vec![] } else { endpoint.others.clone() };
         let access = Access::new(http, base, repository, credentials.cloned(), others);
-        Ok(Self { access, image, root })
+        Ok(Self { access, image, root, has_identity: endpoint.identity.is_some() })
+    }
+
+    /// Whether everything so far was served without credentials.
+    pub(super) fn is_anonymous(&self) -> bool {
+        !self.has_identity && self.access.is_anonymous()
     }
 
     /// Returns the URL path of an object in the image's repository. For a mirror, it also names the upstream registry.

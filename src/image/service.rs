@@ -7,7 +7,8 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
@@ -15,6 +16,7 @@ use oci_spec::image::{Digest, ImageConfiguration};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::peers::{self, Peers, Sources};
 use super::policy::{Needs, Policy};
 use super::pull::Pull;
 use super::scan::gate::Verdict;
@@ -22,6 +24,8 @@ use super::{Credentials, Image, ImageError, ImageStore, Meter, Use, full_name, p
 
 /// The maximum number of concurrent pulls. It is high enough that one slow registry does not block all of them.
 const CONCURRENT_PULLS: usize = 4;
+/// How long a registry may stay silent before a peer's copy of a public image is used.
+const REGISTRY_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// When to pull an image (Kubernetes' `imagePullPolicy`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -134,6 +138,7 @@ struct Inner {
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Limits concurrent pulls to [`CONCURRENT_PULLS`].
     pulls: Semaphore,
+    peers: OnceLock<Arc<dyn Peers>>,
 }
 
 /// Runs blocking work off the async threads.
@@ -158,7 +163,16 @@ impl ImageService {
     pub fn open(dir: &Path, settings: Settings) -> Result<Self, ImageError> {
         let store = ImageStore::open(dir)?;
         let pulls = Semaphore::new(CONCURRENT_PULLS);
-        Ok(Self(Arc::new(Inner { store, settings, turns: Mutex::default(), pulls })))
+        Ok(Self(Arc::new(Inner { store, settings, turns: Mutex::default(), pulls, peers: OnceLock::new() })))
+    }
+
+    /// Makes the service use the other machines of a cluster. Only the first call has an effect.
+    pub fn connect(&self, peers: Arc<dyn Peers>) {
+        let _ = self.0.peers.set(peers);
+    }
+
+    pub(super) fn peers(&self) -> Option<&dyn Peers> {
+        self.0.peers.get().map(|peers| &**peers)
     }
 
     /// Returns the underlying store.
@@ -175,6 +189,9 @@ impl ImageService {
         let (root, named) = (self.0.store.root().to_owned(), reference(&name)?);
         let needs = blocking(move || Policy::read(&root)?.evaluate(&named)).await?;
         let signers = &needs.signers;
+        if let Some(ready) = Box::pin(self.of_cluster(&name, &needs, &request.meter)).await? {
+            return Ok(ready);
+        }
         if request.policy != PullPolicy::Always
             && let Some(ready) = self.present(&name, &needs).await?
         {
@@ -201,14 +218,41 @@ impl ImageService {
         // The semaphore is never closed.
         let _pull = self.0.pulls.acquire().await;
         request.meter.change(|_| {});
-        let (store, known) = (self.0.store.clone(), name.clone());
-        let known = blocking(move || store.named(&known)).await?;
-        let PullRequest { credentials, meter, .. } = request;
+        let known = self.local(&name).await?.filter(|(_, origin)| !origin.warm).map(|(image, _)| image);
+        let PullRequest { credentials, meter, policy, .. } = request;
         let store = &self.0.store;
-        let pull = Pull { store, name: &name, credentials: &credentials, needs: &needs, known, meter: &meter };
-        let (image, used) = pull.run().await?;
+        let pull = Pull {
+            store,
+            name: &name,
+            credentials: &credentials,
+            needs: &needs,
+            known,
+            meter: &meter,
+            peers: self.peers().map(|all| Sources::new(store, all, &name, peers::TIMEOUT)),
+            is_unanswered: true.into(),
+        };
+        let (image, used) = Box::pin(self.pull(pull, policy)).await?;
         let store = store.clone();
         blocking(move || ready(&store, name, &image, used, &needs)).await
+    }
+
+    /// Runs a pull. Unless the policy demands the registry's answer, a peer may stand in for a registry that is down.
+    async fn pull(&self, pull: Pull<'_>, policy: PullPolicy) -> Result<(Image, Use), ImageError> {
+        let is_down = || policy == PullPolicy::IfNotPresent && pull.is_unanswered.load(Ordering::Relaxed);
+        let impatient = async {
+            tokio::time::sleep(REGISTRY_SILENCE_MAX).await;
+            if is_down() { self.without_registry(pull.name, pull.needs).await } else { None }
+        };
+        let pulled = tokio::select! {
+            pulled = pull.run() => pulled,
+            Some(copied) = impatient => Ok(copied),
+        };
+        match pulled {
+            Err(error @ ImageError::Pull { .. }) if is_down() => {
+                self.without_registry(pull.name, pull.needs).await.ok_or(error)
+            }
+            pulled => pulled,
+        }
     }
 
     /// Returns the machine's own credentials for an image, for a runtime that pulls images itself. They come from the
@@ -221,17 +265,20 @@ impl ImageService {
         Ok(providers::credentials(&self.0.store, image.registry(), image.repository()).await.0)
     }
 
-    fn turn(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
+    pub(super) fn turn(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = self.0.turns.lock();
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(name.to_owned()).or_default().clone()
     }
 
     /// Returns the image with this full name if it is present and has any signature that `needs` requires.
-    async fn present(&self, name: &str, needs: &Needs) -> Result<Option<ReadyImage>, ImageError> {
+    pub(super) async fn present(&self, name: &str, needs: &Needs) -> Result<Option<ReadyImage>, ImageError> {
         let (store, name, needs) = (self.0.store.clone(), name.to_owned(), needs.clone());
         blocking(move || {
-            while let Some(image) = store.named(&name)? {
+            while let Some((image, origin)) = store.with_origin(&name)? {
+                if origin.warm && !origin.cluster {
+                    return Ok(None);
+                }
                 let digests: Vec<&Digest> = image.indexes.iter().chain([&image.digest]).collect();
                 let signers = &needs.signers;
                 if !signers.is_empty() && !signers.have_signed(&store.attached(&image.digest).signatures, &digests) {
@@ -269,8 +316,8 @@ impl ImageService {
     }
 
     /// Collects garbage. Unused data without a name is always removed. If the disk is too full, unused named images are
-    /// removed too, least recently used first. An image that was loaded from a file is never removed, because it
-    /// cannot be pulled again.
+    /// removed too: warm ones first, then the least recently used. An image that was loaded from a file is never
+    /// removed, because it cannot be pulled again.
     ///
     /// # Errors
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
@@ -318,6 +365,11 @@ impl Disk {
         Ok(Self { total: found.f_blocks * found.f_frsize, available: found.f_bavail * found.f_frsize })
     }
 
+    /// Returns the size of the disk.
+    pub fn total(self) -> u64 {
+        self.total
+    }
+
     pub fn available(self) -> u64 {
         self.available
     }
@@ -345,8 +397,10 @@ fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collec
         return Ok(collected);
     }
     let used = locked.used()?;
+    let warm = store.warm()?;
     let idle = |image: &Image| {
-        let last = store.last_use(&image.digest);
+        let is_warm = warm.iter().any(|warm| warm.digest == image.digest);
+        let last = if is_warm { SystemTime::UNIX_EPOCH } else { store.last_use(&image.digest) };
         let idle = SystemTime::now().duration_since(last).is_ok_and(|idle| idle >= settings.idle_min);
         (idle && !used.contains(image.digest.digest()) && !store.is_loaded(&image.digest)).then_some(last)
     };

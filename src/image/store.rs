@@ -3,13 +3,14 @@
 //! ```text
 //!  <root>/blobs/sha256/<hex>   read-only, and verified before it gets this name
 //!         layers/              unpacked layers: see `layers`
-//!         names.json           full image name ──▶ manifest; replaced atomically
+//!         names.json           full image name ──▶ manifest and origin; replaced atomically
 //!         uses/                which images are in use: see `uses`
 //!         partial/             partial downloads: see `parts`
 //!         attached/            signatures and reports from registries, by manifest digest
 //!         loaded/              marks the images that were loaded from a file, by manifest digest
 //!         vetted/              policy data for images that another runtime stores: see `external_policy`
 //!         incoming/            temporary files; emptied on open unless another process holds the lock
+//!         uploads/             archives that a server is receiving for the cluster
 //!         lock                 held to change names or to remove anything
 //! ```
 //! Many processes share a store: every node on this machine, and the CLI. A name never refers to an incomplete image.
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use super::layers::stack;
+use super::peers::is_same_repository;
 use super::platform::configuration;
 use super::policy::Attached;
 use super::providers::Cache;
@@ -96,6 +98,21 @@ struct Named {
     manifest: Digest,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     index: Option<Digest>,
+    /// Earlier versions ignore and drop this.
+    #[serde(default)]
+    origin: Origin,
+}
+
+/// How an image got its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Origin {
+    /// Its registry served it without credentials.
+    pub public: bool,
+    /// It was loaded into the cluster.
+    pub cluster: bool,
+    /// It was copied in advance, and no pod has shown its right to it yet.
+    pub warm: bool,
 }
 
 impl ImageStore {
@@ -210,7 +227,7 @@ impl ImageStore {
     }
 
     /// A document of the store.
-    fn document(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
+    pub(super) fn document(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
         let path = self.blob(digest)?;
         let mut bytes = vec![];
         let file = File::open(&path).map_err(ImageError::io(&path))?;
@@ -218,7 +235,7 @@ impl ImageStore {
         Ok(bytes)
     }
 
-    fn image(&self, digest: &Digest, names: Vec<String>, indexes: Vec<Digest>) -> Result<Image, ImageError> {
+    pub(super) fn image(&self, digest: &Digest, names: Vec<String>, indexes: Vec<Digest>) -> Result<Image, ImageError> {
         let manifest = serde_json::from_slice::<ImageManifest>(&self.document(digest)?);
         let manifest = manifest.map_err(|e| ImageError::damaged(digest, e))?;
         let config = manifest.config().digest().clone();
@@ -232,7 +249,7 @@ impl ImageStore {
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
     pub fn list(&self) -> Result<Vec<Image>, ImageError> {
         let mut by_digest: BTreeMap<String, (Digest, Vec<String>, Vec<Digest>)> = BTreeMap::new();
-        for (name, Named { manifest, index }) in self.names()? {
+        for (name, Named { manifest, index, .. }) in self.names()? {
             let image = by_digest.entry(manifest.to_string()).or_insert_with(|| (manifest, vec![], vec![]));
             image.1.push(name);
             if let Some(index) = index.filter(|index| !image.2.contains(index)) {
@@ -253,6 +270,11 @@ impl ImageStore {
     /// # Errors
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
     pub fn named(&self, full_name: &str) -> Result<Option<Image>, ImageError> {
+        Ok(self.with_origin(full_name)?.map(|(image, _)| image))
+    }
+
+    /// Like [`ImageStore::named`], with the origin of the name.
+    pub(super) fn with_origin(&self, full_name: &str) -> Result<Option<(Image, Origin)>, ImageError> {
         let names = self.names()?;
         let pin = pinned(full_name);
         let is_pinned = |named: &&Named| {
@@ -266,7 +288,46 @@ impl ImageStore {
                 indexes.push(index);
             }
         }
-        self.image(&found.manifest, same().map(|(name, _)| name.clone()).collect(), indexes).map(Some)
+        let image = self.image(&found.manifest, same().map(|(name, _)| name.clone()).collect(), indexes)?;
+        Ok(Some((image, found.origin)))
+    }
+
+    /// Lists the images that have a name in the repository of `name`.
+    pub(super) fn of_repository(&self, name: &str) -> Result<Vec<Image>, ImageError> {
+        let near = self.names()?.into_iter().filter(|(other, _)| is_same_repository(name, other));
+        near.map(|(other, named)| self.image(&named.manifest, vec![other], vec![])).collect()
+    }
+
+    /// Lists the images that are here only because a pod may move to this machine.
+    ///
+    /// # Errors
+    /// [`ImageError::Io`]; [`ImageError::Damaged`].
+    pub fn warm(&self) -> Result<Vec<Image>, ImageError> {
+        let names = self.names()?;
+        if !names.values().any(|named| named.origin.warm) {
+            return Ok(vec![]);
+        }
+        let is_warm = |name: &String| names.get(name).is_some_and(|named| named.origin.warm);
+        Ok(self.list()?.into_iter().filter(|image| image.names.iter().all(is_warm)).collect())
+    }
+
+    /// Removes the selected names, except the last one of an image in use.
+    pub(super) fn remove_names(&self, is_selected: impl Fn(&str, Origin) -> bool) -> Result<(), ImageError> {
+        let selected = || -> Result<Vec<String>, ImageError> {
+            let names = self.names()?.into_iter();
+            Ok(names.filter(|(name, named)| is_selected(name, named.origin)).map(|(name, _)| name).collect())
+        };
+        if selected()?.is_empty() {
+            return Ok(());
+        }
+        let locked = self.lock()?;
+        for name in selected()? {
+            match locked.remove(&name) {
+                Ok(_) | Err(ImageError::InUse(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Finds an image by full name, short name, digest or digest prefix (at least six digits).
@@ -366,12 +427,25 @@ impl Locked<'_> {
         index: Option<&Digest>,
         names: impl IntoIterator<Item = String>,
     ) -> Result<(), ImageError> {
+        self.name_as(manifest, index, names, Origin::default())
+    }
+
+    /// Like [`Locked::name`]. A warm image takes no name from an image that pods may use.
+    pub(super) fn name_as(
+        &self,
+        manifest: &Digest,
+        index: Option<&Digest>,
+        names: impl IntoIterator<Item = String>,
+        origin: Origin,
+    ) -> Result<(), ImageError> {
         // Record a use, because garbage collection removes the least recently used images first.
         self.store.begin_use(manifest)?;
         let mut all = self.store.names()?;
-        let named = Named { manifest: manifest.clone(), index: index.cloned() };
-        all.extend(names.into_iter().map(|name| (name, named.clone())));
-        self.replace_names(&all)
+        let named = Named { manifest: manifest.clone(), index: index.cloned(), origin };
+        let before = all.clone();
+        let is_free = |name: &String| !origin.warm || before.get(name).is_none_or(|known| known.origin.warm);
+        all.extend(names.into_iter().filter(is_free).map(|name| (name, named.clone())));
+        if all == before { Ok(()) } else { self.replace_names(&all) }
     }
 
     fn replace_names(&self, names: &Names) -> Result<(), ImageError> {
@@ -402,6 +476,14 @@ impl Locked<'_> {
     /// See [`ImageStore::is_loaded`].
     pub(super) fn mark_loaded(&self, manifest: &Digest) -> Result<(), ImageError> {
         self.store.replace(&self.store.loaded().join(manifest.digest()), b"")
+    }
+
+    /// Lets garbage collection remove a new image, because it can be fetched again. See [`ImageStore::is_loaded`].
+    pub(super) fn mark_replaceable(&self, manifest: &Digest) -> Result<(), ImageError> {
+        match self.store.attachments().join(manifest.digest()).exists() {
+            true => Ok(()),
+            false => self.keep_attached(manifest, &Attached::default()),
+        }
     }
 
     /// See [`ImageStore::attached`].
