@@ -12,6 +12,8 @@ use super::fields::items;
 pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// The annotation of a mirror pod, which represents a static pod that its node manages.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
+/// In `status.images`, a node lists a warm image under its names, and again with this prefix.
+pub const WARM_PREFIX: &str = "warm:";
 /// The annotation by which a pod chooses its [`Fencing`](crate::failover::Fencing).
 pub const EXCLUSIVE: &str = "phalanx.dev/exclusive";
 /// The annotation that records the cluster's default fencing in a StatefulSet's pod.

@@ -542,6 +542,17 @@ impl Agent {
         shutdown::drain(self, system, grace, handover).await;
     }
 
+    /// Updates the images in the node's status now.
+    pub async fn report_images(&self) {
+        let images = self.images.clone();
+        let _ = tokio::task::spawn_blocking(move || images.list()).await;
+    }
+
+    /// The pods that are assigned to this node.
+    pub fn assigned_pods(&self) -> Vec<Arc<Pod>> {
+        self.assignments.all().into_iter().map(|known| known.pod).collect()
+    }
+
     /// Removes unused images: all of them with `all`, otherwise only while the disk is too full.
     pub async fn collect_images(&self, all: bool) {
         self.images.collect(all).await;

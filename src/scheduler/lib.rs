@@ -15,6 +15,7 @@
 //! | [`profiles`] | the scoring configuration of each `schedulerName` |
 //! | [`gangs`] | pods that start together or not at all |
 //! | [`preemption`], [`budgets`] | the choice of victims, within PodDisruptionBudgets |
+//! | [`successors`] | where pods would go after a failure, for keeping images warm |
 //! | [`devices`] | the allocation of ResourceClaims |
 //! | [`requests`], [`needs`], [`peers`], [`volumes`] | a pod's requirements |
 //!
@@ -44,5 +45,6 @@ pub mod remedies;
 mod reports;
 pub mod state;
 mod strategy;
+pub mod successors;
 
 pub use phalanx_pods::{needs, peers, requests, volumes};

@@ -8,7 +8,8 @@ use tokio::sync::Notify;
 
 use super::Images;
 use crate::AgentConfig;
-use phalanx_image::{Collected, ImageError, ImageService};
+use phalanx_api::meta::WARM_PREFIX;
+use phalanx_image::{Collected, Image, ImageError, ImageService};
 use phalanx_runtime::Runtimes;
 use phalanx_sys::errors::in_one_line;
 
@@ -36,8 +37,13 @@ impl Images {
             }
         };
         images.sort_by_key(|image| Reverse(image.bytes()));
+        let warm = own.store().warm().unwrap_or_default();
+        let marks = |image: &Image| -> Vec<String> {
+            let names = warm.iter().filter(|warm| warm.digest == image.digest).flat_map(|warm| &warm.names);
+            names.map(|name| format!("{WARM_PREFIX}{name}")).collect()
+        };
         let listed = images.iter().take(IMAGES_MAX).map(|image| ContainerImage {
-            names: Some(image.ids().into_iter().chain(image.names.clone()).collect()),
+            names: Some(image.ids().into_iter().chain(image.names.clone()).chain(marks(image)).collect()),
             size_bytes: i64::try_from(image.bytes()).ok(),
         });
         let listed: Vec<ContainerImage> = listed.collect();

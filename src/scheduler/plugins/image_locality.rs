@@ -2,14 +2,18 @@
 //!
 //! [`Images`] is the plugin's part of the snapshot: the largest images of each node, as it reports them. As in
 //! Kubernetes, an image's score depends on its size and on how many nodes have it, so an image on a single node
-//! attracts few pods.
+//! attracts few pods. A node that keeps an image warm for such a pod gets a fixed bonus.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ContainerImage;
+use phalanx_api::meta::WARM_PREFIX;
 
 use super::{Bearing, NodeIndex, Plugin, PodInfo, Snapshot};
+
+/// The bonus for a warm image. It outweighs small differences in load, but not the spreading of replicas.
+const WARM_SCORE: i64 = 20;
 
 const MIB: i64 = 1 << 20;
 /// Smaller images are quick to pull anywhere, and do not count.
@@ -87,6 +91,12 @@ impl Images {
         for score in &mut self.scores {
             *score = ((*score).clamp(LEAST_BYTES, most) - LEAST_BYTES) * 100 / (most - LEAST_BYTES);
         }
+        for on in images.iter().filter_map(|image| self.nodes.get(&*format!("{WARM_PREFIX}{}", full_name(image)))) {
+            for &node in on.keys() {
+                let score = &mut self.scores[node as usize];
+                *score = (*score + WARM_SCORE).min(100);
+            }
+        }
         self.is_drawn = self.scores.iter().any(|score| *score > 0);
         self.shown = Some(Arc::clone(images));
     }
@@ -106,7 +116,7 @@ fn score(snapshot: &Snapshot, _: &PodInfo, weight: i64, left: &[NodeIndex], scor
 }
 
 /// An image's name as nodes report it: `busybox` is `docker.io/library/busybox:latest`.
-fn full_name(image: &str) -> String {
+pub(crate) fn full_name(image: &str) -> String {
     let is_host = |part: &str| part.contains(['.', ':']) || part == "localhost";
     let whole = match image.split_once('/') {
         Some((host, _)) if is_host(host) => image.to_owned(),
@@ -114,7 +124,14 @@ fn full_name(image: &str) -> String {
         None => format!("docker.io/library/{image}"),
     };
     let name = whole.rsplit('/').next().unwrap_or_default();
-    if name.contains([':', '@']) { whole } else { format!("{whole}:latest") }
+    match (name.find(':'), name.find('@')) {
+        // The digest replaces the tag.
+        (Some(tag), Some(digest)) if tag < digest => {
+            format!("{}{}", &whole[..whole.len() - name.len() + tag], &name[digest..])
+        }
+        (None, None) => format!("{whole}:latest"),
+        _ => whole.clone(),
+    }
 }
 
 #[cfg(test)]
@@ -132,6 +149,7 @@ mod tests {
             ("quay.io/a/b", "quay.io/a/b:latest"),
             ("localhost:5000/a:1", "localhost:5000/a:1"),
             ("a@sha256:0", "docker.io/library/a@sha256:0"),
+            ("a:1@sha256:0", "docker.io/library/a@sha256:0"),
         ] {
             assert_eq!(full_name(short), full);
         }

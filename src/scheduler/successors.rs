@@ -1,0 +1,151 @@
+//! Predicts where replicated pods would go if their node failed, so that their images can be kept warm there. Pure.
+//!
+//! One pod of each workload is placed again by the scheduler's own rules, without its node. A node that reports a warm
+//! image is preferred (see [`crate::plugins::image_locality`]), which keeps the prediction stable and makes it come
+//! true. Custom profiles and device claims are not considered.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Node, Pod};
+use phalanx_api::meta::WARM_PREFIX;
+
+use super::core::Snapshot;
+use super::plugins::image_locality::full_name;
+use super::volumes::VolumeView;
+
+/// The controllers that replace a pod on another node.
+const REPLICATED: [&str; 3] = ["ReplicaSet", "StatefulSet", "ReplicationController"];
+/// The number of nodes that are tried for one workload, if the better ones decline.
+const TRIES_MAX: usize = 4;
+
+/// For each node, the full names of the images to keep warm, each with a node that runs it.
+pub type Plan = BTreeMap<String, BTreeMap<String, String>>;
+
+/// The state of a cluster, as far as the prediction needs it.
+#[derive(Debug, Default)]
+pub struct Successors {
+    /// The claims and volumes, which may tie a pod to some nodes.
+    pub volumes: VolumeView,
+    snapshot: Snapshot,
+    nodes: BTreeMap<String, Node>,
+    /// One running pod, by the UID of its controller.
+    workloads: BTreeMap<String, Pod>,
+}
+
+impl Successors {
+    /// Starts with these nodes and no pods.
+    pub fn new(nodes: Vec<Node>) -> Self {
+        let mut all = Self::default();
+        for node in nodes {
+            all.snapshot.upsert_node(&node);
+            all.nodes.insert(node.metadata.name.clone().unwrap_or_default(), node);
+        }
+        all
+    }
+
+    /// Accounts for a pod.
+    pub fn add(&mut self, pod: Pod) {
+        self.snapshot.upsert_pod(&pod);
+        let mut owners = pod.metadata.owner_references.iter().flatten();
+        let owner = owners.find(|owner| owner.controller == Some(true) && REPLICATED.contains(&owner.kind.as_str()));
+        let is_running = pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running");
+        let is_wanted = is_running && pod.metadata.deletion_timestamp.is_none();
+        if let Some(owner) = owner.filter(|_| is_wanted).map(|owner| owner.uid.clone()) {
+            self.workloads.entry(owner).or_insert(pod);
+        }
+    }
+
+    /// Returns the plan. `declines` gets a node and an image, and returns whether the node cannot keep it warm.
+    pub fn plan(mut self, declines: impl Fn(&str, &str) -> bool) -> Plan {
+        let mut plan = Plan::new();
+        for pod in std::mem::take(&mut self.workloads).into_values() {
+            let Some(spec) = &pod.spec else { continue };
+            let Some(from) = &spec.node_name else { continue };
+            let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+            let pulled = containers.filter(|container| container.image_pull_policy.as_deref() != Some("Never"));
+            let images: Vec<String> =
+                pulled.filter_map(|container| container.image.as_deref()).map(full_name).collect();
+            let is_suitable = |node: &str| !images.iter().any(|image| declines(node, image));
+            let Some(node) = self.successor(&pod, from, is_suitable) else { continue };
+            let listed = self.nodes.get(&node).and_then(|node| node.status.as_ref()?.images.as_ref());
+            let has =
+                |name: &String| listed.into_iter().flatten().any(|of| of.names.iter().flatten().any(|n| n == name));
+            for image in images.into_iter().filter(|image| !has(image) || has(&format!("{WARM_PREFIX}{image}"))) {
+                plan.entry(node.clone()).or_default().entry(image).or_insert_with(|| from.clone());
+            }
+        }
+        plan
+    }
+
+    fn successor(&mut self, pod: &Pod, from: &str, is_suitable: impl Fn(&str) -> bool) -> Option<String> {
+        let mut replacement = pod.clone();
+        replacement.spec.as_mut()?.node_name = None;
+        let info = self.snapshot.read(&replacement).with_volumes(self.volumes.needs(&replacement));
+        self.snapshot.remove_pod(&info.uid);
+        let (mut without, mut found) = (vec![from.to_owned()], None);
+        self.snapshot.remove_node(from);
+        while found.is_none() && without.len() <= TRIES_MAX {
+            let Ok(best) = self.snapshot.try_place(&info) else { break };
+            let best = self.snapshot.node_name(best).to_string();
+            if is_suitable(&best) {
+                found = Some(best);
+            } else {
+                self.snapshot.remove_node(&best);
+                without.push(best);
+            }
+        }
+        for node in without.iter().filter_map(|name| self.nodes.get(name)) {
+            self.snapshot.upsert_node(node);
+        }
+        self.snapshot.upsert_pod(pod);
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::core::tests::{cluster, node, place, pod, with};
+
+    const IMAGE: &str = "docker.io/library/web:1";
+
+    fn replica(kind: &str) -> Value {
+        let mut pod = pod("p", json!({"nodeName": "a", "containers": [{"name": "c", "image": "web:1"}]}));
+        let owner = json!({"apiVersion": "apps/v1", "kind": kind, "name": "web", "uid": "web", "controller": true});
+        pod["metadata"]["ownerReferences"] = json!([owner]);
+        pod["status"] = json!({"phase": "Running"});
+        pod
+    }
+
+    fn having(name: &str, images: &[&str]) -> Value {
+        with(node(name, "4", 9), "/status/images", json!([{"names": images, "sizeBytes": 1}]))
+    }
+
+    /// Returns the nodes that are to keep the image warm.
+    fn warmed(nodes: &[Value], pod: Value, declining: &str) -> Vec<String> {
+        let mut all = Successors::new(nodes.iter().map(|node| serde_json::from_value(node.clone()).unwrap()).collect());
+        all.add(serde_json::from_value(pod).unwrap());
+        let plan = all.plan(|node, _| node == declining);
+        assert!(plan.values().all(|images| images.len() == 1 && images[IMAGE] == "a"), "{plan:?}");
+        plan.into_keys().collect()
+    }
+
+    #[test]
+    fn the_successor_is_schedulable_willing_and_then_preferred() {
+        let tainted = with(node("b", "4", 9), "/spec/taints", json!([{"key": "gpu", "effect": "NoSchedule"}]));
+        let mut nodes = [having("a", &[IMAGE]), tainted, node("c", "4", 9), node("d", "4", 9)];
+        assert_eq!(warmed(&nodes, replica("ReplicaSet"), ""), ["c"]);
+        assert_eq!(warmed(&nodes, replica("StatefulSet"), "c"), ["d"]);
+        assert!(warmed(&nodes, replica("DaemonSet"), "").is_empty());
+
+        nodes[3] = having("d", &[IMAGE, &format!("{WARM_PREFIX}{IMAGE}")]);
+        assert_eq!(warmed(&nodes, replica("ReplicaSet"), ""), ["d"]);
+        let replacement = pod("q", json!({"containers": [{"name": "c", "image": "web:1"}]}));
+        assert_eq!(place(&mut cluster(&nodes[1..]), &replacement), "d");
+
+        nodes[3] = having("d", &[IMAGE]);
+        assert!(warmed(&nodes, replica("ReplicaSet"), "c").is_empty(), "it has the image anyway");
+    }
+}
