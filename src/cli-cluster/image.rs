@@ -1,5 +1,6 @@
-//! `phalanx image`: manages the container images on this machine.
+//! `phalanx image`: manages the container images of a cluster, or those on this machine.
 
+mod cluster;
 mod scan;
 
 use std::io;
@@ -23,10 +24,14 @@ use serde_json::{Value, json};
   phalanx image build-layout busybox            Build a busybox image without a registry
   phalanx image load busybox                    Load an OCI layout (directory or tar archive)
   docker save web:1 | gzip > web.tgz; phalanx image load web.tgz
+  phalanx image load web.tgz --kubeconfig prod.yaml    Load into that cluster, for all its nodes
   phalanx image pull registry.example/team/web:1
   phalanx image ls
   phalanx image inspect busybox
   phalanx image scan busybox --db osv --fail-on high
+
+With a kubeconfig, `load`, `ls` and `rm` act on the cluster. With --store, or the directory of a node or of `phalanx \
+up`, they act on the store on this machine, as the other subcommands always do.
 
 Two optional files in the image store configure it: `registries.yaml` (mirrors and certificates, in the k3s format) and \
 `policy.yaml` (which images may run).")]
@@ -88,13 +93,29 @@ pub enum ImageCommand {
     },
 }
 
+impl ImageArgs {
+    /// Whether the command acts on a cluster through its API, and not on a store on this machine.
+    pub fn is_for_cluster(&self, global: &Global) -> bool {
+        let can = matches!(self.command, ImageCommand::Load { .. } | ImageCommand::Ls | ImageCommand::Rm { .. });
+        can && self.store.is_none() && cluster::is_selected(global)
+    }
+}
+
 /// Runs the command.
 pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
+    if args.is_for_cluster(global) {
+        return cluster::run(args.command, global).await;
+    }
     let cluster = global.directory();
     let adds = matches!(args.command, ImageCommand::Load { .. } | ImageCommand::Pull { .. });
     // Not an error, because images may be added before a node's first start.
     if let Some(warning) = (adds && args.store.is_none()).then(|| unused_store(&cluster)).flatten() {
         warn(&warning);
+    } else if args.store.is_none()
+        && !matches!(args.command, ImageCommand::BuildLayout { .. })
+        && cluster::is_selected(global)
+    {
+        warn(&format!("warning: this command uses {} on this machine, not the cluster", images(&cluster).display()));
     }
     let dir = args.store.unwrap_or_else(|| images(&cluster));
     let form = global.output();
@@ -108,17 +129,22 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Whether `dir` is a node's directory or that of a local cluster.
+fn has_nodes(dir: &Path) -> bool {
+    let is_cluster = std::fs::read_dir(dir.join("nodes")).is_ok_and(|mut nodes| nodes.next().is_some());
+    is_cluster || NodeDir(dir.to_owned()).node_file().exists()
+}
+
 /// Returns a warning if `dir` is neither a node's directory nor that of a local cluster.
 fn unused_store(dir: &Path) -> Option<String> {
-    let has_nodes = std::fs::read_dir(dir.join("nodes")).is_ok_and(|mut nodes| nodes.next().is_some());
-    if has_nodes || NodeDir(dir.to_owned()).node_file().exists() {
+    if has_nodes(dir) {
         return None;
     }
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     Some(format!(
         "warning: images are stored only in {} on this machine, which no node uses. They are not sent to a cluster.\n\
-         For a running cluster, repeat this command on each node's machine with that node's --dir, or push the image \
-         to a registry. A node that you start with --dir {} will find them.",
+         For a running cluster, run `image load` with its --kubeconfig, or push the image to a registry. \
+         A node that you start with --dir {} will find them.",
         images(&dir).display(),
         dir.display()
     ))

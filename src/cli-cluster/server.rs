@@ -13,6 +13,7 @@ use phalanx_cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine}
 use phalanx_cluster::launcher::restart::{self, Restarts};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::{CniDirs, Containers, DefaultRuntime};
+use phalanx_cluster::member::images::WarmImageArgs;
 use phalanx_cluster::member::node_settings::NodeSettings;
 use phalanx_cluster::member::pod_paths::PodPathArgs;
 use phalanx_cluster::member::witness::Witness;
@@ -168,6 +169,10 @@ pub struct MemberArgs {
     /// How pod traffic reaches other machines.
     #[command(flatten)]
     pub pod_paths: PodPathArgs,
+
+    /// Images for pods that may move here.
+    #[command(flatten)]
+    pub warm_images: WarmImageArgs,
 
     /// HTTP and HTTPS ports for Ingress traffic, open only while Ingresses exist, or `off`
     #[arg(long, value_name = "HTTP,HTTPS", default_value_t)]
@@ -360,6 +365,7 @@ async fn run_to_its_end(
     let dir = NodeDir(std::path::absolute(global.directory_of_member())?);
     let name = args.node(&dir)?;
     args.pod_paths.keep(&dir).map_err(CliError::new)?;
+    args.warm_images.keep(&dir).map_err(CliError::new)?;
     let join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
     let advertised = addresses::advertised(&dir, args.advertise_address, endpoint, tls_sans)?;
     let config = MemberConfig {

@@ -115,7 +115,7 @@ pub enum Command {
     Agent(agent::AgentArgs),
     /// Terminate a node's pods gracefully before its machine powers off
     Shutdown(shutdown::ShutdownArgs),
-    /// Manage the container images on this machine
+    /// Manage the container images of a cluster or of this machine
     #[cfg(target_os = "linux")]
     Image(image::ImageArgs),
 
@@ -322,13 +322,13 @@ impl Command {
 impl Command {
     /// Returns `Some` if the command must enter the user namespace of rootless pods, and `Some(true)` if it should also
     /// create that namespace.
-    fn user_namespace(&self) -> Option<bool> {
+    fn user_namespace(&self, global: &Global) -> Option<bool> {
         let runtime = match self {
             Self::Server(args) if args.command.is_some() => return None,
             Self::Server(args) => args.member.runtime,
             Self::Agent(args) => args.member.runtime,
             Self::Up(args) => args.runtime,
-            Self::Image(_) => return Some(true),
+            Self::Image(args) => return (!args.is_for_cluster(global)).then_some(true),
             Self::Down(_) | Self::Chaos(_) => return Some(false),
             _ => return None,
         };
@@ -369,7 +369,7 @@ pub fn main() -> ExitCode {
         phalanx_sys::keep_little();
     }
     #[cfg(target_os = "linux")]
-    if let Some(make) = cli.command.user_namespace() {
+    if let Some(make) = cli.command.user_namespace(&cli.global) {
         // The kernel requires a single-threaded process here. On failure, nodes report why their pods are not isolated.
         let dir = cli.command.directory(&cli.global);
         if let Err(why) = phalanx_rootless::enter(&phalanx_cluster::layout::pod_host(&dir), make) {

@@ -29,6 +29,7 @@ use super::admin::ANSWER_DEADLINE;
 use super::admin::status::{NodeAnswer, merge};
 use super::api_server::shared_address::Sockets;
 use super::failover::fencing;
+use super::member::images;
 use super::member::metrics::MetricsRequest;
 use super::member::server::Server;
 use super::member::supervision::{Fatal, Supervision};
@@ -43,8 +44,8 @@ use phalanx_api::Status;
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_gateway::{
-    Audit, ByteStream, ClusterView, Extras, Gateway, GatewayConfig, GatewayHandle, Issuers, JoinHandler, Listen,
-    LogRequest, NodeAccess, SharedAddress, Streams, Way,
+    Audit, ByteStream, ClusterView, Extras, Gateway, GatewayConfig, GatewayHandle, ImageRequest, Issuers, JoinHandler,
+    Listen, LogRequest, NodeAccess, SharedAddress, Streams, Way,
 };
 use phalanx_node::Agent;
 use phalanx_node::usage::{NodeUsage, PastUsage};
@@ -435,6 +436,10 @@ impl ClusterView for View {
     /// Returns `None` while this member is still starting.
     async fn figures(&self) -> Option<String> {
         NodeAccess::figures(self, self.transport.node()).await.ok()
+    }
+
+    async fn images(&self, request: ImageRequest) -> Result<Value, Status> {
+        images::manage(&self.transport, request).await
     }
 
     async fn remove_member(&self, name: &str, force: bool) -> Result<Value, Status> {

@@ -12,6 +12,7 @@ pub(crate) mod agent;
 pub mod containers;
 mod error;
 pub mod identity;
+pub mod images;
 pub(crate) mod metrics;
 pub mod node_settings;
 mod pod_encryption;

@@ -21,6 +21,7 @@
 //!     ├── watch         streams of events
 //!     ├── history       past states of objects
 //!     ├── why           explains what blocks an object
+//!     ├── images        loads images into the cluster
 //!     ├── logs          container logs, from the node
 //!     ├── proxy         HTTP to pods, services and nodes; kubelet, cadvisor: the kubelet's endpoints;
 //!     │                 kubelets: the same on each node's port
@@ -79,6 +80,7 @@ pub mod fuzzing;
 mod health;
 mod history;
 mod identity;
+mod images;
 mod impersonation;
 mod kubelet;
 mod kubelets;
@@ -115,6 +117,7 @@ pub use audit::{Audit, AuditError};
 pub use callout::Callout;
 pub use certificates::Certificates;
 pub use identity::Identity;
+pub use images::ImageRequest;
 pub use kubelets::Kubelets;
 pub use oidc::{AuthenticationError, Issuers};
 pub use process::process_metrics;
@@ -218,6 +221,12 @@ pub trait ClusterView: Send + Sync + 'static {
     /// `DELETE /phalanx/v1/members/NAME?force=true`: permanently removes a member from the cluster.
     async fn remove_member(&self, name: &str, force: bool) -> Result<serde_json::Value, Status> {
         let _ = (name, force);
+        Err(Status::method_not_allowed())
+    }
+
+    /// `/phalanx/v1/images`: loads, lists and removes the cluster's own images.
+    async fn images(&self, request: ImageRequest) -> Result<serde_json::Value, Status> {
+        let _ = request;
         Err(Status::method_not_allowed())
     }
 }

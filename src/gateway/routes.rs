@@ -12,7 +12,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
 use axum::response::Response;
-use axum::routing::{delete, get, post};
+use axum::routing::{any, delete, get, post};
 use axum::{Extension, Router};
 use hyper::Method;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
@@ -35,8 +35,8 @@ use super::request::{self, Query, ResourceRequest, Target, Verb};
 use super::requests::{Counted, Requests};
 use super::user::User;
 use super::{
-    ClusterView, JoinHandler, NodeAccess, Patience, bearer, health, history, openid, origin, pretty, process, protobuf,
-    proxy, respond, state, why,
+    ClusterView, JoinHandler, NodeAccess, Patience, bearer, health, history, images, openid, origin, pretty, process,
+    protobuf, proxy, respond, state, why,
 };
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
@@ -191,6 +191,7 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .route("/phalanx/v1/status", get(cluster_status))
         .route("/phalanx/v1/tree", get(cluster_tree))
         .route("/phalanx/v1/members/{name}", delete(remove_member))
+        .route(images::PATH, any(images::answer))
         .route("/phalanx/v1/why/{*path}", get(why::answer))
         .route("/console", get(console_page))
         .route("/console/", get(console_page))
@@ -258,7 +259,7 @@ async fn remove_member(
 
 /// Authorizes a Phalanx-specific path and acquires a permit. Allowed for administrators, and by roles that name the
 /// path.
-async fn allowed(gate: &Gate, peer: &Peer, headers: &HeaderMap, verb: &str, path: &str) -> Result<Place, Status> {
+pub async fn allowed(gate: &Gate, peer: &Peer, headers: &HeaderMap, verb: &str, path: &str) -> Result<Place, Status> {
     let by = shown(gate, peer, headers).await?;
     let user = gate.authorizer.effective_user(by.clone(), headers).await?;
     let allowed = gate.authorizer.path(&user, verb, path).await;
@@ -275,7 +276,7 @@ async fn allowed(gate: &Gate, peer: &Peer, headers: &HeaderMap, verb: &str, path
     gate.place(&user, &Ask::Path { verb, path }).await
 }
 
-fn answer_value(answer: Result<serde_json::Value, Status>) -> Response {
+pub fn answer_value(answer: Result<serde_json::Value, Status>) -> Response {
     match answer {
         Ok(value) => respond::value(200, Encoding::Json, &value),
         Err(status) => respond::status(&status),

@@ -10,6 +10,7 @@ mod ends;
 mod events;
 mod faults;
 mod fencing;
+mod images;
 mod ingress;
 mod joining;
 mod lifecycle;

@@ -53,7 +53,7 @@ pub(crate) async fn start(
     }
     // Rootless pods are in a network that the host cannot reach.
     let near = network.as_ref().filter(|network| !network.reach.is_apart());
-    let config = AgentConfig {
+    let agent_config = AgentConfig {
         host_ip,
         inner_ip: near.and_then(|network| network.isolated.network.inner_ip()),
         labels: member.server.iter().flat_map(|_| of_servers.clone()).chain(of_up).collect(),
@@ -80,7 +80,7 @@ pub(crate) async fn start(
     let filter = network.map(|network| network.filter);
     let (transport, roster) = (&member.transport, &member.roster);
     let control = RemoteControlPlane::new(transport.clone(), member.leases.status(), roster.servers());
-    let agent = Agent::with_options(config, settings.agent_options(), runtimes, control)
+    let agent = Agent::with_options(agent_config, settings.agent_options(), runtimes, control)
         .map_err(|error| MemberError::Agent(error.into()))?;
     let lease = agent.lease();
     member.leases.inherit(|| lease.left_ms());
@@ -91,6 +91,8 @@ pub(crate) async fn start(
     token_key::serve(member, &agent);
     agent.remove_leftovers();
     agent.collect_networks().await;
+    #[cfg(feature = "containers")]
+    supervision.add(super::tree::MEMBER, vec![super::images::child(member, &agent, config)?]).await?;
     supervision.start(agent.tree()).await?;
     logs::serve(transport, &agent, roster.servers());
     streams::serve(transport, &agent, roster.servers());

@@ -16,6 +16,7 @@
 //! ├── sharding (S)          on the leader: places the actors of embedding programs
 //! ├── leadership (S)        on the leader: node actors, scheduler, controllers; see `roles`
 //! ├── virtual-ip (S)        follows the setting, and holds the address on the leader
+//! ├── images (P)            the catalog of loaded images, their copies, and warm images
 //! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
 //! └── endpoints, discovery, actors-access     only in embedding programs; see `embedded`
 //! agent (P)                 pods and their containers; see `phalanx_node`

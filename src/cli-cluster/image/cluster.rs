@@ -1,0 +1,163 @@
+//! `image load`, `ls` and `rm` for a cluster that a kubeconfig selects.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use phalanx_cli_base::client::{ApiClient, JSON, Payload};
+use phalanx_cli_base::columns::align;
+use phalanx_cli_base::error::{draws, print, warn};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text::{self, query};
+use phalanx_cli_base::{CliError, Global, Output};
+use phalanx_cluster::layout::ClusterDir;
+use phalanx_image::peers::Catalog;
+use phalanx_image::{full_name, load};
+use serde_json::{Value, json};
+
+use super::{ImageCommand, has_nodes, size};
+
+const PATH: &str = "/phalanx/v1/images";
+/// An archive is sent in pieces of this size, each in its own request.
+const PIECE_BYTES: u64 = 2 << 20;
+
+/// Whether the flags and the environment select a cluster, and not the directory of a node or of `phalanx up`.
+pub(super) fn is_selected(global: &Global) -> bool {
+    let is_set = |variable: &str| std::env::var_os(variable).is_some_and(|value| !value.is_empty());
+    let by_variable = is_set("KUBECONFIG") && global.dir.is_none() && !is_set("PHALANX_DIR");
+    let is_named = by_variable || global.kubeconfig.is_some() || global.context.is_some();
+    selects(&global.directory(), &global.kubeconfigs(), is_named)
+}
+
+fn selects(dir: &Path, kubeconfigs: &[PathBuf], is_named: bool) -> bool {
+    if !is_named {
+        return !has_nodes(dir) && kubeconfigs.iter().any(|file| file.exists());
+    }
+    // The nodes of `phalanx up` share the store in its directory.
+    let own = dir.join("kubeconfig").canonicalize().ok().filter(|_| ClusterDir(dir.into()).cluster_file().exists());
+    !matches!(kubeconfigs, [file] if own.is_some() && file.canonicalize().ok() == own)
+}
+
+pub(super) async fn run(command: ImageCommand, global: &Global) -> Result<(), CliError> {
+    let client = ApiClient::connect(global).await?;
+    let done = match command {
+        ImageCommand::Load { path, name } => upload(&client, path, name).await,
+        ImageCommand::Rm { images } => remove(&client, &images).await,
+        _ => list(&client, global.output()).await,
+    };
+    done.map_err(|error| match error {
+        CliError::Server { code: 404, .. } => CliError::new(format!(
+            "{} cannot store images: upgrade its servers, or run this command on each machine with its node's --dir",
+            client.server
+        )),
+        error => error,
+    })
+}
+
+async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Result<(), CliError> {
+    let name = name.as_deref().map(full_name).transpose().map_err(CliError::new)?.unwrap_or_default();
+    let unreadable = |error: io::Error| CliError::new(format!("{}: {error}", path.display()));
+    let mut packing = None;
+    let mut source: Box<dyn Read + Send> = if path.as_os_str() == "-" {
+        Box::new(io::stdin())
+    } else if path.is_dir() {
+        let ((reader, writer), dir) = (io::pipe()?, path.clone());
+        packing = Some(tokio::task::spawn_blocking(move || load::pack(&dir, writer)));
+        Box::new(reader)
+    } else {
+        Box::new(std::fs::File::open(&path).map_err(unreadable)?)
+    };
+    let progress = Progress::start(format!("sending {} to {}", path.display(), client.server));
+    // The first piece is empty, so that a user without permission gets the error before anything is sent.
+    let (mut upload, mut offset, mut body) = (String::new(), 0_u64, Vec::new());
+    loop {
+        let at = format!("{PATH}{}", query(&[("upload", &upload), ("offset", &offset.to_string())]));
+        offset += body.len() as u64;
+        let stored = client.request("PUT", &at, JSON, Payload { media_type: "application/octet-stream", body }).await?;
+        stored["upload"].as_str().unwrap_or_default().clone_into(&mut upload);
+        if draws(&io::stderr()) {
+            progress.set(format!("sending {} to {}: {}", path.display(), client.server, size(offset)));
+        }
+        let read = tokio::task::spawn_blocking(move || {
+            let mut piece = Vec::new();
+            source.by_ref().take(PIECE_BYTES).read_to_end(&mut piece).map(|_| (source, piece))
+        });
+        (source, body) = read.await.map_err(CliError::new)?.map_err(unreadable)?;
+        if body.is_empty() {
+            break;
+        }
+    }
+    if let Some(packing) = packing {
+        packing.await.map_err(CliError::new)?.map_err(CliError::new)?;
+    }
+    progress.set("verifying the images and copying them to all servers");
+    let at = format!("{PATH}{}", query(&[("upload", &upload), ("name", &name)]));
+    let loaded = client.request("POST", &at, JSON, Payload::default()).await?;
+    drop(progress);
+    for warning in texts(&loaded["warnings"]) {
+        warn(&format!("warning: {warning}"));
+    }
+    texts(&loaded["names"]).try_for_each(|name| print(&format!("{name} loaded into the cluster\n")))
+}
+
+async fn remove(client: &ApiClient, images: &[String]) -> Result<(), CliError> {
+    for image in images {
+        let at = format!("{PATH}{}", query(&[("name", image)]));
+        let removed = client.request("DELETE", &at, JSON, Payload::default()).await?;
+        texts(&removed["names"]).try_for_each(|name| print(&format!("{name} removed from the cluster\n")))?;
+    }
+    Ok(())
+}
+
+async fn list(client: &ApiClient, form: Output) -> Result<(), CliError> {
+    let Catalog { images, .. } = serde_json::from_value(client.get(PATH).await?)?;
+    let mut rows = vec![["LOADED IMAGE", "DIGEST", "SIZE", "UNPACKED", "PLATFORM"].map(str::to_owned).to_vec()];
+    let mut all = Vec::new();
+    for (name, held) in &images {
+        let (whole, digits) = (held.manifest.to_string(), held.manifest.digest());
+        let digest = if form == Output::Wide { whole.as_str() } else { digits.get(..12).unwrap_or(digits) };
+        let (bytes, unpacked) = (held.bytes, held.unpacked_bytes);
+        rows.push(vec![name.clone(), digest.to_owned(), size(bytes), size(unpacked), held.platform.clone()]);
+        all.push(json!({
+            "names": [name], "digest": whole, "bytes": bytes, "unpackedBytes": unpacked, "platform": held.platform,
+        }));
+    }
+    print(&match form {
+        Output::Json => text::json(&json!(all))?,
+        Output::Yaml => text::yaml(&json!(all))?,
+        Output::Name => images.keys().map(|name| format!("{name}\n")).collect(),
+        Output::Text | Output::Wide | Output::Template(_) => align(&rows),
+    })
+}
+
+fn texts(list: &Value) -> impl Iterator<Item = &str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kubeconfig_selects_the_cluster_and_a_directory_its_store() {
+        let place = tempfile::tempdir().unwrap();
+        let [up, node, laptop, empty] = ["up", "node", "laptop", "empty"].map(|name| place.path().join(name));
+        std::fs::create_dir_all(up.join("nodes/n1")).unwrap();
+        for (dir, file) in [(&up, "cluster.json"), (&node, "node.json"), (&laptop, "other")] {
+            std::fs::create_dir_all(dir).unwrap();
+            std::fs::write(dir.join(file), "{}").unwrap();
+            std::fs::write(dir.join("kubeconfig"), "").unwrap();
+        }
+        for (dir, of, is_named, expected) in [
+            (&up, &up, false, false),
+            (&up, &up, true, false),
+            (&up, &laptop, true, true),
+            (&node, &node, false, false),
+            (&node, &node, true, true),
+            (&laptop, &laptop, false, true),
+            (&empty, &laptop, true, true),
+            (&empty, &empty, false, false),
+        ] {
+            assert_eq!(selects(dir, &[of.join("kubeconfig")], is_named), expected, "{dir:?} {of:?} {is_named}");
+        }
+    }
+}

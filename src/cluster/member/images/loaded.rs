@@ -1,0 +1,288 @@
+//! The images that are loaded into the cluster.
+//!
+//! ```text
+//! pieces ──▶ an upload file ──▶ verified ──▶ the catalog ──▶ announced to all nodes ──▶ copied to all servers
+//! ```
+//! The catalog is one key of the store. The images themselves are in the image store of every server, and a server that
+//! is new or was down copies them later. An agent fetches an image when a pod needs it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use phalanx_gateway::ImageRequest;
+use phalanx_image::peers::{Catalog, Held};
+use phalanx_image::{Disk, ImageService, full_name, load};
+use phalanx_store::{Consistency, Store, Txn};
+use phalanx_sys::errors::{Cause, in_one_line};
+use phalanx_transport::{AskError, Remote};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::peers::{ASK_TIMEOUT, Edition, Latest, Link};
+use super::sharing::uses;
+use super::warm::each;
+use super::{LOAD_TIMEOUT, Manage, PATH};
+use crate::member::server::Server;
+use crate::membership::roster::for_servers;
+
+const KEY: &str = "/phalanx/images";
+/// The number of names in the catalog, which every node receives whole.
+const NAMES_MAX: usize = 2_000;
+/// How often a change of the catalog is retried after a concurrent one.
+const WRITE_TRIES_MAX: usize = 16;
+/// An upload that gets no piece for this long is deleted.
+const UPLOAD_KEPT: Duration = Duration::from_secs(600);
+/// The free space that loading needs, as a multiple of the archive: its blobs and their unpacked layers.
+const SPACE_FACTOR: u64 = 3;
+/// How often a node compares its images with the catalog, and how soon after a failure.
+const ROUND: Duration = Duration::from_secs(60);
+const ROUND_RETRY: Duration = Duration::from_secs(5);
+
+/// Asks a server to copy these images now. Only servers may send it.
+#[derive(Serialize, Deserialize)]
+struct Hold(BTreeMap<String, Held>);
+
+impl Remote for Hold {
+    const NAME: &'static str = "Hold";
+    type Reply = Result<(), String>;
+}
+
+/// Removes the images that have left the catalog. On a server, also copies those that are missing.
+pub(super) async fn keep(link: Arc<Link>, images: ImageService) {
+    let (mut known, mut reported) = (link.known.subscribe(), None);
+    loop {
+        let catalog = known.borrow_and_update().as_ref().map(|known| known.catalog.clone());
+        let mut failure = None;
+        if let Some(catalog) = catalog {
+            failure = images.remove_unlisted(catalog.clone()).await.err();
+            if link.is_server() {
+                for (name, held) in &catalog.images {
+                    // An outdated catalog would restore a version that was just replaced.
+                    if !known.has_changed().unwrap_or(true) {
+                        failure = images.hold(name, held).await.err().or(failure);
+                    }
+                }
+            }
+        }
+        let dir = uploads(&images);
+        let _ = tokio::task::spawn_blocking(move || remove_abandoned(&dir)).await;
+        let failure = failure.map(|error| in_one_line(&error));
+        if let Some(error) = failure.as_deref().filter(|_| failure != reported) {
+            tracing::warn!(error, "cannot update the copies of the cluster's loaded images; retrying");
+        }
+        reported = failure;
+        let _ = tokio::time::timeout(if reported.is_some() { ROUND_RETRY } else { ROUND }, known.changed()).await;
+    }
+}
+
+fn uploads(images: &ImageService) -> PathBuf {
+    images.dir().join("uploads")
+}
+
+fn remove_abandoned(dir: &Path) {
+    for file in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let written = file.metadata().and_then(|metadata| metadata.modified());
+        if written.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > UPLOAD_KEPT)) {
+            let _ = fs::remove_file(file.path());
+        }
+    }
+}
+
+/// A server's part in loading images.
+struct Loader {
+    link: Arc<Link>,
+    server: Arc<Server>,
+    /// `None` if the server does not isolate pods.
+    images: Option<ImageService>,
+}
+
+/// Registers a server's handlers.
+pub(super) fn serve(link: &Arc<Link>, server: &Arc<Server>, images: Option<ImageService>) {
+    let loader = Arc::new(Loader { link: link.clone(), server: server.clone(), images });
+    let own = loader.clone();
+    link.transport.serve(PATH, move |_, Latest { known }: Latest| {
+        let own = own.clone();
+        async move {
+            let edition = own.read().await.map_err(|error| in_one_line(&*error))?;
+            Ok(Some(edition).filter(|edition| Some(edition.changed) != known))
+        }
+    });
+    let (own, servers) = (loader.clone(), link.roster.servers());
+    link.transport.serve(PATH, move |peer, Hold(images): Hold| {
+        let (own, allowed) = (own.clone(), for_servers(&servers, &peer.node));
+        async move {
+            allowed?;
+            Ok(own.hold(&images).await.map_err(|error| in_one_line(&*error)))
+        }
+    });
+    let servers = link.roster.servers();
+    link.transport.serve(PATH, move |peer, Manage(request): Manage| {
+        let (own, allowed) = (loader.clone(), for_servers(&servers, &peer.node));
+        async move {
+            allowed?;
+            Ok(own.manage(request).await.map(|reply| reply.to_string()).map_err(|error| in_one_line(&*error)))
+        }
+    });
+}
+
+impl Loader {
+    async fn manage(&self, request: ImageRequest) -> Result<Value, Cause> {
+        match request {
+            ImageRequest::List => Ok(json!(self.read().await?.catalog)),
+            ImageRequest::Append { upload, offset, bytes } => self.append(upload, offset, bytes).await,
+            ImageRequest::Load { upload, name } => self.load(&upload, name).await,
+            ImageRequest::Remove { name } => self.remove(&name).await,
+            _ => Err("this server does not know the request".into()),
+        }
+    }
+
+    async fn append(&self, upload: String, offset: u64, bytes: Bytes) -> Result<Value, Cause> {
+        let (is_new, me) = (upload.is_empty(), self.link.transport.node().to_string());
+        let upload = if is_new { format!("{me}:{}", Uuid::new_v4()) } else { upload };
+        let (path, dir, link) = (self.upload(&upload)?, uploads(self.images()?), self.link.clone());
+        let write = move || -> Result<(), Cause> {
+            fs::create_dir_all(&dir)?;
+            let file = File::options().write(true).create_new(is_new).mode(0o600).open(&path);
+            let file = file.map_err(|error| format!("cannot continue the upload on {me}: {error}; start it again"))?;
+            if offset > file.metadata()?.len() {
+                return Err("a piece of the upload is missing; start it again".into());
+            }
+            // The store of the cluster is usually on the same disk.
+            let (disk, size) = (Disk::of(&dir)?, offset + bytes.len() as u64);
+            if disk.available() < link.reserve_bytes(disk.total()).saturating_add(size * SPACE_FACTOR) {
+                fs::remove_file(&path)?;
+                let free_mib = disk.available() >> 20;
+                return Err(format!(
+                    "server {me} has only {free_mib} MiB of free disk space, and the image would bring it too close to its eviction threshold; free some space there"
+                )
+                .into());
+            }
+            Ok(file.write_all_at(&bytes, offset)?)
+        };
+        tokio::task::spawn_blocking(write).await??;
+        Ok(json!({"upload": upload}))
+    }
+
+    async fn load(&self, upload: &str, name: String) -> Result<Value, Cause> {
+        let (path, store) = (self.upload(upload)?, self.images()?.store().clone());
+        let import = move || {
+            let imported = load::import(&store, &path, Some(name.as_str()).filter(|name| !name.is_empty()));
+            let _ = fs::remove_file(&path);
+            imported.map_err(|error| in_one_line(&error).replace(&path.display().to_string(), "the archive"))
+        };
+        let (images, _used) = tokio::task::spawn_blocking(import).await??;
+        self.change(&images, |catalog| {
+            catalog.images.extend(images.clone());
+            match catalog.images.len() > NAMES_MAX {
+                true => Err(format!("a cluster holds at most {NAMES_MAX} loaded images; remove some with `image rm`")),
+                false => Ok(()),
+            }
+        })
+        .await?;
+        let (transport, me) = (&self.link.transport, self.link.transport.node().to_string());
+        let mut others = self.link.roster.servers().borrow().clone();
+        others.retain(|server| *server != me);
+        let hold = Hold(images);
+        let mut copies = Vec::new();
+        for server in others {
+            let asked = transport.is_connected(&server).then(|| transport.ask(&server, PATH, &hold, LOAD_TIMEOUT));
+            copies.push(async move {
+                let Some(asked) = asked else {
+                    return Some(format!("server {server} is down, and will copy it later"));
+                };
+                let why = match asked.await {
+                    Ok(held) => held.err()?,
+                    Err(AskError::NoProc { .. }) => "it runs an earlier version".to_owned(),
+                    Err(error) => error.to_string(),
+                };
+                Some(format!("server {server} has no copy yet: {why}"))
+            });
+        }
+        let warnings: Vec<String> = join_all(copies).await.into_iter().flatten().collect();
+        Ok(json!({"names": hold.0.keys().collect::<Vec<_>>(), "warnings": warnings}))
+    }
+
+    async fn remove(&self, name: &str) -> Result<Value, Cause> {
+        let (name, mut user) = (full_name(name)?, None);
+        each(&self.server.registry(), |pod: Pod| {
+            let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+            if !matches!(phase, Some("Succeeded" | "Failed")) && uses(&pod, &name) {
+                user = pod.metadata.namespace.zip(pod.metadata.name);
+            }
+        })
+        .await?;
+        let removed = name.clone();
+        self.change(&BTreeMap::new(), move |catalog| match (catalog.images.remove(&removed), &user) {
+            (None, _) => Err(format!("no image {removed} is loaded into the cluster")),
+            (_, Some((namespace, pod))) => {
+                Err(format!("image {removed} is in use by pod {namespace}/{pod}: delete the pods that need it first"))
+            }
+            _ => Ok(()),
+        })
+        .await?;
+        Ok(json!({"names": [name]}))
+    }
+
+    /// Changes the catalog, and waits until the nodes know. `added` must be in this server's store.
+    async fn change(
+        &self,
+        added: &BTreeMap<String, Held>,
+        change: impl Fn(&mut Catalog) -> Result<(), String>,
+    ) -> Result<(), Cause> {
+        for _ in 0..WRITE_TRIES_MAX {
+            let Edition { changed, mut catalog, .. } = self.read().await?;
+            change(&mut catalog)?;
+            let written = self.server.store.txn(Txn::replace(KEY, serde_json::to_vec(&catalog)?, changed)).await?;
+            if !written.succeeded {
+                continue;
+            }
+            let edition = Edition { changed: written.revision, read: written.revision, catalog };
+            self.link.learn(edition.clone());
+            // The others request the images as soon as they know them.
+            self.hold(added).await?;
+            let (transport, members) = (&self.link.transport, self.link.roster.members().borrow().clone());
+            let mut announced = Vec::new();
+            for member in members.iter().filter(|member| transport.is_connected(&member.name)) {
+                announced.push(transport.ask(&member.name, PATH, &edition, ASK_TIMEOUT));
+            }
+            // A node that misses this requests the catalog later.
+            join_all(announced).await;
+            return Ok(());
+        }
+        Err("too many images are being loaded at once; run the command again".into())
+    }
+
+    /// Reads the catalog. A stale one would make nodes delete the latest images.
+    async fn read(&self) -> Result<Edition, Cause> {
+        let (found, read) = self.server.store.get(KEY, Consistency::Linearizable).await?;
+        let Some(found) = found else { return Ok(Edition { changed: 0, read, catalog: Catalog::default() }) };
+        Ok(Edition { changed: found.mod_revision, read, catalog: serde_json::from_slice(&found.value)? })
+    }
+
+    async fn hold(&self, images: &BTreeMap<String, Held>) -> Result<(), Cause> {
+        for (name, held) in images {
+            let store = self.images()?;
+            store.hold(name, held).await?;
+        }
+        Ok(())
+    }
+
+    fn images(&self) -> Result<&ImageService, String> {
+        let me = self.link.transport.node();
+        self.images.as_ref().ok_or_else(|| format!("server {me} runs pods as plain processes and has no image store"))
+    }
+
+    /// Returns the file of an upload.
+    fn upload(&self, id: &str) -> Result<PathBuf, String> {
+        let uuid = id.split_once(':').and_then(|(_, uuid)| Uuid::parse_str(uuid).ok());
+        Ok(uploads(self.images()?).join(uuid.ok_or_else(|| format!("{id:?} is not the ID of an upload"))?.to_string()))
+    }
+}
