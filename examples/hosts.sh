@@ -110,7 +110,7 @@ on h1 "$phalanx" status
 
 say "load an image without a registry"
 on h1 "$phalanx" image build-layout "$dir/busybox"
-for h in h1 h2 h3; do on "$h" "$phalanx" image load "$dir/busybox"; done
+on h1 "$phalanx" image load "$dir/busybox" --kubeconfig "$dir/h1/kubeconfig"
 
 say "a Deployment, its Service and its DNS name"
 manifests v1 | on h1 "$phalanx" apply -f -
