@@ -1,8 +1,9 @@
 //! The global flags, which select the cluster, the user and the output format.
 //!
 //! **Directory**, in order of precedence: `--dir`; `$PHALANX_DIR`; the cluster or node directory that contains the
-//! selected kubeconfig; `.phalanx` in the current directory, if it exists; `~/.phalanx/default`. Commands that create
-//! something skip some of these: see [`Global::directory_of_up`] and [`Global::directory_of_member`].
+//! selected kubeconfig; `.phalanx` in the current directory, if it exists; `~/.phalanx/default`, if it exists; for
+//! root, the directory of the installed node; `~/.phalanx/default`. Commands that create something skip some of these:
+//! see [`Global::directory_of_up`] and [`Global::directory_of_member`].
 //!
 //! **Kubeconfig**, in order of precedence: `--kubeconfig`; `kubeconfig` in `--dir`; the files in `$KUBECONFIG`, merged;
 //! `kubeconfig` in the directory above, as written by `phalanx up`.
@@ -13,6 +14,7 @@ use std::path::{Path, PathBuf};
 use clap::builder::{EnumValueParser, NonEmptyStringValueParser, PossibleValue, TypedValueParser};
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, ValueEnum};
+use phalanx_cluster::installed;
 use phalanx_cluster::layout::{ClusterDir, NodeDir};
 
 use crate::reach::Reach;
@@ -70,7 +72,7 @@ impl TypedValueParser for OutputParser {
 #[derive(Args, Clone, Debug, Default)]
 pub struct Global {
     /// Cluster directory [env: PHALANX_DIR] [default: the one that contains $KUBECONFIG, else ./.phalanx if it exists,
-    /// else ~/.phalanx/default]
+    /// else ~/.phalanx/default if it exists, else the installed node's]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub dir: Option<PathBuf>,
 
@@ -120,7 +122,9 @@ impl Global {
 
     /// The directory of the cluster.
     pub fn directory(&self) -> PathBuf {
-        self.directory_or(self.around_kubeconfig())
+        let chosen = self.directory_or(self.around_kubeconfig());
+        let is_named = self.dir.is_some() || std::env::var_os("PHALANX_DIR").is_some_and(|dir| !dir.is_empty());
+        if is_named || chosen.exists() { chosen } else { installed::directory().unwrap_or(chosen) }
     }
 
     /// Returns the directory for `up`. The kubeconfig's directory is used only if it holds a cluster created by `up`.

@@ -36,16 +36,18 @@ const IDENTITY: [&str; 3] = ["--token", "--client-certificate", "--client-key"];
 const OWN: &str = "(command line)";
 
 /// Commands that do not use an API server, or only that of the cluster in the directory.
-const WITHOUT_SERVER: [&str; 18] = [
+const WITHOUT_SERVER: [&str; 21] = [
     "agent",
     "backup",
     "chaos",
     "completions",
     "demo",
     "demo-server",
+    "doctor",
     "down",
     "encryption",
     "image",
+    "install",
     "kubeconfig",
     "kustomize",
     "options",
@@ -54,6 +56,7 @@ const WITHOUT_SERVER: [&str; 18] = [
     "server",
     "shutdown",
     "token",
+    "uninstall",
     "up",
 ];
 

@@ -136,6 +136,10 @@ pub struct MemberArgs {
     #[arg(long, value_name = "TOKEN", env = "PHALANX_JOIN", hide_env_values = true)]
     pub join: Option<String>,
 
+    /// YAML file with settings, whose keys are the names of these flags. Flags on the command line take precedence
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+
     /// Name of the node [default: the name stored in its directory, else the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,

@@ -16,7 +16,7 @@ use serde_json::Value;
   phalanx shutdown --dir /var/lib/phalanx && poweroff    Shut down this machine's node
   phalanx shutdown n2                                    Shut down a node started by `up`
 
-docs/maintenance.md has a systemd unit that runs this automatically.")]
+On a machine set up by `phalanx install`, systemd runs this automatically.")]
 pub struct ShutdownArgs {
     /// Name of the node, if --dir holds a cluster started by `up`
     pub node: Option<String>,

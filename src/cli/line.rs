@@ -1,12 +1,13 @@
 //! Parses the command line, including kubectl's forms for boolean flags: `--ignore-not-found=true`, `-A=true`, `-v=8`.
 //!
 //! The arguments go to clap unchanged. Only an argument that clap rejects is rewritten, so no second list of boolean
-//! flags is needed.
+//! flags is needed. The settings in a node's `--config` file are appended as flags.
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
+use phalanx_cli_machine::config;
 
 use super::reach::{self, Reach};
 use super::{Cli, Output};
@@ -50,7 +51,12 @@ pub fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
 
 fn read(words: &[OsString]) -> Result<Cli, clap::Error> {
     let mut command = command();
-    let matches = command.try_get_matches_from_mut(words)?;
+    let mut matches = command.try_get_matches_from_mut(words)?;
+    let added = config::added_arguments(&matches);
+    let added = added.map_err(|why| clap::Error::raw(ErrorKind::InvalidValue, format!("{why}\n")))?;
+    if !added.is_empty() {
+        matches = command.try_get_matches_from_mut(words.iter().cloned().chain(added.into_iter().map(Into::into)))?;
+    }
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     cli.global.reach = Reach::of(&matches).map_err(|why| command.error(ErrorKind::ArgumentConflict, why))?;
     if let Some(template) = cli.global.reach.template() {

@@ -33,6 +33,7 @@ pub use phalanx_cli_kubectl::{
     last_applied, logs, manifest, order, outcome, patch, pod, port_forward, proxy, prune, reconcile, refusal, replace,
     rollback, rollout, run, scale, session, set, taint, takeover, top, version, wait, why,
 };
+use phalanx_cli_machine::{doctor, install, uninstall};
 #[cfg(feature = "ui")]
 pub use phalanx_cli_ui::{console, failover, watch};
 use phalanx_cluster::layout::NodeDir;
@@ -113,6 +114,12 @@ pub enum Command {
     Server(server::ServerArgs),
     /// Run an agent (a worker node)
     Agent(agent::AgentArgs),
+    /// Make this machine a server or an agent that runs under systemd
+    Install(install::InstallArgs),
+    /// Stop this machine's node and remove what `install` and the node created
+    Uninstall(uninstall::UninstallArgs),
+    /// Check whether this machine can run a node, and explain how to fix it
+    Doctor(doctor::DoctorArgs),
     /// Terminate a node's pods gracefully before its machine powers off
     Shutdown(shutdown::ShutdownArgs),
     /// Manage the container images of a cluster or of this machine
@@ -433,6 +440,9 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Recover(args) => backup::recover(args, global).await,
         Command::Server(args) => server::run(args, global).await,
         Command::Agent(args) => agent::run(args, global).await,
+        Command::Install(args) => install::run(args, global).await,
+        Command::Uninstall(args) => uninstall::run(args, global).await,
+        Command::Doctor(args) => doctor::run(args, global).await,
         Command::Shutdown(args) => shutdown::run(args, global).await,
         #[cfg(target_os = "linux")]
         Command::Image(args) => image::run(args, global).await,

@@ -221,6 +221,9 @@ impl NodeFile {
 
     /// Returns the command that starts this member in `dir`.
     pub fn command(&self, dir: &Path) -> String {
+        if crate::installed::directory().is_some_and(|installed| installed == dir) {
+            return "systemctl start phalanx".to_owned();
+        }
         let role = match self.member.role() {
             TokenRole::Server => "server",
             TokenRole::Witness => "server --witness",

@@ -37,6 +37,8 @@ pub mod backup;
 pub mod embedded;
 mod encryption;
 mod failover;
+#[doc(hidden)]
+pub mod installed;
 pub mod kubeconfig;
 pub mod launcher;
 pub mod layout;

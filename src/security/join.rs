@@ -230,6 +230,30 @@ pub async fn answers(token: &JoinToken, clock: &Clock) -> bool {
     connected.is_ok_and(|connected| connected.is_ok())
 }
 
+/// Returns the time on a server of the token's cluster, if it sends one. Sends neither an identity nor the token.
+///
+/// # Errors
+/// The reason why a join would not reach that server.
+pub async fn server_time(token: &JoinToken, clock: &Clock) -> Result<Option<jiff::Timestamp>, JoinError> {
+    let address = token.address.as_str();
+    let ask = async {
+        let stream = hyper_util::rt::TokioIo::new(connect(token, clock).await?);
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(stream).await.map_err(unreachable(address))?;
+        let request = hyper::Request::get("/livez").header("host", address).body(Full::new(Bytes::new()));
+        let request = request.map_err(nonsense(address))?;
+        // The connection ends once the sender and the response are dropped.
+        let date = async move {
+            let response = sender.send_request(request).await.map_err(unreachable(address))?;
+            let date = response.headers().get("date").map(|date| date.as_bytes());
+            Ok(date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok()))
+        };
+        tokio::join!(date, connection).0
+    };
+    let late = format!("no answer within {} s", GREETING_DEADLINE.as_secs());
+    tokio::time::timeout(GREETING_DEADLINE, ask).await.unwrap_or_else(|_| Err(unreachable(address)(late)))
+}
+
 /// Connects to a server and verifies it against the root that the token pins.
 async fn connect(
     token: &JoinToken,

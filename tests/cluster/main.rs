@@ -21,6 +21,7 @@ mod embedded_member;
 mod formats;
 mod images;
 mod into_containers;
+mod machine;
 mod open_files;
 mod pods;
 mod rootless;

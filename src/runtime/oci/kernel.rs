@@ -23,17 +23,7 @@ const FSOPEN_CLOEXEC: u32 = 1;
 /// # Errors
 /// The kernel is too old.
 pub fn check_kernel(dir: &Path) -> io::Result<()> {
-    let (root, nothing) = (File::open("/")?, MountAttr { attr_set: 0, attr_clr: 0, propagation: 0, userns_fd: 0 });
-    let size = size_of::<MountAttr>();
-    let set = create_syscall().mount_setattr(root.as_fd(), Path::new(""), AT_EMPTY_PATH, &nothing, size);
-    let errno = set.err().map(|error| if let SyscallError::Nix(errno) = error { errno as i32 } else { EIO });
-    let overlay = || {
-        let trial = dir.join(TRIAL_DIR);
-        let tried = try_overlay(&trial).map_err(|error| error.to_string());
-        let _ = fs::remove_dir_all(trial);
-        tried
-    };
-    match decide(errno, overlay) {
+    match try_kernel(dir)? {
         Verdict::TooOld => {
             let why = "the system call mount_setattr is not available: containers need Linux 5.12 or newer";
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
@@ -55,11 +45,33 @@ pub fn check_kernel(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Tries the system calls that containers need, with an overlay below `dir`.
+///
+/// # Errors
+/// The root directory cannot be opened.
+pub fn try_kernel(dir: &Path) -> io::Result<Verdict> {
+    let (root, nothing) = (File::open("/")?, MountAttr { attr_set: 0, attr_clr: 0, propagation: 0, userns_fd: 0 });
+    let size = size_of::<MountAttr>();
+    let set = create_syscall().mount_setattr(root.as_fd(), Path::new(""), AT_EMPTY_PATH, &nothing, size);
+    let errno = set.err().map(|error| if let SyscallError::Nix(errno) = error { errno as i32 } else { EIO });
+    let overlay = || {
+        let trial = dir.join(TRIAL_DIR);
+        let tried = try_overlay(&trial).map_err(|error| error.to_string());
+        let _ = fs::remove_dir_all(trial);
+        tried
+    };
+    Ok(decide(errno, overlay))
+}
+
+/// The result of [`try_kernel`].
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+#[non_exhaustive]
+pub enum Verdict {
+    /// Nothing failed. Without the right to mount, overlayfs was not tried.
     Usable,
     /// Overlayfs failed with this error.
     CopiesImages(String),
+    /// The kernel cannot run containers.
     TooOld,
 }
 

@@ -59,7 +59,7 @@ use nix::unistd::Pid;
 use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;
-pub use self::kernel::check_kernel;
+pub use self::kernel::{Verdict as KernelVerdict, check_kernel, try_kernel};
 use self::wire::*;
 #[doc(hidden)]
 pub use self::{

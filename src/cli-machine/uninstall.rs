@@ -1,0 +1,277 @@
+//! `phalanx uninstall`: stops this machine's node and removes what it and `install` created.
+//!
+//! The unit and the settings go last, so an interrupted run can be repeated. Only files that Phalanx is known to create
+//! are deleted, because the node's directory and the kubelet's paths may be shared with other programs.
+
+use std::io::{ErrorKind, IsTerminal};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use phalanx_cli_base::error::{println, warn};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::{CliError, Global};
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::launcher::{Ended, processes};
+use phalanx_cluster::layout::NodeDir;
+use phalanx_node::ShutdownGrace;
+use phalanx_node::volumes::remove_tree;
+use phalanx_runtime::proc;
+use serde_json::Value;
+
+use crate::config::DIR;
+use crate::install::{ENVIRONMENT_FILE, SAVED_UNIT};
+use crate::installed::{self, Installed};
+use crate::service::{self, BINARY, CONFIG_DIR, CONFIG_FILE, JOIN_FILE, SHUTDOWN_UNIT_FILE, UNIT, UNIT_FILE, UNITS};
+use crate::{node, systemd};
+
+/// The time for pods to terminate, as at a shutdown.
+const GRACE: ShutdownGrace = ShutdownGrace { total_s: 30, critical_s: 10 };
+/// Local-path volumes, wherever the node's directory is.
+const VOLUMES: &str = "/var/lib/phalanx/volumes";
+/// The entries of a node's directory that a later start recreates.
+const STATE: [&str; 5] = ["agent", "images", "admin.sock", "api.sock", "run.json"];
+/// The other entries that a node writes. `node.json` marks the directory as a node's, so it is last.
+const DATA: [&str; 12] = [
+    "store",
+    "store.next",
+    "backup.tmp",
+    "pki",
+    "kubeconfig",
+    "audit.log",
+    "entering",
+    "incarnation",
+    "members.json",
+    "addresses.json",
+    "pod-network.json",
+    "node.json",
+];
+const KUBELET_SOCKET: &str = "/var/lib/kubelet/device-plugins/kubelet.sock";
+/// Directories that are removed if they are empty, children first.
+const DIRECTORIES: [&str; 10] = [
+    "/var/log/pods",
+    "/var/log/containers",
+    "/var/lib/kubelet/device-plugins",
+    "/var/lib/kubelet/plugins",
+    "/var/lib/kubelet/plugins_registry",
+    "/var/lib/kubelet/pods",
+    "/var/lib/kubelet",
+    "/etc/systemd/system/phalanx.service.d",
+    CONFIG_DIR,
+    service::NODE_DIR,
+];
+
+/// Arguments of `phalanx uninstall`.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  sudo phalanx uninstall                       Keep the store, the node's identity and volumes
+  sudo phalanx uninstall --delete-data --yes   Delete those too, without a question
+
+The node stays a member of its cluster until you run `phalanx node remove NAME` on a server.")]
+pub struct UninstallArgs {
+    /// Also delete the node's identity, a server's store, and all local-path volumes on this machine
+    #[arg(long)]
+    delete_data: bool,
+
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+/// Runs the command.
+pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
+    let _lock = systemd::lock("uninstall")?;
+    let installed = Installed::find()?;
+    let dir = directory(installed.as_ref(), global)?;
+    let name = dir.known().ok().flatten().map(|identity| identity.member.name);
+    let is_node = dir.node_file().exists();
+    if installed.is_none() && !is_node && !Path::new(CONFIG_FILE).exists() {
+        return println("no node is installed on this machine");
+    }
+    let status = node::status(&dir).await.unwrap_or_default();
+    if !status.is_null() && status["pid"].as_u64() != systemd::main_pid().await.map(u64::from) {
+        let (place, pid) = (dir.0.display(), &status["pid"]);
+        return Err(CliError::new(format!("the node in {place} was started by hand; stop it with `kill {pid}` first")));
+    }
+    let has_others = dir.members().is_ok_and(|members| members.len() > 1);
+    warn(&consequences(&dir.0, &status, args.delete_data));
+    if !args.yes {
+        confirm()?;
+    }
+
+    let progress = Progress::start("stopping the pods");
+    if status["agent"] == true
+        && let Err(error) = admin::call(&dir, &AdminRequest::Shutdown { grace: GRACE }).await
+    {
+        progress.suspend(|| warn(&format!("warning: cannot stop the pods gracefully: {error}")));
+    }
+    progress.set("removing the node");
+    if installed.is_some() {
+        systemd::control("stop", &[UNIT]).await?;
+        for unit in UNITS {
+            // A handwritten installation may have only one.
+            let _ = systemd::control("disable", &["--now", unit]).await;
+        }
+    }
+    match Ended::find(&dir.0) {
+        Some(node) => node.clear().await.map_err(CliError::new)?,
+        None if name.is_some() => {
+            let place = dir.0.display();
+            return Err(CliError::new(format!(
+                "a node still runs in {place}, or `phalanx up` created it; stop it first"
+            )));
+        }
+        None => {
+            processes::kill_node(None, &dir.0);
+        }
+    }
+    if is_node {
+        remove_entries(&dir.0, args.delete_data)?;
+    }
+    if args.delete_data {
+        remove(Path::new(VOLUMES))?;
+    }
+    remove_files(installed.as_ref())?;
+    systemd::control("daemon-reload", &[]).await?;
+    // Fails if the units have not failed.
+    let _ = systemd::control("reset-failed", &UNITS).await;
+    drop(progress);
+
+    println("Phalanx is uninstalled")?;
+    let mut places = vec![dir.0.as_path(), Path::new(service::NODE_DIR), Path::new(CONFIG_DIR)];
+    places.dedup();
+    for place in places.into_iter().filter(|place| place.exists()) {
+        let entries = std::fs::read_dir(place)?.flatten().map(|entry| entry.file_name().display().to_string());
+        let mut entries: Vec<String> = entries.collect();
+        entries.sort();
+        println(&format!("kept in {}: {}", place.display(), entries.join(" ")))?;
+    }
+    match name.filter(|_| has_others) {
+        Some(name) => {
+            println(&format!("to remove the node from its cluster, run `phalanx node remove {name}` on a server"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the node's directory. `--dir` names it if the settings are gone or unreadable.
+fn directory(installed: Option<&Installed>, global: &Global) -> Result<NodeDir, CliError> {
+    let settings = installed::settings(installed);
+    let Some(given) = &global.dir else { return Ok(NodeDir(service::node_dir(&settings?))) };
+    let given = std::path::absolute(given)?;
+    match settings.unwrap_or_default().text(DIR).filter(|own| installed.is_some() && Path::new(own) != given) {
+        Some(own) => Err(CliError::new(format!("the installed node is in {own}; omit --dir"))),
+        None => Ok(NodeDir(given.components().collect())),
+    }
+}
+
+/// Describes what the command is about to do, for a node with this status.
+fn consequences(dir: &Path, status: &Value, deletes_data: bool) -> String {
+    let dir = dir.display();
+    let mut text =
+        "This stops all pods on this machine, and removes the service, its settings and its images.\n".to_owned();
+    text += &match deletes_data {
+        true => format!("It DELETES the node's identity and store in {dir}, and all volumes in {VOLUMES}."),
+        false => {
+            format!("The node's identity and store in {dir} and its volumes are kept; --delete-data deletes them.")
+        }
+    };
+    let voters = status["store"]["votes"].as_array().map(Vec::as_slice).unwrap_or_default();
+    if let Some(name) = status["name"].as_str().filter(|_| voters.contains(&status["name"])) {
+        text += &match voters.len() {
+            1 => format!("\n{name} is the only server, so its cluster stops."),
+            2 => format!("\nThe other voter has no quorum without {name}: run `phalanx server demote {name}` first."),
+            _ => String::new(),
+        };
+    }
+    text
+}
+
+fn confirm() -> Result<(), CliError> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::new("nothing was changed; confirm with --yes"));
+    }
+    warn("Continue? [y/N]");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::new("nothing was changed")),
+    }
+}
+
+/// Removes what a node has written to its directory. Backups and the user's own files stay.
+fn remove_entries(dir: &Path, deletes_data: bool) -> Result<(), CliError> {
+    STATE.iter().try_for_each(|name| remove(&dir.join(name)))?;
+    if deletes_data {
+        let is_rotated = |name: &str| name.starts_with("audit-") && name.ends_with(".log");
+        let names = std::fs::read_dir(dir)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        let rotated: Vec<String> = names.filter(|name| is_rotated(name)).collect();
+        rotated.iter().map(String::as_str).chain(DATA).try_for_each(|name| remove(&dir.join(name)))?;
+        let _ = std::fs::remove_dir(dir.join("manifests"));
+        let _ = std::fs::remove_dir(dir);
+    }
+    Ok(())
+}
+
+/// Removes the files outside the node's directory.
+fn remove_files(installed: Option<&Installed>) -> Result<(), CliError> {
+    let is_abandoned = std::os::unix::net::UnixStream::connect(KUBELET_SOCKET)
+        .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+    let is_copied = installed.is_some_and(|installed| installed.binary == Path::new(BINARY));
+    let had_unit = Path::new(SAVED_UNIT).exists();
+    let optional = [(KUBELET_SOCKET, is_abandoned), (ENVIRONMENT_FILE, had_unit), (BINARY, is_copied)];
+    let optional = optional.into_iter().filter_map(|(file, is_ours)| is_ours.then_some(file));
+    let files = [JOIN_FILE, SAVED_UNIT, SHUTDOWN_UNIT_FILE, UNIT_FILE, CONFIG_FILE].into_iter().chain(optional);
+    files.map(Path::new).try_for_each(remove)?;
+    for directory in DIRECTORIES {
+        let _ = std::fs::remove_dir(directory);
+    }
+    Ok(())
+}
+
+/// Removes a file or a tree, but never the files of another file system that is mounted inside it.
+fn remove(path: &Path) -> Result<(), CliError> {
+    let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let mounts: Vec<PathBuf> = proc::mounts().map(|mount| mount.mount_point).collect();
+    if let Some(mount) = mounts.iter().find(|mount| mount.starts_with(&real) && **mount != real) {
+        return Err(CliError::new(format!("{} is still mounted; unmount it and repeat this command", mount.display())));
+    }
+    match remove_tree(path) {
+        // A disk of its own is emptied, and stays mounted.
+        Err(error) if error.kind() == ErrorKind::ResourceBusy && mounts.contains(&real) => Ok(()),
+        removed => removed.map_err(|error| CliError::new(format!("cannot remove {}: {error}", path.display()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn data_is_deleted_only_on_request_and_other_files_never() {
+        let place = tempfile::tempdir().expect("a directory");
+        for file in ["agent/a", "store/a", "node.json", "audit-1.log", "backups/a", "encryption.yaml", "photos/a"] {
+            let file = place.path().join(file);
+            std::fs::create_dir_all(file.parent().expect("a parent")).expect("made");
+            std::fs::write(file, "").expect("written");
+        }
+        let left = |deletes_data| {
+            remove_entries(place.path(), deletes_data).expect("removed");
+            let mut names: Vec<_> = place.path().read_dir().expect("listed").flatten().map(|e| e.file_name()).collect();
+            names.sort();
+            names
+        };
+        assert_eq!(left(false), ["audit-1.log", "backups", "encryption.yaml", "node.json", "photos", "store"]);
+        assert_eq!(left(true), ["backups", "encryption.yaml", "photos"]);
+    }
+
+    #[test]
+    fn the_question_warns_of_a_lost_quorum() {
+        let asked =
+            |votes: &[&str]| consequences(Path::new("/d"), &json!({"name": "a", "store": {"votes": votes}}), false);
+        assert!(asked(&["a"]).contains("only server") && asked(&["a", "b"]).contains("demote a"));
+        assert_eq!(asked(&["a", "b", "c"]), asked(&["b"]));
+    }
+}
