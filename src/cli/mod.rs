@@ -34,6 +34,8 @@ pub use phalanx_cli_kubectl::{
     rollback, rollout, run, scale, session, set, taint, takeover, top, version, wait, why,
 };
 use phalanx_cli_machine::{doctor, install, uninstall};
+#[cfg(feature = "kubectl")]
+pub use phalanx_cli_provision as provision;
 #[cfg(feature = "ui")]
 pub use phalanx_cli_ui::{console, failover, watch};
 use phalanx_cluster::layout::NodeDir;
@@ -82,6 +84,9 @@ pub enum Command {
     Up(up::UpArgs),
     /// Stop a cluster started by `up`, including its pods
     Down(down::DownArgs),
+    /// Set up, extend and upgrade the machines of a cluster file over ssh
+    #[cfg(feature = "kubectl")]
+    Cluster(provision::ClusterArgs),
     /// Show the cluster's nodes, leader and leases
     Status(status::StatusArgs),
     /// Show the live supervision tree of the cluster
@@ -423,6 +428,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Demo(args) => demo::run(args, global).await,
         Command::Up(args) => up::run(args, global).await,
         Command::Down(args) => down::run(args, global).await,
+        #[cfg(feature = "kubectl")]
+        Command::Cluster(args) => provision::run(args, global).await,
         Command::Status(args) => status::run(args, global).await,
         Command::Tree(args) => tree::run(args, global).await,
         #[cfg(feature = "ui")]

@@ -1,0 +1,228 @@
+//! The cluster file: its format, its validation, and the settings that follow from it for each host.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use phalanx_cli_base::CliError;
+use phalanx_cli_machine::config::{self, Settings};
+use phalanx_cluster::membership::check_name;
+use phalanx_security::TokenRole as Role;
+use serde::Deserialize;
+
+/// Settings that the file must not have, each with the reason.
+const RESERVED: [(&str, &str); 4] = [
+    (config::JOIN, "a token does not belong in this file; `apply` creates one when a host joins"),
+    ("name", "a node has the name of its host"),
+    ("witness", "write `role: witness`"),
+    ("cluster", "the cluster has the `name` at the top of the file"),
+];
+
+/// A cluster file.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterFile {
+    pub name: String,
+    pub version: Option<String>,
+    /// A directory or URL with release files.
+    pub releases: Option<String>,
+    pub binary: Option<PathBuf>,
+    #[serde(default)]
+    pub ssh: SshOptions,
+    #[serde(default)]
+    settings: Settings,
+    pub hosts: Vec<Host>,
+    #[serde(default)]
+    pub manifests: Vec<String>,
+    /// The file's directory.
+    #[serde(skip)]
+    base: PathBuf,
+}
+
+/// How to log in to all hosts.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SshOptions {
+    pub user: Option<String>,
+    pub port: Option<u16>,
+    pub key: Option<PathBuf>,
+    pub config: Option<PathBuf>,
+}
+
+/// One machine.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Host {
+    pub name: String,
+    pub address: IpAddr,
+    pub role: Role,
+    /// The ssh destination, if it is not the address.
+    ssh: Option<String>,
+    #[serde(default)]
+    settings: Settings,
+}
+
+impl Host {
+    /// Returns the ssh destination.
+    pub fn destination(&self) -> String {
+        self.ssh.clone().unwrap_or_else(|| self.address.to_string())
+    }
+
+    /// Returns the command that runs its node.
+    pub fn command(&self) -> config::Role {
+        if self.role == Role::Agent { config::Role::Agent } else { config::Role::Server }
+    }
+}
+
+impl ClusterFile {
+    /// Reads and validates a file.
+    pub fn read(path: &Path) -> Result<Self, CliError> {
+        let text = phalanx_cli_base::input::read(path)?;
+        let mut file = Self::parse(&text).map_err(|why| CliError::new(format!("{}: {why}", path.display())))?;
+        file.base = path.parent().unwrap_or(Path::new("")).to_owned();
+        let paths = [&file.binary, &file.ssh.key, &file.ssh.config];
+        [file.binary, file.ssh.key, file.ssh.config] = paths.map(|path| path.as_deref().map(|path| file.resolve(path)));
+        Ok(file)
+    }
+
+    /// Parses and validates the text of a file.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let file: Self = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
+        if check_name(&file.name).is_err() {
+            return Err(format!("name: {:?} must consist of lower-case letters, digits and -", file.name));
+        }
+        match (&file.releases, &file.binary, &file.version) {
+            (Some(_), Some(_), _) => return Err("set either `releases` or `binary`, not both".into()),
+            (Some(_), _, None) => return Err("`releases` needs a `version`".into()),
+            _ => {}
+        }
+        if file.servers().next().is_none() {
+            return Err("hosts: at least one needs `role: server`".into());
+        }
+        file.ssh.user.iter().try_for_each(|user| check_word("ssh.user", user))?;
+        check_settings(&file.settings).map_err(|why| format!("settings: {why}"))?;
+        let mut seen = BTreeSet::new();
+        for host in &file.hosts {
+            check_name(&host.name).map_err(|error| format!("hosts: {error}"))?;
+            let refused = |why: String| format!("host {}: {why}", host.name);
+            for (what, value) in
+                [("name", host.name.clone()), ("address", host.address.to_string()), ("ssh", host.destination())]
+            {
+                if !seen.insert((what, value.clone())) {
+                    return Err(refused(format!("another host has the same {what}, {value}")));
+                }
+            }
+            if host.address.is_unspecified() || (host.address.is_loopback() && file.hosts.len() > 1) {
+                return Err(refused(format!("other machines cannot reach the address {}", host.address)));
+            }
+            check_word("ssh", &host.destination()).map_err(refused)?;
+            check_settings(&host.settings).map_err(refused)?;
+            file.settings_of(host).arguments(host.command()).map_err(|error| refused(error.to_string()))?;
+        }
+        Ok(file)
+    }
+
+    /// Returns the hosts that are servers.
+    pub fn servers(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.iter().filter(|host| host.role == Role::Server)
+    }
+
+    /// Returns the host of this name.
+    pub fn host(&self, name: &str) -> Option<&Host> {
+        self.hosts.iter().find(|host| host.name == name)
+    }
+
+    /// Returns what the file sets for a host.
+    pub fn settings_of(&self, host: &Host) -> Settings {
+        let mut shared = self.settings.clone();
+        shared.set("name", host.name.as_str());
+        shared.set("cluster", self.name.as_str());
+        match host.role {
+            Role::Server => shared,
+            Role::Agent => shared.for_agent(),
+            Role::Witness => shared.for_witness(),
+        }
+        .merged(&host.settings)
+    }
+
+    /// Resolves a local path that stands in the file.
+    pub fn resolve(&self, path: &Path) -> PathBuf {
+        match (path.strip_prefix("~"), std::env::home_dir()) {
+            (Ok(rest), Some(home)) => home.join(rest),
+            _ => self.base.join(path),
+        }
+    }
+
+    /// Returns where `apply` writes the administrator's kubeconfig.
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.base.join(format!("{}.kubeconfig", self.name))
+    }
+}
+
+fn check_settings(settings: &Settings) -> Result<(), String> {
+    if let Some((key, why)) = RESERVED.iter().find(|(key, _)| settings.keys().any(|own| own == *key)) {
+        return Err(format!("{key}: {why}"));
+    }
+    match settings.get(config::DIR) {
+        Some(dir) if !dir.as_str().is_some_and(|dir| dir.starts_with('/')) => Err("dir: use an absolute path".into()),
+        _ => Ok(()),
+    }
+}
+
+/// ssh may put users and destinations into a `ProxyCommand`, which a shell runs.
+fn check_word(key: &str, word: &str) -> Result<(), String> {
+    let is_plain = word.chars().all(|c| c.is_alphanumeric() || "-_.@:/[]%+".contains(c));
+    match is_plain && !word.is_empty() && !word.starts_with('-') {
+        true => Ok(()),
+        false => Err(format!("{key}: {word:?} is not a name; options belong in the file that `ssh.config` names")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SERVER: &str = "name: s1, address: 192.0.2.1, role: server";
+
+    #[test]
+    fn each_role_gets_the_settings_that_it_takes() {
+        let text = format!(
+            "name: prod\nsettings: {{tls-san: api.example, runtime: oci}}\nhosts:\n- {{{SERVER}}}
+- {{name: a, address: 192.0.2.2, role: agent, settings: {{runtime: process}}}}
+- {{name: w, address: 192.0.2.3, role: witness}}"
+        );
+        let file = ClusterFile::parse(&text).expect("valid");
+        let line = |host: &Host| file.settings_of(host).arguments(host.command()).expect("valid").join(" ");
+        let expected = [
+            "--cluster=prod --name=s1 --runtime=oci --tls-san=api.example",
+            "--name=a --runtime=process",
+            "--name=w --runtime=oci --witness",
+        ];
+        assert_eq!(file.hosts.iter().map(line).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (top, host, expected) in [
+            ("settings: {join: phx1.secret}", "", "a token does not belong"),
+            ("", ", settings: {join: phx1.secret}", "host s1: join"),
+            ("settings: {runtim: oci}", "", "did you mean runtime"),
+            ("settings: {dir: data}", "", "absolute"),
+            ("releases: dist", "", "needs a `version`"),
+            ("releases: dist\nbinary: phalanx", "", "not both"),
+            ("manifest: []", "", "manifest"),
+            ("ssh: {user: -v}", "", "is not a name"),
+            ("", ", ssh: -v", "is not a name"),
+            ("", ", ssh: 'a b'", "is not a name"),
+            ("", "}, {name: s1, address: 192.0.2.2, role: agent", "same name"),
+            ("", "}, {name: a, address: 192.0.2.1, role: agent", "same address"),
+            ("", "}, {name: A, address: 192.0.2.2, role: agent", "not a valid node name"),
+            ("", "}, {name: a, address: 192.0.2.2, role: agent, settings: {round-trip: 5}", "only servers"),
+        ] {
+            let why =
+                ClusterFile::parse(&format!("name: prod\n{top}\nhosts: [{{{SERVER}{host}}}]")).expect_err(expected);
+            assert!(why.contains(expected) && !why.contains("secret"), "{why}");
+        }
+        assert!(ClusterFile::parse("name: prod\nhosts: []").expect_err("no server").contains("role: server"));
+    }
+}

@@ -1,0 +1,319 @@
+# Everything that `phalanx cluster` does on a machine, as root. ssh.rs puts the variables before this text and the name
+# of one function after it. It needs only a POSIX shell, systemd, coreutils and flock, so that it can restore a node
+# whose binary does not run.
+#
+# A file is replaced in three moves: .NAME.new is written, NAME is linked to .NAME.previous, and .NAME.new is renamed.
+# shellcheck shell=sh disable=SC2154
+
+PATH=$PATH:/usr/sbin:/sbin
+umask 022
+cd /
+# Held while a job changes this machine.
+JOB_LOCK=/run/phalanx-cluster-job.lock
+
+fail() { printf '%s\n' "$*" >&2; exit 1; }
+beside() { printf '%s/.%s.%s' "${1%/*}" "${1##*/}" "$2"; }
+property() { systemctl show --property "$1" --value "$UNIT"; }
+checksum() { [ ! -f "$1" ] || sha256sum <"$1" | cut -c 1-64; }
+centiseconds() { read -r uptime _ </proc/uptime; echo "${uptime%.*}${uptime#*.}"; }
+
+# Whether the process $1 is the node and has started: writing run.json is its last step.
+is_up() { [ "$1" != 0 ] && grep -qs "\"pid\": $1," "$dir/run.json"; }
+
+# Runs a command with the binary of the running node, wherever it is installed.
+node() {
+    pid=$(property MainPID)
+    [ "$pid" != 0 ] || fail "the node is not running"
+    "/proc/$pid/exe" "$@" --dir "$dir"
+}
+
+# Prints the name $1 and, in base64, the output of a command.
+fact() {
+    printf '%s ' "$1"
+    shift
+    "$@" 2>/dev/null </dev/null | base64 | tr -d '\n'
+    echo
+}
+
+# Prints the nodes that systemd does not know.
+strays() {
+    for comm in $(grep -lsx phalanx /proc/[0-9]*/comm); do
+        process=${comm%/comm}
+        [ "$process" != "/proc/$pid" ] && [ "$process/root/etc" -ef /etc ] || continue
+        grep -qs "/$UNIT" "$process/cgroup" && continue
+        case $(tr '\0' ' ' <"$process/cmdline") in
+        *"phalanx server "* | *"phalanx agent "*) echo "${process#/proc/}" ;;
+        esac
+    done
+}
+
+observe() {
+    [ -d /run/systemd/system ] || fail "this machine does not run systemd, which a cluster file requires"
+    for tool in flock sha256sum timeout systemd-run; do
+        command -v "$tool" >/dev/null || fail "$tool is not installed"
+    done
+    # The job of an interrupted apply may still be running.
+    [ ! -e "$JOB_LOCK" ] || flock -w 150 "$JOB_LOCK" true || fail "an earlier apply is still changing this machine"
+    pid=$(property MainPID)
+    fact arch uname -m
+    fact state property ActiveState
+    fact enabled property UnitFileState
+    fact unit cat "$(property FragmentPath)"
+    # shellcheck disable=SC2046
+    fact drop-ins cat /dev/null $(property DropInPaths)
+    fact shutdown-unit cat "$SHUTDOWN_UNIT_FILE"
+    fact config cat "$CONFIG_FILE"
+    fact binary checksum "$BINARY"
+    fact staged checksum "$(beside "$BINARY" new)"
+    fact help timeout 10 "$BINARY" server --help
+    fact node cat "$dir/node.json"
+    fact members cat "$dir/members.json"
+    fact entries ls "$dir"
+    fact first-start ls "$JOIN_FILE"
+    fact strays strays
+    if is_up "$pid"; then
+        fact up echo yes
+        [ "/proc/$pid/exe" -ef "$BINARY" ] || fact other-binary echo yes
+    fi
+}
+
+# Holds the lock until standard input ends, or is silent because the holder's network is gone.
+lock() {
+    command -v flock >/dev/null || fail "flock is not installed"
+    exec 8>>/run/phalanx-cluster.lock
+    flock -w 3 8 || fail "another \`phalanx cluster apply\` is running"
+    echo locked
+    while [ -n "$(timeout 60 head -c 1)" ]; do :; done
+}
+
+# Receives the binary on standard input.
+upload() {
+    new=$(beside "$BINARY" new)
+    mkdir -p "${BINARY%/*}" && rm -f "$new" || exit 1
+    cat >"$new" && [ "$(checksum "$new")" = "$sha256" ] && chmod 755 "$new" && sync "$new" && return
+    rm -f "$new"
+    fail "the binary did not arrive intact in ${BINARY%/*}"
+}
+
+# Sets $program to the binary that the node will run.
+choose() {
+    program=$BINARY
+    [ -z "$is_staged" ] || program=$(beside "$BINARY" new)
+}
+
+# Prints the version and the flags of that binary.
+probe() {
+    choose
+    [ -z "$is_staged" ] || chmod 755 "$program"
+    timeout 20 "$program" --version && timeout 20 "$program" server --help && return
+    [ -z "$is_staged" ] || rm -f "$program"
+    fail "the new binary does not run on this $(uname -m) machine; its node is unchanged"
+}
+
+# Prints the warnings about a new machine, if the binary can check it.
+doctor() {
+    choose
+    "$program" doctor --help >/dev/null 2>&1 || return 0
+    settings=$(mktemp) && printf %s "$config" >"$settings" || exit 1
+    trap 'rm -f "$settings"' EXIT
+    findings=$("$program" doctor "$role" --config "$settings" 2>&1)
+    code=$?
+    findings=$(printf '%s\n' "$findings" | grep -Ev '^(ok|skipped) ' | tr -s ' ')
+    [ "$code" = 0 ] || fail "$findings; fix what has failed, or pass --skip-checks"
+    printf %s "$findings"
+}
+
+# Runs the rest of the calling function as a job of systemd, which the end of the ssh session does not interrupt.
+# $s is this script in base64.
+detach() {
+    if [ -n "${is_job-}" ]; then
+        rm -f "$0"
+        exec 9>>"$JOB_LOCK" >"$0.log" 2>&1
+        flock 9
+        return
+    fi
+    job=$(mktemp /run/phalanx-cluster-job.XXXXXX) || exit 1
+    trap 'rm -f "$job" "$job.log"' EXIT
+    { echo is_job=yes; echo "$s" | base64 -d; } >"$job" || exit 1
+    systemd-run --quiet --collect --property Type=oneshot /bin/sh "$job" 2>"$job.log" ||
+        fail "$(cat "$job.log")"
+    cat "$job.log"
+    exit
+}
+
+# Writes the new version of the file $1, with the mode $2 and the text $3.
+prepare() {
+    new=$(beside "$1" new)
+    mkdir -p "${1%/*}" && (umask 077 && printf %s "$3" >"$new") && chmod "$2" "$new" && sync "$new" ||
+        fail "cannot write $1; the node is unchanged"
+}
+
+# Prepares the three files, and keeps the current version of everything that will be replaced.
+prepare_all() {
+    prepare "$CONFIG_FILE" 600 "$config"
+    prepare "$UNIT_FILE" 644 "$unit"
+    prepare "$SHUTDOWN_UNIT_FILE" 644 "$shutdown_unit"
+    [ -z "$is_staged" ] || [ -x "$(beside "$BINARY" new)" ] || fail "the uploaded binary is gone"
+    forget
+    for file in $(replaced); do
+        [ ! -e "$file" ] || ln "$file" "$(beside "$file" previous)" || fail "cannot keep the previous $file"
+    done
+}
+
+replaced() { echo ${is_staged:+"$BINARY"} "$CONFIG_FILE" "$UNIT_FILE" "$SHUTDOWN_UNIT_FILE"; }
+
+forget() {
+    for file in "$BINARY" "$CONFIG_FILE" "$UNIT_FILE" "$SHUTDOWN_UNIT_FILE"; do
+        rm -f "$(beside "$file" previous)"
+    done
+}
+
+# Renames the version $1 (new or previous) of each file into place. A file that had no previous version is removed.
+put() {
+    for file in $(replaced); do
+        if [ -e "$(beside "$file" "$1")" ]; then mv -f "$(beside "$file" "$1")" "$file"; else rm -f "$file"; fi
+    done
+    systemctl daemon-reload
+}
+
+# Stops the node, and kills it after $1 seconds. Its containers keep running.
+stop() {
+    pid=$(property MainPID)
+    systemctl stop --no-block "$UNIT" 2>/dev/null
+    deadline=$(($(centiseconds) + $1 * 100))
+    while [ "$pid" != 0 ] && kill -0 "$pid" 2>/dev/null; do
+        [ "$(centiseconds)" -lt "$deadline" ] || { kill -9 "$pid"; break; }
+        sleep 0.02
+    done
+    systemctl stop "$UNIT" 2>/dev/null
+}
+
+# Starts the node. Fails if it exits, or has not started after $1 seconds.
+start() {
+    since=$(date +%s)
+    deadline=$(($(centiseconds) + $1 * 100))
+    systemctl reset-failed "$UNIT" 2>/dev/null
+    why="systemd could not start it"
+    systemctl start "$UNIT" || return 1
+    pid=$(property MainPID)
+    until is_up "$pid"; do
+        why="it exited"
+        [ "$pid" != 0 ] && kill -0 "$pid" 2>/dev/null || return 1
+        why="it had not started after $1 s"
+        [ "$(centiseconds)" -lt "$deadline" ] || return 1
+        sleep 0.05
+    done
+}
+
+# Prints why the last start failed.
+explain() {
+    echo "$why"
+    journalctl --quiet --no-pager --output cat --lines 6 --unit "$UNIT" --since "@$since" 2>/dev/null
+}
+
+enable() {
+    systemctl enable --quiet "$UNIT" "$SHUTDOWN_UNIT" && systemctl start "$SHUTDOWN_UNIT"
+}
+
+resume() {
+    start 60 || fail "the node does not start: $(explain)"
+}
+
+# Sets up a new node. $first_start has its join token, unless it creates the cluster.
+install() {
+    detach
+    if [ -n "$is_removed" ]; then
+        choose
+        stop 10
+        "$program" down --dir "$dir" >/dev/null 2>&1
+        aside=$dir/removed-$(date -u +%Y%m%dT%H%M%SZ)
+        mkdir -m 700 "$aside" || exit 1
+        # node.json is last, so that an interrupted move is repeated.
+        for entry in agent store pki kubeconfig addresses.json members.json run.json incarnation node.json; do
+            [ ! -e "$dir/$entry" ] || mv "$dir/$entry" "$aside" || exit 1
+        done
+    fi
+    [ ! -e "$dir/node.json" ] || fail "$dir already belongs to a node: is this machine listed twice?"
+    prepare "$JOIN_FILE" 600 "$first_start"
+    prepare_all
+    stop 10
+    mv -f "$(beside "$JOIN_FILE" new)" "$JOIN_FILE"
+    put new
+    forget
+    enable && start 90 && { rm -f "$JOIN_FILE"; return; }
+    problem=$(explain)
+    stop 2
+    rm -f "$JOIN_FILE"
+    if [ -e "$dir/node.json" ]; then
+        systemctl start --no-block "$UNIT"
+    else
+        # It must not join or create a cluster later, when nobody expects that.
+        remove_units
+    fi
+    fail "the node does not start: $problem"
+}
+
+# Restarts the node with the new files, and goes back to the previous ones if it does not start.
+switch() {
+    detach
+    prepare_all
+    is_up "$(property MainPID)" || start_timeout=60
+    stop 30
+    put new
+    if start "$start_timeout"; then
+        # Some faults show only after the start.
+        sleep 0.5
+        why="it exited right after its start"
+        kill -0 "$pid" 2>/dev/null && { enable; return; }
+    fi
+    problem=$(explain)
+    restore
+    fail "the node did not come back, and $restored: $problem"
+}
+
+restore() {
+    stop 1
+    put previous
+    restored="runs with its previous binary and settings again"
+    start 60 || restored="does not start with its previous binary and settings either ($why)"
+}
+
+# Undoes a switch after which the node runs, but does not take part in the cluster.
+revert() {
+    detach
+    restore 2>/dev/null
+    echo "$restored"
+}
+
+remove_units() {
+    systemctl disable --quiet --now "$SHUTDOWN_UNIT" 2>/dev/null
+    systemctl disable --quiet "$UNIT" 2>/dev/null
+    rm -f "$UNIT_FILE" "$SHUTDOWN_UNIT_FILE" "$CONFIG_FILE" "$JOIN_FILE"
+    systemctl daemon-reload
+    systemctl reset-failed "$UNIT" 2>/dev/null
+}
+
+# Stops the node and its remaining pods, and removes everything but its directory.
+uninstall() {
+    detach
+    (node shutdown) >/dev/null 2>&1
+    stop 30
+    remove_units
+    if [ -x "$program" ]; then
+        "$program" down --dir "$dir" || fail "cannot remove the node's containers and interfaces"
+    fi
+    forget
+    rm -f "$BINARY" "$(beside "$BINARY" new)"
+    rmdir "${CONFIG_FILE%/*}" 2>/dev/null
+    return 0
+}
+
+backup() {
+    file=$dir/backups/before-upgrade-$(date -u +%Y%m%dT%H%M%SZ)
+    (umask 077 && mkdir -p "$dir/backups") && node backup "$file" >/dev/null && printf %s "$file"
+}
+
+kubeconfig() { cat "$dir/kubeconfig"; }
+
+# The command also fails if a node does not respond, which its output shows.
+status() { node status -o json || true; }

@@ -1,0 +1,197 @@
+//! `phalanx cluster plan|apply`: makes machines match a cluster file, over the system's `ssh`.
+//!
+//! ```text
+//! file ──────────────────────────────┐
+//! fleet: each machine, then status ──┴─▶ plan (pure) ─▶ execute ─▶ ssh ─▶ host.sh
+//! ```
+//! There is no state file: every run derives its steps from the machines, so repeating an interrupted one completes it.
+//! A change to a machine runs there as a job of systemd, which finishes or rolls back without this process.
+//!
+//! Files are rendered here and put in place by `host.sh`, not by `phalanx install`. So a binary from before that
+//! command can be installed, and a rollback never depends on the binary that has failed.
+#![forbid(unsafe_code)]
+
+mod execute;
+mod file;
+mod fleet;
+mod machine;
+mod manifests;
+mod plan;
+mod release;
+mod ssh;
+mod status;
+
+use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use phalanx_cli_base::error::{print, println, warn};
+use phalanx_cli_base::interrupts::Interrupts;
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::{CliError, Global, Output, text};
+
+use crate::execute::Executor;
+use crate::file::ClusterFile;
+use crate::fleet::Fleet;
+use crate::manifests::Manifest;
+use crate::plan::{Plan, Step};
+
+/// Arguments of `phalanx cluster`.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx cluster plan                       Show what differs from cluster.yaml
+  phalanx cluster apply                      Create, extend or upgrade the cluster
+  phalanx cluster apply -f prod.yaml --yes   Also remove nodes without asking
+
+A cluster file:
+  name: prod
+  ssh: {user: admin}
+  hosts:
+    - {name: s1, address: 10.0.0.1, role: server}
+    - {name: a1, address: 10.0.0.2, role: agent}
+  manifests: [web.yaml]")]
+pub struct ClusterArgs {
+    /// The subcommand
+    #[command(subcommand)]
+    pub command: ClusterCommand,
+
+    /// The cluster file
+    #[arg(short, long = "filename", value_name = "FILE", default_value = "cluster.yaml", global = true)]
+    pub file: PathBuf,
+}
+
+/// The subcommands of `phalanx cluster`.
+#[derive(Subcommand, Clone, Debug)]
+pub enum ClusterCommand {
+    /// Show the steps that `apply` would take; changes nothing
+    Plan,
+    /// Make the machines match the file; repeat it after an interruption
+    Apply(ApplyOptions),
+}
+
+/// Arguments of `phalanx cluster apply`.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct ApplyOptions {
+    /// Remove nodes without asking
+    #[arg(short, long)]
+    pub yes: bool,
+    /// Do not run `phalanx doctor` on new machines
+    #[arg(long)]
+    pub skip_checks: bool,
+    /// How long to wait for each drain, and for each workload to become ready
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = limit)]
+    pub timeout: u64,
+    /// How long a restarted node may take to start before it is rolled back; after 10s, it becomes suspect
+    #[arg(long, value_name = "DURATION", default_value = "6s", value_parser = limit)]
+    pub start_timeout: u64,
+}
+
+impl ApplyOptions {
+    fn wait(self) -> Duration {
+        Duration::from_secs(self.timeout)
+    }
+}
+
+fn limit(given: &str) -> Result<u64, String> {
+    const DAY_S: u64 = 24 * 3600;
+    let seconds = text::span_s(given)?;
+    if (1..=DAY_S).contains(&seconds) { Ok(seconds) } else { Err("expected a duration from 1s to 24h".to_owned()) }
+}
+
+/// Runs the command.
+pub async fn run(args: ClusterArgs, global: &Global) -> Result<(), CliError> {
+    let file = ClusterFile::read(&args.file)?;
+    let manifests = file.manifests.iter().map(|source| Manifest::read(&file, source));
+    let manifests = manifests.collect::<Result<Vec<_>, _>>()?;
+    let mut interrupts = Interrupts::listen()?;
+    let mut fleet = Fleet::new(&file)?;
+    let work = Box::pin(async {
+        match args.command {
+            ClusterCommand::Plan => show_plan(&mut fleet, &manifests, global).await.map(drop),
+            ClusterCommand::Apply(options) => apply(&mut fleet, &manifests, options, global).await,
+        }
+    });
+    let result = tokio::select! {
+        result = work => result,
+        code = interrupts.next_exit_code() => {
+            Err(CliError::Interrupted("interrupted; repeat the command to continue".to_owned(), code))
+        }
+    };
+    fleet.close().await;
+    result
+}
+
+async fn apply(
+    fleet: &mut Fleet<'_>,
+    manifests: &[Manifest],
+    options: ApplyOptions,
+    global: &Global,
+) -> Result<(), CliError> {
+    let started = Instant::now();
+    let locks = fleet.lock().await?;
+    let mut plan = show_plan(fleet, manifests, global).await?;
+    if plan.is_partial {
+        Executor::new(fleet, &locks, options, started).run(&plan).await?;
+        plan = show_plan(fleet, manifests, global).await?;
+    }
+    if plan.is_partial {
+        return Err(CliError::new("the servers do not keep running; `journalctl -u phalanx` there shows why"));
+    }
+    if !options.yes && plan.steps.iter().any(Step::is_destructive) {
+        confirm().await?;
+    }
+    let mut executor = Executor::new(fleet, &locks, options, started);
+    executor.run(&plan).await?;
+    executor.finish(manifests).await?;
+    let file = fleet.file;
+    let (nodes, kubeconfig) = (text::counted(file.hosts.len(), "node"), file.kubeconfig());
+    warn(&format!("Cluster {} is ready, with {nodes}. Its kubeconfig is {}", file.name, kubeconfig.display()));
+    Ok(())
+}
+
+/// Observes the machines, and prints the plan to standard output.
+async fn show_plan(fleet: &mut Fleet<'_>, manifests: &[Manifest], global: &Global) -> Result<Plan, CliError> {
+    let file = fleet.file;
+    let progress = Progress::start(format!("Inspecting {}", text::counted(file.hosts.len(), "machine")));
+    fleet.observe().await?;
+    let plan = plan::plan(file, &fleet.facts).map_err(CliError::new)?;
+    let is_healthy = |name: &&str| fleet.facts.status.as_ref().is_some_and(|status| status.is_healthy(name));
+    let server = file.servers().map(|host| host.name.as_str()).find(is_healthy);
+    let mut changed = Vec::new();
+    for manifest in manifests.iter().filter(|_| !plan.is_partial) {
+        if manifest.differs(fleet, server).await {
+            changed.push(manifest.source.as_str());
+        }
+    }
+    drop(progress);
+    if matches!(global.output(), Output::Json | Output::Yaml) {
+        let mut shown = serde_json::to_value(&plan)?;
+        shown["manifests"] = changed.into();
+        print(&if global.json() { text::json(&shown)? } else { text::yaml(&shown)? })?;
+        return Ok(plan);
+    }
+    let mut steps: Vec<String> = plan.steps.iter().map(ToString::to_string).collect();
+    steps.extend(changed.iter().map(|source| format!("apply {source}")));
+    steps.extend(plan.is_partial.then(|| "plan again, once the cluster has a leader".to_owned()));
+    let title = if steps.is_empty() { "matches the file." } else { "needs these steps:" };
+    let mut lines = vec![format!("Cluster {} {title}", file.name)];
+    lines.extend(steps.iter().enumerate().map(|(index, step)| format!("{:3}. {step}", index + 1)));
+    lines.extend(plan.warnings.iter().map(|warning| format!("Warning: {warning}")));
+    println(&lines.join("\n"))?;
+    Ok(plan)
+}
+
+async fn confirm() -> Result<(), CliError> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::new(
+            "these steps remove a node or its state; pass --yes to confirm. Nothing was changed",
+        ));
+    }
+    let _ = write!(std::io::stderr(), "These steps remove a node or its state. Continue? [y/N] ");
+    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await.map_err(CliError::new)?;
+    match answer.transpose()?.unwrap_or_default().trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::new("canceled; nothing was changed")),
+    }
+}

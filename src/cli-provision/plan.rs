@@ -1,0 +1,398 @@
+//! The planner: from a cluster file and the observed facts to the steps that make them agree. Does no I/O.
+//!
+//! ```text
+//! start stopped nodes ▶ back up ▶ remove dead nodes ▶ restart: servers (leader last), witness, agents
+//!                     ▶ join: servers, witness, agents ▶ remove live nodes
+//! ```
+//! Dead voters go first, because they count against the quorum. Live ones go last, after their replacements have
+//! joined. Each step leaves a state from which the planner derives the remaining ones, so nothing is recorded.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use phalanx_security::TokenRole as Role;
+use serde::Serialize;
+
+use crate::file::{ClusterFile, Host};
+use crate::machine::Machine;
+use crate::status::{Member, Status};
+
+/// What was observed.
+#[derive(Debug, Default)]
+pub struct Facts {
+    /// All hosts of the file, and those other members that ssh could reach.
+    pub machines: BTreeMap<String, Machine>,
+    /// The checksum of the wanted binary, by architecture.
+    pub checksums: BTreeMap<String, String>,
+    /// `None` if no server of the file knows a leader.
+    pub status: Option<Status>,
+    /// The local volumes, by node.
+    pub volumes: BTreeMap<String, Vec<String>>,
+    /// Whether an earlier apply has left a kubeconfig.
+    pub has_kubeconfig: bool,
+}
+
+impl Facts {
+    /// Returns whether the machine lacks the wanted binary.
+    pub fn needs_binary(&self, machine: &Machine) -> bool {
+        self.checksums.get(&machine.arch) != Some(&machine.binary)
+    }
+}
+
+/// What `apply` will do.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Plan {
+    pub steps: Vec<Step>,
+    /// Whether the steps only bring back a leader. The rest can be planned after that.
+    #[serde(rename = "partial")]
+    pub is_partial: bool,
+    pub warnings: Vec<String>,
+}
+
+/// An action on one node.
+#[derive(Debug, Serialize)]
+pub struct Step {
+    pub node: String,
+    pub role: Role,
+    #[serde(flatten)]
+    pub action: Action,
+}
+
+/// What a step does.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "action", rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub enum Action {
+    /// Starts a stopped node as it is.
+    Start,
+    /// Makes a backup on this server.
+    Backup,
+    /// Creates the cluster.
+    Create,
+    /// Adds a node. With `again`, the machine has the directory of a removed node, which is set aside.
+    Join { again: bool },
+    /// Restarts a node with another binary or other files.
+    Update { upgrade: bool, changes: Vec<String> },
+    /// Removes a member. With `holds_quorum`, it must lose its vote before it stops.
+    Remove { alive: bool, uninstall: bool, holds_quorum: bool, volumes: Vec<String> },
+}
+
+impl Step {
+    fn new(host: &Host, action: Action) -> Self {
+        Self { node: host.name.clone(), role: host.role, action }
+    }
+
+    /// Returns whether the user must confirm the step.
+    pub fn is_destructive(&self) -> bool {
+        matches!(self.action, Action::Remove { .. } | Action::Join { again: true })
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (node, role) = (&self.node, role_name(self.role));
+        match &self.action {
+            Action::Start => write!(f, "start {role} {node}"),
+            Action::Backup => write!(f, "back up the cluster on {node}"),
+            Action::Create => write!(f, "create the cluster on {node}"),
+            Action::Join { again: false } => write!(f, "add {role} {node}"),
+            Action::Join { again: true } => write!(f, "add {role} {node}, and set aside the state of its removed node"),
+            Action::Update { upgrade, changes } => {
+                write!(f, "{} {role} {node}", if *upgrade { "upgrade" } else { "restart" })?;
+                if changes.is_empty() { Ok(()) } else { write!(f, " ({})", changes.join(", ")) }
+            }
+            Action::Remove { alive: false, .. } => write!(f, "remove {role} {node}, which does not respond"),
+            Action::Remove { .. } if self.role == Role::Witness => write!(f, "remove {role} {node}"),
+            Action::Remove { .. } => write!(f, "drain and remove {role} {node}"),
+        }
+    }
+}
+
+/// Returns a role as the file and `token create` spell it.
+pub fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Server => "server",
+        Role::Witness => "witness",
+        Role::Agent => "agent",
+    }
+}
+
+/// Returns the steps, or the reason why there is no safe way.
+pub fn plan(file: &ClusterFile, facts: &Facts) -> Result<Plan, String> {
+    let mut hosts = Vec::new();
+    for host in &file.hosts {
+        // A host that was not observed may have the cluster.
+        let machine = facts.machines.get(&host.name).ok_or_else(|| format!("{}: its state is unknown", host.name))?;
+        machine.check(file, host).map_err(|why| format!("{}: {why}", host.name))?;
+        hosts.push((host, machine));
+    }
+    hosts.sort_by_key(|(host, _)| rank(host.role));
+    let planner = Planner { file, facts, hosts, plan: Plan::default(), voters: BTreeMap::new() };
+    match (planner.check_one_cluster()?, &facts.status) {
+        (false, _) => planner.create(),
+        (true, None) => planner.revive(),
+        (true, Some(status)) => planner.converge(status),
+    }
+}
+
+/// The order of the roles in upgrades and joins.
+fn rank(role: Role) -> u8 {
+    match role {
+        Role::Server => 0,
+        Role::Witness => 1,
+        Role::Agent => 2,
+    }
+}
+
+struct Planner<'a> {
+    file: &'a ClusterFile,
+    facts: &'a Facts,
+    hosts: Vec<(&'a Host, &'a Machine)>,
+    plan: Plan,
+    /// The voters after the steps so far, and whether each is alive.
+    voters: BTreeMap<String, bool>,
+}
+
+impl Planner<'_> {
+    /// Returns whether the cluster exists.
+    fn check_one_cluster(&self) -> Result<bool, String> {
+        let mut known = self.hosts.iter().filter_map(|(host, machine)| Some((&host.name, machine.identity.as_ref()?)));
+        if let Some((name, node)) = known.clone().find(|(_, node)| node.cluster != self.file.name) {
+            return Err(format!(
+                "{name} belongs to the cluster {0}, not to {1}; write `name: {0}` if that is the one, or else uninstall its node and delete its data",
+                node.cluster, self.file.name
+            ));
+        }
+        let Some((first, cluster)) = known.next() else { return Ok(false) };
+        match known.find(|(_, node)| node.cluster_id != cluster.cluster_id) {
+            Some((name, _)) => Err(format!(
+                "{first} and {name} belong to different clusters of the same name; take the wrong one out of the file, or uninstall its node and delete its data"
+            )),
+            None => Ok(true),
+        }
+    }
+
+    fn create(mut self) -> Result<Plan, String> {
+        if self.facts.has_kubeconfig {
+            return Err(format!(
+                "no host has a node, but {} shows that the cluster was created before; list one of its servers, or delete that file to create a new, empty cluster",
+                self.file.kubeconfig().display()
+            ));
+        }
+        let action = |index| if index == 0 { Action::Create } else { Action::Join { again: false } };
+        self.plan.steps = self.hosts.iter().enumerate().map(|(at, (host, _))| Step::new(host, action(at))).collect();
+        Ok(self.plan)
+    }
+
+    /// Without a leader, the members are unknown. So this only starts the voters that are down.
+    fn revive(mut self) -> Result<Plan, String> {
+        let is_own = |(host, machine): &&(&Host, &Machine)| {
+            machine
+                .identity
+                .as_ref()
+                .is_some_and(|node| node.member.name == host.name && node.member.role() == host.role)
+        };
+        let own: Vec<(&Host, &Machine)> = self.hosts.iter().filter(is_own).copied().collect();
+        if !own.iter().any(|(host, _)| host.role == Role::Server) {
+            return Err("the cluster exists, but none of its servers is listed with its name and role; keep an existing server in the file until the new ones have joined".into());
+        }
+        for (host, machine) in own.into_iter().filter(|(host, machine)| host.role != Role::Agent && !machine.is_up) {
+            let action = if can_start(machine) { Some(Action::Start) } else { self.update(host, machine, false)? };
+            self.plan.steps.extend(action.map(|action| Step::new(host, action)));
+        }
+        if self.plan.steps.is_empty() {
+            return Err("the cluster has no leader, although the listed servers run; `phalanx status` on a server shows why, and `phalanx recover` helps if the others are lost".into());
+        }
+        self.plan.is_partial = true;
+        Ok(self.plan)
+    }
+
+    fn converge(mut self, status: &Status) -> Result<Plan, String> {
+        let voters = status.members.iter().filter(|(_, member)| member.votes);
+        self.voters = voters.map(|(name, member)| (name.clone(), member.is_alive)).collect();
+        let (mut staying, mut joins) = (Vec::new(), Vec::new());
+        let mut leaving: Vec<_> = status.members.iter().filter(|(name, _)| self.file.host(name).is_none()).collect();
+        for &(host, machine) in &self.hosts {
+            if is_member(host, machine, status)? {
+                staying.push((host, machine));
+                continue;
+            }
+            // An interrupted join has reserved the name for the key that the machine has kept.
+            let is_joining = machine.identity.is_none() && machine.has("pki");
+            leaving.extend(status.members.get_key_value(&host.name).filter(|_| !is_joining));
+            joins.push(Step::new(host, Action::Join { again: machine.identity.is_some() }));
+        }
+
+        let (mut updates, mut unwell) = (Vec::new(), None);
+        for &(host, machine) in &staying {
+            let is_started = !machine.is_up && can_start(machine);
+            if is_started {
+                self.plan.steps.push(Step::new(host, Action::Start));
+                self.set_alive(&host.name);
+            }
+            let is_healthy = is_started || status.is_healthy(&host.name);
+            match self.update(host, machine, machine.is_up || is_started)? {
+                Some(action) => updates.push((is_healthy, Step::new(host, action))),
+                None if !is_healthy => unwell = Some(&host.name),
+                None => {}
+            }
+            if host.role == Role::Server && !self.voters.contains_key(&host.name) {
+                let warning = format!("{0} does not vote; `phalanx server promote {0}` changes that", host.name);
+                self.plan.warnings.push(warning);
+            }
+        }
+        if let Some(name) = unwell {
+            let problem = format!("{name} runs, but is not healthy; `phalanx status` shows why");
+            // The same change may be the cause.
+            if updates.iter().any(|(is_healthy, _)| *is_healthy) {
+                return Err(format!("{problem}. No other node is restarted until it is repaired or out of the file"));
+            }
+            self.plan.warnings.push(problem);
+        }
+        let is_upgrade = |step: &Step| matches!(step.action, Action::Update { upgrade: true, .. });
+        if updates.iter().any(|(_, step)| is_upgrade(step)) {
+            let able = staying.iter().filter(|(host, _)| host.role == Role::Server && status.is_healthy(&host.name));
+            let (host, _) =
+                able.max_by_key(|(host, _)| host.name == status.leader).ok_or("no listed server is healthy")?;
+            self.plan.steps.push(Step::new(host, Action::Backup));
+        }
+
+        leaving.sort_by_key(|(name, member)| (std::cmp::Reverse(rank(member.role)), **name == status.leader));
+        let (alive, dead): (Vec<_>, Vec<_>) = leaving.into_iter().partition(|(_, member)| member.is_alive);
+        for (name, member) in dead {
+            self.remove(name, member, status)?;
+        }
+        // Repairs come first, unless that would put a new version ahead of the servers.
+        updates.sort_by_key(|(is_healthy, step)| {
+            (*is_healthy || is_upgrade(step), rank(step.role), *is_healthy, step.node == status.leader)
+        });
+        for (_, step) in updates {
+            self.restart(step)?;
+        }
+        for step in joins {
+            if step.role != Role::Agent {
+                self.voters.insert(step.node.clone(), true);
+            }
+            self.plan.steps.push(step);
+        }
+        for (name, member) in alive {
+            self.remove(name, member, status)?;
+        }
+        Ok(self.plan)
+    }
+
+    /// Returns the update that a member needs, if any.
+    fn update(&self, host: &Host, machine: &Machine, runs: bool) -> Result<Option<Action>, String> {
+        let upgrade = self.facts.needs_binary(machine) || machine.runs_other_binary;
+        // The files for a new binary are known only once it is on the machine.
+        let wanted = (!upgrade).then(|| machine.wanted_files(self.file, host, &machine.help)).transpose();
+        let wanted = wanted.map_err(|why| format!("{}: {why}", host.name))?;
+        if runs && machine.is_enabled && wanted.as_ref() == Some(&machine.files) {
+            return Ok(None);
+        }
+        let mut changes = machine.changed_settings(self.file, host);
+        if !machine.is_managed() {
+            changes.insert(0, "takes over the node".to_owned());
+        } else if !runs {
+            changes.insert(0, "it is down".to_owned());
+        } else if changes.is_empty() && !upgrade {
+            changes.push("restores its units".to_owned());
+        }
+        Ok(Some(Action::Update { upgrade, changes }))
+    }
+
+    fn restart(&mut self, step: Step) -> Result<(), String> {
+        if self.holds_quorum(&step.node) {
+            if self.voters.len() > 2 {
+                return Err(format!("restarting {} would lose the quorum; {}", step.node, self.remedy()));
+            }
+            self.plan.warnings.push(format!("the API is unavailable while {} restarts; pods keep running", step.node));
+        }
+        self.set_alive(&step.node);
+        self.plan.steps.push(step);
+        Ok(())
+    }
+
+    fn remove(&mut self, name: &str, member: &Member, status: &Status) -> Result<(), String> {
+        let holds_quorum = self.holds_quorum(name);
+        if self.voters.remove(name).is_some() {
+            let role = |name: &String| {
+                self.file.host(name).map(|host| host.role).or(status.members.get(name).map(|one| one.role))
+            };
+            if !self.voters.keys().any(|voter| role(voter) == Some(Role::Server)) {
+                return Err(format!("{name} is the only voting server; `phalanx server promote` another one first"));
+            }
+            if self.alive() * 2 <= self.voters.len() {
+                return Err(format!("removing {name} would lose the quorum; {}", self.remedy()));
+            }
+        }
+        // The name may now be that of another machine.
+        let is_listed = self.file.host(name).is_some();
+        let uninstall = !is_listed && self.facts.machines.contains_key(name);
+        if !is_listed && !uninstall {
+            self.plan.warnings.push(format!(
+                "ssh does not reach {name} at its address; if the machine still exists, run `phalanx uninstall` there"
+            ));
+        }
+        if member.is_alive && member.role != Role::Witness {
+            self.plan.warnings.push(format!("{name} loses its emptyDir volumes, and pods without a controller"));
+        }
+        let volumes = self.facts.volumes.get(name).cloned().unwrap_or_default();
+        if !volumes.is_empty() {
+            let volumes = volumes.join(", ");
+            self.plan.warnings.push(format!("these volumes stay on {name}, and their pods will be pending: {volumes}"));
+        }
+        let action = Action::Remove { alive: member.is_alive, uninstall, holds_quorum, volumes };
+        self.plan.steps.push(Step { node: name.to_owned(), role: member.role, action });
+        Ok(())
+    }
+
+    fn set_alive(&mut self, name: &str) {
+        if let Some(is_alive) = self.voters.get_mut(name) {
+            *is_alive = true;
+        }
+    }
+
+    fn alive(&self) -> usize {
+        self.voters.values().filter(|is_alive| **is_alive).count()
+    }
+
+    /// Returns whether the quorum is lost if this node stops.
+    fn holds_quorum(&self, name: &str) -> bool {
+        self.voters.get(name) == Some(&true) && (self.alive() - 1) * 2 <= self.voters.len()
+    }
+
+    fn remedy(&self) -> String {
+        let dead = self.voters.iter().filter(|(_, is_alive)| !**is_alive).map(|(name, _)| name.as_str());
+        format!("first repair {}, or take that out of the file", dead.collect::<Vec<_>>().join(" and "))
+    }
+}
+
+fn can_start(machine: &Machine) -> bool {
+    machine.is_installed() && machine.is_stopped
+}
+
+/// Returns whether the machine is the member that the file says it is, or else is free to join.
+fn is_member(host: &Host, machine: &Machine, status: &Status) -> Result<bool, String> {
+    let name = &host.name;
+    let own = machine.identity.as_ref().map(|node| &node.member);
+    match own.filter(|own| status.members.get(&own.name).is_some_and(|member| !member.is_cast_out)) {
+        Some(own) if own.name != *name => Err(format!(
+            "{name}: this machine is the node {}, and cannot be renamed; remove it in one apply, and add it in the next",
+            own.name
+        )),
+        Some(own) if own.role() != host.role => Err(format!(
+            "{name}: its role is {}, and cannot be changed; remove it in one apply, and add it in the next",
+            role_name(own.role())
+        )),
+        Some(_) => Ok(true),
+        None if status.members.get(name).is_some_and(|member| member.is_alive) => Err(format!(
+            "{name}: a node of this name runs on another machine than {}; give the new machine another name",
+            host.address
+        )),
+        None => Ok(false),
+    }
+}
+
+#[cfg(test)]
+mod tests;

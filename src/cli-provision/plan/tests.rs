@@ -1,0 +1,245 @@
+//! The planner's cases. A node's role follows from the first letter of its name, and its address from the digit.
+
+use phalanx_cli_machine::service::HEADER;
+use serde_json::json;
+
+use super::*;
+
+const HELP: &str = "--config --dir --name --listen --api --cluster --witness --runtime";
+
+fn role_of(name: &str) -> Role {
+    match &name[..1] {
+        "s" => Role::Server,
+        "w" => Role::Witness,
+        _ => Role::Agent,
+    }
+}
+
+fn file(names: &str, more: &str) -> ClusterFile {
+    let host = |name: &str| {
+        let role = role_name(role_of(name));
+        format!("- {{name: {name}, address: 192.0.2.{}, role: {role}}}\n", &name[1..])
+    };
+    let hosts: String = names.split(' ').map(host).collect();
+    ClusterFile::parse(&format!("name: prod\n{more}\nhosts:\n{hosts}")).expect("a valid file")
+}
+
+fn fresh() -> Machine {
+    Machine { arch: "x86_64".into(), dir: "/var/lib/phalanx".into(), ..Machine::default() }
+}
+
+/// The facts about a healthy cluster that an apply has created. The first node leads.
+fn cluster(names: &str) -> Facts {
+    let mut facts = Facts { checksums: [("x86_64".into(), "old".into())].into(), ..Facts::default() };
+    let file = file(names, "");
+    let mut status = Status { leader: file.hosts[0].name.clone(), ..Status::default() };
+    for host in &file.hosts {
+        let id = |role| (host.role == role).then_some(1);
+        let member = json!({
+            "name": host.name, "index": 1, "agent": true, "transport": "",
+            "serverId": id(Role::Server), "witnessId": id(Role::Witness),
+        });
+        let node = json!({"format": 1, "clusterId": "id", "cluster": "prod", "member": member});
+        let mut machine = Machine { binary: "old".into(), help: HELP.into(), is_up: true, is_enabled: true, ..fresh() };
+        machine.identity = Some(serde_json::from_value(node).expect("a node"));
+        machine.files = machine.wanted_files(&file, host, HELP).expect("files");
+        facts.machines.insert(host.name.clone(), machine);
+        let (role, votes) = (host.role, host.role != Role::Agent);
+        let member = Member { role, votes, is_alive: true, is_healthy: true, is_cast_out: false };
+        status.members.insert(host.name.clone(), member);
+    }
+    Facts { status: Some(status), has_kubeconfig: true, ..facts }
+}
+
+impl Facts {
+    fn with_fresh(mut self, names: &str) -> Self {
+        self.machines.extend(names.split(' ').map(|name| (name.to_owned(), fresh())));
+        self
+    }
+
+    fn with_new_binary(self) -> Self {
+        Self { checksums: [("x86_64".into(), "new".into())].into(), ..self }
+    }
+
+    fn with(mut self, name: &str, change: impl FnOnce(&mut Machine)) -> Self {
+        change(self.machines.get_mut(name).expect("a machine"));
+        self
+    }
+
+    fn with_member(mut self, name: &str, change: impl FnOnce(&mut Member)) -> Self {
+        change(self.status.as_mut().and_then(|status| status.members.get_mut(name)).expect("a member"));
+        self
+    }
+
+    fn with_silent(self, name: &str) -> Self {
+        self.with_member(name, |member| (member.is_alive, member.is_healthy) = (false, false))
+    }
+
+    fn with_down(self, name: &str, is_stopped: bool) -> Self {
+        self.with_silent(name).with(name, |machine| (machine.is_up, machine.is_stopped) = (false, is_stopped))
+    }
+
+    fn with_dead(mut self, name: &str) -> Self {
+        self.machines.remove(name);
+        self.with_silent(name)
+    }
+
+    fn without_leader(self) -> Self {
+        Self { status: None, ..self }
+    }
+}
+
+fn steps_of(file: &ClusterFile, facts: &Facts) -> String {
+    let steps = plan(file, facts).expect("a plan").steps;
+    steps.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+}
+
+fn steps(names: &str, facts: &Facts) -> String {
+    steps_of(&file(names, ""), facts)
+}
+
+#[track_caller]
+fn assert_refused(file: &ClusterFile, facts: &Facts, expected: &str) {
+    let why = plan(file, facts).expect_err(expected);
+    assert!(why.contains(expected), "{why}");
+}
+
+#[test]
+fn fresh_machines_become_one_cluster() {
+    let expected = "create the cluster on s2; add server s3; add witness w4; add agent a1";
+    assert_eq!(steps("a1 w4 s2 s3", &Facts::default().with_fresh("a1 s2 s3 w4")), expected);
+}
+
+#[test]
+fn a_cluster_that_matches_needs_nothing() {
+    assert_eq!(steps("a4 w3 s2 s1", &cluster("s1 s2 w3 a4")), "");
+}
+
+#[test]
+fn a_second_cluster_is_never_created() {
+    assert_eq!(steps("s2 s1", &cluster("s1").with_fresh("s2")), "add server s2");
+    let unknown = Facts::default().with_fresh("s2");
+    assert_refused(&file("s2 s1", ""), &unknown, "s1: its state is unknown");
+    assert_refused(&file("s2", ""), &Facts { has_kubeconfig: true, ..unknown }, "was created before");
+    let leaderless = cluster("s1 a3").with_fresh("s2").without_leader();
+    assert_refused(&file("s2 a3", ""), &leaderless, "keep an existing server");
+    assert_refused(&file("s2 s1", ""), &leaderless, "has no leader");
+    let unmounted = cluster("s1").with("s1", |machine| machine.identity = None).without_leader();
+    assert_refused(&file("s1", ""), &unmounted, "node.json is missing");
+    let by_hand = Facts::default().with_fresh("s1").with("s1", |machine| machine.stray = Some("7".into()));
+    assert_refused(&file("s1", ""), &by_hand, "runs outside");
+}
+
+#[test]
+fn foreign_renamed_and_changed_nodes_are_refused() {
+    let both = file("s1 a2", "");
+    let changed = |change: fn(&mut phalanx_cluster::layout::NodeFile)| {
+        cluster("s1 a2 a3").with("a2", |machine| change(machine.identity.as_mut().expect("a node")))
+    };
+    assert_refused(&both, &changed(|node| node.cluster = "test".into()), "belongs to the cluster test");
+    assert_refused(&both, &changed(|node| node.cluster_id = "other".into()), "different clusters");
+    assert_refused(&both, &changed(|node| node.member.name = "a3".into()), "cannot be renamed");
+    assert_refused(&both, &changed(|node| node.member.server_id = Some(2)), "its role is server");
+    assert_refused(&both, &cluster("s1 a2").with_fresh("a2"), "runs on another machine");
+    assert_refused(&file("s1", "settings: {dir: /data}"), &cluster("s1"), "does not move it");
+}
+
+#[test]
+fn an_upgrade_backs_up_and_follows_the_manual() {
+    let facts = cluster("s1 s2 w3 a4").with_new_binary().with_fresh("a5");
+    let rest = "upgrade server s1; upgrade witness w3; upgrade agent a4; add agent a5";
+    assert_eq!(steps("a5 a4 w3 s1 s2", &facts), format!("back up the cluster on s1; upgrade server s2; {rest}"));
+    let resumed = facts.with("s2", |machine| machine.binary = "new".into());
+    assert_eq!(steps("a5 a4 w3 s1 s2", &resumed), format!("back up the cluster on s1; {rest}"));
+    let failed = resumed.with_member("s2", |member| member.is_healthy = false);
+    assert_refused(&file("s1 s2 w3 a4", ""), &failed, "s2 runs, but is not healthy");
+    let copied = cluster("s1").with("s1", |machine| machine.runs_other_binary = true);
+    assert_eq!(steps("s1", &copied), "back up the cluster on s1; upgrade server s1");
+}
+
+#[test]
+fn a_changed_setting_is_a_rolling_restart() {
+    let (changed, facts) = (file("s1 a2", "settings: {runtime: oci}"), cluster("s1 a2"));
+    assert_eq!(steps_of(&changed, &facts), "restart server s1 (runtime=oci); restart agent a2 (runtime=oci)");
+    assert!(plan(&changed, &facts).expect("a plan").warnings[0].contains("unavailable while s1 restarts"));
+    assert_refused(&file("s1", "settings: {round-trip: 20}"), &cluster("s1"), "does not have the setting round-trip");
+}
+
+#[test]
+fn nodes_that_are_down_come_back_first() {
+    let three = || cluster("s1 s2 s3");
+    assert_eq!(steps("s1 s2 s3", &three().with_down("s3", true)), "start server s3");
+    assert_eq!(steps("s1 s2 s3", &three().with_down("s3", false)), "restart server s3 (it is down)");
+    let upgrade = "back up the cluster on s1; upgrade server s3 (it is down); upgrade server s2; upgrade server s1";
+    assert_eq!(steps("s1 s2 s3", &three().with_down("s3", false).with_new_binary()), upgrade);
+    let stopped = three().with_down("s2", true).with_down("s3", true).with_new_binary().without_leader();
+    assert_eq!(steps("s1 s2 s3", &stopped), "start server s2; start server s3");
+    assert!(plan(&file("s1 s2 s3", ""), &stopped).expect("a plan").is_partial);
+}
+
+#[test]
+fn no_step_loses_the_quorum() {
+    let facts = cluster("s1 s2 w3").with_down("w3", false).with_new_binary();
+    assert_refused(&file("s1 s2 w3", ""), &facts, "restarting s2 would lose the quorum; first repair w3");
+    assert_refused(&file("s1 s2", ""), &cluster("s1 s2 s3").with_silent("s2"), "removing s3 would lose the quorum");
+    let demoted = cluster("s1 s2").with_member("s2", |member| member.votes = false);
+    assert_refused(&file("s2", ""), &demoted, "only voting server");
+    let plan = plan(&file("s1", ""), &cluster("s1 w2")).expect("a plan");
+    assert!(matches!(plan.steps[0].action, Action::Remove { holds_quorum: true, .. }));
+}
+
+#[test]
+fn a_live_server_is_removed_after_its_replacement_joins_and_a_dead_one_before() {
+    let facts = || cluster("s1 s2 s3").with_fresh("s4");
+    assert_eq!(steps("s4 s2 s3", &facts()), "add server s4; drain and remove server s1");
+    assert_eq!(steps("s1 s2 s4", &facts().with_dead("s3")), "remove server s3, which does not respond; add server s4");
+}
+
+#[test]
+fn a_removal_needs_confirmation_and_names_the_volumes() {
+    let facts = Facts { volumes: [("a2".into(), vec!["shop/data".into()])].into(), ..cluster("s1 a2") };
+    let plan = plan(&file("s1", ""), &facts).expect("a plan");
+    assert!(plan.steps[0].is_destructive() && plan.warnings.iter().any(|line| line.ends_with("shop/data")));
+    let expected = json!({
+        "node": "a2", "role": "agent", "action": "remove",
+        "alive": true, "uninstall": true, "holdsQuorum": false, "volumes": ["shop/data"],
+    });
+    assert_eq!(serde_json::to_value(&plan.steps[0]).expect("JSON"), expected);
+}
+
+#[test]
+fn a_name_or_a_machine_can_be_used_again() {
+    let replaced = cluster("s1 a2").with_silent("a2").with_fresh("a2");
+    assert_eq!(steps("s1 a2", &replaced), "remove agent a2, which does not respond; add agent a2");
+    let first = plan(&file("s1 a2", ""), &replaced).expect("a plan").steps.remove(0);
+    assert!(matches!(first.action, Action::Remove { uninstall: false, .. }), "that is the new machine");
+    let interrupted = replaced.with("a2", |machine| machine.entries = vec!["pki".into()]);
+    assert_eq!(steps("s1 a2", &interrupted), "add agent a2");
+    let mut removed = cluster("s1 a2");
+    removed.status.as_mut().expect("a status").members.remove("a2");
+    assert_eq!(steps("s1 a2", &removed), "add agent a2, and set aside the state of its removed node");
+}
+
+#[test]
+fn a_handwritten_unit_is_taken_over_without_losing_anything() {
+    let by_hand = |lines: &str| {
+        cluster("s1").with("s1", |machine| {
+            let unit = format!("[Service]\nExecStart=/opt/phalanx server --dir /data --listen 192.0.2.1:7000 {lines}");
+            machine.files = crate::machine::Files { unit, ..Default::default() };
+            machine.dir = machine.settings().text("dir").expect("its directory").to_owned();
+        })
+    };
+    let (plain, facts) = (file("s1", ""), by_hand("--join phx1.secret"));
+    let step = steps_of(&plain, &facts);
+    assert!(step.starts_with("restart server s1 (takes over") && !step.contains("secret"), "{step}");
+    let old = facts.machines["s1"].wanted_files(&plain, &plain.hosts[0], &HELP.replace("--config", "")).expect("files");
+    assert!(old.unit.starts_with(HEADER) && old.unit.contains(" --dir=/data --listen=192.0.2.1:7000 "), "{}", old.unit);
+
+    assert_refused(&plain, &by_hand("--runtime process"), "the file lacks: runtime");
+    assert!(
+        steps_of(&file("s1", "settings: {runtime: null}"), &by_hand("--runtime process")).contains("without runtime")
+    );
+    assert_refused(&plain, &by_hand("\nEnvironment=HTTPS_PROXY=proxy"), "move them to a drop-in");
+    assert_refused(&plain, &by_hand("\nUser=phalanx"), "sets User");
+    assert_refused(&plain, &by_hand("").with("s1", |machine| machine.drop_ins = "ExecStart=".into()), "drop-in");
+}

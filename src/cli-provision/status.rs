@@ -1,0 +1,73 @@
+//! The part of `phalanx status -o json` that planning needs. Every released version prints these fields.
+
+use std::collections::BTreeMap;
+
+use phalanx_cli_base::text::{list_at, str_at};
+use phalanx_security::TokenRole as Role;
+use serde_json::Value;
+
+/// The state of a cluster that has a leader.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    pub leader: String,
+    pub members: BTreeMap<String, Member>,
+}
+
+/// The state of one member.
+#[derive(Clone, Debug)]
+pub struct Member {
+    pub role: Role,
+    pub votes: bool,
+    /// Whether it responds to the servers.
+    pub is_alive: bool,
+    /// Whether it also has its lease and, as a server, the current data.
+    pub is_healthy: bool,
+    /// Whether it can never return, as after a restore.
+    pub is_cast_out: bool,
+}
+
+impl Status {
+    /// Returns `None` if the cluster has no leader.
+    pub fn of(status: &Value) -> Option<Self> {
+        let member = |node: &Value| {
+            let name = str_at(node, "/name");
+            let role = match str_at(node, "/roles/0") {
+                "server" => Role::Server,
+                "witness" => Role::Witness,
+                _ => Role::Agent,
+            };
+            let is_in = |list: &str| list_at(status, list).iter().any(|one| one == name);
+            let is_alive = node["answers"] == true && node["keptOut"].is_null();
+            let is_current = status["servers"]["behind"][name].is_null() && !is_in("/servers/stuck");
+            let is_healthy = is_alive && node["state"] == "Ready" && node["fenced"] != true && is_current;
+            let (votes, is_cast_out) = (is_in("/servers/voters"), node["castOut"] == true);
+            (name.to_owned(), Member { role, votes, is_alive, is_healthy, is_cast_out })
+        };
+        let leader = status["leader"].as_str()?.to_owned();
+        Some(Self { leader, members: list_at(status, "/nodes").iter().map(member).collect() })
+    }
+
+    /// Returns whether `name` is a healthy member.
+    pub fn is_healthy(&self, name: &str) -> bool {
+        self.members.get(name).is_some_and(|member| member.is_healthy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_restarted_node_is_healthy_only_with_its_lease_and_the_current_data() {
+        let node =
+            |name, answers, fenced| json!({"name": name, "state": "Ready", "answers": answers, "fenced": fenced});
+        let nodes = [node("a", true, false), node("b", false, false), node("c", true, true), node("d", true, false)];
+        let mut answer = json!({"leader": "a", "nodes": nodes, "servers": {"voters": ["a"], "behind": {"d": 5000}}});
+        let status = Status::of(&answer).expect("a leader");
+        assert_eq!(["a", "b", "c", "d", "e"].map(|name| status.is_healthy(name)), [true, false, false, false, false]);
+        answer["leader"] = Value::Null;
+        assert!(Status::of(&answer).is_none());
+    }
+}
