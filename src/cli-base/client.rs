@@ -1,7 +1,7 @@
 //! The API client of the commands: raw requests over a `kube::Client`, with responses as JSON values.
 //!
 //! The commands work on any kind, so they use paths and untyped values. The client fails over between all servers in
-//! the kubeconfig that share a CA, and those known to the kubeconfig's directory. The latter matters for `phalanx up`,
+//! the kubeconfig that share a Phalanx CA, and those known to the kubeconfig's directory. The latter matters for `phalanx up`,
 //! whose kubeconfig has one shared address that a frozen server also listens on.
 //!
 //! ```text
@@ -13,6 +13,7 @@
 //! ```
 //! No command fails because one server dies, and a retry never applies a write twice.
 
+mod contexts;
 mod once;
 mod plugin;
 mod repeat;
@@ -46,6 +47,7 @@ use serde_json::Value;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
+pub use self::contexts::KnownContext;
 use self::plugin::Login;
 pub(crate) use self::plugin::Logins;
 use self::servers::{LIVENESS_TIMEOUT, Notifier, Servers};

@@ -1,10 +1,17 @@
 // Requests to the ordinary API with the user's token. The token lives only in this console's tabs, so there is no
 // cookie for other sites to abuse.
 
+import { tunnel } from "./tunnel.js";
+
+/** The cluster of this page, or null. It is part of the URL, so it never changes while the page lives. */
+export const context = globalThis.location?.protocol === 'http:' ? new URLSearchParams(location.search).get('context') : null;
+
 const TOKEN = 'phalanx-token';
-const NAMESPACE = 'phalanx-namespace';
+const NAMESPACE = context === null ? 'phalanx-namespace' : `phalanx-namespace/${context}`;
 const TABLE = 'application/json;as=Table;v=v1;g=meta.k8s.io,application/json';
 const ANSWER = 'answer.phalanx';
+const REQUESTS = 'requests.phalanx';
+const SOCKET_CONTEXT = 'context.phalanx.';
 const SOCKET_TOKEN = 'base64url.bearer.authorization.k8s.io.';
 const VISITOR = 'phalanx-visitor';
 const TABS = 'phalanx-console';
@@ -36,6 +43,12 @@ const PAUSE_MS = 100;
 /** The name of the server, for error messages. */
 const server = () => (location.protocol === 'http:' ? 'phalanx console' : 'the server');
 
+/** The paths that concern `phalanx console` itself, and not one of its clusters. */
+const OWN = ['/console/session', '/console/contexts', '/console/health'];
+const toContext = tunnel(() => socket('/', REQUESTS));
+const isTunneled = (path) => context !== null && !OWN.includes(path);
+const send = (path, options) => (isTunneled(path) ? toContext(path, options) : fetch(path, options));
+
 /**
  * Fetches `path` and returns the result of `read(response)`, retrying on network errors. Browsers abort requests when a
  * network interface appears or disappears, which happens for every pod on a machine that runs a cluster. Use this only
@@ -44,7 +57,7 @@ const server = () => (location.protocol === 'http:' ? 'phalanx console' : 'the s
 export async function fetchWithRetry(path, options, read) {
   for (let tries = 1; ; tries += 1) {
     try {
-      return await read(await fetch(path, options));
+      return await read(await send(path, options));
     } catch (error) {
       // Any other error is a response or a cancellation.
       if (!(error instanceof TypeError)) throw error;
@@ -103,6 +116,21 @@ async function borrow() {
   });
 }
 
+/** The contexts of `phalanx console`. There are none if it shows one cluster, or if an API server serves the pages. */
+export async function getContexts() {
+  if (location.protocol !== 'http:') return [];
+  const { contexts = [] } = await get('/console/contexts').catch((error) => {
+    // `kubectl proxy` serves the pages of an API server over HTTP.
+    if (error.code === 404) return {};
+    throw error;
+  });
+  home = contexts.find(({ name }) => name === context)?.namespace ?? home;
+  return contexts;
+}
+
+/** The same list with the last known health. It never waits for a cluster. */
+export const getHealth = async (signal) => (await get('/console/health', { signal })).contexts;
+
 /** Selects all namespaces if the user may list pods in all of them, else the user's own namespace. */
 export async function settle() {
   if (sessionStorage.getItem(NAMESPACE) !== null) return;
@@ -146,12 +174,13 @@ async function ask(method, path, { body, type, as = accept.json, signal } = {}, 
     } catch {
       // The body is not a Status, so report the status code alone.
     }
-    if (answer.status === 401) unauthorized();
+    // One cluster that rejects its credentials must not sign the user out of all.
+    if (answer.status === 401 && !isTunneled(path)) unauthorized();
     throw new ApiError(answer.status, status);
   };
   if (method === 'GET') return fetchWithRetry(path, request, handle);
   try {
-    return await handle(await fetch(path, request));
+    return await handle(await send(path, request));
   } catch (error) {
     if (!(error instanceof TypeError)) throw error;
     throw new Error('The connection was lost, and the request was not retried. Check whether it took effect.', { cause: error });
@@ -240,6 +269,8 @@ export function socket(path, protocol = 'v5.channel.k8s.io') {
   const protocols = [protocol];
   const token = sessionStorage.getItem(TOKEN);
   if (token) protocols.push(SOCKET_TOKEN + btoa(token).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', ''));
+  // A subprotocol name cannot contain parentheses.
+  if (context !== null) protocols.push(SOCKET_CONTEXT + encodeURIComponent(context).replaceAll('(', '%28').replaceAll(')', '%29'));
   const url = new URL(path, location.href);
   url.protocol = location.protocol === 'https:' ? 'wss:' : 'ws:';
   return new WebSocket(url, protocols);

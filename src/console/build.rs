@@ -12,7 +12,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 /// All files, with the entry page first.
-const PAGES: [&str; 35] = [
+const PAGES: [&str; 37] = [
     "index.html",
     "style.css",
     "icon.svg",
@@ -22,6 +22,7 @@ const PAGES: [&str; 35] = [
     "api.js",
     "apply.js",
     "cells.js",
+    "clusters.js",
     "diff.js",
     "dom.js",
     "edit.js",
@@ -44,6 +45,7 @@ const PAGES: [&str; 35] = [
     "tasks.js",
     "terminal.js",
     "tree.js",
+    "tunnel.js",
     "usage.js",
     "versions.js",
     "wall.js",

@@ -17,7 +17,7 @@ function made(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (name.startsWith('on')) {
       if (typeof value === 'function') element.addEventListener(name.slice(2), value);
-    } else if (name === 'href' && !String(value).startsWith('#')) {
+    } else if (name === 'href' && !/^[#?]/.test(value)) {
       // Allow only links within the console, because user input could be a `javascript:` URL.
     } else if (name === 'value' || name === 'checked') {
       element[name] = value;

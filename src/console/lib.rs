@@ -5,6 +5,7 @@
 //!   index.html, style.css, icon.svg
 //!   load.js        bootstrap: loads `all.js`, with retries
 //!   main.js        entry point: routing, sign-in, the menu
+//!     ├── clusters.js     the overview of several clusters, and the switcher
 //!     ├── wall.js         machines, their pods, and fault injection
 //!     │                   pod_grid.js: one machine's pods; failures.js: the stopwatch and failure list;
 //!     │                   failure_history.js: earlier failures; mesh.js: links; probe.js: requests to a Service;
@@ -16,7 +17,7 @@
 //!     ├── tree.js         the supervision tree
 //!     └── usage.js        resource usage of nodes and pods, and their processes
 //!   live.js        list and watch; cells.js: interprets table columns
-//!   api.js         requests and streams, with the user's token
+//!   api.js         requests and streams, with the user's token; tunnel.js: requests to one of several clusters
 //!   dom.js         creates elements, never parsing text as markup
 //!   stopwatch.js, diff.js, yaml.js   pure helpers
 //!   core_test.mjs, terminal_test.mjs `node` tests of the pure modules

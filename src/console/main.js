@@ -1,8 +1,9 @@
 // The application shell: routing, sign-in, and the parts that all pages share.
 
 import { apply } from "./apply.js";
-import { begin, chooseNamespace, credentials, fetchWithRetry, get, hasToken, namespace, onUnauthorized, settle, sign } from "./api.js";
-import { fill, h, notify, text } from "./dom.js";
+import { begin, chooseNamespace, context, credentials, fetchWithRetry, get, getContexts, hasToken, namespace, onUnauthorized, settle, sign } from "./api.js";
+import { overview, switcher } from "./clusters.js";
+import { fill, h, notify, refill, text } from "./dom.js";
 import { poll } from "./live.js";
 import { events, kinds, list, nodes, pods, services, workloads } from "./lists.js";
 import { object } from "./object.js";
@@ -21,6 +22,10 @@ const RETRY_MS = 1_000;
 
 const at = (id) => document.getElementById(id);
 let shown = new AbortController();
+/** The clusters to switch between; empty if there is only one. */
+let contexts = [];
+/** Whether the page shows a cluster, and follows the URL fragment. */
+let isInCluster = false;
 
 function show() {
   shown.abort();
@@ -31,7 +36,7 @@ function show() {
   fill(at('menu'), Object.entries(MENU).map(([key, title]) =>
     h('a', { href: `#/${key}`, 'aria-current': key === current && 'page' }, title)));
   at('menu').querySelector('[aria-current]')?.scrollIntoView({ block: 'nearest', inline: 'center' });
-  document.title = `${rest.at(-1) || MENU[current] || 'Phalanx'} · Phalanx`;
+  document.title = `${rest.at(-1) || MENU[current] || 'Phalanx'} · ${context ?? 'Phalanx'}`;
   const place = h('div', { class: `page ${current}` });
   fill(at('page'), place);
   if (show.before !== undefined && show.before !== location.hash) at('page').focus({ preventScroll: true });
@@ -52,6 +57,7 @@ function decoded(part) {
 /** Shows the sign-in page, when there is no key or the token has expired. */
 function askForToken() {
   shown.abort();
+  isInCluster = false;
   fill(at('menu'));
   if (location.protocol === 'http:') {
     const how = 'Its link works only once. Run the command again and open the link that it prints.';
@@ -75,10 +81,17 @@ function askForToken() {
   token.focus();
 }
 
-async function tools() {
+/** Shows the controls that need no response from the cluster, so that the user can leave one that hangs. */
+function ownTools() {
   const theme = h('select', { 'aria-label': 'Theme', onchange: () => paint(theme.value) },
     Object.entries(THEMES).map(([value, title]) => h('option', { value }, title)));
   theme.value = localStorage.getItem('phalanx-theme') ?? '';
+  const own = [contexts.length > 0 && switcher(contexts), theme];
+  fill(at('tools'), own);
+  return own;
+}
+
+async function tools([clusters, theme]) {
   const space = h('select', { 'aria-label': 'Namespace', onchange: () => {
     chooseNamespace(space.value);
     show();
@@ -92,7 +105,7 @@ async function tools() {
   if (namespace() && !names.includes(namespace())) names.push(namespace());
   fill(space, h('option', { value: '' }, 'All namespaces'), names.map((name) => h('option', { value: name }, name)));
   space.value = namespace();
-  fill(at('tools'), space, theme);
+  refill(at('tools'), [clusters, space, theme].filter(Boolean));
 }
 
 function paint(theme) {
@@ -116,6 +129,8 @@ async function heartbeat(signal) {
       const options = { cache: 'no-store', signal: AbortSignal.timeout(15_000), headers: credentials() };
       const answer = await fetchWithRetry('/readyz', options, (answer) => answer);
       if (!answer.ok && answer.status !== 401) trouble = 'The cluster has no leader. The data shown may be stale, and changes are not possible.';
+      // The console starts even if one of several clusters is unusable, so show the reason here.
+      if (!answer.ok && context !== null) trouble = (await answer.json().catch(() => null))?.message ?? trouble;
     } catch {
       trouble = location.protocol === 'http:'
         ? 'phalanx console is not responding. Is it still running?'
@@ -132,20 +147,47 @@ async function start() {
   running?.abort();
   running = new AbortController();
   const { signal } = running;
+  isInCluster = false;
+  try {
+    contexts = await getContexts();
+  } catch (error) {
+    // Without the list, the page cannot know which cluster it would act on.
+    if (error.code !== 401) throw error;
+    askForToken();
+    return;
+  }
+  if (context === null ? contexts.length > 0 : !contexts.some(({ name }) => name === context)) {
+    showClusters(signal);
+    return;
+  }
+  const own = context !== null && ownTools();
+  if (own) fill(at('page'), h('p', { class: 'hint' }, `Connecting to ${context}…`));
   try {
     // A browser with a client certificate needs no token.
     await get('/version');
     await settle();
   } catch (error) {
-    if (error.code === 401) {
+    if (error.code === 401 && context === null) {
       askForToken();
       return;
     }
     notify(error.message, true);
   }
-  tools();
+  tools(own || ownTools());
   heartbeat(signal);
+  isInCluster = true;
   show();
+}
+
+/** Shows the overview, or an error if the URL names an unknown context. */
+function showClusters(signal) {
+  shown.abort();
+  ownTools();
+  document.title = 'Clusters · Phalanx';
+  const place = h('div', { class: 'page' });
+  fill(at('page'), place);
+  if (context === null) overview(place, signal, contexts);
+  else fill(place, h('p', { class: 'trouble', role: 'alert' }, `This console has no context “${context}”. `, h('a', { href: '?' }, 'Go to its first page.')));
 }
 
 /** Retries startup until it succeeds, and shows the error instead of an empty page. */
@@ -173,7 +215,7 @@ addEventListener('hashchange', () => {
   // A new `phalanx console` URL was opened in a tab that had an old one.
   if (location.hash.startsWith('#key=')) arrive();
   // Other fragments are anchors within the current page.
-  else if (location.hash.startsWith('#/') && running && !running.signal.aborted) show();
+  else if (location.hash.startsWith('#/') && isInCluster) show();
 });
 matchMedia('(prefers-color-scheme: dark)').addEventListener('change', tellColours);
 paint(localStorage.getItem('phalanx-theme') ?? '');

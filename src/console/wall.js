@@ -306,8 +306,8 @@ export async function wall(place, signal) {
       status = await get(source, { signal });
     } catch (error) {
       if (error.code === 404 && source === '/console/machines') source = '/phalanx/v1/status';
-      // Stop polling if the user lacks permission.
-      else if (error.code === 403) next = Infinity;
+      // Stop polling if the user lacks permission, or if the cluster is not Phalanx.
+      else if (error.code === 403 || error.code === 404) next = Infinity;
       throw error;
     }
     // The server queries every machine for this, so poll less often.

@@ -157,6 +157,9 @@ impl NodeRequest {
     }
 }
 
+/// The organization in the name of every root.
+const ORGANIZATION: &str = "phalanx";
+
 /// The root of trust of one cluster.
 pub struct Authority {
     cert_pem: String,
@@ -187,7 +190,7 @@ impl Authority {
     fn self_signed(name: &str, key: KeyPair, clock: Clock, begins_s: i64) -> Result<Self, AuthorityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.distinguished_name.push(DnType::OrganizationName, "phalanx");
+        params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages =
             vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
@@ -380,6 +383,13 @@ pub fn certificate_life(der: &[u8]) -> Result<Life, AuthorityError> {
     let (_, cert) = x509_parser::parse_x509_certificate(der).map_err(damaged("a certificate"))?;
     let validity = cert.validity();
     Ok(Life { begins_s: validity.not_before.timestamp(), ends_s: validity.not_after.timestamp() })
+}
+
+/// Returns whether Phalanx created this root. Such a root belongs to exactly one cluster.
+pub fn is_cluster_root(der: &[u8]) -> bool {
+    x509_parser::parse_x509_certificate(der).is_ok_and(|(_, cert)| {
+        cert.subject().iter_organization().any(|name| name.as_str().is_ok_and(|name| name == ORGANIZATION))
+    })
 }
 
 /// The certificates of a PEM text, leaf first in a chain.

@@ -14,17 +14,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::{Request, Response, StatusCode, Uri, header};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http_body_util::BodyExt;
 use hyper_util::client::legacy;
 use kube::client::Body;
-use kube::config::Kubeconfig;
+use kube::config::{Cluster, Kubeconfig};
 use parking_lot::RwLock;
 use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::roles::api_address;
+use phalanx_security::{certificates, is_cluster_root};
 use phalanx_sys::errors::root_cause;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -435,7 +438,7 @@ pub fn named(kubeconfig: &Kubeconfig) -> Vec<Uri> {
         kubeconfig.clusters.iter().find(|c| c.name == context.cluster)?.cluster.as_ref()
     });
     let Some(current) = current else { return Vec::new() };
-    let Some(authority) = current.certificate_authority_data.as_ref() else { return Vec::new() };
+    let Some(authority) = own_authority(current) else { return Vec::new() };
     let mut urls: Vec<&String> = current.server.iter().collect();
     for other in kubeconfig.clusters.iter().filter_map(|c| c.cluster.as_ref()) {
         if other.certificate_authority_data.as_ref() == Some(authority)
@@ -446,6 +449,15 @@ pub fn named(kubeconfig: &Kubeconfig) -> Vec<Uri> {
         }
     }
     urls.into_iter().filter_map(|u| u.parse().ok()).collect()
+}
+
+/// Returns the CA of a cluster if it identifies that cluster. Other products, such as minikube and Rancher, use one CA
+/// for several clusters, and a request must not fail over from one to another.
+pub fn own_authority(cluster: &Cluster) -> Option<&String> {
+    let data = cluster.certificate_authority_data.as_ref()?;
+    let pem = STANDARD.decode(data.split_whitespace().collect::<String>()).ok()?;
+    let roots = certificates(&String::from_utf8_lossy(&pem)).ok()?;
+    roots.iter().all(|root| is_cluster_root(root)).then_some(data)
 }
 
 /// Returns the servers known to the kubeconfig's directory, which may be that of a local cluster or of a server.

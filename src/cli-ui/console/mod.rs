@@ -3,15 +3,19 @@
 //! ```text
 //!   browser ──▶ 127.0.0.1 ─┬─ /console/            the pages (public)
 //!                          ├─ /console/session     exchanges the one-time key for a token (pass)
+//!                          ├─ /console/contexts, /console/health   the clusters of the kubeconfig (clusters)
 //!                          ├─ /console/machines/, /console/pods/   local nodes and fault injection (machines)
 //!                          └─ everything else      the cluster's API (proxy::forward)
 //! ```
 //! It listens only on loopback. Everything except the pages requires the token, which only the browser that received
-//! the key has.
+//! the key has. With several clusters, a page names its context on each WebSocket and sends its requests through one
+//! (tunnel). Plain HTTP requests go to the context that was current at the start.
 
+mod clusters;
 pub mod machines;
 mod pass;
 mod sockets;
+mod tunnel;
 
 use std::io::{IsTerminal, Write};
 use std::net::Ipv4Addr;
@@ -25,23 +29,25 @@ use axum::http::{HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
 use clap::Args;
 use phalanx_api::Status;
-use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cli_kubectl::proxy;
-use phalanx_cli_kubectl::proxy::forward::Forwarder;
 use phalanx_cli_kubectl::proxy::http::{check_origin, error_response, text, value, with_type};
 use phalanx_sys::percent;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 
-use self::machines::Machines;
+use self::clusters::{Cluster, Clusters};
 use self::pass::Pass;
 
 /// The path for exchanging the key.
 const SESSION: &str = "session";
+/// The path of the list of contexts.
+const CONTEXTS: &str = "contexts";
+/// The path of the same list, which also probes the clusters.
+const HEALTH: &str = "health";
 /// The path of the local nodes.
 const MACHINES: &str = "machines";
 /// The path of their pods.
@@ -54,6 +60,7 @@ const KEY_BYTES_MAX: usize = 1024;
 #[command(after_help = "Examples:
   phalanx console                          Open the console and serve it until Ctrl-C
   phalanx console --no-open --port 8001    Print a single-use URL instead
+  phalanx console --context staging        Show only one of the kubeconfig's clusters
   phalanx console --assets src/console     Serve the pages from a directory
 
 Each server also serves the console at https://SERVER/console/, where you log in with a token.")]
@@ -74,18 +81,16 @@ pub struct ConsoleArgs {
 /// The state shared by all requests.
 struct ConsoleState {
     pass: Pass,
-    forwarder: Arc<Forwarder>,
-    machines: Machines,
+    clusters: Clusters,
     assets: Option<PathBuf>,
     /// The accepted values of the `Host` header.
     hosts: [String; 2],
-    namespace: String,
 }
 
 /// Runs the command, until it is interrupted.
 pub async fn run(args: ConsoleArgs, global: &Global) -> Result<(), CliError> {
-    let forwarder = Forwarder::open(global).await?;
-    let ApiClient { server, namespace, .. } = forwarder.now().await.client;
+    let clusters = Clusters::open(global).await?;
+    let title = clusters.title();
     let address = (Ipv4Addr::LOCALHOST, args.port);
     let listener = TcpListener::bind(address).await;
     let listener = listener.map_err(|e| CliError::new(format!("cannot listen on port {}: {e}", args.port)))?;
@@ -93,11 +98,9 @@ pub async fn run(args: ConsoleArgs, global: &Global) -> Result<(), CliError> {
     let (pass, key) = Pass::create();
     let state = ConsoleState {
         pass,
-        forwarder: Arc::new(forwarder),
-        machines: Machines::near(global, &server),
+        clusters,
         assets: args.assets,
         hosts: [format!("127.0.0.1:{port}"), format!("localhost:{port}")],
-        namespace,
     };
     // Browsers never send the fragment, so the key appears in no log.
     let url = format!("http://127.0.0.1:{port}{}#key={key}", phalanx_console::PATH);
@@ -105,7 +108,7 @@ pub async fn run(args: ConsoleArgs, global: &Global) -> Result<(), CliError> {
     if global.json() {
         print(&format!("{}\n", json!({ "url": url })))?;
     } else {
-        println(&format!("The console of {server} is at\n  {url}"))?;
+        println(&format!("The console of {title} is at\n  {url}"))?;
         warn("This URL works only once. Press Ctrl-C to stop the console.");
     }
     let is_seen = !args.no_open && !global.json() && std::io::stdout().is_terminal();
@@ -159,21 +162,19 @@ impl ConsoleState {
             return self.session(request).await;
         }
         if sockets::is_asked(request.headers()) {
-            return sockets::serve(&self.pass, &self.forwarder, request).await;
+            return sockets::serve(&self.pass, &self.clusters, request).await;
         }
         if !self.pass.admits(text(request.headers(), &header::AUTHORIZATION)) {
             return Err(Status::unauthorized());
         }
-        let Some(own) = own else { return Ok(self.forwarder.carry(request).await) };
-        let parts: Vec<String> = own.split('/').map(percent::decode).collect();
-        let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-        let answer = match (&method, parts.as_slice()) {
-            (&Method::GET, [MACHINES]) => self.machines.status().await?,
-            (&Method::POST, [MACHINES, name, fault]) => self.machines.inject_fault(name, fault).await?,
-            (&Method::POST, [PODS, namespace, pod, "crash"]) => self.machines.crash(namespace, pod).await?,
-            _ => return Err(Status::unknown_resource()),
-        };
-        Ok(value(&answer))
+        match (method, own) {
+            (Method::GET, Some(CONTEXTS)) => Ok(value(&self.clusters.list())),
+            (Method::GET, Some(HEALTH)) => {
+                self.clusters.probe();
+                Ok(value(&self.clusters.list()))
+            }
+            _ => serve_cluster(self.clusters.first(), request).await,
+        }
     }
 
     fn page(&self, page: &phalanx_console::Page) -> Result<String, Status> {
@@ -190,6 +191,24 @@ impl ConsoleState {
         let asked: Value = serde_json::from_slice(&body).map_err(|e| Status::bad_request(e.to_string()))?;
         let field = |name: &str| asked[name].as_str().unwrap_or_default();
         let token = self.pass.exchange(field("key"), field("visitor")).ok_or_else(Status::unauthorized)?;
-        Ok(value(&json!({ "token": token, "namespace": self.namespace })))
+        Ok(value(&json!({ "token": token, "namespace": self.clusters.first().namespace })))
     }
+}
+
+/// Serves a request that concerns one cluster. The caller has checked the token.
+async fn serve_cluster(cluster: &Cluster, request: Request) -> Result<Response, Status> {
+    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let Some(own) = path.strip_prefix(phalanx_console::PATH) else {
+        let forwarder = cluster.forwarder().await.map_err(|e| Status::service_unavailable(e.to_string(), 1))?;
+        return Ok(forwarder.carry(request).await);
+    };
+    let parts: Vec<String> = own.split('/').map(percent::decode).collect();
+    let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+    let answer = match (&method, parts.as_slice()) {
+        (&Method::GET, [MACHINES]) => cluster.machines.status().await?,
+        (&Method::POST, [MACHINES, name, fault]) => cluster.machines.inject_fault(name, fault).await?,
+        (&Method::POST, [PODS, namespace, pod, "crash"]) => cluster.machines.crash(namespace, pod).await?,
+        _ => return Err(Status::unknown_resource()),
+    };
+    Ok(value(&answer))
 }

@@ -18,15 +18,20 @@ use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::{ACCEPT_TABLE, ApiClient};
 use phalanx_cli_kubectl::proxy::forward::{Forwarder, Server};
 use phalanx_runtime::attach::Channel;
+use phalanx_sys::percent;
 use serde_json::{Value, json};
 
+use super::clusters::Clusters;
 use super::pass::Pass;
+use super::tunnel;
 
 /// The subprotocol for a command in a container.
 const COMMAND: &str = "v5.channel.k8s.io";
 /// The subprotocol that streams a GET response as binary messages. An error is a text message with a `Status`.
 const ANSWER: &str = "answer.phalanx";
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+/// Followed by the percent-encoded name of the page's context.
+const CONTEXT_PROTOCOL: &str = "context.phalanx.";
 
 /// Returns whether a request asks for a WebSocket upgrade.
 pub fn is_asked(headers: &HeaderMap) -> bool {
@@ -36,23 +41,28 @@ pub fn is_asked(headers: &HeaderMap) -> bool {
 /// Serves a WebSocket request.
 ///
 /// # Errors
-/// 401 without the token, or 400 for an invalid upgrade.
-pub async fn serve(pass: &Pass, forwarder: &Arc<Forwarder>, request: Request) -> Result<Response, Status> {
+/// 401 without the token, or 400 for an invalid upgrade or an unknown context.
+pub async fn serve(pass: &Pass, clusters: &Clusters, request: Request) -> Result<Response, Status> {
     let (mut head, _) = request.into_parts();
     let may = token(&head.headers).is_some_and(|token| pass.admits(&format!("Bearer {token}")));
     if !may {
         return Err(Status::unauthorized());
     }
+    let context = protocol(&head.headers, CONTEXT_PROTOCOL).map(percent::decode);
+    let cluster = Arc::clone(clusters.named(context.as_deref())?);
     let upgrade = WebSocketUpgrade::from_request_parts(&mut head, &()).await;
     let upgrade = upgrade.map_err(|_| Status::bad_request("Upgrade request required"))?;
-    let upgrade = upgrade.protocols([COMMAND, ANSWER]);
+    let upgrade = upgrade.protocols([COMMAND, ANSWER, tunnel::PROTOCOL]);
+    if upgrade.selected_protocol().is_some_and(|chosen| chosen == tunnel::PROTOCOL) {
+        return Ok(upgrade.on_upgrade(move |browser| async move { tunnel::serve(&cluster, browser).await }));
+    }
     let is_command = upgrade.selected_protocol().is_some_and(|chosen| chosen == COMMAND);
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
-    let forwarder = Arc::clone(forwarder);
     Ok(upgrade.on_upgrade(move |mut browser| async move {
-        let carried = match is_command {
-            true => command(&forwarder.now().await.client, &path, &mut browser).await,
-            false => answer(&forwarder, &path, &mut browser).await,
+        let carried = match cluster.forwarder().await {
+            Ok(forwarder) if is_command => command(&forwarder.now().await.client, &path, &mut browser).await,
+            Ok(forwarder) => answer(&forwarder, &path, &mut browser).await,
+            Err(error) => Err(error),
         };
         if let Err(error) = carried {
             let status = status(&error).to_string();
@@ -76,10 +86,13 @@ fn status(error: &CliError) -> Value {
 }
 
 fn token(headers: &HeaderMap) -> Option<String> {
+    String::from_utf8(URL_SAFE_NO_PAD.decode(protocol(headers, TOKEN_PROTOCOL)?).ok()?).ok()
+}
+
+/// Returns the rest of the subprotocol that starts with `prefix`.
+fn protocol<'a>(headers: &'a HeaderMap, prefix: &str) -> Option<&'a str> {
     let values = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
-    let encoded =
-        values.flat_map(|value| value.split(',')).find_map(|name| name.trim().strip_prefix(TOKEN_PROTOCOL))?;
-    String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
+    values.flat_map(|value| value.split(',')).find_map(|name| name.trim().strip_prefix(prefix))
 }
 
 /// Returns whether a message from the browser means that it has disconnected. It sends nothing else.

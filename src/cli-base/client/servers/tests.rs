@@ -247,3 +247,21 @@ fn other_servers_with_the_same_ca_are_tried_after_the_current_one() {
     let ports: Vec<_> = named(&kubeconfig).iter().filter_map(Uri::port_u16).collect();
     assert_eq!(ports, [2, 1]);
 }
+
+#[test]
+fn clusters_that_share_the_ca_of_another_product_are_not_servers_of_one_cluster() {
+    let ca = phalanx_security::Authority::create("c").expect("an authority");
+    let foreign = ca.issue_client("minikubeCA", &["other".into()]).expect("a certificate").chain_pem;
+    let count = |pem: &str| {
+        let data = STANDARD.encode(pem);
+        let cluster = |name: &str| {
+            let server = format!("https://{name}:1");
+            serde_json::json!({"name": name, "cluster": {"server": server, "certificate-authority-data": data}})
+        };
+        let contexts = serde_json::json!([{"name": "a", "context": {"cluster": "a"}}]);
+        let clusters = [cluster("a"), cluster("b")];
+        let config = serde_json::json!({"current-context": "a", "contexts": contexts, "clusters": clusters});
+        named(&Kubeconfig::from_yaml(&config.to_string()).expect("a kubeconfig")).len()
+    };
+    assert_eq!((count(ca.cert_pem()), count(&foreign)), (2, 0));
+}
