@@ -1,8 +1,8 @@
 //! The API client of the commands: raw requests over a `kube::Client`, with responses as JSON values.
 //!
 //! The commands work on any kind, so they use paths and untyped values. The client fails over between all servers in
-//! the kubeconfig that share a Phalanx CA, and those known to the kubeconfig's directory. The latter matters for `phalanx up`,
-//! whose kubeconfig has one shared address that a frozen server also listens on.
+//! the kubeconfig that share a Phalanx CA, and those known to the kubeconfig's directory. The latter matters for
+//! `phalanx up`, whose kubeconfig has one shared address that a frozen server also listens on.
 //!
 //! ```text
 //!   command ──▶ client ──▶ servers (selects the server) ──▶ a server
@@ -84,6 +84,10 @@ pub struct ApiClient {
     pub server: String,
     /// The default namespace.
     pub namespace: String,
+    /// Whether the server's certificate is verified. Known only after [`ApiClient::connect`].
+    pub is_verified: bool,
+    /// When the client certificate in the kubeconfig expires, in seconds since the epoch.
+    pub certificate_ends_s: Option<i64>,
     /// Prefix of all paths, for reading a past state. See [`ApiClient::at`].
     root: String,
     /// Set if only one server was configured.
@@ -161,7 +165,8 @@ impl ApiClient {
             )));
         }
         check_files_exist(&kubeconfig)?;
-        if let Some(life) = client_cert_validity(&kubeconfig)
+        let life = client_cert_validity(&kubeconfig);
+        if let Some(life) = life
             && life.has_ended(now_s(&system_clock()))
         {
             return Err(CliError::new(format!("{shown}: {}", ended_advice(life))));
@@ -193,6 +198,8 @@ impl ApiClient {
             // This also disables server discovery for watches.
             client.alone = None;
         }
+        client.is_verified = config.cluster_url.scheme_str() == Some("https") && !config.accept_invalid_certs;
+        client.certificate_ends_s = life.map(|life| life.ends_s);
         (client.timeout, client.warnings) = (global.reach.timeout(), Some(global.reach.warnings()));
         Ok(client)
     }
@@ -223,9 +230,21 @@ impl ApiClient {
         let all = clients.iter().map(|client| (client.server.clone(), client.kube())).collect();
         let servers = Servers::several(all, notifier).await;
         let namespace = clients.into_iter().next().map_or_else(|| "default".to_owned(), |client| client.namespace);
-        let (server, root) = (servers.url(), String::new());
-        let (timeout, warnings) = (None, Some(Warnings::default()));
-        Ok(Self { server, servers: Arc::new(servers), namespace, root, alone, timeout, warnings })
+        Ok(Self { alone, ..Self::new(servers, namespace) })
+    }
+
+    fn new(servers: Servers, namespace: String) -> Self {
+        Self {
+            server: servers.url(),
+            servers: Arc::new(servers),
+            namespace,
+            is_verified: false,
+            certificate_ends_s: None,
+            root: String::new(),
+            alone: None,
+            timeout: None,
+            warnings: Some(Warnings::default()),
+        }
     }
 
     /// Creates a client for the single server in `config`. A failed request is not retried elsewhere.
@@ -245,17 +264,14 @@ impl ApiClient {
             Some(login) => plugin::client(config, Arc::clone(login)),
             None => kube::Client::try_from(config).map_err(|e| CliError::new(root_cause(&e).to_string()))?,
         };
-        let servers = Arc::new(Servers::one(server.clone(), client));
-        let (root, warnings) = (String::new(), Some(Warnings::default()));
-        Ok(Self { servers, server, namespace, root, alone: None, timeout: None, warnings })
+        Ok(Self::new(Servers::one(server, client), namespace))
     }
 
     /// Returns a client for an in-memory server, for tests.
     #[cfg(any(test, feature = "test-util"))]
     pub fn in_memory(server: axum::Router) -> Self {
-        let (name, namespace) = ("memory".to_owned(), "default".to_owned());
-        let servers = Arc::new(Servers::one(name.clone(), kube::Client::new(server, "default")));
-        Self { servers, server: name, namespace, root: String::new(), alone: None, timeout: None, warnings: None }
+        let servers = Servers::one("memory".to_owned(), kube::Client::new(server, "default"));
+        Self::new(servers, "default".to_owned()).unwarned()
     }
 
     /// Returns a read-only client for the state of the cluster at a past [`moment`](past::moment).

@@ -1,8 +1,9 @@
-//! `phalanx token`: creates the tokens that machines use to join the cluster.
+//! `phalanx token`: creates and revokes the tokens that machines use to join the cluster.
 
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand, ValueEnum};
+use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::admin::{self, AdminRequest};
@@ -36,6 +37,11 @@ pub enum TokenCommand {
             value_parser = clap::value_parser!(u64).range(1..))]
         ttl: u64,
     },
+    /// Revoke a join token. Machines that have joined with it stay in the cluster
+    Delete {
+        /// The token's ID, as `phalanx check` shows it, or the token itself
+        id: String,
+    },
 }
 
 /// The role that a token grants.
@@ -51,7 +57,24 @@ pub enum Role {
 
 /// Runs the command.
 pub async fn run(args: TokenArgs, global: &Global) -> Result<(), CliError> {
-    let TokenCommand::Create { role, ttl } = args.command;
+    match args.command {
+        TokenCommand::Create { role, ttl } => create(role, ttl, global).await,
+        TokenCommand::Delete { id } => delete(&id, global).await,
+    }
+}
+
+async fn delete(given: &str, global: &Global) -> Result<(), CliError> {
+    // Only the ID is sent, because paths appear in the audit log.
+    let id = match given.bytes().all(|letter| letter.is_ascii_alphanumeric()) && !given.is_empty() {
+        true => given.to_owned(),
+        false => JoinToken::parse(given).map_err(CliError::new)?.id,
+    };
+    let client = ApiClient::connect(global).await?;
+    client.delete(&format!("/phalanx/v1/tokens/{id}"), &serde_json::json!({})).await?;
+    println(&format!("join token {id} deleted"))
+}
+
+async fn create(role: Role, ttl: u64, global: &Global) -> Result<(), CliError> {
     let role = match role {
         Role::Agent => TokenRole::Agent,
         Role::Server => TokenRole::Server,

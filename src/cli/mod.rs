@@ -17,6 +17,7 @@ use clap::{Parser, Subcommand};
 pub use phalanx_cli_base::{
     CliError, Global, Output, client, columns, error, global, own, past, progress, reach, template, text,
 };
+pub use phalanx_cli_check as check;
 #[cfg(target_os = "linux")]
 pub use phalanx_cli_cluster::image;
 use phalanx_cli_cluster::traces;
@@ -111,6 +112,8 @@ pub enum Command {
     Backup(backup::BackupArgs),
     /// Show the status of encryption at rest
     Encryption(encryption::EncryptionArgs),
+    /// Check the security settings of a running cluster, and show how to fix them
+    Check(check::CheckArgs),
     /// Restore a server from a backup after all servers were lost
     Restore(backup::RestoreArgs),
     /// Restart from one surviving server after quorum was lost permanently
@@ -443,6 +446,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Authority(args) => authority::run(args, global).await,
         Command::Backup(args) => backup::run(args, global).await,
         Command::Encryption(args) => encryption::run(args, global).await,
+        Command::Check(args) => check::run(args, global).await,
         Command::Restore(args) => backup::restore(args, global).await,
         Command::Recover(args) => backup::recover(args, global).await,
         Command::Server(args) => server::run(args, global).await,

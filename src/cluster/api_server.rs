@@ -5,6 +5,7 @@
 pub(crate) mod fail_fast;
 pub(crate) mod kubelet_port;
 pub mod logs;
+mod security;
 pub(crate) mod shared_address;
 pub mod streams;
 pub(crate) mod virtual_ip;
@@ -121,6 +122,7 @@ pub(super) fn serve_status(member: &Shared, system: &System) {
         let answer = for_servers(&servers, &peer.node).and_then(|()| tree());
         async move { answer }
     });
+    security::serve(member);
 }
 
 /// Answers [`UsageRequest`], [`PastUsageRequest`] and [`SummaryRequest`] to servers. Called on every member.
@@ -218,6 +220,9 @@ pub(super) fn open(
         }),
     };
     let audit = member.figures.record(|| Audit::open(&member.me.dir.audit_policy(), &member.me.dir.0))?;
+    if let Some(audit) = &audit {
+        server.audits.get_or_init(|| audit.records_anything());
+    }
     if let Some(ended) = audit.as_ref().map(Audit::writer_ended) {
         let cause = Fatal::Part("the writer of the audit log");
         essential.push(supervision.monitor("audit", cause, move || ended.clone().cancelled_owned()));
@@ -424,6 +429,19 @@ impl ClusterView for View {
             })
             .collect();
         Ok(json!({"nodes": nodes}))
+    }
+
+    async fn security(&self) -> Result<Value, Status> {
+        Ok(security::collect(self).await)
+    }
+
+    async fn delete_token(&self, id: &str) -> Result<Value, Status> {
+        let removal = self.removal.as_ref().ok_or_else(Status::method_not_allowed)?;
+        match removal.membership.delete_token(id).await {
+            Ok(()) => Ok(json!({"deleted": id})),
+            Err(MembershipError::Token(_)) => Err(Status::bad_request(format!("there is no join token {id:?}"))),
+            Err(error) => Err(Status::service_unavailable(in_one_line(&error), 1)),
+        }
     }
 
     /// Resolves when this server holds its lease, which implies a leader with a quorum.

@@ -153,6 +153,20 @@ impl Membership {
         Ok(token)
     }
 
+    /// Returns the records of all join tokens, including expired ones.
+    pub(crate) async fn tokens(&self) -> Result<Vec<TokenRecord>, MembershipError> {
+        let range = self.store.range(RangeRequest::prefix(TOKENS_PREFIX), Consistency::Linearizable).await?;
+        range.kvs.iter().map(|kv| decoded(&kv.key, &kv.value)).collect()
+    }
+
+    /// Revokes a join token. Machines that have joined with it are not affected.
+    pub(crate) async fn delete_token(&self, id: &str) -> Result<(), MembershipError> {
+        let key = format!("{TOKENS_PREFIX}{}", key_part(id)?);
+        self.read::<TokenRecord>(&key).await?.ok_or(TokenError::Unknown)?;
+        self.store.txn(Txn::delete(key)).await?;
+        Ok(())
+    }
+
     /// Admits a machine: checks its clock, token and name, then assigns an index and issues a certificate.
     pub async fn admit(
         &self,

@@ -4,7 +4,9 @@
 import { tunnel } from "./tunnel.js";
 
 /** The cluster of this page, or null. It is part of the URL, so it never changes while the page lives. */
-export const context = globalThis.location?.protocol === 'http:' ? new URLSearchParams(location.search).get('context') : null;
+export const context = globalThis.location?.protocol === 'http:'
+  ? new URLSearchParams(location.search).get('context')
+  : null;
 
 const TOKEN = 'phalanx-token';
 const NAMESPACE = context === null ? 'phalanx-namespace' : `phalanx-namespace/${context}`;
@@ -270,7 +272,8 @@ export function socket(path, protocol = 'v5.channel.k8s.io') {
   const token = sessionStorage.getItem(TOKEN);
   if (token) protocols.push(SOCKET_TOKEN + btoa(token).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', ''));
   // A subprotocol name cannot contain parentheses.
-  if (context !== null) protocols.push(SOCKET_CONTEXT + encodeURIComponent(context).replaceAll('(', '%28').replaceAll(')', '%29'));
+  const name = encodeURIComponent(context).replaceAll('(', '%28').replaceAll(')', '%29');
+  if (context !== null) protocols.push(SOCKET_CONTEXT + name);
   const url = new URL(path, location.href);
   url.protocol = location.protocol === 'https:' ? 'wss:' : 'ws:';
   return new WebSocket(url, protocols);

@@ -1,5 +1,5 @@
-// The overview of all clusters of `phalanx console`, and the switcher. Each cluster has its own URL, and switching loads
-// that URL, so nothing of one cluster's page survives into another's.
+// The overview of all clusters of `phalanx console`, and the switcher. Each cluster has its own URL, and switching
+// loads that URL, so nothing of one cluster's page survives into another's.
 
 import { context, getHealth } from "./api.js";
 import { fill, h, text } from "./dom.js";
@@ -17,7 +17,8 @@ export function switcher(contexts) {
     select.value = here;
     const page = /^#\/\w+$/.test(location.hash) ? location.hash : '';
     location.assign(chosen ? addressOf(chosen.name) + page : location.pathname);
-  } }, h('option', { value: '-1' }, 'All clusters'), contexts.map(({ name }, at) => h('option', { value: String(at) }, name)));
+  } }, h('option', { value: '-1' }, 'All clusters'),
+  contexts.map(({ name }, at) => h('option', { value: String(at) }, name)));
   const here = String(contexts.findIndex(({ name }) => name === context));
   select.value = here;
   return select;
@@ -29,7 +30,8 @@ function card({ name, aliases, server, user }) {
   const element = h('section', { class: 'card cluster' },
     h('div', { class: 'row' }, h('h2', null, h('a', { href: addressOf(name) }, name)), state),
     facts, notes,
-    h('p', { class: 'hint' }, [server, user].filter(Boolean).join(' as '), aliases.length > 0 && `\nAlso ${aliases.join(', ')}`));
+    h('p', { class: 'hint' }, [server, user].filter(Boolean).join(' as '),
+      aliases.length > 0 && `\nAlso ${aliases.join(', ')}`));
   let shown = '';
   return { element, show(health) {
     if (shown === JSON.stringify(health)) return;
@@ -37,15 +39,18 @@ function card({ name, aliases, server, user }) {
     const { nodes, leader, version, problems = [], advice = [] } = health;
     element.dataset.state = health.state;
     text(state, health.state);
-    text(facts, [nodes && `${nodes.ready}/${nodes.all} nodes Ready`, leader && `leader ${leader}`, version].filter(Boolean).join(' · '));
-    fill(notes, problems.map((line) => h('p', { class: 'trouble' }, line)), advice.map((line) => h('p', { class: 'hint' }, line)));
+    const known = [nodes && `${nodes.ready}/${nodes.all} nodes Ready`, leader && `leader ${leader}`, version];
+    text(facts, known.filter(Boolean).join(' · '));
+    fill(notes, problems.map((line) => h('p', { class: 'trouble' }, line)),
+      advice.map((line) => h('p', { class: 'hint' }, line)));
   } };
 }
 
 export async function overview(place, signal, contexts) {
   const cards = new Map(contexts.map((one) => [one.name, card(one)]));
   const trouble = h('p', { class: 'trouble', role: 'alert' });
-  fill(place, h('h1', null, 'Clusters'), trouble, h('div', { class: 'clusters' }, [...cards.values()].map(({ element }) => element)));
+  fill(place, h('h1', null, 'Clusters'), trouble,
+    h('div', { class: 'clusters' }, [...cards.values()].map(({ element }) => element)));
   await poll(POLL_MS, signal, async () => {
     try {
       for (const { name, health } of await getHealth(signal)) cards.get(name)?.show(health);

@@ -187,7 +187,10 @@ function showClusters(signal) {
   const place = h('div', { class: 'page' });
   fill(at('page'), place);
   if (context === null) overview(place, signal, contexts);
-  else fill(place, h('p', { class: 'trouble', role: 'alert' }, `This console has no context “${context}”. `, h('a', { href: '?' }, 'Go to its first page.')));
+  else {
+    fill(place, h('p', { class: 'trouble', role: 'alert' }, `This console has no context “${context}”. `,
+      h('a', { href: '?' }, 'Go to its first page.')));
+  }
 }
 
 /** Retries startup until it succeeds, and shows the error instead of an empty page. */

@@ -63,6 +63,11 @@ impl Audit {
         self.log.ended.child_token()
     }
 
+    /// Returns whether the policy has a rule that records requests.
+    pub fn records_anything(&self) -> bool {
+        self.policy.records_anything()
+    }
+
     /// Reads the policy file and opens a log in `dir`. Returns `None` if the file does not exist.
     ///
     /// # Errors

@@ -229,6 +229,17 @@ pub trait ClusterView: Send + Sync + 'static {
         let _ = request;
         Err(Status::method_not_allowed())
     }
+
+    /// `/phalanx/v1/security`: the settings of each member that `phalanx check` judges.
+    async fn security(&self) -> Result<serde_json::Value, Status> {
+        Err(Status::unknown_resource())
+    }
+
+    /// `DELETE /phalanx/v1/tokens/ID`: revokes a join token.
+    async fn delete_token(&self, id: &str) -> Result<serde_json::Value, Status> {
+        let _ = id;
+        Err(Status::method_not_allowed())
+    }
 }
 
 /// Admits joining machines. A join request needs no certificate, because it carries a token.

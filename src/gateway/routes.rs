@@ -192,6 +192,8 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .route("/phalanx/v1/tree", get(cluster_tree))
         .route("/phalanx/v1/members/{name}", delete(remove_member))
         .route(images::PATH, any(images::answer))
+        .route("/phalanx/v1/security", get(cluster_security))
+        .route("/phalanx/v1/tokens/{id}", delete(delete_token))
         .route("/phalanx/v1/why/{*path}", get(why::answer))
         .route("/console", get(console_page))
         .route("/console/", get(console_page))
@@ -253,6 +255,32 @@ async fn remove_member(
     let answer = async {
         let _permit = allowed(&gate, &peer, &headers, "delete", uri.path()).await?;
         gate.cluster_view.remove_member(&name, Query::parse(uri.query()).flag("force")).await
+    };
+    answer_value(answer.await)
+}
+
+async fn cluster_security(
+    State(gate): State<Arc<Gate>>,
+    Extension(peer): Extension<Peer>,
+    headers: HeaderMap,
+) -> Response {
+    let answer = async {
+        let _permit = allowed(&gate, &peer, &headers, "get", "/phalanx/v1/security").await?;
+        gate.cluster_view.security().await
+    };
+    answer_value(answer.await)
+}
+
+async fn delete_token(
+    State(gate): State<Arc<Gate>>,
+    Extension(peer): Extension<Peer>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Response {
+    let answer = async {
+        let _permit = allowed(&gate, &peer, &headers, "delete", uri.path()).await?;
+        gate.cluster_view.delete_token(&id).await
     };
     answer_value(answer.await)
 }

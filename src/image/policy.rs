@@ -128,6 +128,18 @@ impl Policy {
     }
 }
 
+/// Returns whether the policy in an image directory keeps some images from running.
+///
+/// # Errors
+/// The policy is unreadable or invalid.
+pub fn restricts_images(dir: &Path) -> Result<bool, ImageError> {
+    let Policy(Some(rules)) = Policy::read(dir)? else { return Ok(false) };
+    let is_for_all = |rule: &&Rule| rule.images.iter().any(|pattern| pattern.split('/').all(|part| part == "*"));
+    // A digest alone does not limit who has made an image.
+    let admits = |rule: &Rule| rule.refuse.is_none() && rule.needs.signers.is_empty() && rule.needs.gate.is_none();
+    Ok(!rules.iter().find(is_for_all).is_some_and(admits))
+}
+
 impl Signers {
     /// Whether no signature is required.
     pub(super) fn is_empty(&self) -> bool {
@@ -168,6 +180,17 @@ mod tests {
     use super::*;
     use crate::reference;
     use crate::signature::signer::Signer;
+
+    #[test]
+    fn a_policy_that_ends_by_allowing_everything_restricts_nothing() {
+        let dir = tempfile::tempdir().expect("a directory");
+        assert!(!restricts_images(dir.path()).expect("no file"));
+        for (last, restricts) in [("images: ['*']", false), ("images: ['*'], refuse: why", true), ("images: [b]", true)]
+        {
+            std::fs::write(dir.path().join(FILE), format!("rules: [{{images: [a/*]}}, {{{last}}}]")).expect("written");
+            assert_eq!(restricts_images(dir.path()).expect("valid"), restricts, "{last}");
+        }
+    }
 
     #[test]
     fn wildcard_matches_a_segment_or_suffix_but_never_another_host() {

@@ -29,6 +29,7 @@ async fn anonymous_clients_reach_only_health_and_join() {
         "/api/v1/nodes/n1/proxy/metrics/cadvisor",
         "/phalanx/v1/status",
         "/phalanx/v1/tree",
+        "/phalanx/v1/security",
         "/phalanx/v1/why/api/v1/namespaces/default/pods/p",
         "/phalanx/v1/at/1/api/v1/pods",
         "/phalanx/v1/history/api/v1/namespaces/default/pods/p",

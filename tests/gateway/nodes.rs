@@ -96,7 +96,8 @@ async fn node_reads_only_objects_referenced_by_its_pods() {
     for path in ["/version", "/api", "/apis", "/openapi/v3", "/healthz", "/api/v1/services"] {
         assert_eq!(n2.get(path).await.code, 200, "{path}");
     }
-    for path in ["/metrics", "/debug/pprof", "/logs", "/phalanx/v1/status", "/phalanx/v1/tree"] {
+    for path in ["/metrics", "/debug/pprof", "/logs", "/phalanx/v1/status", "/phalanx/v1/tree", "/phalanx/v1/security"]
+    {
         assert_eq!(n2.get(path).await.code, 403, "{path}");
     }
     // A witness has a node's name but no pods.

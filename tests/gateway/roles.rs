@@ -75,7 +75,9 @@ async fn service_account_is_limited_to_its_role() {
         // A RoleBinding grants no cluster-scoped access.
         ("GET", "/phalanx/v1/status"),
         ("GET", "/phalanx/v1/tree"),
+        ("GET", "/phalanx/v1/security"),
         ("DELETE", "/phalanx/v1/members/n2"),
+        ("DELETE", "/phalanx/v1/tokens/a"),
         // History is as protected as the current state.
         ("GET", "/phalanx/v1/at/1/api/v1/namespaces/default/secrets"),
         ("GET", "/phalanx/v1/history/api/v1/namespaces/default/secrets/s"),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::extract::ws::{Message, WebSocket};
+use axum::extract::ws::{Message, Utf8Bytes, WebSocket};
 use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -35,7 +35,7 @@ pub async fn serve(cluster: &Cluster, mut browser: WebSocket) {
     loop {
         tokio::select! {
             message = browser.next(), if open.len() < REQUESTS_MAX => match message {
-                Some(Ok(Message::Text(text))) => open.push(answer(cluster, serde_json::from_str(&text).unwrap_or_default())),
+                Some(Ok(Message::Text(text))) => open.push(answer(cluster, text)),
                 None | Some(Ok(Message::Close(_)) | Err(_)) => break,
                 Some(Ok(_)) => {}
             },
@@ -50,7 +50,8 @@ pub async fn serve(cluster: &Cluster, mut browser: WebSocket) {
     while open.next().await.is_some() {}
 }
 
-async fn answer(cluster: &Cluster, asked: Value) -> Value {
+async fn answer(cluster: &Cluster, text: Utf8Bytes) -> Value {
+    let asked: Value = serde_json::from_str(text.as_str()).unwrap_or_default();
     let response = match request(&asked) {
         Ok(request) => super::serve_cluster(cluster, request).await,
         Err(status) => Err(status),

@@ -243,7 +243,7 @@ impl Shared {
     }
 
     /// Returns whether a CA replacement is in progress. Always false except on servers.
-    fn is_replacing_authority(&self) -> bool {
+    pub(crate) fn is_replacing_authority(&self) -> bool {
         let credentials = &self.me.credentials;
         credentials.roots().is_some_and(|roots| matches!(roots.haste(&credentials.clock), Ok(Some(_))))
     }

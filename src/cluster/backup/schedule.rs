@@ -30,6 +30,7 @@ use super::S3;
 use super::location::is_s3;
 use super::{Place, ROOTS_KEY, passphrase, store_at, take_towards};
 use crate::member::Shared;
+use crate::member::server::Server;
 use crate::membership::roster::is_among;
 
 /// See [`Last`].
@@ -206,6 +207,26 @@ pub(crate) async fn follow(member: Shared) {
         report(&member, polled.unwrap_or_else(Some));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns this server's schedule and the cluster's latest backup, for `phalanx check`.
+pub(crate) async fn facts(member: &Shared, server: &Server) -> Result<Value, String> {
+    let (last, _) = server.store.get(LAST_KEY, Consistency::Linearizable).await.map_err(|error| error.to_string())?;
+    let last: Last = last.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
+    let text = match phalanx_yaml::file(&member.me.dir.backup()) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(json!({"madeS": last.made_s})),
+        text => text.map_err(|error| error.to_string()),
+    };
+    Ok(match text.and_then(|text| Schedule::parse(&text)) {
+        Ok(schedule) => json!({
+            "everyS": schedule.every_s()?,
+            "by": schedule.by,
+            "encrypted": schedule.passphrase_file.is_some(),
+            "madeS": last.made_s,
+            "failure": last.failure,
+        }),
+        Err(why) => json!({"invalid": why}),
+    })
 }
 
 /// Publishes the current problem, if any, for `phalanx status`.

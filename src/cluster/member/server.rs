@@ -75,6 +75,8 @@ pub struct Server {
     pub(crate) backups: Mutex<Option<String>>,
     /// The current problem with `encryption.yaml`, if any.
     pub(crate) encryption: Mutex<Option<String>>,
+    /// Whether its audit policy records anything. Unset if it started without one.
+    pub(crate) audits: std::sync::OnceLock<bool>,
     /// Publishes Services and endpoints to all agents.
     feed: FeedServer,
 }
@@ -181,6 +183,7 @@ impl Server {
             metrics,
             backups,
             encryption: Mutex::default(),
+            audits: std::sync::OnceLock::new(),
             feed,
         };
         roster::serve(transport, &server.membership());

@@ -127,6 +127,10 @@ impl Policy {
         Ok(Policy(file))
     }
 
+    pub fn records_anything(&self) -> bool {
+        self.0.rules.iter().any(|rule| rule.level > Some(Level::None))
+    }
+
     pub fn evaluate(&self, user: &User, ask: &Ask<'_>) -> Verdict {
         let Some(rule) = self.0.rules.iter().find(|rule| rule.matches(user, ask)) else { return Verdict::default() };
         Verdict {

@@ -41,10 +41,7 @@ fn two_at(took_ms: u64, first: Router, has: Option<Value>) -> (ApiClient, Asked)
     };
     let servers = Servers::of(vec![server(first), server(second)], RETRY_WINDOW);
     servers.has_served.store(true, Ordering::Relaxed);
-    let servers = Arc::new(servers);
-    let (server, namespace, root) = ("memory".to_owned(), "default".to_owned(), String::new());
-    let (timeout, warnings) = (None, None);
-    (ApiClient { servers, server, namespace, root, alone: None, timeout, warnings }, asked)
+    (ApiClient { server: "memory".to_owned(), ..ApiClient::new(servers, "default".to_owned()).unwarned() }, asked)
 }
 
 /// A server that rejects every request as retryable, with this code.

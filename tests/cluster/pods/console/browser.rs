@@ -160,6 +160,15 @@ impl Browser {
         self.evaluate(&format!("location.hash = {}", json!(hash)));
     }
 
+    /// Runs a statement that loads another document, and waits for that document.
+    pub fn leave(&mut self, statement: &str) {
+        let before = self.documents.len();
+        self.send("Runtime.evaluate", json!({"expression": statement}));
+        while self.documents.len() == before {
+            self.receive();
+        }
+    }
+
     /// Evaluates an expression and awaits its result. The helpers in `page.js` are in scope.
     pub fn evaluate(&mut self, expression: &str) -> Value {
         let asked = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});

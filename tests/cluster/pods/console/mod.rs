@@ -33,8 +33,12 @@ struct Console(Child);
 impl Console {
     /// Starts the console and returns it with its URL.
     fn start(cluster: &Cluster) -> (Self, String) {
-        let mut command = Command::new(PHALANX);
-        command.args(["console", "-o", "json", "--dir"]).arg(cluster.dir());
+        Self::of(Command::new(PHALANX).arg("--dir").arg(cluster.dir()))
+    }
+
+    /// Like [`Self::start`], for a command that selects the kubeconfig.
+    fn of(command: &mut Command) -> (Self, String) {
+        command.args(["console", "-o", "json"]);
         let mut console = Console(command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("run"));
         let mut line = String::new();
         let stdout = console.0.stdout.take().expect("piped");
@@ -275,6 +279,67 @@ fn console_is_accessible_on_a_phone_in_both_themes() {
     browser.set_screen(WIDTH, "light");
     let light = browser.evaluate("contrast()").as_f64().expect("a number");
     assert!(light <= 1.0 / CONTRAST_MIN, "dark text on a light background: {light}");
+    session.assert_same_origin();
+}
+
+#[test]
+fn console_shows_several_clusters_and_acts_only_on_the_chosen_one() {
+    let Some(browser) = Browser::start() else { return };
+    let (first, second) = (Cluster::with_nodes(1, 1), Cluster::with_nodes(2, 1));
+    // It accepts connections and never responds.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let server = format!("http://{}", silent.local_addr().expect("its address"));
+    let hanging = format!("hanging/../{MARKUP} é&#");
+    let plugin = json!({"apiVersion": "client.authentication.k8s.io/v1", "command": "/nowhere/login"});
+    let others = json!({
+        "clusters": [{"name": "silent", "cluster": {"server": server}}],
+        "users": [{"name": "sso", "user": {"exec": plugin}}],
+        "contexts": [
+            {"name": hanging, "context": {"cluster": "silent"}},
+            {"name": "broken", "context": {"cluster": "silent", "user": "sso"}},
+        ],
+    });
+    // Both clusters use the same names in their kubeconfigs.
+    let others = first.file("others.json", &others.to_string());
+    let files = std::env::join_paths([first.dir().join("kubeconfig"), second.dir().join("kubeconfig"), others]);
+    let (console, address) = Console::of(Command::new(PHALANX).env("KUBECONFIG", files.expect("a list")));
+    let mut session = Session { console, cluster: first, browser, address };
+    let browser = &mut session.browser;
+    browser.open(&session.address);
+    browser.until("the first cluster", "/Healthy.*1.1 nodes/.test(cluster('phalanx'))");
+    browser.until("the second cluster", "/Healthy.*2.2 nodes/.test(cluster('phalanx ('))");
+    browser.until("the plugin's error", "cluster('broken').includes('/nowhere/login was not found')");
+    browser.shows(&hanging);
+    assert_eq!(browser.evaluate("document.querySelectorAll('main img, [onerror]').length"), 0);
+    browser.set_screen(PHONE_WIDTH, "dark");
+    assert_eq!(browser.evaluate("beside()"), json!([]), "the overview is wider than a phone");
+    browser.set_screen(WIDTH, "light");
+
+    browser.leave("document.querySelectorAll('.cluster a')[2].click()");
+    browser.shows(&format!("Connecting to {hanging}"));
+    assert_eq!(browser.evaluate("crowd()"), 0, "the console responds while requests to a cluster hang");
+    browser.leave("switchTo('phalanx (')");
+    browser.until("the second cluster's wall", "Boolean(machine('n2'))");
+    let map = json!({"metadata": {"name": "here"}});
+    browser.evaluate(&format!("api().then(({{ post }}) => post('/api/v1/namespaces/default/configmaps', {map}))"));
+    second.must(&["get", "configmap", "here"]);
+    session.cluster.refused(&["get", "configmap", "here"]);
+
+    let token = "'base64url.bearer.authorization.k8s.io.' + btoa(sessionStorage['phalanx-token']).replaceAll('=', '')";
+    for (protocols, is_accepted) in [
+        (format!("'context.phalanx.broken', {token}"), true),
+        (format!("'context.phalanx.unknown', {token}"), false),
+        ("'context.phalanx.broken'".to_owned(), false),
+    ] {
+        assert_eq!(
+            browser.evaluate(&format!("accepts(['requests.phalanx', {protocols}])")),
+            is_accepted,
+            "{protocols}"
+        );
+    }
+    for path in ["/console/contexts", "/console/health"] {
+        assert_eq!(browser.evaluate(&format!("fetch('{path}').then((answer) => answer.status)")), 401, "{path}");
+    }
     session.assert_same_origin();
 }
 

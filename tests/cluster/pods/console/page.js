@@ -128,6 +128,32 @@ const simulated = (name) => ({
   status: { conditions: [{ type: 'Ready', status: 'True', reason: 'Simulated', message: 'no machine runs this node' }] },
 });
 
+/** The text of a cluster's card on the overview. */
+const cluster = (name) => [...document.querySelectorAll('.cluster')].find((card) => card.querySelector('a').textContent.startsWith(name)).textContent;
+
+/** Chooses the entry of the cluster switcher that starts with `name`. */
+function switchTo(name) {
+  const switcher = document.querySelector('[aria-label="Cluster"]');
+  switcher.value = [...switcher.options].find((option) => option.textContent.startsWith(name)).value;
+  switcher.dispatchEvent(new Event('change'));
+}
+
+/** Starts more requests than a browser has connections, and returns how many end before one to the console itself. */
+async function crowd() {
+  const { get } = await api();
+  let ended = 0;
+  for (let at = 0; at < 12; at += 1) get(`/api?${at}`).catch(() => {}).then(() => { ended += 1; });
+  await get('/console/health');
+  return ended;
+}
+
+/** Whether the console accepts a WebSocket with these subprotocols. */
+const accepts = (protocols) => new Promise((done) => {
+  const socket = new WebSocket(`ws://${location.host}/`, protocols);
+  socket.onopen = () => done(true);
+  socket.onclose = () => done(false);
+});
+
 /** The console's API module. */
 const api = () => import(new URL('/console/api.js', location.href));
 

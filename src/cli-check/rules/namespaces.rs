@@ -1,0 +1,74 @@
+//! The checks of each namespace: its Pod Security level and its network policies.
+
+use std::collections::BTreeMap;
+
+use phalanx_cli_base::text::{list_at, name, str_at};
+use serde_json::{Value, json};
+
+use super::Found;
+use crate::Severity::Medium;
+use crate::facts::Facts;
+
+/// The cluster's own namespaces. Add-ons in `kube-system` need privileges, and the others run no pods.
+const BUILT_IN: [&str; 3] = ["kube-node-lease", "kube-public", "kube-system"];
+const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
+
+fn of_users<'a>(facts: &'a Facts, found: &mut Found) -> Vec<&'a Value> {
+    let all = found.read(&facts.namespaces).unwrap_or_default().iter();
+    all.filter(|one| !BUILT_IN.contains(&name(one)) && one["metadata"]["deletionTimestamp"].is_null()).collect()
+}
+
+pub fn pod_security(facts: &Facts, found: &mut Found) {
+    for namespace in of_users(facts, found) {
+        let name = name(namespace);
+        if !matches!(namespace["metadata"]["labels"][ENFORCE].as_str(), Some("baseline" | "restricted")) {
+            let fix = format!("`phalanx label namespace {name} {ENFORCE}=baseline --overwrite`");
+            found.add(Medium, name, format!("pods in {name} may be privileged, which gives access to their node"), fix);
+        }
+    }
+}
+
+pub fn network_policies(facts: &Facts, found: &mut Found) {
+    let namespaces = of_users(facts, found);
+    let Some(policies) = found.read(&facts.network_policies) else { return };
+    let mut for_all_pods: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    for policy in policies.iter().filter(|policy| isolates_all_pods(policy)) {
+        for_all_pods.entry(str_at(policy, "/metadata/namespace")).or_default().push(policy);
+    }
+    for namespace in namespaces.into_iter().map(name) {
+        let Some(policies) = for_all_pods.get(namespace) else {
+            let policy = json!({
+                "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "same-namespace"},
+                "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]},
+            });
+            let fix = format!(
+                "add policies for the traffic that must come from outside {namespace}, then block the rest: \
+                 `echo '{policy}' | phalanx apply -n {namespace} -f -`"
+            );
+            found.add(Medium, namespace, format!("no policy restricts the traffic to all pods in {namespace}"), fix);
+            continue;
+        };
+        // Policies add up, so one that allows everything cancels the others.
+        if let Some(open) = policies.iter().find(|policy| allows_all(policy)).map(|policy| name(policy)) {
+            let fix = format!("`phalanx delete networkpolicy {open} -n {namespace}`");
+            found.add(
+                Medium,
+                namespace,
+                format!("the policy {open} allows all traffic to all pods in {namespace}"),
+                fix,
+            );
+        }
+    }
+}
+
+fn isolates_all_pods(policy: &Value) -> bool {
+    let (selector, types) = (&policy["spec"]["podSelector"], list_at(policy, "/spec/policyTypes"));
+    let has_labels = selector["matchLabels"].as_object().is_some_and(|labels| !labels.is_empty());
+    let selects_all = !has_labels && list_at(selector, "/matchExpressions").is_empty();
+    selects_all && (types.is_empty() || types.iter().any(|direction| direction == "Ingress"))
+}
+
+fn allows_all(policy: &Value) -> bool {
+    let is_open = |rule: &Value| list_at(rule, "/from").is_empty() && list_at(rule, "/ports").is_empty();
+    list_at(policy, "/spec/ingress").iter().any(is_open)
+}
