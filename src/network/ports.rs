@@ -25,6 +25,11 @@ pub const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 /// An EndpointSlice with this label is only for clients that connect to endpoints directly.
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
+/// The `loadBalancerClass` of Services whose own port numbers are served on every node, like node ports.
+const ON_NODES_CLASS: &str = "phalanx.dev/nodes";
+/// The ports that such a Service never gets: SSH, and the defaults of the API server and of the transport.
+const NODES_OWN_PORTS: [u16; 3] = [22, 6443, 7443];
+
 /// A change for the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableChange {
@@ -171,7 +176,9 @@ fn claims(port: &ServicePort) -> impl Iterator<Item = (Claim, Basis)> + '_ {
     let cluster = port.cluster_ips.iter().map(|ip| (*ip, Basis::Allocated));
     let addresses = cluster.chain(port.external_ips.iter().map(|ip| (*ip, Basis::External)));
     let addresses = addresses.map(|(ip, basis)| (Claim::Address(ip, port.protocol, port.port), basis));
-    addresses.chain(port.node_port.map(|of| (Claim::Node(port.protocol, of), Basis::Allocated)))
+    // A Service that publishes its own port number must not take it from one to which it was allocated.
+    let basis = if port.node_port == Some(port.port) { Basis::External } else { Basis::Allocated };
+    addresses.chain(port.node_port.map(|of| (Claim::Node(port.protocol, of), basis)))
 }
 
 /// The node on which connections originate.
@@ -209,6 +216,7 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     external_ips.retain(|ip| !cluster_ips.contains(ip));
     tidy(&mut external_ips);
     let exposed = kind != "ClusterIP";
+    let is_on_nodes = kind == "LoadBalancer" && spec.load_balancer_class.as_deref() == Some(ON_NODES_CLASS);
     let mut source_ranges: Vec<IpNet> = parsed(spec.load_balancer_source_ranges.iter().flatten());
     tidy(&mut source_ranges);
     let external_local =
@@ -218,10 +226,11 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     let mut ports = Vec::new();
     for port in spec.ports.iter().flatten() {
         let Some((leading, near)) = leading(key, spec, port, &slices, at) else { continue };
+        let on_nodes = number(port.port).filter(|number| is_on_nodes && !NODES_OWN_PORTS.contains(number));
         let mut port = ServicePort {
             cluster_ips: cluster_ips.clone(),
             external_ips: external_ips.clone(),
-            node_port: port.node_port.filter(|_| exposed).and_then(number),
+            node_port: on_nodes.or(port.node_port.filter(|_| exposed).and_then(number)),
             internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
             external_local,
             source_ranges: source_ranges.clone(),

@@ -233,3 +233,14 @@ fn external_ip_of_an_older_service_does_not_take_a_cluster_ip() {
     assert_eq!(all.len(), 2);
     assert!(all.iter().all(|port| port.cluster_ips.len() == 1 && port.external_ips.is_empty()), "{all:?}");
 }
+
+#[test]
+fn the_nodes_class_publishes_a_services_own_ports_but_not_those_of_the_node() {
+    let published = |class: &str, port: u16| {
+        let spec = json!({"type": "LoadBalancer", "loadBalancerClass": class, "ports": [{"port": port}]});
+        Node::with([web(spec)]).only().node_port
+    };
+    assert_eq!(published(ON_NODES_CLASS, 8080), Some(8080));
+    assert_eq!(published(ON_NODES_CLASS, 22), None);
+    assert_eq!(published("example.org/other", 8080), None);
+}

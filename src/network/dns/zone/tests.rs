@@ -189,3 +189,13 @@ fn node_announced_address_replaces_cluster_ip() {
     assert_eq!(cluster.ask("20.0.96.10.in-addr.arpa", RecordType::PTR), "FOREIGN");
     assert!(Zone::new("").is_err() && Zone::new("a..b").is_err());
 }
+
+#[test]
+fn a_service_answers_to_the_spellings_that_it_lists() {
+    let metadata = json!({"name": "my-db-1", "namespace": "shop", "annotations": {SPELLINGS: "my_db_1,my_db.1"}});
+    let cluster =
+        Cluster::with([applied("Service", json!({"metadata": metadata, "spec": {"clusterIP": "10.96.0.9"}}))]);
+    for (name, answer) in [("My_DB_1", "10.96.0.9"), ("my_db.1", "10.96.0.9"), ("my_db-1", "NXDOMAIN")] {
+        assert_eq!(cluster.ask(&format!("{name}.shop.svc.cluster.local"), RecordType::A), answer, "{name}");
+    }
+}
