@@ -7,6 +7,7 @@
 //! volumes ─▶ sandbox ─▶ interface ─▶ containers        each step is idempotent, and retried if it fails
 //! ```
 //! Must never decide whether a container runs. Called before each container start, and by the Pod actor at the end.
+mod docker;
 #[cfg(feature = "containers")]
 mod pull;
 
@@ -257,6 +258,9 @@ impl Base {
         for edits in self.device_edits(container, runtime).await?.iter().chain(&plugged.edits) {
             edits.apply(&mut isolation, &mut env);
         }
+        if let Some(user) = docker::user(&self.pod) {
+            user.clone_into(&mut isolation.user.image);
+        }
         spec.isolation = Some(isolation);
         (spec.command, spec.args, spec.env) = (start.command, start.args, env);
         spec.working_dir = Some(start.working_dir);
@@ -266,9 +270,13 @@ impl Base {
             spec.image.clone_from(&image.digest);
         }
         self.images.lock().insert(container.name.clone(), image.id.clone());
-        let dir = spec.dir.clone();
+        let (dir, filled) = (spec.dir.clone(), docker::filled_mounts(&self.pod, container));
         let kept = tokio::task::spawn_blocking(move || {
             std::fs::create_dir_all(&dir).map_err(RuntimeError::io("cannot create", &dir))?;
+            if !filled.is_empty() {
+                let (file, list) = (dir.join(phalanx_runtime::FILLED_MOUNTS_FILE), serde_json::json!(filled));
+                std::fs::write(&file, list.to_string()).map_err(RuntimeError::io("cannot write", &file))?;
+            }
             images.iter().chain([&image]).try_for_each(|image| (image.keep_for)(&dir))
         });
         kept.await.map_err(unusable)??;

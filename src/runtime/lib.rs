@@ -80,6 +80,9 @@ pub const START_ERROR_EXIT_CODE: i32 = 128;
 /// The exit code of a container that was killed by SIGKILL or whose exit was not observed (kubelet:
 /// `ContainerStatusUnknown`).
 pub const SIGKILL_EXIT_CODE: i32 = 137;
+/// An optional file in [`ContainerSpec::dir`] with a JSON list of mount destinations. The `oci` runtime fills each of
+/// these volumes with the image's files at that path, if it is empty.
+pub const FILLED_MOUNTS_FILE: &str = "filled-mounts.json";
 /// The exit message of a container whose shim was killed before it could record the exit.
 pub const SHIM_KILLED: &str = "the shim that held the container was killed, and the container with it";
 

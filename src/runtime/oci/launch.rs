@@ -203,6 +203,14 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         None => root::hold(dir, number, volume, users.as_ref(), machine),
     };
     let volumes = isolation.mounts.iter().enumerate().map(hold).collect::<Result<Vec<_>, _>>().map_err(refused)?;
+    let filled: Option<Vec<PathBuf>> = read_json(&dir.join(crate::FILLED_MOUNTS_FILE))?;
+    for (volume, at) in isolation.mounts.iter().zip(&volumes).filter(|_| users.is_none()) {
+        if filled.iter().flatten().any(|path| *path == volume.destination) && !volume.read_only && at.is_dir() {
+            super::fill::fill(&root, &volume.destination, at).context(|| {
+                format!("cannot copy the image's files into the volume at {}", volume.destination.display())
+            })?;
+        }
+    }
     let words = Mount { source: dir.join(TERMINATION_LOG_FILE), ..Mount::default() };
     let termination_log = hold((volumes.len(), &words))?;
     let own = isolation.image_volumes.iter().zip(volumes.len() + 1..);

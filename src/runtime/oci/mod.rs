@@ -24,6 +24,7 @@ mod delegation;
 mod diagnosis;
 mod error;
 mod exec;
+mod fill;
 mod held;
 mod interpreter;
 mod kernel;

@@ -1,0 +1,49 @@
+//! Two things that Docker does and a pod spec cannot express, as annotations of a pod. Compose files need them.
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+/// Replaces the image's `USER`, so it may be a name. `runAsUser` and `runAsNonRoot` still apply.
+const USER: &str = "phalanx.dev/user";
+/// The volumes that get the image's files while they are empty, separated by commas.
+const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
+
+pub(super) fn user(pod: &Pod) -> Option<&String> {
+    pod.metadata.annotations.as_ref()?.get(USER)
+}
+
+/// The paths at which a container mounts such volumes. Only claims and `emptyDir` count, never the node's own files.
+pub(super) fn filled_mounts(pod: &Pod, container: &Container) -> Vec<String> {
+    let Some(names) = pod.metadata.annotations.as_ref().and_then(|all| all.get(FILL_VOLUMES)) else {
+        return Vec::new();
+    };
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let own = volumes.filter(|volume| volume.persistent_volume_claim.is_some() || volume.empty_dir.is_some());
+    let filled: Vec<&String> =
+        own.map(|volume| &volume.name).filter(|name| names.split(',').any(|it| it == *name)).collect();
+    let mounts = container.volume_mounts.iter().flatten();
+    mounts.filter(|mount| filled.contains(&&mount.name)).map(|mount| mount.mount_path.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_host_path_is_never_filled() {
+        let mounts = ["a", "b", "c"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+        let pod: Pod = serde_json::from_value(json!({
+            "metadata": {"annotations": {FILL_VOLUMES: "a,b"}},
+            "spec": {
+                "containers": [{"name": "main", "volumeMounts": mounts}],
+                "volumes": [
+                    {"name": "a", "persistentVolumeClaim": {"claimName": "a"}},
+                    {"name": "b", "hostPath": {"path": "/etc/cron.d"}},
+                    {"name": "c", "emptyDir": {}},
+                ],
+            },
+        }))
+        .unwrap();
+        assert_eq!(filled_mounts(&pod, &pod.spec.as_ref().unwrap().containers[0]), ["/a"]);
+    }
+}
