@@ -36,11 +36,12 @@ const IDENTITY: [&str; 3] = ["--token", "--client-certificate", "--client-key"];
 const OWN: &str = "(command line)";
 
 /// Commands that do not use an API server, or only that of the cluster in the directory.
-const WITHOUT_SERVER: [&str; 21] = [
+const WITHOUT_SERVER: &[&str] = &[
     "agent",
     "backup",
     "chaos",
     "completions",
+    "convert",
     "demo",
     "demo-server",
     "doctor",

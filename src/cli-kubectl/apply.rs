@@ -11,8 +11,10 @@ use phalanx_cli_base::error::warn;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
+use phalanx_compose::live;
 use serde_json::Value;
 
+use crate::compose::Projects;
 use crate::discovery::{Resource, Resources};
 use crate::last_applied::ApplyCommand;
 use crate::manifest::{Chosen, DryRun, Intent, Place, Validation, at};
@@ -45,6 +47,7 @@ pub(crate) const SERVERS_METADATA: [&str; 8] = [
     after_help = "Examples:
   phalanx apply -f web.yaml                     Apply a file with any number of documents
   phalanx apply -f deploy/ -R                   Apply a directory recursively
+  phalanx apply -f compose.yaml                 Run a Compose project or a Swarm stack
   phalanx apply -k overlays/prod                Apply a kustomization
   phalanx apply -f web.yaml --dry-run=server    Preview the changes
   phalanx apply -f deploy/ --prune -l app=web   Also delete objects no longer in the manifests
@@ -134,6 +137,8 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     let trial = Trial { dry_run: args.dry_run, show_managed_fields: args.show_managed_fields, ..Trial::default() };
     let mut outcomes = Outcomes::new(trial, global.output());
     let mut applied = Vec::new();
+    let mut projects = Projects::find(&client, &resources, &documents, global).await?;
+    projects.check(&client).await?;
     for document in documents {
         let result = match document {
             Err(error) => Err(CliError::new(error)),
@@ -145,7 +150,8 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
                 {
                     resources = Resources::discover(&client).await?;
                 }
-                one(&client, &resources, &document, &args, global).await
+                let result = one(&client, &resources, &document, &args, global, &projects, &progress).await;
+                result.inspect_err(|_| projects.fail(&document.object))
             }
         };
         progress.suspend(|| match result {
@@ -156,6 +162,9 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
             }
             Err(error) => outcomes.failed(error),
         })?;
+    }
+    if outcomes.are_good() && args.dry_run == DryRun::None && args.manifests.selector.is_empty() {
+        projects.clean(&client).await?;
     }
     // After a failure, an object that was not applied would look like one to prune.
     if args.prune && outcomes.are_good() {
@@ -170,9 +179,15 @@ async fn one(
     document: &crate::manifest::Document,
     args: &ApplyArgs,
     global: &Global,
+    projects: &Projects,
+    progress: &Progress,
 ) -> Result<(Intent, Value, &'static str), CliError> {
     let intent = Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?;
-    let (object, done) = applied(client, &intent, &document.place, args).await?;
+    let (object, done) = match projects.prepare(client, &intent, args.dry_run, progress).await? {
+        Some(live) => (live, "unchanged"),
+        None if args.dry_run != DryRun::None && projects.reruns(&intent) => (intent.object.clone(), "configured"),
+        None => applied(client, &intent, &document.place, args).await?,
+    };
     Ok((intent, object, done))
 }
 
@@ -270,7 +285,10 @@ impl Wanted {
         // kubectl keeps `null` and `{}` in the annotation, so drop those only after writing it.
         let is_meaningful = |value: &Value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty());
         drop_servers_part(&mut object, &intent.resource, is_meaningful);
-        object = three_way::with_last_applied(&object);
+        // Such a copy is never updated, and may be larger than an annotation.
+        if !live::is_copy(&object) {
+            object = three_way::with_last_applied(&object);
+        }
         drop_servers_part(&mut object, &intent.resource, |_| true);
         Self { object, version }
     }

@@ -92,7 +92,15 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let outcomes = Outcomes::new(args.trial(), global.output());
-    let work = async |document: &Document| one(&client, &resources, document, &args, global).await;
+    let projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
+    projects.check(&client).await?;
+    let work = async |document: &Document| {
+        if phalanx_compose::live::project(&document.object).is_some() {
+            let intent = Intent::of(document, &resources, global.namespace.as_deref(), &client.namespace)?;
+            projects.await_dependencies(&client, &intent, args.trial().dry_run, &progress).await?;
+        }
+        one(&client, &resources, document, &args, global).await
+    };
     outcomes.of_documents(documents, &progress, work).await
 }
 

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use phalanx_cli_base::client::{ApiClient, JSON};
-use phalanx_cli_base::error::{complain, print, println, warn};
+use phalanx_cli_base::error::{complain, print, println, remark, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global, Output};
+use phalanx_compose::live;
 use serde_json::{Value, json};
 
+use crate::compose::Projects;
 use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{DryRun, Filename, Intent};
 use crate::raw;
@@ -146,6 +148,7 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
     let resources = Resources::discover(&client).await?;
     let mut failed = false;
     let mut selected = Vec::new();
+    let projects = Projects::find(&client, &resources, &documents, global).await?;
     for document in documents {
         let intent = document
             .map_err(CliError::new)
@@ -156,12 +159,25 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
                 complain(&format!("{} has no metadata.name, so it cannot be deleted by its manifest", i.resource.kind));
                 failed = true;
             }
+            // As with `docker compose down`, volumes stay, and what was never created is no error.
+            Ok(i) if live::is_volume(&i.object) && projects.exists(&i) => remark(&format!(
+                "The volume {0} is kept; to delete it and its data, run `phalanx delete -n {1} pvc/{0}`",
+                i.name, i.namespace
+            )),
+            Ok(i) if live::is_volume(&i.object) || live::project(&i.object).is_some() && !projects.exists(&i) => {}
             Ok(i) => selected.push(Selected { resource: i.resource, namespace: i.namespace, name: i.name }),
             Err(error) => {
                 complain(&error);
                 failed = true;
             }
         }
+    }
+    for old in projects.obsolete().filter(|_| args.selector.is_empty()) {
+        selected.push(Selected {
+            resource: old.resource.clone(),
+            namespace: old.namespace.clone(),
+            name: old.name.clone(),
+        });
     }
     if !args.what.is_empty() {
         for found in named(&client, &resources, &args).await? {
@@ -196,6 +212,11 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
         if args.dry_run == DryRun::Client {
             progress.suspend(|| println(&line(&d, &args, global.output())))?;
             continue;
+        }
+        let mut options = options.clone();
+        // The next `apply` must not find a pod that still writes to a volume.
+        if args.cascade == Cascade::Background && projects.runs(&d.resource, &d.namespace, &d.name) {
+            options["propagationPolicy"] = "Foreground".into();
         }
         match client.delete(&d.resource.path(&d.namespace, &d.name), &options).await {
             Ok(answer) => {

@@ -94,6 +94,7 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     let documents = args.manifests.documents()?;
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
+    let projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
     let (live, merged) = (folder("LIVE-")?, folder("MERGED-")?);
     let (shows_owners, shows_secrets) = (args.show_managed_fields, args.show_secrets);
     let hidden = |now, then| if shows_secrets { (now, then) } else { masked(now, then) };
@@ -122,7 +123,11 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
             let document = document.map_err(CliError::new)?;
             let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
             let now = client.find(&intent.path()).await?;
-            let (then, _) = apply::applied(&client, &intent, &document.place, &applied).await?;
+            let then = match now.clone() {
+                Some(now) if projects.keeps(&now, &intent.object) => now,
+                _ if projects.reruns(&intent) => intent.object.clone(),
+                _ => apply::applied(&client, &intent, &document.place, &applied).await?.0,
+            };
             kept.push(intent);
             let name = file_name(&then);
             let (now, then) = hidden(now.map(without_note), without_note(then));

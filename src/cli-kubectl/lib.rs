@@ -11,6 +11,7 @@ pub mod auth;
 pub mod autoscale;
 pub mod certificate;
 pub mod cluster_info;
+pub mod compose;
 pub mod config;
 pub mod cordon;
 pub mod cp;

@@ -1,4 +1,4 @@
-//! Reads manifests from files, directories, kustomizations, URLs and standard input. Each document is one object.
+//! Reads manifests from files, directories, kustomizations, Compose files, URLs and standard input.
 //!
 //! An invalid document fails on its own, with its file, number, line and column. The other documents are still read.
 
@@ -14,6 +14,7 @@ use phalanx_cli_base::{CliError, Global};
 use phalanx_sys::percent;
 use serde_json::{Value, json};
 
+use crate::compose::Inputs;
 use crate::discovery::{Resource, Resources, Target, selector};
 use crate::{fetch, kustomize, refusal};
 
@@ -24,7 +25,7 @@ const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 #[derive(Args, Clone, Debug, Default)]
 #[group(id = "manifests")]
 pub struct Filename {
-    /// Manifest file, directory, https:// URL, or - for standard input; can be repeated
+    /// Manifest or Compose file, directory, https:// URL, or - for standard input; can be repeated
     #[arg(short, long = "filename", value_name = "FILE|DIR|URL|-")]
     pub filename: Vec<String>,
 
@@ -56,9 +57,9 @@ pub struct Chosen {
 }
 
 impl Chosen {
-    /// See [`Filename::documents_with`].
+    /// Like [`Filename::documents_with`], and prints the warnings about Compose files.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        self.files.documents_with(&self.selector)
+        self.files.matching(&self.selector, true)
     }
 
     /// Returns the error for manifests that contain no matching object.
@@ -145,14 +146,24 @@ pub struct Document {
 pub struct Place {
     /// The file as the user named it.
     pub file: String,
-    /// The document's number, from 1. Empty documents count.
+    /// The document's number, from 1. Empty documents count. 0 for an object that was converted from a Compose file.
     pub document: usize,
     /// Line of the file at which the document begins, 1-based.
     pub line: usize,
 }
 
+impl Place {
+    /// Whether the object was converted from a Compose file.
+    pub fn is_compose(&self) -> bool {
+        self.document == 0
+    }
+}
+
 impl std::fmt::Display for Place {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.is_compose() {
+            return f.write_str(&self.file);
+        }
         write!(f, "{}: document {} (line {})", self.file, self.document, self.line)
     }
 }
@@ -178,17 +189,21 @@ impl Filename {
 
     /// Returns all documents in order. An unreadable file fails the whole call; an invalid document fails only itself.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+        self.load(false)
+    }
+
+    fn load(&self, warns: bool) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
         if let Some(directory) = &self.kustomize {
             return Ok(kustomize::documents(directory)?.into_iter().map(Ok).collect());
         }
-        let mut documents = Vec::new();
+        let mut inputs = Inputs::default();
         for source in self.filename.iter().flat_map(|source| named(source)) {
             if source == "-" {
-                documents.extend(split(source, &limited(std::io::stdin().lock(), source)?));
+                inputs.file(source, limited(std::io::stdin().lock(), source)?)?;
                 continue;
             }
             if fetch::is_url(source) {
-                documents.extend(split(source, &limited(fetch::get(source)?.as_slice(), source)?));
+                inputs.file(source, limited(fetch::get(source)?.as_slice(), source)?)?;
                 continue;
             }
             let path = Path::new(source);
@@ -198,6 +213,7 @@ impl Filename {
                     "{source}: there is no .yaml, .yml or .json file in this directory"
                 )));
             }
+            let mut texts = Vec::new();
             for file in files {
                 let shown = file.display().to_string();
                 let reader = std::fs::File::open(&file).map_err(|e| match source.contains("://") {
@@ -206,10 +222,15 @@ impl Filename {
                     )),
                     false => CliError::new(format!("{shown}: {e}")),
                 })?;
-                documents.extend(split(&shown, &limited(reader, &shown)?));
+                let text = limited(reader, &shown)?;
+                texts.push((shown, text));
+            }
+            match path.is_dir() {
+                true => inputs.directory(path, texts)?,
+                false => texts.into_iter().try_for_each(|(file, text)| inputs.file(&file, text))?,
             }
         }
-        Ok(documents)
+        inputs.into_documents(warns)
     }
 
     /// Returns the documents that match a label selector, in order. Invalid documents are included, so that they are
@@ -218,8 +239,12 @@ impl Filename {
     /// # Errors
     /// As for [`Filename::documents`], or the selector is invalid.
     pub fn documents_with(&self, labels: &str) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+        self.matching(labels, false)
+    }
+
+    fn matching(&self, labels: &str, warns: bool) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
         let wanted = selector(labels)?;
-        let mut documents = self.documents()?;
+        let mut documents = self.load(warns)?;
         documents.retain(|document| match document {
             Ok(document) => wanted.matches(document.object["metadata"]["labels"].as_object()),
             Err(_) => true,

@@ -114,6 +114,10 @@ pub async fn run(args: ReplaceArgs, global: &Global) -> Result<(), CliError> {
     if documents.is_empty() {
         return Err(CliError::new("no manifest to replace: specify -f FILE, -f DIR, or -f - for standard input"));
     }
+    // With --force, its volumes would be deleted.
+    if let Some(document) = documents.iter().flatten().find(|document| document.place.is_compose()) {
+        return Err(CliError::new(format!("{}: use `phalanx apply` to update a Compose project", document.place)));
+    }
     let progress = Progress::start("Replacing");
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;

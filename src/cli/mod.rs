@@ -29,10 +29,10 @@ pub use phalanx_cli_cluster::{
 pub use phalanx_cli_demo::{bench, demo, demo_server};
 #[cfg(feature = "kubectl")]
 pub use phalanx_cli_kubectl::{
-    api_resources, api_versions, apply, auth, autoscale, certificate, cluster_info, config, cordon, cp, create, debug,
-    delete, describe, diff, discovery, drain, edit, events, exec, explain, expose, get, history, kustomize, label,
-    last_applied, logs, manifest, order, outcome, patch, pod, port_forward, proxy, prune, reconcile, refusal, replace,
-    rollback, rollout, run, scale, session, set, taint, takeover, top, version, wait, why,
+    api_resources, api_versions, apply, auth, autoscale, certificate, cluster_info, compose, config, cordon, cp,
+    create, debug, delete, describe, diff, discovery, drain, edit, events, exec, explain, expose, get, history,
+    kustomize, label, last_applied, logs, manifest, order, outcome, patch, pod, port_forward, proxy, prune, reconcile,
+    refusal, replace, rollback, rollout, run, scale, session, set, taint, takeover, top, version, wait, why,
 };
 use phalanx_cli_machine::{doctor, install, uninstall};
 #[cfg(feature = "kubectl")]
@@ -173,6 +173,9 @@ pub enum Command {
     /// Build a kustomization and print its objects
     #[cfg(feature = "kubectl")]
     Kustomize(kustomize::KustomizeArgs),
+    /// Print the Kubernetes objects for a Compose file
+    #[cfg(feature = "kubectl")]
+    Convert(compose::ConvertArgs),
     /// List the stored versions of an object
     #[cfg(feature = "kubectl")]
     History(history::HistoryArgs),
@@ -483,6 +486,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Diff(args) => diff::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::Kustomize(args) => kustomize::run(args, global).await,
+        #[cfg(feature = "kubectl")]
+        Command::Convert(args) => compose::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::History(args) => history::run(args, global).await,
         #[cfg(feature = "kubectl")]

@@ -11,6 +11,7 @@ use tokio::process::Command;
 
 use crate::fixture::{Server, WAIT};
 
+mod compose;
 mod console;
 mod habits;
 mod insight;

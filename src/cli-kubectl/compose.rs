@@ -1,0 +1,454 @@
+//! Compose files as manifests: `phalanx convert`, and what `apply` and `delete` do beyond handling each object.
+//!
+//! `phalanx-compose` converts and decides; this module reads the cluster and waits. As with Docker Compose,
+//! `depends_on` is the client's work: `apply` holds a service back until its dependencies are up. That goes by
+//! annotations, so it also works on the output of `convert`. Manifests may be only a part of a project, so objects count
+//! as obsolete only if a Compose file was given.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::{print, remark, warn};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text::{self, name, query, str_at};
+use phalanx_cli_base::{CliError, Global};
+use phalanx_compose::live::{self, Dependency};
+use phalanx_compose::{PROJECT, SERVICE, is_compose};
+use serde_json::{Value, json};
+
+use crate::delete::remove;
+use crate::discovery::{Resource, Resources, with_type};
+use crate::manifest::{Document, DryRun, Intent, ManifestError, Place, read, split};
+
+/// The names of a directory's Compose file, in Docker's order of preference.
+const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// How long a dependency may take to start a container, including the pull of its image.
+const START_MAX: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_millis(250);
+
+/// A file's name and text.
+pub(crate) type Source = (String, String);
+
+/// Arguments of `phalanx convert`.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  phalanx convert                                        Convert the project in this directory
+  phalanx convert -f compose.yaml -f compose.prod.yaml   Later files override earlier ones
+  COMPOSE_PROFILES=debug phalanx convert                 Include the services of a profile")]
+pub struct ConvertArgs {
+    /// Compose file, directory, or - for standard input; can be repeated
+    #[arg(short, long = "filename", value_name = "FILE|DIR|-", default_value = ".")]
+    pub filename: Vec<String>,
+}
+
+/// Runs the command.
+pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
+    let mut sources = Vec::new();
+    for file in args.filename {
+        let found = match file.as_str() {
+            "-" => vec![(file.clone(), phalanx_cli_base::input::limited(std::io::stdin().lock(), &file)?)],
+            _ if Path::new(&file).is_dir() => of_directory(Path::new(&file))?,
+            _ => vec![(file.clone(), read(Path::new(&file))?)],
+        };
+        if found.is_empty() {
+            return Err(CliError::new(format!("{file}: there is no compose.yaml in this directory; specify -f FILE")));
+        }
+        if let Some((file, _)) = found.iter().find(|(file, text)| split(file, text).iter().any(Result::is_ok)) {
+            return Err(CliError::new(format!("{file}: this is a Kubernetes manifest, which needs no conversion")));
+        }
+        sources.extend(found);
+    }
+    let objects: Vec<Value> = documents(&sources, true)?.into_iter().map(|document| document.object).collect();
+    if objects.iter().any(|object| !Dependency::all_of(object).is_empty()) {
+        warn("Warning: depends_on takes effect only if these manifests are applied with `phalanx apply`");
+    }
+    if global.json() {
+        return print(&text::json(&json!({"apiVersion": "v1", "kind": "List", "items": objects}))?);
+    }
+    let mut printed = Vec::new();
+    for object in &objects {
+        printed.push(text::yaml(object)?);
+    }
+    print(&printed.join("---\n"))
+}
+
+/// Returns a directory's Compose file and its override file, as Docker chooses them.
+pub(crate) fn of_directory(directory: &Path) -> Result<Vec<Source>, CliError> {
+    let find = |infix: &str| NAMES.iter().map(|name| directory.join(name.replace('.', infix))).find(|at| at.is_file());
+    let files = find(".").into_iter().flat_map(|main| [Some(main), find(".override.")]).flatten();
+    files.map(|file| Ok((file.display().to_string(), read(&file)?))).collect()
+}
+
+/// Sorts the files that a command was given into manifests and one Compose project.
+#[derive(Default)]
+pub(crate) struct Inputs {
+    documents: Vec<Result<Document, ManifestError>>,
+    project: Vec<Source>,
+}
+
+impl Inputs {
+    pub fn file(&mut self, file: &str, text: String) -> Result<(), CliError> {
+        let documents = split(file, &text);
+        if documents.iter().any(Result::is_ok) || !is_compose(&text) {
+            self.documents.extend(documents);
+        } else if crate::fetch::is_url(file) {
+            let why = "a Compose file can read your files and environment; download it, review it and pass the file";
+            return Err(CliError::new(format!("{file}: {why}")));
+        } else {
+            self.project.push((file.to_owned(), text));
+        }
+        Ok(())
+    }
+
+    /// Adds a directory's manifests or, if it has none, its Compose project.
+    pub fn directory(&mut self, directory: &Path, files: Vec<Source>) -> Result<(), CliError> {
+        let documents: Vec<_> = files.iter().map(|(file, text)| split(file, text)).collect();
+        if !documents.iter().flatten().any(Result::is_ok) {
+            let project = of_directory(directory)?;
+            if project.first().is_some_and(|(_, text)| is_compose(text)) {
+                self.project.extend(project);
+                return Ok(());
+            }
+        }
+        for ((file, text), documents) in files.iter().zip(documents) {
+            match !documents.iter().any(Result::is_ok) && is_compose(text) {
+                true => warn(&format!("Warning: {file} is skipped; a Compose file like this must be named with -f")),
+                false => self.documents.extend(documents),
+            }
+        }
+        Ok(())
+    }
+
+    pub fn into_documents(mut self, warns: bool) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+        if !self.project.is_empty() {
+            // The invalid file may have been meant to override the project.
+            if let Some(Err(error)) = self.documents.iter().find(|document| document.is_err()) {
+                return Err(CliError::new(error.clone()));
+            }
+            self.documents.extend(documents(&self.project, warns)?.into_iter().map(Ok));
+        }
+        Ok(self.documents)
+    }
+}
+
+fn documents(sources: &[Source], warns: bool) -> Result<Vec<Document>, CliError> {
+    let file = sources.first().map_or("-", |(file, _)| file);
+    let absolute = std::path::absolute(file)?;
+    let directory = absolute.parent().map_or_else(|| Ok(PathBuf::from("/")), Path::canonicalize)?;
+    let variables =
+        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let converted = phalanx_compose::convert(sources, &directory, &variables.collect()).map_err(CliError::new)?;
+    for warning in converted.warnings.iter().filter(|_| warns) {
+        remark(&format!("Warning: {warning}"));
+    }
+    let place = Place { file: file.to_owned(), document: 0, line: 0 };
+    Ok(converted.objects.into_iter().map(|object| Document { place: place.clone(), object }).collect())
+}
+
+/// The Compose objects among a command's documents, and what the cluster has of their projects.
+#[derive(Default)]
+pub(crate) struct Projects {
+    wanted: Vec<Intent>,
+    live: Vec<Intent>,
+    /// Whether the documents come from a Compose file.
+    is_whole: bool,
+    /// The services that were not applied.
+    failed: Vec<String>,
+}
+
+impl Projects {
+    /// Reads the cluster, if there are Compose objects.
+    ///
+    /// # Errors
+    /// An object of one of these names exists and belongs to something else.
+    pub async fn find(
+        client: &ApiClient,
+        resources: &Resources,
+        documents: &[Result<Document, ManifestError>],
+        global: &Global,
+    ) -> Result<Self, CliError> {
+        let is_whole = documents.iter().flatten().any(|document| document.place.is_compose());
+        let mut all = Self { is_whole, ..Self::default() };
+        let mut projects = std::collections::BTreeSet::new();
+        for document in documents.iter().flatten() {
+            let Some(project) = live::project(&document.object) else { continue };
+            let intent = Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?;
+            if let Some(found) = client.find(&intent.path()).await?
+                && live::project(&found) != Some(project)
+                // Projects share a volume by giving it the same `name`.
+                && !live::is_volume(&intent.object)
+            {
+                let owner =
+                    live::project(&found).map_or("no Compose project".to_owned(), |it| format!("the project {it}"));
+                return Err(CliError::new(format!(
+                    "{}: {} in the namespace {} belongs to {owner}, not to {project}, so nothing was changed; use \
+                     another namespace (`phalanx create namespace {project}`, then -n {project}), or set \
+                     COMPOSE_PROJECT_NAME if the project was renamed",
+                    document.place.file,
+                    intent.resource.display(&intent.name),
+                    intent.namespace,
+                )));
+            }
+            projects.insert((intent.namespace.clone(), project));
+            all.wanted.push(intent);
+        }
+        for (namespace, project) in projects {
+            for resource in live::KINDS.iter().filter_map(|(version, kind)| resources.of_manifest(version, kind)) {
+                let path = resource.list_path(Some(&namespace));
+                for object in list(client, &path, &format!("{PROJECT}={project}")).await? {
+                    all.live.push(existing(resource, object));
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// The objects that the given services no longer need, such as earlier copies of their files.
+    pub fn obsolete(&self) -> impl Iterator<Item = &Intent> {
+        self.live
+            .iter()
+            .filter(|old| self.is_whole && self.has_service(old) && !self.wanted.iter().any(|new| is_same(old, new)))
+    }
+
+    /// Whether the cluster has this object of a project.
+    pub fn exists(&self, intent: &Intent) -> bool {
+        self.live.iter().any(|old| is_same(old, intent))
+    }
+
+    /// Whether this is a workload of a project.
+    pub fn runs(&self, resource: &Resource, namespace: &str, name: &str) -> bool {
+        let path = resource.path(namespace, name);
+        self.live.iter().any(|old| live::is_workload(&old.object) && old.path() == path)
+    }
+
+    fn has_service(&self, old: &Intent) -> bool {
+        let service = live::service(&old.object);
+        let is_its = |new: &Intent| new.namespace == old.namespace && live::service(&new.object) == service;
+        service.is_some() && self.wanted.iter().any(|new| is_its(new) && live::is_workload(&new.object))
+    }
+
+    /// Checks that the projects can run beside what is in the cluster, and reports services that they have dropped.
+    pub async fn check(&self, client: &ApiClient) -> Result<(), CliError> {
+        for old in
+            self.live.iter().filter(|old| self.is_whole && live::is_workload(&old.object) && !self.has_service(old))
+        {
+            let (shown, namespace) = (old.resource.display(&old.name), &old.namespace);
+            let removal = format!("`phalanx delete all,cm,secret -n {namespace} -l {SERVICE}={}`", old.name);
+            let is_new = |new: &&Intent| new.namespace == *namespace && !self.exists(new);
+            // A renamed database would run twice on one volume.
+            if let Some(claim) =
+                self.wanted.iter().filter(is_new).find_map(|new| live::shared_claim(&old.object, &new.object))
+            {
+                return Err(CliError::new(format!(
+                    "{shown} is no longer in the project but uses the volume {claim}, so nothing was changed; remove \
+                     it with {removal}"
+                )));
+            }
+            remark(&format!(
+                "Warning: {shown} is no longer in the project and keeps running; remove it with {removal}"
+            ));
+        }
+        if self.wanted.iter().all(|new| new.object["spec"]["loadBalancerClass"].is_null()) {
+            return Ok(());
+        }
+        // A user who may not see other namespaces is not warned. The older Service keeps the port.
+        for other in list(client, "/api/v1/services", PROJECT).await.unwrap_or_default() {
+            let is_it = |it: &Intent| it.namespace == text::namespace(&other) && it.name == name(&other);
+            let is_ours = self.wanted.iter().chain(self.obsolete()).any(is_it);
+            if let Some(port) =
+                self.wanted.iter().find_map(|new| live::shared_port(&new.object, &other)).filter(|_| !is_ours)
+            {
+                return Err(CliError::new(format!(
+                    "port {port} is already published by service/{} in the namespace {}, so nothing was changed; \
+                     publish another port, or delete that Service",
+                    name(&other),
+                    text::namespace(&other)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares for applying an object: waits for its dependencies, and deletes what it replaces. Returns the live
+    /// object if it is to stay as it is.
+    pub async fn prepare(
+        &self,
+        client: &ApiClient,
+        intent: &Intent,
+        dry_run: DryRun,
+        progress: &Progress,
+    ) -> Result<Option<Value>, CliError> {
+        let object = &intent.object;
+        if live::is_volume(object) || live::is_copy(object) {
+            return Ok(client.find(&intent.path()).await?.filter(|found| self.keeps(found, object)));
+        }
+        if live::project(object).is_none() || !live::is_workload(object) || dry_run != DryRun::None {
+            return Ok(None);
+        }
+        self.await_dependencies(client, intent, dry_run, progress).await?;
+        for old in self.live.iter().filter(|old| old.namespace == intent.namespace && old.name == intent.name) {
+            if live::is_workload(&old.object) && (!is_same(old, intent) || live::must_rerun(&old.object, object)) {
+                // The old workload must survive if the new one is invalid.
+                let mut trial = object.clone();
+                trial["metadata"]["name"] =
+                    format!("{}-trial", intent.name.chars().take(46).collect::<String>()).into();
+                client.post(&format!("{}?dryRun=All", intent.list_path()), &trial).await.or_else(
+                    |error| match error {
+                        CliError::Server { code: 400 | 422, .. } => Err(error),
+                        _ => Ok(Value::Null),
+                    },
+                )?;
+                progress.set(format!("Stopping {}", old.resource.display(&old.name)));
+                remove(client, old, &json!({"propagationPolicy": "Foreground"})).await?;
+            }
+        }
+        progress.set("Applying");
+        Ok(None)
+    }
+
+    /// Waits until a workload may start.
+    pub async fn await_dependencies(
+        &self,
+        client: &ApiClient,
+        intent: &Intent,
+        dry_run: DryRun,
+        progress: &Progress,
+    ) -> Result<(), CliError> {
+        let held = |why: &str| CliError::new(format!("service {} was not applied: {why}", intent.name));
+        if self.failed.contains(&intent.name) {
+            return Err(held("one of its objects was rejected"));
+        }
+        for on in Dependency::all_of(&intent.object).into_iter().filter(|_| dry_run == DryRun::None) {
+            let is_it = |it: &&Intent| it.namespace == intent.namespace && it.name == on.service;
+            let Some(other) = self.wanted.iter().filter(|it| live::is_workload(&it.object)).find(is_it) else {
+                continue;
+            };
+            let failure = match self.failed.contains(&on.service) {
+                true => Some("it was not applied".to_owned()),
+                false => wait(client, other, &on, progress).await?,
+            };
+            let Some(why) = failure else { continue };
+            let (shown, namespace) = (other.resource.display(&other.name), &other.namespace);
+            let why = format!(
+                "it depends on {} ({}), but {why}; see `phalanx why -n {namespace} {shown}`",
+                on.service, on.condition
+            );
+            if on.is_required {
+                return Err(held(&why));
+            }
+            remark(&format!("Warning: service {} is applied anyway: {why}", intent.name));
+        }
+        Ok(())
+    }
+
+    /// Whether a live object is left alone: a claim, which may have been expanded, or a copy with the same content.
+    pub fn keeps(&self, found: &Value, wanted: &Value) -> bool {
+        let is_equal = ["data", "binaryData"].iter().all(|field| found[field] == wanted[field]);
+        self.is_whole && live::is_volume(wanted) || live::is_copy(wanted) && is_equal
+    }
+
+    /// Whether a dry run cannot apply this object, because a real run would delete its predecessor first.
+    pub fn reruns(&self, intent: &Intent) -> bool {
+        self.live.iter().any(|old| is_same(old, intent) && live::must_rerun(&old.object, &intent.object))
+    }
+
+    /// Records that an object could not be applied.
+    pub fn fail(&mut self, object: &Value) {
+        self.failed.extend(live::service(object).map(str::to_owned));
+    }
+
+    /// Deletes obsolete Services, and the copies of files that no pod and no revision to roll back to refers to.
+    pub async fn clean(&self, client: &ApiClient) -> Result<(), CliError> {
+        for old in self.obsolete().filter(|old| !live::is_workload(&old.object)) {
+            let service = live::service(&old.object).unwrap_or_default();
+            if live::is_copy(&old.object) {
+                let (namespace, labels) = (&old.namespace, format!("{SERVICE}={service}"));
+                let mut users = list(client, &format!("/api/v1/namespaces/{namespace}/pods"), &labels).await?;
+                for revisions in ["replicasets", "controllerrevisions"] {
+                    let path = format!("/apis/apps/v1/namespaces/{namespace}/{revisions}");
+                    users.extend(list(client, &path, &labels).await?);
+                }
+                if users.iter().any(|user| user.to_string().contains(&old.name)) {
+                    continue;
+                }
+            }
+            remove(client, old, &json!({})).await?;
+            remark(&format!("{} deleted", old.resource.display(&old.name)));
+        }
+        Ok(())
+    }
+}
+
+/// Waits for a dependency's condition, and returns why it failed, if it did.
+async fn wait(
+    client: &ApiClient,
+    other: &Intent,
+    on: &Dependency,
+    progress: &Progress,
+) -> Result<Option<String>, CliError> {
+    let pods = format!("/api/v1/namespaces/{}/pods", other.namespace);
+    let (begun, mut running) = (Instant::now(), None::<Instant>);
+    let mut is_announced = false;
+    loop {
+        let workload = client.get(&other.path()).await?;
+        let pods = list(client, &pods, &format!("{SERVICE}={}", other.name)).await?;
+        match on.progress(&workload, &pods, running.map_or(0, |since| since.elapsed().as_secs())) {
+            live::Progress::Met => return Ok(None),
+            live::Progress::Failed(why) => return Ok(Some(why)),
+            live::Progress::Running => running = running.or(Some(Instant::now())),
+            _ if begun.elapsed() > START_MAX => return Ok(Some(format!("it has not started in {START_MAX:?}"))),
+            _ => {}
+        }
+        let message = format!("Waiting for {} ({})", other.resource.display(&other.name), on.condition);
+        // A log has no spinner.
+        if !is_announced && begun.elapsed() > 20 * POLL {
+            is_announced = true;
+            remark(&format!(
+                "{message}; `phalanx why -n {} {}` explains its state",
+                other.namespace,
+                other.resource.display(&other.name)
+            ));
+        }
+        progress.set(message);
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn list(client: &ApiClient, path: &str, labels: &str) -> Result<Vec<Value>, CliError> {
+    let mut list = client.get(&format!("{path}{}", query(&[("labelSelector", labels)]))).await?;
+    Ok(list["items"].as_array_mut().map(std::mem::take).unwrap_or_default())
+}
+
+fn existing(resource: &Resource, object: Value) -> Intent {
+    let (namespace, name) = (str_at(&object, "/metadata/namespace").to_owned(), name(&object).to_owned());
+    Intent { resource: resource.clone(), namespace, name, object: with_type(object, resource) }
+}
+
+fn is_same(one: &Intent, other: &Intent) -> bool {
+    one.namespace == other.namespace && live::is_same(&one.object, &other.object)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::manifest::Filename;
+
+    #[test]
+    fn a_directory_is_a_compose_project_only_if_it_has_no_manifests() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
+        let kinds = |name: &str| {
+            let files = Filename { filename: vec![dir.path().join(name).display().to_string()], ..Filename::default() };
+            let documents = files.documents().expect("read").into_iter();
+            documents.map(|document| document.expect("valid").object["kind"].clone()).collect::<Vec<_>>()
+        };
+        write("compose.yaml", "services: {web: {image: a}}");
+        write("compose.override.yaml", "services: {web: {deploy: {mode: global}}}");
+        write("prometheus.yml", "scrape_configs: []");
+        assert_eq!(kinds(""), ["Service", "DaemonSet"]);
+        write("prometheus.yml", "{apiVersion: example.org/v1, kind: Stack, metadata: {name: a}, services: {}}");
+        assert_eq!(kinds(""), ["Stack"]);
+        assert_eq!(kinds("compose.yaml"), ["Service", "Deployment"]);
+    }
+}

@@ -1,0 +1,226 @@
+//! A service's container: image, command, environment, health check, resources and privileges.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use crate::key::Key;
+use crate::mounts::Mounts;
+use crate::project::{Project, Service};
+use crate::{Error, Variables, network, variables};
+
+/// Returns the container. A Secret for its environment files is added to `mounts`.
+pub(crate) fn of(project: &Project, service: &Service, mounts: &mut Mounts) -> Result<Value, Error> {
+    let key = &service.key;
+    let (entrypoint, command) = (words(&key.get("entrypoint"))?, words(&key.get("command"))?);
+    // An empty `command` would mean the image's entrypoint to Kubernetes.
+    let (entrypoint, command) = match entrypoint {
+        Some(words) if words.iter().all(String::is_empty) => (command, None),
+        entrypoint => (entrypoint, command),
+    };
+    let policy = key.get("pull_policy");
+    let policy = match policy.word()?.as_deref() {
+        Some("always") => "Always",
+        Some("never") => "Never",
+        None | Some("missing" | "if_not_present") => "IfNotPresent",
+        Some(_) => {
+            policy.warn("ignored: an image is pulled if it is missing");
+            "IfNotPresent"
+        }
+    };
+    let mut ports: Vec<Value> = network::ports(key)?.iter().map(network::Port::container_port).collect();
+    // `apply` merges ports by their number and protocol, so each is listed once, with its host port if it has one.
+    ports.dedup_by(|later, kept| {
+        let is_same = ["containerPort", "protocol"].iter().all(|field| later[field] == kept[field]);
+        if is_same && kept.get("hostPort").is_some() {
+            key.get("ports").warn(format!("{} is published on only one address", kept["containerPort"]));
+        } else if is_same {
+            *kept = later.take();
+        }
+        is_same
+    });
+    let (env, env_from) = environment(project, service, mounts)?;
+    let signal = key.get("stop_signal").word()?;
+    Ok(json!({
+        "name": service.name,
+        "image": image(project, service)?,
+        "imagePullPolicy": policy,
+        "command": entrypoint,
+        "args": command,
+        "workingDir": key.get("working_dir").word()?,
+        "env": env,
+        "envFrom": env_from,
+        "ports": ports,
+        "volumeMounts": mounts.mounts,
+        "readinessProbe": probe(key)?,
+        "resources": resources(key)?,
+        "securityContext": security(key)?,
+        "lifecycle": {"stopSignal": signal.map(|name| format!("SIG{}", name.to_uppercase().trim_start_matches("SIG")))},
+        "stdin": key.get("stdin_open").flag()?.filter(|is_on| *is_on),
+        "tty": key.get("tty").flag()?.filter(|is_on| *is_on),
+    }))
+}
+
+fn image(project: &Project, service: &Service) -> Result<String, Error> {
+    let (image, build) = (service.key.get("image"), service.key.get("build"));
+    build.skip();
+    let context = build.value.get("context").unwrap_or(build.value).as_str().unwrap_or(".");
+    let steps = |image: &str| {
+        format!("run `docker build -t {image} {context}`, then push the image or load it with `phalanx image load`")
+    };
+    match image.word()? {
+        Some(image) if build.is_set() => {
+            build.warn(format!("ignored: Phalanx builds no images; {}", steps(&image)));
+            Ok(image)
+        }
+        Some(image) => Ok(image),
+        None if build.is_set() => {
+            let image = format!("{}-{}", project.name, service.name);
+            Err(build
+                .error(format!("Phalanx builds no images; add `image: {image}` to the service, {}", steps(&image))))
+        }
+        None => Err(image.error("a value is required")),
+    }
+}
+
+/// Reads a command, which is a list or a string that is split as by a shell.
+fn words(key: &Key) -> Result<Option<Vec<String>>, Error> {
+    let words = match key.value {
+        Value::Null => return Ok(None),
+        Value::String(line) => split(line).ok_or_else(|| key.error("a quote is not closed"))?,
+        _ => key.texts()?,
+    };
+    Ok(Some(words.iter().map(|word| literal(word)).collect()))
+}
+
+/// Splits like a shell, except that `#` starts no comment.
+fn split(line: &str) -> Option<Vec<String>> {
+    Some(shlex::split(&line.replace('#', "\0"))?.iter().map(|word| word.replace('\0', "#")).collect())
+}
+
+/// Escapes a text, so that Kubernetes does not expand `$(NAME)` or reduce `$$` in it.
+fn literal(text: &str) -> String {
+    if text.contains("$(") || text.contains("$$") { text.replace('$', "$$") } else { text.to_owned() }
+}
+
+/// Returns `env` and `envFrom`. Environment files often hold passwords, so their values go into a Secret.
+fn environment(project: &Project, service: &Service, mounts: &mut Mounts) -> Result<(Vec<Value>, Value), Error> {
+    let mut from_files = Variables::new();
+    for key in service.key.get("env_file").items()? {
+        let path = project.path(&key.get("path").or(key.clone()).required()?);
+        let is_raw = key.get("format").word()?.as_deref() == Some("raw");
+        if key.get("required").flag()? != Some(false) || path.exists() {
+            variables::read(&path, is_raw, project.variables, &mut from_files, key.report())
+                .map_err(|e| key.error(e))?;
+        }
+    }
+    let is_key = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+    let (mut from_files, mut inline): (Variables, Variables) =
+        from_files.into_iter().partition(|(name, _)| is_key(name));
+    for (name, key) in service.key.get("environment").entries()? {
+        from_files.remove(name);
+        inline
+            .extend(key.text()?.or_else(|| project.variables.get(name).cloned()).map(|value| (name.to_owned(), value)));
+    }
+    let data: BTreeMap<_, _> = from_files.iter().map(|(name, value)| (name.clone(), value.as_bytes())).collect();
+    let env_from =
+        (!data.is_empty()).then(|| json!([{"secretRef": {"name": mounts.store(project, service, &data, true)}}]));
+    let variable =
+        |(name, value): (&String, &String)| json!({"name": name, "value": (!value.is_empty()).then(|| literal(value))});
+    Ok((inline.iter().map(variable).collect(), env_from.into()))
+}
+
+/// The health check as a readiness probe, because Compose does not restart an unhealthy container.
+pub(crate) fn probe(service: &Key) -> Result<Option<Value>, Error> {
+    let check = service.get("healthcheck").map()?;
+    let test = check.get("test");
+    let words = test.texts()?;
+    let shell = |line: String| vec!["/bin/sh".to_owned(), "-c".to_owned(), line];
+    let command = match words.split_first() {
+        _ if check.get("disable").is_true()? => Vec::new(),
+        Some((line, _)) if test.value.is_string() => shell(line.clone()),
+        Some((form, _)) if form == "NONE" => Vec::new(),
+        Some((form, words @ [_, ..])) if form == "CMD" => words.to_vec(),
+        Some((form, words @ [_, ..])) if form == "CMD-SHELL" => shell(words.join(" ")),
+        Some(_) => return Err(test.error("expected a string, or a list that starts with CMD, CMD-SHELL or NONE")),
+        None if check.is_set() => {
+            check.warn("ignored: it has no test, and an image's HEALTHCHECK is not run");
+            Vec::new()
+        }
+        None => Vec::new(),
+    };
+    if command.is_empty() {
+        check.skip();
+        return Ok(None);
+    }
+    let seconds = |name: &str| Ok::<_, Error>(check.get(name).seconds()?.filter(|value| *value > 0).unwrap_or(30));
+    // A pod is not ready before its first success, so the start period matters only to services that wait for it.
+    check.get("start_period").seconds()?;
+    Ok(Some(json!({
+        "exec": {"command": command.iter().map(|word| literal(word)).collect::<Vec<_>>()},
+        "periodSeconds": seconds("interval")?,
+        "timeoutSeconds": seconds("timeout")?,
+        "failureThreshold": check.get("retries").count()?.filter(|count| *count > 0).unwrap_or(3),
+    })))
+}
+
+fn resources(service: &Key) -> Result<Value, Error> {
+    let all = service.get("deploy").get("resources").map()?;
+    let (limits, reserved) = (all.get("limits").map()?, all.get("reservations").map()?);
+    let cpu = |key: Key| {
+        let cores = key.parsed("a number of CPUs", |text| text.parse::<f64>().ok().filter(|cores| *cores >= 0.0))?;
+        Ok::<_, Error>(cores.filter(|cores| *cores > 0.0).map(|cores| match (cores * 1000.0).round().max(1.0) as u64 {
+            thousandths if thousandths % 1000 == 0 => (thousandths / 1000).to_string(),
+            thousandths => format!("{thousandths}m"),
+        }))
+    };
+    let cpu_max = cpu(limits.get("cpus").or(service.get("cpus")))?;
+    let memory_max = limits.get("memory").or(service.get("mem_limit")).size()?;
+    // Kubernetes would reserve the whole limit, and Docker reserves nothing.
+    let zero = |limit: &Option<String>| limit.as_ref().map(|_| "0".to_owned());
+    Ok(json!({
+        "limits": {"cpu": cpu_max, "memory": memory_max},
+        "requests": {
+            "cpu": cpu(reserved.get("cpus"))?.or(zero(&cpu_max)),
+            "memory": reserved.get("memory").or(service.get("mem_reservation")).size()?.or(zero(&memory_max)),
+        },
+    }))
+}
+
+/// The user and group, if `user` gives them as numbers. Names are looked up in the image, by the node.
+pub(crate) fn ids(user: &str) -> Option<(u32, Option<u32>)> {
+    let id = |text: &str| if text == "root" { Some(0) } else { text.parse().ok() };
+    match user.split_once(':') {
+        Some((user, group)) => Some((id(user)?, Some(id(group)?))),
+        None => Some((id(user)?, None)),
+    }
+}
+
+fn security(service: &Key) -> Result<Value, Error> {
+    let capabilities = |name: &str| {
+        let plain = |name: &String| name.to_uppercase().trim_start_matches("CAP_").to_owned();
+        Ok::<BTreeSet<String>, Error>(service.get(name).texts()?.iter().map(plain).collect())
+    };
+    let ids = service.get("user").word()?.and_then(|user| ids(&user));
+    let (is_privileged, added) = (service.get("privileged").is_true()?, capabilities("cap_add")?);
+    let mut context = json!({
+        "runAsUser": ids.map(|(user, _)| user),
+        "runAsGroup": ids.and_then(|(_, group)| group),
+        "privileged": is_privileged.then_some(true),
+        "readOnlyRootFilesystem": service.get("read_only").flag()?,
+        "capabilities": {"add": added, "drop": capabilities("cap_drop")?},
+        // Docker filters system calls by default, and Kubernetes does not.
+        "seccompProfile": {"type": (!is_privileged).then_some("RuntimeDefault")},
+    });
+    for key in service.get("security_opt").items()? {
+        match key.required()?.replace('=', ":").as_str() {
+            "no-new-privileges" | "no-new-privileges:true" if !is_privileged && !added.contains("SYS_ADMIN") => {
+                context["allowPrivilegeEscalation"] = false.into();
+            }
+            "seccomp:unconfined" => context["seccompProfile"]["type"] = "Unconfined".into(),
+            "apparmor:unconfined" => context["appArmorProfile"]["type"] = "Unconfined".into(),
+            other => key.warn(format!("{other} is ignored")),
+        }
+    }
+    Ok(context)
+}

@@ -1,0 +1,83 @@
+//! Converts the files of a Compose project or a Swarm stack to Kubernetes objects.
+//!
+//! ```text
+//! files ─▶ load: parse, interpolate, include, extend, merge ─▶ one document
+//!       ─▶ project ─▶ for each service: mounts, network, container, workload ─▶ objects, in start order
+//! ```
+//! The document is read through `key::Key`, which records what was read. Every other key gets a warning, so none is
+//! dropped silently. The same input gives the same objects.
+//!
+//! Must never contact a cluster. What depends on one is in [`live`], as pure decisions for the command that applies.
+#![forbid(unsafe_code)]
+
+mod container;
+mod key;
+pub mod live;
+mod load;
+mod mounts;
+mod network;
+mod project;
+#[cfg(test)]
+mod tests;
+mod variables;
+mod workload;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+pub use load::is_compose;
+use serde_json::Value;
+
+/// The label with the project's name, on every object.
+pub const PROJECT: &str = "phalanx.dev/compose-project";
+/// The label with the service's name, on every object but claims.
+pub const SERVICE: &str = "phalanx.dev/compose-service";
+/// The annotation of a workload and its pods that identifies the pod template.
+const REVISION: &str = "phalanx.dev/compose-revision";
+/// The annotation of a workload that lists what must happen before it is applied.
+const DEPENDS_ON: &str = "phalanx.dev/compose-depends-on";
+
+/// Environment variables by name.
+pub type Variables = BTreeMap<String, String>;
+
+/// Why a project cannot be converted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {message}")]
+#[non_exhaustive]
+pub struct Error {
+    /// The file, and the key or line in it.
+    pub place: String,
+    /// The problem and its remedy.
+    pub message: String,
+}
+
+impl Error {
+    fn new(place: impl ToString, message: impl ToString) -> Self {
+        Self { place: place.to_string(), message: message.to_string() }
+    }
+}
+
+/// The result of a conversion.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Converted {
+    /// The objects, without a namespace. Each comes after those that it needs.
+    pub objects: Vec<Value>,
+    /// What is ignored, or behaves differently than with Docker.
+    pub warnings: Vec<String>,
+}
+
+/// Converts a project. `files` are the names and texts of its Compose files, of which later ones override earlier
+/// ones. Relative paths start at `directory`, which is absolute.
+///
+/// # Errors
+/// A file is invalid or cannot be read, or a service cannot run as described.
+pub fn convert(files: &[(String, String)], directory: &Path, environment: &Variables) -> Result<Converted, Error> {
+    let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
+    let report = key::Report::new(names.join(", "));
+    let loaded = load::project(files, directory, environment, &report)?;
+    let root = report.root(&loaded.document);
+    let objects = project::objects(&root, &loaded, directory)?;
+    root.warn_of_unread();
+    Ok(Converted { objects, warnings: report.into_warnings() })
+}

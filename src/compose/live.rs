@@ -1,0 +1,162 @@
+//! Decisions that compare a project's objects with those in a cluster: what conflicts, what is obsolete, and whether
+//! a dependency has come up. Pure: the caller reads the objects.
+
+use serde_json::Value;
+
+use crate::network::ON_NODES;
+use crate::workload::{COMPLETED, STARTED};
+use crate::{DEPENDS_ON, PROJECT, REVISION, SERVICE};
+
+/// The API versions and kinds of a project's objects, in the order in which they are deleted.
+pub const KINDS: [(&str, &str); 8] = [
+    ("apps/v1", "Deployment"),
+    ("apps/v1", "StatefulSet"),
+    ("apps/v1", "DaemonSet"),
+    ("batch/v1", "Job"),
+    ("v1", "Service"),
+    ("v1", "ConfigMap"),
+    ("v1", "Secret"),
+    ("v1", "PersistentVolumeClaim"),
+];
+/// The reasons for which a waiting container will not start without help.
+const STUCK: [&str; 5] =
+    ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "CreateContainerError"];
+
+/// The project that an object belongs to. Pods and other objects that merely inherit the label have none.
+pub fn project(object: &Value) -> Option<&str> {
+    object["metadata"]["labels"][PROJECT].as_str().filter(|_| KINDS.iter().any(|(_, kind)| object["kind"] == *kind))
+}
+
+/// The service that an object belongs to.
+pub fn service(object: &Value) -> Option<&str> {
+    object["metadata"]["labels"][SERVICE].as_str()
+}
+
+/// Whether an object runs pods.
+pub fn is_workload(object: &Value) -> bool {
+    KINDS[..4].iter().any(|(_, kind)| object["kind"] == *kind)
+}
+
+/// Whether an object is a project's copy of files, whose name identifies its content.
+pub fn is_copy(object: &Value) -> bool {
+    project(object).is_some() && object["immutable"] == true
+}
+
+/// Whether an object is a project's volume, which outlives the project.
+pub fn is_volume(object: &Value) -> bool {
+    project(object).is_some() && object["kind"] == "PersistentVolumeClaim"
+}
+
+/// Whether two objects have the same kind and name.
+pub fn is_same(one: &Value, other: &Value) -> bool {
+    one["kind"] == other["kind"] && one["metadata"]["name"] == other["metadata"]["name"]
+}
+
+/// Whether a Job must be deleted before `wanted` is applied: it differs, or it failed and gets another try.
+pub fn must_rerun(live: &Value, wanted: &Value) -> bool {
+    live["kind"] == "Job" && (revision(live) != revision(wanted) || has_condition(live, "Failed"))
+}
+
+/// A claim that both workloads mount.
+pub fn shared_claim<'a>(one: &'a Value, other: &Value) -> Option<&'a str> {
+    fn claims(workload: &Value) -> impl Iterator<Item = &str> {
+        let volumes = items(&workload["spec"]["template"]["spec"]["volumes"]);
+        volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+    }
+    claims(one).find(|claim| claims(other).any(|own| own == *claim))
+}
+
+/// A port that both Services publish on the nodes.
+pub fn shared_port(one: &Value, other: &Value) -> Option<u64> {
+    let is_shared = |port: &&Value| {
+        items(&other["spec"]["ports"]).any(|own| own["port"] == port["port"] && own["protocol"] == port["protocol"])
+    };
+    let both = [one, other].iter().all(|service| service["spec"]["loadBalancerClass"] == ON_NODES);
+    items(&one["spec"]["ports"]).filter(|_| both).find(is_shared)?["port"].as_u64()
+}
+
+/// One entry of a service's `depends_on`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Dependency {
+    /// The name of the other service's workload.
+    pub service: String,
+    /// The condition, as Compose names it.
+    pub condition: String,
+    /// Whether the dependent service must not start if the condition fails.
+    pub is_required: bool,
+    /// How long a running container may take to become healthy.
+    seconds: Option<u64>,
+}
+
+/// How far a dependency has come.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Progress {
+    /// The condition holds.
+    Met,
+    /// No container has started yet.
+    Pending,
+    /// A container has started.
+    Running,
+    /// The condition will not hold without help, for this reason.
+    Failed(String),
+}
+
+impl Dependency {
+    /// The dependencies of a workload.
+    pub fn all_of(workload: &Value) -> Vec<Self> {
+        let noted = workload["metadata"]["annotations"][DEPENDS_ON].as_str().unwrap_or_default();
+        let one = |entry: &Value| {
+            let condition = entry["condition"].as_str()?.to_owned();
+            // Docker starts a service even if the one that it merely follows has crashed.
+            let is_required = entry["required"] == true && condition != STARTED;
+            let service = entry["service"].as_str()?.to_owned();
+            Some(Self { service, condition, is_required, seconds: entry["seconds"].as_u64() })
+        };
+        items(&serde_json::from_str(noted).unwrap_or_default()).filter_map(one).collect()
+    }
+
+    /// Judges the other service's workload and its pods, which have been [`Progress::Running`] for `running_s`.
+    pub fn progress(&self, workload: &Value, pods: &[Value], running_s: u64) -> Progress {
+        if has_condition(workload, "Complete") {
+            return Progress::Met;
+        }
+        if has_condition(workload, "Failed") {
+            return Progress::Failed("it exited with an error".to_owned());
+        }
+        let is_current =
+            |pod: &&Value| revision(pod) == revision(workload) && pod["metadata"]["deletionTimestamp"].is_null();
+        let containers = || pods.iter().filter(is_current).flat_map(|pod| items(&pod["status"]["containerStatuses"]));
+        let has_started = containers().any(|of| of["state"]["waiting"].is_null() || of["restartCount"] != 0);
+        let is_ready = containers().any(|of| of["ready"] == true);
+        if self.condition == STARTED && has_started || self.condition != COMPLETED && is_ready {
+            return Progress::Met;
+        }
+        for waiting in containers().map(|of| &of["state"]["waiting"]) {
+            let reason = waiting["reason"].as_str().unwrap_or_default();
+            if STUCK.contains(&reason)
+                || reason == "CrashLoopBackOff" && self.condition != COMPLETED && self.seconds.is_none()
+            {
+                return Progress::Failed(format!("{reason}: {}", waiting["message"].as_str().unwrap_or_default()));
+            }
+        }
+        match self.seconds {
+            Some(most) if running_s > most => Progress::Failed(format!("it is still unhealthy after {most} s")),
+            _ if has_started => Progress::Running,
+            _ => Progress::Pending,
+        }
+    }
+}
+
+fn revision(object: &Value) -> &Value {
+    &object["metadata"]["annotations"][REVISION]
+}
+
+fn has_condition(job: &Value, kind: &str) -> bool {
+    items(&job["status"]["conditions"]).any(|condition| condition["type"] == kind && condition["status"] == "True")
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}

@@ -1,0 +1,214 @@
+//! The Services that give a Compose service its names and publish its ports.
+//!
+//! Names are headless Services, because containers reach each other on any port, declared or not.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use serde_json::{Value, json};
+
+use crate::key::Key;
+use crate::project::{Project, Service, name};
+use crate::{Error, SERVICE};
+
+/// The class of load balancer that every node serves on its own addresses.
+pub(crate) const ON_NODES: &str = "phalanx.dev/nodes";
+/// The annotation that lists spellings of a Service's name that are not valid object names.
+const SPELLINGS: &str = "phalanx.dev/dns-spellings";
+/// The ports that nodes keep for themselves.
+const RESERVED: [(u16, &str); 3] = [(22, "SSH"), (6443, "the API server"), (7443, "the cluster's own traffic")];
+/// The most ports of one service. More are an error, because each is an entry in two objects.
+const PORTS_MAX: usize = 1024;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Port {
+    target: u16,
+    protocol: String,
+    reach: Reach,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    Pods,
+    /// On every node, at a port that the cluster chooses.
+    AnyPort,
+    Nodes(u16),
+    /// Only on the pod's node, and there perhaps only on one address.
+    Host(u16, Option<IpAddr>),
+}
+
+impl Port {
+    pub fn container_port(&self) -> Value {
+        let mut port = json!({"containerPort": self.target, "protocol": self.protocol});
+        if let Reach::Host(number, address) = self.reach {
+            port["hostPort"] = number.into();
+            port["hostIP"] = address.map(|address| address.to_string()).into();
+        }
+        port
+    }
+
+    fn service_port(&self, number: u16) -> Value {
+        let name = format!("{}-{number}", self.protocol.to_lowercase());
+        json!({"name": name, "port": number, "targetPort": self.target, "protocol": self.protocol})
+    }
+}
+
+/// Reads `ports` and `expose`.
+pub(crate) fn ports(service: &Key) -> Result<BTreeSet<Port>, Error> {
+    let mut ports = BTreeSet::new();
+    let lists = [(service.get("ports").items()?, true), (service.get("expose").items()?, false)];
+    for (key, is_published) in lists.iter().flat_map(|(keys, flag)| keys.iter().map(move |key| (key, *flag))) {
+        let (address, published, target, protocol, is_host) = if key.value.is_object() {
+            let word = |name: &str| key.get(name).word().map(Option::unwrap_or_default);
+            (
+                word("host_ip")?,
+                word("published")?,
+                key.get("target").required()?,
+                word("protocol")?,
+                word("mode")? == "host",
+            )
+        } else {
+            let text = key.required()?;
+            let (numbers, protocol) = text.split_once('/').unwrap_or((&text, ""));
+            let mut parts = numbers.rsplitn(3, ':').map(str::to_owned);
+            let mut next = || parts.next().unwrap_or_default();
+            let (target, published, address) = (next(), next(), next());
+            (address, published, target, protocol.to_owned(), false)
+        };
+        let protocol = if protocol.is_empty() { "TCP".to_owned() } else { protocol.to_uppercase() };
+        if !["TCP", "UDP", "SCTP"].contains(&protocol.as_str()) {
+            return Err(key.error("the protocol must be tcp, udp or sctp"));
+        }
+        let address = match address.trim_matches(['[', ']']) {
+            "" => None,
+            text => Some(text.parse::<IpAddr>().map_err(|_| key.error(format!("{text:?} is not an IP address")))?),
+        };
+        let address = address.filter(|address| !address.is_unspecified());
+        let targets = range(key, &target)?;
+        let published = (!["", "0"].contains(&published.as_str())).then(|| range(key, &published)).transpose()?;
+        match &published {
+            Some(all) if targets.len() == 1 && all.len() > 1 => key.warn(format!("only {} is published", all.start())),
+            Some(all) if all.len() != targets.len() => return Err(key.error("the two ranges differ in length")),
+            None if address.is_some() => key.warn("not published: an address needs a port number"),
+            _ => {}
+        }
+        for (offset, target) in (0..=u16::MAX).zip(targets) {
+            let reach = match published.as_ref().map(|all| all.start() + offset) {
+                None if is_published && address.is_none() => Reach::AnyPort,
+                None => Reach::Pods,
+                Some(number) if is_host || address.is_some() => Reach::Host(number, address),
+                Some(number) => Reach::Nodes(number),
+            };
+            if let Reach::Nodes(number) | Reach::Host(number, _) = reach
+                && let Some((_, user)) = RESERVED.iter().find(|(reserved, _)| *reserved == number)
+            {
+                return Err(key.error(format!("the nodes need port {number} for {user}; publish another port")));
+            }
+            if let Reach::Nodes(number @ (80 | 443)) = reach {
+                key.warn(format!("while port {number} is published, the nodes serve no Ingress on it"));
+            }
+            ports.insert(Port { target, protocol: protocol.clone(), reach });
+        }
+        if ports.len() > PORTS_MAX {
+            return Err(key.error(format!("more than {PORTS_MAX} ports; use `network_mode: host` instead")));
+        }
+    }
+    Ok(ports)
+}
+
+fn range(key: &Key, text: &str) -> Result<RangeInclusive<u16>, Error> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse(), last.parse()) {
+        (Ok(first @ 1..), Ok(last)) if first <= last => Ok(first..=last),
+        _ => Err(key.error(format!("{text:?} is not a port from 1 to 65535, or a range of them"))),
+    }
+}
+
+/// Returns the Services of all services.
+pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
+    let mut all: BTreeMap<String, Value> = BTreeMap::new();
+    let object = |service: &Service, name: &str, spec: Value| {
+        let mut object = project.object(service, "v1", "Service", name);
+        object["spec"] = spec;
+        object["spec"]["selector"] = project.labels(service);
+        object
+    };
+    for (service, spelling, key) in names(project)? {
+        let (spelling, name) = (spelling.to_ascii_lowercase(), name(&spelling));
+        // Docker resolves the names of unhealthy containers too.
+        let spec = json!({"clusterIP": "None", "publishNotReadyAddresses": true});
+        let object = all.entry(name.clone()).or_insert_with(|| object(service, &name, spec));
+        if object["metadata"]["labels"][SERVICE] != service.name.as_str() {
+            key.warn(format!("the name {spelling} is ignored, because another service has it"));
+        } else if spelling != name {
+            let known = &mut object["metadata"]["annotations"][SPELLINGS];
+            let mut spellings: BTreeSet<&str> = known.as_str().iter().flat_map(|known| known.split(',')).collect();
+            spellings.insert(&spelling);
+            *known = Vec::from_iter(spellings).join(",").into();
+        }
+    }
+    let mut taken = BTreeMap::new();
+    for service in &project.services {
+        let (key, mut fixed, mut chosen) = (service.key.get("ports"), Vec::new(), Vec::new());
+        for port in ports(&service.key)? {
+            match port.reach {
+                Reach::Nodes(number) => {
+                    if let Some(other) = taken.insert((number, port.protocol.clone()), service.written) {
+                        return Err(key.error(format!("port {number} is already published by {other}")));
+                    }
+                    fixed.push(port.service_port(number));
+                }
+                Reach::AnyPort => chosen.push(port.service_port(port.target)),
+                Reach::Pods | Reach::Host(..) => {}
+            }
+        }
+        let balancer =
+            json!({"type": "LoadBalancer", "loadBalancerClass": ON_NODES, "allocateLoadBalancerNodePorts": false});
+        for (suffix, mut spec, ports) in
+            [("published", balancer, fixed), ("nodeport", json!({"type": "NodePort"}), chosen)]
+        {
+            if ports.is_empty() || service.key.value["network_mode"] == "host" {
+                continue;
+            }
+            spec["ports"] = ports.into();
+            let name = format!("{}-{suffix}", service.name);
+            if all.insert(name.clone(), object(service, &name, spec)).is_some() {
+                return Err(key.error(format!("these ports need the name {name}, which a service has; rename it")));
+            }
+        }
+    }
+    Ok(all.into_values().collect())
+}
+
+/// Every name of every service, with its origin. The services' own names come first.
+fn names<'p, 'a>(project: &'p Project<'a>) -> Result<Vec<(&'p Service<'a>, String, Key<'a>)>, Error> {
+    let mut names: Vec<_> = project.services.iter().map(|of| (of, of.written.to_owned(), of.key.clone())).collect();
+    let mut networks = BTreeSet::new();
+    for service in &project.services {
+        let mut keys = vec![service.key.get("container_name"), service.key.get("hostname")];
+        let joined = service.key.get("networks").entries()?;
+        networks.insert(joined.iter().map(|(name, _)| *name).filter(|name| *name != "default").collect::<Vec<_>>());
+        for (network, key) in joined {
+            keys.extend(key.map()?.get("aliases").items()?);
+            let driver = project.root.get("networks").get(network).get("driver");
+            if driver.word()?.is_some_and(|driver| driver != "bridge" && driver != "overlay") {
+                driver.warn("ignored: all services use the pod network");
+            }
+        }
+        for key in keys {
+            names.extend(key.word()?.map(|name| (service, name, key)));
+        }
+        for key in service.key.get("links").items()? {
+            if let Some((target, alias)) = key.required()?.split_once(':') {
+                let target = project.services.iter().find(|other| other.written == target);
+                names.extend(target.map(|target| (target, alias.to_owned(), key)));
+            }
+        }
+    }
+    if networks.len() > 1 {
+        let remedy = "every service can reach every other; use NetworkPolicies to separate them";
+        project.root.get("networks").warn(format!("not isolated: {remedy}"));
+    }
+    Ok(names)
+}

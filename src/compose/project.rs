@@ -1,0 +1,176 @@
+//! Chooses the services to run and their order, and collects their objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use crate::key::Key;
+use crate::load::Loaded;
+use crate::mounts::Mounts;
+use crate::{Error, PROJECT, SERVICE, Variables, network, workload};
+
+/// The longest name. A label has 63 characters, and controllers append up to 11 to a workload's name.
+const NAME_MAX: usize = 52;
+
+pub(crate) struct Project<'a> {
+    pub name: String,
+    pub root: Key<'a>,
+    pub directory: &'a Path,
+    pub variables: &'a Variables,
+    /// The services that run, each after its dependencies.
+    pub services: Vec<Service<'a>>,
+}
+
+pub(crate) struct Service<'a> {
+    /// The name in the file.
+    pub written: &'a str,
+    /// The name of its objects.
+    pub name: String,
+    pub key: Key<'a>,
+    pub dependencies: Vec<Dependency<'a>>,
+}
+
+pub(crate) struct Dependency<'a> {
+    pub key: Key<'a>,
+    pub service: String,
+    pub condition: String,
+    pub is_required: bool,
+}
+
+impl Project<'_> {
+    /// An object of a service, without content.
+    pub fn object(&self, service: &Service, api_version: &str, kind: &str, name: &str) -> Value {
+        json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "labels": self.labels(service)}})
+    }
+
+    pub fn labels(&self, service: &Service) -> Value {
+        json!({PROJECT: self.name, SERVICE: service.name})
+    }
+
+    /// Resolves a path on this machine.
+    pub fn path(&self, written: &str) -> PathBuf {
+        let in_home = Path::new(written).strip_prefix("~").ok().zip(self.variables.get("HOME"));
+        in_home.map_or_else(|| self.directory.join(written), |(rest, home)| Path::new(home).join(rest))
+    }
+}
+
+pub(crate) fn objects<'a>(root: &Key<'a>, loaded: &'a Loaded, directory: &'a Path) -> Result<Vec<Value>, Error> {
+    root.get("version");
+    root.get("name").text()?;
+    let services = services(root, &loaded.variables)?;
+    let project =
+        Project { name: name(&loaded.name), root: root.clone(), directory, variables: &loaded.variables, services };
+    // Definitions that no running service uses have no effect with Docker either.
+    for kind in ["volumes", "secrets", "configs", "networks"] {
+        root.get(kind).entries()?;
+    }
+    let mut mounts = Vec::new();
+    for service in &project.services {
+        mounts.push(Mounts::of(&project, service)?);
+    }
+    let claims: BTreeMap<&String, &Value> = mounts.iter().flat_map(|of| &of.claims).collect();
+    let mut objects: Vec<Value> = claims.into_values().filter(|claim| !claim.is_null()).cloned().collect();
+    objects.extend(network::services(&project)?);
+    let groups = groups(&mounts);
+    for ((service, mounts), group) in project.services.iter().zip(mounts).zip(groups) {
+        objects.extend(workload::objects(&project, service, mounts, group)?);
+    }
+    Ok(objects)
+}
+
+/// For each service, the name of the group with which it must share a node. A volume stays on the node of its first
+/// pod, so a service with two volumes could not run if other services had created them on different nodes.
+fn groups(mounts: &[Mounts]) -> Vec<Option<String>> {
+    let created = |of: &Mounts| of.claims.iter().filter(|(_, new)| !new.is_null()).map(|(id, _)| id.clone()).collect();
+    let sets: Vec<BTreeSet<String>> = mounts.iter().map(created).collect();
+    let group = |own: &BTreeSet<String>| {
+        let mut all = own.clone();
+        while let Some(more) = sets.iter().find(|set| !set.is_disjoint(&all) && !set.is_subset(&all)) {
+            all.extend(more.iter().cloned());
+        }
+        let users = sets.iter().filter(|set| !set.is_disjoint(&all)).count();
+        all.first().filter(|_| all.len() > 1 && users > 1).map(|first| name(first))
+    };
+    sets.iter().map(group).collect()
+}
+
+fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>>, Error> {
+    let active: Vec<&str> =
+        variables.get("COMPOSE_PROFILES").iter().flat_map(|names| names.split(',')).map(str::trim).collect();
+    let all = root.get("services");
+    let mut waiting: Vec<Service> = Vec::new();
+    for (written, key) in all.entries()?.into_iter().filter(|(name, _)| !name.starts_with("x-")) {
+        let key = key.map()?;
+        let profiles = key.get("profiles").texts()?;
+        if !profiles.is_empty() && !active.iter().any(|name| *name == "*" || profiles.iter().any(|own| own == name)) {
+            key.warn(format!("skipped; to run it, set COMPOSE_PROFILES={}", profiles[0]));
+            key.skip();
+            continue;
+        }
+        let name = name(written);
+        if let Some(other) = waiting.iter().find(|other| other.name == name) {
+            return Err(key.error(format!("this and {} would both be named {name}; rename one", other.written)));
+        }
+        waiting.push(Service { written, name, dependencies: dependencies(&key)?, key });
+    }
+    if waiting.is_empty() {
+        return Err(all.error("there is no service to run; if all have profiles, set COMPOSE_PROFILES"));
+    }
+    let running: Vec<&str> = waiting.iter().map(|service| service.written).collect();
+    for service in &mut waiting {
+        let runs = |on: &Dependency| running.contains(&on.service.as_str());
+        if let Some(on) = service.dependencies.iter().find(|on| on.is_required && !runs(on)) {
+            return Err(on.key.error(format!("there is no service {:?}, or its profile is not active", on.service)));
+        }
+        service.dependencies.retain(runs);
+    }
+    let mut ordered: Vec<Service> = Vec::new();
+    while !waiting.is_empty() {
+        let is_placed = |on: &Dependency| ordered.iter().any(|service| service.written == on.service);
+        let (next, rest): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|of| of.dependencies.iter().all(is_placed));
+        if next.is_empty() {
+            let names: Vec<&str> = rest.iter().map(|service| service.written).collect();
+            return Err(all.error(format!("depends_on has a cycle among {}", names.join(", "))));
+        }
+        ordered.extend(next);
+        waiting = rest;
+    }
+    Ok(ordered)
+}
+
+fn dependencies<'a>(service: &Key<'a>) -> Result<Vec<Dependency<'a>>, Error> {
+    let mut all = Vec::new();
+    for (name, key) in service.get("depends_on").entries()? {
+        let key = key.map()?;
+        let conditions = [workload::STARTED, workload::HEALTHY, workload::COMPLETED];
+        let known = |text: &str| conditions.into_iter().find(|known| *known == text);
+        let condition = key.get("condition").parsed(&format!("one of {}", conditions.join(", ")), known)?;
+        let condition = condition.unwrap_or(workload::STARTED).to_owned();
+        let is_required = key.get("required").flag()? != Some(false);
+        all.push(Dependency { key, service: name.to_owned(), condition, is_required });
+    }
+    for key in service.get("links").items()? {
+        let service = key.required()?.split(':').next().unwrap_or_default().to_owned();
+        if all.iter().all(|known| known.service != service) {
+            all.push(Dependency { key, service, condition: workload::STARTED.to_owned(), is_required: true });
+        }
+    }
+    Ok(all)
+}
+
+/// Makes a valid object name. The name server maps other spellings to a Service in the same way.
+pub(crate) fn name(written: &str) -> String {
+    let name = written.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    match name.trim_matches('-') {
+        "" => format!("x{}", digest(written)),
+        long if long.len() > NAME_MAX => format!("{}-{}", &long[..NAME_MAX - 11], digest(written)),
+        name => name.to_owned(),
+    }
+}
+
+/// Ten hexadecimal digits that identify a text.
+pub(crate) fn digest(text: &str) -> String {
+    let sum = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+    sum.as_ref()[..5].iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,229 @@
+//! Conversions of small projects, and the decisions about live objects.
+
+use serde_json::json;
+
+use super::*;
+use crate::live::{Dependency, Progress};
+
+/// Converts the files whose names start with `compose`, beside the others.
+fn project(files: &[(&str, &str)]) -> Result<Converted, Error> {
+    let dir = tempfile::tempdir().unwrap();
+    let directory = dir.path().join("Shop");
+    for (name, text) in files {
+        let path = directory.join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+    let own = files.iter().filter(|(name, _)| name.starts_with("compose"));
+    let own: Vec<_> = own.map(|(name, text)| (name.to_string(), text.to_string())).collect();
+    let environment = [("SET", "shell"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+    convert(&own, &directory, &environment.into())
+}
+
+/// Converts a project with the service `web`, which has these keys.
+fn web(keys: &str) -> Result<Converted, Error> {
+    project(&[("compose.yaml", &format!("services: {{web: {{image: a, {keys}}}}}\nvolumes: {{data: }}"))])
+}
+
+impl Converted {
+    fn object(&self, kind: &str, name: &str) -> &Value {
+        let found = self.objects.iter().find(|object| object["kind"] == kind && object["metadata"]["name"] == name);
+        found.unwrap_or_else(|| panic!("no {kind} {name} in {self:#?}"))
+    }
+
+    /// The workload that starts last.
+    fn last(&self) -> &Value {
+        self.objects.last().unwrap()
+    }
+
+    fn pod(&self) -> &Value {
+        &self.last()["spec"]["template"]["spec"]
+    }
+
+    fn container(&self) -> &Value {
+        &self.pod()["containers"][0]
+    }
+}
+
+#[test]
+fn only_compose_files_are_recognized() {
+    for text in ["services: {a: {}}", "include: [a.yaml]", "version: '3'\nvolumes: {a: }"] {
+        assert!(is_compose(text), "{text}");
+    }
+    for text in ["kind: A\nservices: {}", "apiVersion: v1\nservices: {}", "name: a", "metadata: {}\nvolumes: []", "["] {
+        assert!(!is_compose(text), "{text}");
+    }
+}
+
+#[test]
+fn variables_are_interpolated_as_by_compose() {
+    for (written, value) in [
+        ("$SET/${SET}", "shell/shell"),
+        ("${EMPTY:-a}${EMPTY-b}${UNSET-c}", "ac"),
+        ("${UNSET:-${SET:+x}y}${EMPTY:+z}", "xy"),
+        ("$$SET 5$ $1", "$SET 5$ $1"),
+        // Kubernetes turns `$$` into `$`, and would expand `$(SET)`.
+        ("$$(SET) $$$$", "$$(SET) $$$$"),
+    ] {
+        let converted = web(&format!("environment: {{A: '{written}'}}")).unwrap();
+        assert_eq!(converted.container()["env"], json!([{"name": "A", "value": value}]), "{written}");
+    }
+}
+
+#[test]
+fn environment_files_go_into_a_secret_and_lose_to_the_environment() {
+    let converted = project(&[
+        ("compose.yaml", "services: {web: {image: 'a:$TAG', env_file: env, environment: [B=no, SET, UNSET]}}"),
+        (".env", "\u{feff}# note\r\nexport TAG = 1.10 # note\r\nSET=file\r\n"),
+        ("env", "A=\"x\\n$TAG\"\nB=file\nC='$TAG\n#'\n"),
+    ])
+    .unwrap();
+    assert_eq!(converted.container()["image"], "a:1.10");
+    assert_eq!(converted.container()["env"], json!([{"name": "B", "value": "no"}, {"name": "SET", "value": "shell"}]));
+    let secret = converted.container()["envFrom"][0]["secretRef"]["name"].as_str().unwrap();
+    assert_eq!(converted.object("Secret", secret)["data"], json!({"A": "eAoxLjEw", "C": "JFRBRwoj"}));
+    assert_eq!(converted.pod()["enableServiceLinks"], false);
+}
+
+#[test]
+fn commands_are_split_and_an_empty_entrypoint_replaces_the_images() {
+    let converted = web(r#"command: "sh -c 'a b' #1""#).unwrap();
+    assert_eq!(converted.container()["args"], json!(["sh", "-c", "a b", "#1"]));
+    let converted = web("entrypoint: '', command: [run, 1]").unwrap();
+    assert_eq!(
+        (&converted.container()["command"], &converted.container()["args"]),
+        (&json!(["run", "1"]), &json!(null))
+    );
+}
+
+#[test]
+fn files_extend_include_and_override_each_other() {
+    let converted = project(&[
+        (
+            "compose.yaml",
+            "include: [db/db.yaml]\nx-env: &env {A: 1, B: yes}\nservices:\n  web:\n    extends: {file: db/db.yaml, \
+             service: db}\n    environment: {<<: *env, A: 2}\n    command: [a]\n    ports: ['81:80']\n    user: '1'",
+        ),
+        (
+            "compose.prod.yaml",
+            "services:\n  web:\n    environment: [C=3]\n    command: [b]\n    ports: !override\n      - 82:80\n    \
+             user: !reset null",
+        ),
+        ("db/db.yaml", "services: {db: {image: base, volumes: ['./conf:/conf:ro']}}"),
+        ("db/conf", "text"),
+    ])
+    .unwrap();
+    let values: Vec<&Value> = converted.container()["env"].as_array().unwrap().iter().map(|of| &of["value"]).collect();
+    assert_eq!(values, ["2", "yes", "3"]);
+    assert_eq!(converted.container()["args"], json!(["b"]));
+    assert_eq!(converted.container()["securityContext"]["runAsUser"], json!(null));
+    assert_eq!(converted.object("Service", "web-published")["spec"]["ports"].as_array().unwrap().len(), 1);
+    assert_eq!(converted.objects.iter().filter(|object| object["data"]["0-file"] == "text").count(), 2);
+    assert_eq!(converted.warnings, [""; 0]);
+}
+
+#[test]
+fn every_name_resolves_and_loopback_ports_stay_on_the_node() {
+    let keys = "container_name: My_Web, ports: ['8080-8081:80-81/udp', '127.0.0.1:5432:5432', 9000], expose: [5432]";
+    let converted = web(keys).unwrap();
+    let alias = converted.object("Service", "my-web");
+    assert_eq!(alias["metadata"]["annotations"], json!({"phalanx.dev/dns-spellings": "my_web"}));
+    assert_eq!(alias["spec"], converted.object("Service", "web")["spec"]);
+    assert_eq!(alias["spec"]["clusterIP"], "None");
+    let ports = |name: &str| {
+        let ports = converted.object("Service", name)["spec"]["ports"].as_array().unwrap();
+        ports.iter().map(|port| format!("{}:{}", port["port"], port["targetPort"])).collect::<Vec<_>>()
+    };
+    assert_eq!(ports("web-published"), ["8080:80", "8081:81"]);
+    assert_eq!(ports("web-nodeport"), ["9000:9000"]);
+    let local = json!({"containerPort": 5432, "hostPort": 5432, "hostIP": "127.0.0.1", "protocol": "TCP"});
+    assert_eq!(converted.container()["ports"][2], local);
+}
+
+#[test]
+fn the_kind_follows_from_restart_mode_and_storage() {
+    for (keys, kind) in [
+        ("", "Deployment"),
+        ("restart: no", "Job"),
+        ("restart: 'on-failure:3'", "Job"),
+        ("restart: on-failure, ports: [80]", "Deployment"),
+        ("deploy: {mode: global}", "DaemonSet"),
+        ("volumes: ['data:/data']", "StatefulSet"),
+        ("volumes: ['./missing:/data']", "StatefulSet"),
+        ("volumes: ['data:/data:ro', '/run/a.sock:/a.sock']", "Deployment"),
+    ] {
+        assert_eq!(web(keys).unwrap().last()["kind"], kind, "{keys}");
+    }
+}
+
+#[test]
+fn a_changed_secret_changes_the_pod_and_nothing_else_does() {
+    let file = "services: {web: {image: a, secrets: [{source: key, mode: 0440}]}}\nsecrets: {key: {file: key}}";
+    let with = |key: &str| project(&[("compose.yaml", file), ("key", key)]).unwrap();
+    assert_eq!(with("a"), with("a"));
+    assert_ne!(with("a").pod(), with("b").pod());
+    assert_eq!(with("a").container()["volumeMounts"][0]["mountPath"], "/run/secrets/key");
+    assert_eq!(with("a").pod()["volumes"][0]["secret"]["items"][0]["mode"], 0o440);
+}
+
+#[test]
+fn limits_reserve_nothing_and_health_checks_kill_nothing() {
+    let converted = web("mem_limit: 1.5g, cpus: 0.25, healthcheck: {test: 'exit 0', interval: 1m500ms}").unwrap();
+    let container = converted.container();
+    let resources = json!({"limits": {"cpu": "250m", "memory": "1536Mi"}, "requests": {"cpu": "0", "memory": "0"}});
+    assert_eq!(container["resources"], resources);
+    assert_eq!(
+        (&container["readinessProbe"]["periodSeconds"], &container["livenessProbe"]),
+        (&json!(61), &json!(null))
+    );
+}
+
+#[test]
+fn unread_keys_are_named_at_any_depth() {
+    let warnings = web("ulimits: {a: 1}, x-note: 1, deploy: {update_config: {monitor: 1s}}").unwrap().warnings;
+    let keys: Vec<&str> = warnings.iter().filter_map(|warning| warning.split(": ").nth(1)).collect();
+    assert_eq!(keys, ["services.web.deploy.update_config.monitor", "services.web.ulimits"]);
+}
+
+#[test]
+fn errors_name_the_file_the_service_and_the_key() {
+    for (keys, start) in [
+        ("ports: ['80:http']", "services.web.ports[0]: \"http\" is not a port"),
+        ("ports: ['22:22']", "services.web.ports[0]: the nodes need port 22"),
+        ("volumes: ['other:/a']", "services.web.volumes[0]: \"other\" is not defined"),
+        ("volumes: ['./a.conf:/a.conf']", "services.web.volumes[0]: ./a.conf does not exist"),
+        ("depends_on: [db]", "services.web.depends_on.db: there is no service"),
+        ("depends_on: [web]", "services: depends_on has a cycle"),
+        ("extends: web", "services.web.extends: the services extend each other"),
+        ("user: '${UNSET:?who}'", "services.web.user: the variable UNSET is required: who"),
+        ("deploy: [a]", "services.web.deploy: expected a map"),
+    ] {
+        let error = web(keys).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("compose.yaml: {start}")), "{error}");
+    }
+    let error = project(&[("compose.yaml", "services: {web: {build: ./app}}")]).unwrap_err().to_string();
+    assert!(error.contains("docker build -t shop-web ./app"), "{error}");
+}
+
+#[test]
+fn a_dependency_is_judged_by_the_pods_of_its_current_template() {
+    let file = "services:
+      app: {image: a, depends_on: {db: {condition: service_healthy}, init: {condition: service_completed_successfully}}}
+      db: {image: a, healthcheck: {test: [CMD, 'true'], interval: 1s, timeout: 1s, retries: 1}}
+      init: {image: a}";
+    let converted = project(&[("compose.yaml", file)]).unwrap();
+    let [healthy, completed] = &Dependency::all_of(converted.last())[..] else { panic!("{converted:?}") };
+    let (db, mut job) = (converted.object("Deployment", "db"), converted.object("Job", "init").clone());
+    let pod = |of: &Value, ready: bool| {
+        let status = json!({"containerStatuses": [{"ready": ready, "restartCount": 0, "state": {"running": {}}}]});
+        [json!({"metadata": of["spec"]["template"]["metadata"], "status": status})]
+    };
+    assert_eq!(healthy.progress(db, &pod(&job, true), 0), Progress::Pending);
+    assert_eq!(healthy.progress(db, &pod(db, false), 4), Progress::Running);
+    assert!(matches!(healthy.progress(db, &pod(db, false), 5), Progress::Failed(_)));
+    assert_eq!(healthy.progress(db, &pod(db, true), 5), Progress::Met);
+    assert_eq!(completed.progress(&job, &pod(&job, true), 0), Progress::Running);
+    job["status"] = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+    assert_eq!(completed.progress(&job, &[], 0), Progress::Met);
+    assert!(!live::must_rerun(&job, converted.object("Job", "init")));
+}

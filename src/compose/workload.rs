@@ -1,0 +1,332 @@
+//! A service's workload and pod: its kind, replicas, update strategy, placement and dependencies.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+
+use crate::key::Key;
+use crate::mounts::Mounts;
+use crate::project::{Project, Service, digest, name};
+use crate::{DEPENDS_ON, Error, REVISION, container};
+
+pub(crate) const STARTED: &str = "service_started";
+pub(crate) const HEALTHY: &str = "service_healthy";
+pub(crate) const COMPLETED: &str = "service_completed_successfully";
+/// The label of pods that must share a node because of their volumes.
+const GROUP: &str = "phalanx.dev/compose-volumes";
+/// Pod annotations that the node implements.
+const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
+const USER: &str = "phalanx.dev/user";
+const HOSTNAME: &str = "kubernetes.io/hostname";
+/// Docker's default for `stop_grace_period`.
+const GRACE_SECONDS: u32 = 10;
+
+/// The number of replicas, or `None` for one on every node.
+pub(crate) fn replicas(service: &Key) -> Result<Option<u32>, Error> {
+    let deploy = service.get("deploy").map()?;
+    match deploy.get("mode").word()?.as_deref() {
+        Some("global") => Ok(None),
+        None | Some("replicated" | "replicated-job") => {
+            Ok(Some(deploy.get("replicas").or(service.get("scale")).count()?.unwrap_or(1)))
+        }
+        Some(_) => Err(deploy.get("mode").error("expected replicated, replicated-job or global")),
+    }
+}
+
+/// Returns a service's ConfigMaps and Secrets, and last its workload.
+pub(crate) fn objects(
+    project: &Project,
+    service: &Service,
+    mut mounts: Mounts,
+    group: Option<String>,
+) -> Result<Vec<Value>, Error> {
+    let (key, deploy) = (&service.key, service.key.get("deploy"));
+    let replicas = replicas(key)?;
+    let mut template = template(project, service, &mut mounts, group)?;
+    let ports = template["spec"]["containers"][0]["ports"].as_array().into_iter().flatten();
+    let holds_ports =
+        ports.into_iter().any(|port| port["hostPort"].is_number()) || template["spec"]["hostNetwork"] == true;
+    let selector = json!({"matchLabels": project.labels(service)});
+    let (kind, spec) = match (retries(project, service)?, replicas) {
+        (Some(retries), Some(count)) => {
+            template["spec"]["restartPolicy"] = if retries == 0 { "Never" } else { "OnFailure" }.into();
+            ("Job", json!({"completions": count, "parallelism": count, "backoffLimit": retries}))
+        }
+        (_, None) => ("DaemonSet", json!({"selector": selector})),
+        // A Deployment would start the replacement of a deleted pod while that still writes to the volume.
+        (None, Some(count)) if mounts.has_state => {
+            if key.value["hostname"].is_string() {
+                key.get("hostname").warn(format!("resolves, but the container's own name is {}-0", service.name));
+            }
+            let mut spec = json!({"replicas": count, "selector": selector, "serviceName": service.name});
+            spec["podManagementPolicy"] = "Parallel".into();
+            ("StatefulSet", spec)
+        }
+        (None, Some(count)) => {
+            let update = deploy.get("update_config").map()?;
+            let step = update.get("parallelism").count()?.unwrap_or(1);
+            let step = if step == 0 { json!("100%") } else { json!(step) };
+            let is_first = |order: &str| ["stop-first", "start-first"].iter().position(|known| *known == order);
+            let order = update.get("order").parsed("stop-first or start-first", is_first)?;
+            // Compose never runs two containers of a service that has one.
+            let strategy = match order {
+                Some(1) if !holds_ports => json!({"rollingUpdate": {"maxSurge": step, "maxUnavailable": 0}}),
+                _ => json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": step}}),
+            };
+            let pause = update.get("delay").seconds()?.filter(|seconds| *seconds > 0);
+            let deadline = pause.map(|seconds| seconds.saturating_add(600));
+            let mut spec = json!({"replicas": count, "selector": selector, "strategy": strategy});
+            (spec["minReadySeconds"], spec["progressDeadlineSeconds"]) = (pause.into(), deadline.into());
+            ("Deployment", spec)
+        }
+    };
+    let mut workload = project.object(service, if kind == "Job" { "batch/v1" } else { "apps/v1" }, kind, &service.name);
+    workload["spec"] = spec;
+    workload["spec"]["template"] = template;
+    prune(&mut workload);
+    // A Job cannot be changed, so all of it counts. Scaling another workload must not restart its pods.
+    let revision = digest(&if kind == "Job" { &workload["spec"] } else { &workload["spec"]["template"] }.to_string());
+    workload["spec"]["template"]["metadata"]["annotations"][REVISION] = revision.as_str().into();
+    let mut annotations = json!({REVISION: revision, DEPENDS_ON: dependencies(project, service)?});
+    if kind != "Job" && deploy.value["update_config"]["failure_action"] == "rollback" {
+        deploy.get("update_config").get("failure_action");
+        annotations["phalanx.dev/auto-rollback"] = "true".into();
+    }
+    prune(&mut annotations);
+    workload["metadata"]["annotations"] = annotations;
+    describe(&deploy.get("labels"), &mut workload["metadata"])?;
+    Ok(mounts.copies.into_values().chain([workload]).collect())
+}
+
+/// How often a service that runs to completion is retried, or `None` if it is kept running.
+fn retries(project: &Project, service: &Service) -> Result<Option<u32>, Error> {
+    let (key, deploy) = (&service.key, service.key.get("deploy"));
+    let policy = deploy.get("restart_policy").map()?;
+    let restart = policy.get("condition").or(key.get("restart"));
+    let unlimited = i32::MAX.unsigned_abs();
+    let mut retries = restart.parsed("no, always, on-failure or unless-stopped", |text| match text {
+        "no" | "none" | "false" => Some(Some(0)),
+        "on-failure" => Some(Some(unlimited)),
+        "always" | "unless-stopped" | "any" => Some(None),
+        _ => text.strip_prefix("on-failure:")?.parse().ok().map(Some),
+    })?;
+    let dependencies = || project.services.iter().flat_map(|other| &other.dependencies);
+    let awaited = || dependencies().filter(|on| on.service == service.written);
+    let has = |names: &[&str]| names.iter().any(|name| key.value.get(name).is_some());
+    let replicas = replicas(key)?;
+    let must_end = awaited().any(|on| on.condition == COMPLETED) || deploy.value["mode"] == "replicated-job";
+    // `on-failure` is common on servers too.
+    let serves = has(&["ports", "expose", "healthcheck"])
+        || replicas != Some(1)
+        || deploy.value.get("update_config").is_some()
+        || retries != Some(Some(0)) && awaited().next().is_some();
+    match retries {
+        _ if must_end && replicas.is_none() => {
+            return Err(deploy.get("mode").error("a global service never completes"));
+        }
+        Some(None) if must_end => restart.warn("ignored: the service must complete, so it is retried only if it fails"),
+        Some(Some(_)) if serves && !must_end => {
+            restart.warn("the service looks like a server, so it is restarted whenever it exits");
+            return Ok(None);
+        }
+        None if must_end => retries = Some(Some(0)),
+        None | Some(None) => return Ok(None),
+        Some(Some(_)) => {}
+    }
+    let retries = retries.flatten().unwrap_or(unlimited);
+    Ok(Some(if retries == unlimited { policy.get("max_attempts").count()?.unwrap_or(retries) } else { retries }))
+}
+
+/// The value of [`DEPENDS_ON`].
+fn dependencies(project: &Project, service: &Service) -> Result<Option<String>, Error> {
+    let mut all = Vec::new();
+    for on in &service.dependencies {
+        let Some(other) = project.services.iter().find(|other| other.written == on.service) else { continue };
+        let mut entry = json!({"service": other.name, "condition": on.condition, "required": on.is_required});
+        if on.condition == HEALTHY {
+            if let Some(probe) = container::probe(&other.key)? {
+                let number = |field: &str| probe[field].as_u64().unwrap_or_default();
+                let start = other.key.get("healthcheck").get("start_period").seconds()?.unwrap_or_default();
+                let checks =
+                    (number("failureThreshold") + 1).saturating_mul(number("periodSeconds") + number("timeoutSeconds"));
+                entry["seconds"] = checks.saturating_add(start.into()).into();
+            } else {
+                on.key.warn(format!("{} has no healthcheck in this file, so it is healthy once it runs", on.service));
+            }
+        }
+        if replicas(&other.key)? != Some(0) {
+            all.push(entry);
+        }
+    }
+    Ok((!all.is_empty()).then(|| Value::from(all).to_string()))
+}
+
+fn template(project: &Project, service: &Service, mounts: &mut Mounts, group: Option<String>) -> Result<Value, Error> {
+    let key = &service.key;
+    let container = container::of(project, service, mounts)?;
+    let volume = |(name, volume): (&String, &Value)| {
+        let mut volume = volume.clone();
+        volume["name"] = name.as_str().into();
+        volume
+    };
+    let on_host = |name: &str| {
+        let key = key.get(name);
+        match key.word()?.as_deref() {
+            Some("host") => Ok(Some(true)),
+            None | Some("bridge" | "default" | "private" | "shareable") => Ok(None),
+            Some(other) => Err(key.error(format!("{other:?} is not supported; use `host`, or remove the key"))),
+        }
+    };
+    let mut sysctls = Vec::new();
+    for (name, value) in key.get("sysctls").entries()? {
+        sysctls.push(json!({"name": name, "value": value.required()?}));
+    }
+    let mut groups = Vec::new();
+    for group in key.get("group_add").items()? {
+        groups.extend(group.parsed("a numeric group id", |text| text.parse::<u32>().ok())?);
+    }
+    let option = |text: &String| match text.split_once(':') {
+        Some((name, value)) => json!({"name": name, "value": value}),
+        None => json!({"name": text}),
+    };
+    let options: Vec<Value> = key.get("dns_opt").texts()?.iter().map(option).collect();
+    let host_network = on_host("network_mode")?;
+    let mut spec = json!({
+        "enableServiceLinks": false,
+        "automountServiceAccountToken": false,
+        "terminationGracePeriodSeconds": key.get("stop_grace_period").seconds()?.unwrap_or(GRACE_SECONDS),
+        "hostname": key.get("hostname").word()?.map(|written| name(&written)),
+        "hostNetwork": host_network,
+        "hostPID": on_host("pid")?,
+        "hostIPC": on_host("ipc")?,
+        // The sandbox's process then reaps orphans, and the program is not process 1, which ignores signals.
+        "shareProcessNamespace": (key.get("init").is_true()? && key.value["pid"] != "host").then_some(true),
+        "os": {"name": container["lifecycle"]["stopSignal"].is_string().then_some("linux")},
+        "dnsPolicy": host_network.map(|_| "ClusterFirstWithHostNet"),
+        "dnsConfig": {"searches": key.get("dns_search").texts()?, "options": options},
+        "hostAliases": hosts(&key.get("extra_hosts"))?,
+        "securityContext": {"sysctls": sysctls, "supplementalGroups": groups},
+        "containers": [container],
+        "volumes": mounts.volumes.iter().map(volume).collect::<Vec<_>>(),
+    });
+    place(project, service, &mut spec)?;
+    let mut metadata = json!({"labels": project.labels(service), "annotations": {}});
+    if let Some(group) = group {
+        let term = json!({"topologyKey": HOSTNAME, "labelSelector": {"matchLabels": {GROUP: group}}});
+        spec["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] = json!([term]);
+        metadata["labels"][GROUP] = group.into();
+    }
+    if !mounts.filled.is_empty() {
+        metadata["annotations"][FILL_VOLUMES] = Vec::from_iter(mounts.filled.iter().cloned()).join(",").into();
+    }
+    metadata["annotations"][USER] = key.get("user").word()?.filter(|user| container::ids(user).is_none()).into();
+    describe(&key.get("labels"), &mut metadata)?;
+    describe(&key.get("annotations"), &mut metadata)?;
+    Ok(json!({"metadata": metadata, "spec": spec}))
+}
+
+/// Adds Docker labels as annotations, which unlike labels may have any value.
+fn describe(labels: &Key, metadata: &mut Value) -> Result<(), Error> {
+    for (name, value) in labels.entries()? {
+        let last = name.split_once('/').map_or(name, |(_, last)| last);
+        let is_valid = (1..=63).contains(&last.len())
+            && last.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+            && last.trim_matches(['-', '_', '.']) == last;
+        if name.starts_with("traefik.") {
+            labels.warn("Traefik does not read labels here; route requests with an Ingress");
+        }
+        match is_valid {
+            true => metadata["annotations"][name] = value.text()?.unwrap_or_default().into(),
+            false => value.warn("ignored: the name is not valid for an annotation"),
+        }
+    }
+    Ok(())
+}
+
+fn hosts(key: &Key) -> Result<Vec<Value>, Error> {
+    let mut pairs = Vec::new();
+    if key.value.is_object() {
+        for (host, addresses) in key.entries()? {
+            pairs.extend(addresses.texts()?.into_iter().map(|address| (host.to_owned(), address)));
+        }
+    } else {
+        for text in key.texts()? {
+            let (host, address) = text.split_once(['=', ':']).ok_or_else(|| key.error("expected HOST=ADDRESS"))?;
+            pairs.push((host.to_owned(), address.to_owned()));
+        }
+    }
+    let mut names: BTreeMap<IpAddr, Vec<String>> = BTreeMap::new();
+    for (host, address) in pairs {
+        match address.trim_matches(['[', ']']).parse() {
+            Ok(address) => names.entry(address).or_default().push(host.to_lowercase()),
+            Err(_) => key.warn(format!("{host} is ignored, because {address} is not an IP address")),
+        }
+    }
+    Ok(names.iter().map(|(address, names)| json!({"ip": address.to_string(), "hostnames": names})).collect())
+}
+
+/// Adds `deploy.placement` to a pod.
+fn place(project: &Project, service: &Service, spec: &mut Value) -> Result<(), Error> {
+    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+    let placement = service.key.get("deploy").get("placement").map()?;
+    let selector = json!({"matchLabels": project.labels(service)});
+    let mut expressions = Vec::new();
+    for key in placement.get("constraints").items()? {
+        let text = key.required()?;
+        let is_equal = !text.contains("!=");
+        let parts = text.split_once(if is_equal { "==" } else { "!=" });
+        let (attribute, value) = parts.ok_or_else(|| key.error("expected NAME == VALUE or NAME != VALUE"))?;
+        let operator = if is_equal { "In" } else { "NotIn" };
+        let expression = |label: &str, value: &str| json!({"key": label, "operator": operator, "values": [value]});
+        expressions.push(match (attribute.trim(), value.trim()) {
+            ("node.role", role @ ("manager" | "worker")) => {
+                let operator = if is_equal == (role == "manager") { "Exists" } else { "DoesNotExist" };
+                json!({"key": "node-role.kubernetes.io/control-plane", "operator": operator})
+            }
+            ("node.hostname", value) => expression(HOSTNAME, value),
+            ("node.platform.os", value) => expression("kubernetes.io/os", value),
+            ("node.platform.arch", "x86_64") => expression("kubernetes.io/arch", "amd64"),
+            ("node.platform.arch", "aarch64") => expression("kubernetes.io/arch", "arm64"),
+            ("node.platform.arch", value) => expression("kubernetes.io/arch", value),
+            (other, value) => match other.strip_prefix("node.labels.") {
+                Some(label) => expression(label, value),
+                None => return Err(key.error("use node.role, node.hostname, node.platform or node.labels")),
+            },
+        });
+    }
+    if !expressions.is_empty() {
+        spec["affinity"]["nodeAffinity"][REQUIRED] = json!({"nodeSelectorTerms": [{"matchExpressions": expressions}]});
+    }
+    let mut spread = Vec::new();
+    for key in placement.get("preferences").items()? {
+        let label = key.get("spread").required()?;
+        spread.push(json!({
+            "topologyKey": label.trim_start_matches("node.labels."),
+            "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": selector,
+        }));
+    }
+    spec["topologySpreadConstraints"] = spread.into();
+    let most = placement.get("max_replicas_per_node");
+    match most.count()? {
+        None | Some(0) => {}
+        Some(1) => {
+            spec["affinity"]["podAntiAffinity"][REQUIRED] =
+                json!([{"topologyKey": HOSTNAME, "labelSelector": selector}]);
+        }
+        Some(_) => most.warn("ignored: only a limit of 1 is supported"),
+    }
+    Ok(())
+}
+
+/// Removes the fields that are null or empty.
+fn prune(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(prune),
+        Value::Object(fields) => fields.retain(|name, value| {
+            prune(value);
+            name == "emptyDir" || !(value.is_null() || *value == json!([]) || *value == json!({}))
+        }),
+        _ => {}
+    }
+}
