@@ -87,7 +87,16 @@ fn image(project: &Project, service: &Service) -> Result<String, Error> {
 fn words(key: &Key) -> Result<Option<Vec<String>>, Error> {
     let words = match key.value {
         Value::Null => return Ok(None),
-        Value::String(line) => split(line).ok_or_else(|| key.error("a quote is not closed"))?,
+        Value::String(line) => {
+            let operator = line.match_indices([';', '&', '|', '<', '>']).find(|(at, _)| split(&line[..*at]).is_some());
+            if let Some((_, operator)) = operator {
+                key.warn(format!(
+                    "as with Docker, the command ends at `{operator}`; to use a shell, write sh -c '...'"
+                ));
+            }
+            split(&line[..operator.map_or(line.len(), |(at, _)| at)])
+                .ok_or_else(|| key.error("a quote is not closed"))?
+        }
         _ => key.texts()?,
     };
     Ok(Some(words.iter().map(|word| literal(word)).collect()))

@@ -87,8 +87,8 @@ fn environment_files_go_into_a_secret_and_lose_to_the_environment() {
 
 #[test]
 fn commands_are_split_and_an_empty_entrypoint_replaces_the_images() {
-    let converted = web(r#"command: "sh -c 'a b' #1""#).unwrap();
-    assert_eq!(converted.container()["args"], json!(["sh", "-c", "a b", "#1"]));
+    let converted = web(r#"command: "sh -c 'a; b' #1 > log""#).unwrap();
+    assert_eq!(converted.container()["args"], json!(["sh", "-c", "a; b", "#1"]));
     let converted = web("entrypoint: '', command: [run, 1]").unwrap();
     assert_eq!(
         (&converted.container()["command"], &converted.container()["args"]),
