@@ -15,7 +15,7 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
-use phalanx_compose::{PROJECT, SERVICE, is_compose};
+use phalanx_compose::{Converted, PROJECT, SERVICE, is_compose};
 use serde_json::{Value, json};
 
 use crate::delete::remove;
@@ -24,6 +24,8 @@ use crate::manifest::{Document, DryRun, Intent, ManifestError, Place, read, spli
 
 /// The names of a directory's Compose file, in Docker's order of preference.
 const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The annotation that tells apart unnamed projects whose directories have the same name, such as `deploy`.
+const DIRECTORY: &str = "phalanx.dev/compose-directory";
 /// How long a dependency may take to start a container, including the pull of its image.
 const START_MAX: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(250);
@@ -60,7 +62,7 @@ pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
         }
         sources.extend(found);
     }
-    let objects: Vec<Value> = documents(&sources, true)?.into_iter().map(|document| document.object).collect();
+    let objects = convert(&sources, true)?.0.objects;
     if objects.iter().any(|object| !Dependency::all_of(object).is_empty()) {
         warn("Warning: depends_on takes effect only if these manifests are applied with `phalanx apply`");
     }
@@ -127,13 +129,21 @@ impl Inputs {
             if let Some(Err(error)) = self.documents.iter().find(|document| document.is_err()) {
                 return Err(CliError::new(error.clone()));
             }
-            self.documents.extend(documents(&self.project, warns)?.into_iter().map(Ok));
+            let (converted, directory) = convert(&self.project, warns)?;
+            let place = Place { file: self.project[0].0.clone(), document: 0, line: 0 };
+            for mut object in converted.objects {
+                if !converted.is_named && (live::is_workload(&object) || live::is_volume(&object)) {
+                    object["metadata"]["annotations"][DIRECTORY] = directory.display().to_string().into();
+                }
+                self.documents.push(Ok(Document { place: place.clone(), object }));
+            }
         }
         Ok(self.documents)
     }
 }
 
-fn documents(sources: &[Source], warns: bool) -> Result<Vec<Document>, CliError> {
+/// Converts a project, and returns its directory too.
+fn convert(sources: &[Source], warns: bool) -> Result<(Converted, PathBuf), CliError> {
     let file = sources.first().map_or("-", |(file, _)| file);
     let absolute = std::path::absolute(file)?;
     let directory = absolute.parent().map_or_else(|| Ok(PathBuf::from("/")), Path::canonicalize)?;
@@ -143,8 +153,7 @@ fn documents(sources: &[Source], warns: bool) -> Result<Vec<Document>, CliError>
     for warning in converted.warnings.iter().filter(|_| warns) {
         remark(&format!("Warning: {warning}"));
     }
-    let place = Place { file: file.to_owned(), document: 0, line: 0 };
-    Ok(converted.objects.into_iter().map(|object| Document { place: place.clone(), object }).collect())
+    Ok((converted, directory))
 }
 
 /// The Compose objects among a command's documents, and what the cluster has of their projects.
@@ -200,6 +209,19 @@ impl Projects {
                 for object in list(client, &path, &format!("{PROJECT}={project}")).await? {
                     all.live.push(existing(resource, object));
                 }
+            }
+        }
+        let directory = |it: &Intent| it.object["metadata"]["annotations"][DIRECTORY].as_str().map(str::to_owned);
+        for (old, new) in all.live.iter().flat_map(|old| all.wanted.iter().map(move |new| (old, new))) {
+            if let (true, Some(theirs), Some(ours)) = (is_same(old, new), directory(old), directory(new))
+                && theirs != ours
+            {
+                return Err(CliError::new(format!(
+                    "{} was applied from {theirs}, not from {ours}, so nothing was changed; if that is the same \
+                     project, add `name: {}` to the Compose file, and otherwise use another namespace (-n)",
+                    old.resource.display(&old.name),
+                    live::project(&old.object).unwrap_or_default(),
+                )));
             }
         }
         Ok(all)

@@ -65,6 +65,8 @@ pub struct Converted {
     pub objects: Vec<Value>,
     /// What is ignored, or behaves differently than with Docker.
     pub warnings: Vec<String>,
+    /// Whether the project was given a name. Otherwise it has that of its directory.
+    pub is_named: bool,
 }
 
 /// Converts a project. `files` are the names and texts of its Compose files, of which later ones override earlier
@@ -79,5 +81,5 @@ pub fn convert(files: &[(String, String)], directory: &Path, environment: &Varia
     let root = report.root(&loaded.document);
     let objects = project::objects(&root, &loaded, directory)?;
     root.warn_of_unread();
-    Ok(Converted { objects, warnings: report.into_warnings() })
+    Ok(Converted { objects, warnings: report.into_warnings(), is_named: loaded.is_named })
 }

@@ -17,6 +17,8 @@ const OVERRIDE: &str = "!override";
 
 pub(crate) struct Loaded {
     pub name: String,
+    /// Whether the name was given, rather than taken from the directory.
+    pub is_named: bool,
     pub document: Value,
     /// The environment, and below it `.env`.
     pub variables: Variables,
@@ -55,19 +57,21 @@ pub(crate) fn project(
     let named = environment.get("COMPOSE_ENV_FILES").filter(|files| !files.is_empty());
     let named = named.iter().flat_map(|files| files.split(',')).map(PathBuf::from).collect();
     let mut variables = with_files(environment, named, directory, report)?;
-    let mut name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let mut name = None;
     for (file, text) in files {
         let mut own = parse(file, text)?.get("name").cloned().unwrap_or_default();
         Loader { variables: &variables, report }.interpolate(&mut own, file, "name")?;
-        name = own.as_str().filter(|own| !own.is_empty()).map_or(name, str::to_owned);
+        name = own.as_str().filter(|own| !own.is_empty()).map(str::to_owned).or(name);
     }
-    name = variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).cloned().unwrap_or(name);
+    let name = variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).cloned().or(name);
+    let is_named = name.is_some();
+    let name = name.unwrap_or_else(|| directory.file_name().unwrap_or_default().to_string_lossy().into_owned());
     variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.to_lowercase());
     let mut document = json!({});
     for (file, text) in files {
         merge(&mut document, Loader { variables: &variables, report }.file(file, text, directory, 0)?, "");
     }
-    Ok(Loaded { name, document, variables })
+    Ok(Loaded { name, is_named, document, variables })
 }
 
 /// Adds the variables of the named files, or else of `.env`, unless they are set already.

@@ -57,6 +57,11 @@ impl Port {
 /// Reads `ports` and `expose`.
 pub(crate) fn ports(service: &Key) -> Result<BTreeSet<Port>, Error> {
     let mut ports = BTreeSet::new();
+    if service.value["network_mode"] == "host" && service.get("ports").is_set() {
+        service.get("ports").warn("ignored, as by Docker: the service uses the node's network");
+        service.get("ports").skip();
+        return Ok(ports);
+    }
     let lists = [(service.get("ports").items()?, true), (service.get("expose").items()?, false)];
     for (key, is_published) in lists.iter().flat_map(|(keys, flag)| keys.iter().map(move |key| (key, *flag))) {
         let (address, published, target, protocol, is_host) = if key.value.is_object() {
@@ -168,7 +173,7 @@ pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
         for (suffix, mut spec, ports) in
             [("published", balancer, fixed), ("nodeport", json!({"type": "NodePort"}), chosen)]
         {
-            if ports.is_empty() || service.key.value["network_mode"] == "host" {
+            if ports.is_empty() {
                 continue;
             }
             spec["ports"] = ports.into();

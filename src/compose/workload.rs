@@ -19,6 +19,18 @@ const GROUP: &str = "phalanx.dev/compose-volumes";
 const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
 const USER: &str = "phalanx.dev/user";
 const HOSTNAME: &str = "kubernetes.io/hostname";
+/// How the names of the sysctls start that a pod may set.
+const SAFE_SYSCTLS: [&str; 9] = [
+    "kernel.shm_rmid_forced",
+    "net.ipv4.ip_local_",
+    "net.ipv4.ip_unprivileged_port_start",
+    "net.ipv4.ping_group_range",
+    "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_",
+    "net.ipv4.tcp_rmem",
+    "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_wmem",
+];
 /// Docker's default for `stop_grace_period`.
 const GRACE_SECONDS: u32 = 10;
 
@@ -180,7 +192,10 @@ fn template(project: &Project, service: &Service, mounts: &mut Mounts, group: Op
     };
     let mut sysctls = Vec::new();
     for (name, value) in key.get("sysctls").entries()? {
-        sysctls.push(json!({"name": name, "value": value.required()?}));
+        match SAFE_SYSCTLS.iter().any(|safe| name.starts_with(safe)) && key.value["network_mode"] != "host" {
+            true => sysctls.push(json!({"name": name, "value": value.required()?})),
+            false => value.warn("ignored: nodes reject a pod that sets it"),
+        }
     }
     let mut groups = Vec::new();
     for group in key.get("group_add").items()? {

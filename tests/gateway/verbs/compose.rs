@@ -42,13 +42,19 @@ async fn a_compose_project_is_applied_once_and_deleted_without_its_volumes() {
     }
     phalanx.file("other.yaml", "name: blog\nservices: {blog: {image: httpd, ports: ['8080:80']}}");
     phalanx.fails("apply -f other.yaml", "port 8080 is already published").await;
+    for parent in ["a", "b"] {
+        std::fs::create_dir_all(phalanx.dir.join(parent).join("deploy")).unwrap();
+        phalanx.file(&format!("{parent}/deploy/compose.yaml"), "services: {app: {image: httpd}}");
+    }
+    phalanx.ok("apply -f a/deploy").await;
+    phalanx.fails("apply -f b/deploy", "was applied from").await;
     phalanx.file("renamed.yaml", &PROJECT.replace("my_db", "database"));
     phalanx.fails("apply -f renamed.yaml", "uses the volume shop-data").await;
     phalanx.fails("replace --force -f compose.yaml", "use `phalanx apply`").await;
 
     phalanx.ok("delete -f compose.yaml --wait=false").await;
     phalanx
-        .says("get pvc,service,secret -l phalanx.dev/compose-project -o name", "persistentvolumeclaim/shop-data\n")
+        .says("get pvc,service,secret -l phalanx.dev/compose-project=shop -o name", "persistentvolumeclaim/shop-data\n")
         .await;
     assert_eq!(phalanx.json("get pvc shop-data -o json").await["metadata"]["deletionTimestamp"], Value::Null);
     server.end().await;
