@@ -286,6 +286,12 @@ pub enum Command {
         /// The shell to generate completions for
         shell: clap_complete::Shell,
     },
+    /// Write a man page for each command, for packaging
+    #[command(hide = true)]
+    ManPages {
+        /// An existing directory
+        directory: std::path::PathBuf,
+    },
     /// Run the HTTP server that the demo deploys
     #[cfg(feature = "demo")]
     DemoServer(demo_server::DemoServerArgs),
@@ -557,6 +563,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
             clap_complete::generate(shell, &mut line::command(), "phalanx", &mut script);
             error::print(&String::from_utf8_lossy(&script))
         }
+        Command::ManPages { directory } => clap_mangen::generate_to(line::command(), &directory)
+            .map_err(|error| CliError::new(format!("cannot write man pages to {}: {error}", directory.display()))),
         #[cfg(feature = "demo")]
         Command::DemoServer(args) => demo_server::run(args).await,
     }

@@ -6,7 +6,7 @@ use spdx::{Expression, ParseMode};
 
 use crate::{Result, cargo, output};
 
-const ALLOWED: [&str; 7] = ["Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "Unicode-3.0", "Zlib"];
+pub const ALLOWED: [&str; 7] = ["Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "Unicode-3.0", "Zlib"];
 
 /// Crates that are accepted with exactly this `license` field.
 const EXCEPTIONS: [(&str, &str); 2] = [

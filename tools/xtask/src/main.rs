@@ -1,6 +1,7 @@
-//! The development tasks of this repository. `.ci/run` runs all of them.
+//! The development tasks of this repository. `.ci/run` runs all of them except `dist`.
 #![forbid(unsafe_code)]
 
+mod dist;
 mod licenses;
 mod package;
 
@@ -15,7 +16,10 @@ Tasks:
   test [FILTER]  Run the tests, with cargo-nextest if it is installed
   examples       Run the examples and the demo
   lint           Check formatting, clippy and the licenses of dependencies
-  package        Build and document the packaged crates as a dependent crate would";
+  package        Build and document the packaged crates as a dependent crate would
+  dist           Build the release files in target/dist, for x86_64 and aarch64
+    --arch ARCH    Build only for this architecture
+    --binary FILE  Package this binary instead of building one; can be given for each architecture";
 
 const EXAMPLES: [&str; 7] = ["embedded", "task_pods", "operator", "shop", "pool", "pipeline", "connections"];
 
@@ -28,6 +32,7 @@ fn main() -> ExitCode {
         ["examples"] => examples(),
         ["lint"] => lint(),
         ["package"] => package::check(),
+        ["dist", options @ ..] if !options.contains(&"--help") => dist::build(options),
         _ => {
             eprintln!("{USAGE}");
             return ExitCode::from(2);
