@@ -15,7 +15,9 @@ use tokio::io::BufReader;
 use crate::ApplyOptions;
 use crate::fleet::{Fleet, all};
 use crate::manifests::Manifest;
+use crate::node_files::needs_restart;
 use crate::plan::{Action, Plan, Step, role_name};
+use crate::release::sha256;
 use crate::ssh::{Call, Lock};
 use crate::status::Status;
 
@@ -58,14 +60,17 @@ impl<'a> Executor<'a> {
         }
         let joins = |step: &Step| step.role == Role::Agent && matches!(step.action, Action::Join { .. });
         let starts = |step: &Step| step.action == Action::Start;
-        for batch in plan.steps.chunk_by(|a, b| (joins(a) && joins(b)) || (starts(a) && starts(b))) {
+        let writes = |step: &Step| matches!(step.action, Action::Write { .. });
+        for batch in
+            plan.steps.chunk_by(|a, b| (joins(a) && joins(b)) || (starts(a) && starts(b)) || (writes(a) && writes(b)))
+        {
             if !self.locks.iter().any(Lock::is_held) {
                 return Err(CliError::new("the connections that lock the servers were lost; repeat the command"));
             }
             let what = batch.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let work = all(batch.iter().map(|step| self.step(step, calls.get(step.node.as_str()), plan.is_partial)));
             self.shown(&what, work).await?;
-            let run = batch.iter().filter(|step| !matches!(step.action, Action::Remove { .. }));
+            let run = batch.iter().filter(|step| !matches!(step.action, Action::Remove { .. } | Action::Write { .. }));
             self.healthy.extend(run.map(|step| step.node.clone()));
         }
         Ok(())
@@ -110,15 +115,30 @@ impl<'a> Executor<'a> {
             call.set("unit", &files.unit).set("shutdown_unit", &files.shutdown_unit)
         };
         if let Action::Update { .. } = step.action {
+            let mut names = machine.changed_files(fleet.file, host);
+            names.retain(|name| needs_restart(name));
+            self.write(name, &names, "stage").await?;
             let timeout = self.options.start_timeout;
-            let call = with_files("switch").set("start_timeout", &timeout.to_string());
+            let call = with_files("switch").set("files", &names.join(" ")).set("start_timeout", &timeout.to_string());
             return Ok(call.lasting(Duration::from_secs(timeout)));
         }
         if !self.options.skip_checks {
             let findings = fleet.call(name, with_files("doctor").set("role", host.command().name())).await?;
             findings.lines().for_each(|line| remark(&format!("{:8}{name}: {}", "", harmless(line))));
         }
+        self.write(name, &machine.changed_files(fleet.file, host), "write").await?;
         Ok(with_files("install").switch("is_removed", step.action == Action::Join { again: true }))
+    }
+
+    /// Sends some of a host's `files` to `function`.
+    async fn write(&self, node: &str, names: &[String], function: &'static str) -> Result<(), CliError> {
+        let files = self.fleet.file.host(node).into_iter().flat_map(|host| self.fleet.file.files_of(host));
+        for (name, content) in files.filter(|(name, _)| names.iter().any(|own| own == name)) {
+            let call = Call::new(function).set("name", name).set("sha256", &sha256(content)?);
+            let (remote, call) = self.fleet.on(node, call);
+            remote.call_with(&call, content).await?;
+        }
+        Ok(())
     }
 
     /// Runs one step. `prepared` is the result of [`Self::prepare`]. Without a leader, health cannot be checked.
@@ -126,6 +146,7 @@ impl<'a> Executor<'a> {
         let (fleet, name) = (self.fleet, step.node.as_str());
         let prepared = || prepared.cloned().ok_or_else(|| CliError::new(format!("{name} was not prepared")));
         match &step.action {
+            Action::Write { files } => self.write(name, files, "write").await?,
             Action::Start => {
                 fleet.call(name, Call::new("resume")).await?;
             }
@@ -165,12 +186,11 @@ impl<'a> Executor<'a> {
     /// The machine itself rolls back a node that does not start. Only the cluster can tell whether it takes part.
     async fn update(&self, name: &str, switch: Call) -> Result<(), CliError> {
         self.healthy_cluster().await?;
-        self.fleet.call(name, switch).await?;
+        self.fleet.call(name, switch.clone()).await?;
         if self.reaches(|status| status.is_healthy(name)).await {
-            return self.fleet.call(name, Call::new("forget")).await.map(drop);
+            return self.fleet.call(name, switch.then("forget")).await.map(drop);
         }
-        let is_staged = self.fleet.facts.needs_binary(&self.fleet.facts.machines[name]);
-        let outcome = self.fleet.call(name, Call::new("revert").switch("is_staged", is_staged)).await?;
+        let outcome = self.fleet.call(name, switch.then("revert")).await?;
         let seconds = HEALTH_TIMEOUT.as_secs();
         Err(CliError::new(format!("{name}: the node was not healthy after {seconds} s, and {}", outcome.trim())))
     }

@@ -1,6 +1,6 @@
 //! The cluster file: its format, its validation, and the settings that follow from it for each host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -9,6 +9,8 @@ use phalanx_cli_machine::config::{self, Settings};
 use phalanx_cluster::membership::check_name;
 use phalanx_security::TokenRole as Role;
 use serde::Deserialize;
+
+use crate::node_files;
 
 /// Settings that the file must not have, each with the reason.
 const RESERVED: [(&str, &str); 4] = [
@@ -31,12 +33,18 @@ pub struct ClusterFile {
     pub ssh: SshOptions,
     #[serde(default)]
     settings: Settings,
+    /// Local paths, by their name in a node's directory.
+    #[serde(default)]
+    files: BTreeMap<String, PathBuf>,
     pub hosts: Vec<Host>,
     #[serde(default)]
     pub manifests: Vec<String>,
     /// The file's directory.
     #[serde(skip)]
     base: PathBuf,
+    /// The contents of all `files`, by their path as it is written.
+    #[serde(skip)]
+    pub contents: BTreeMap<PathBuf, Vec<u8>>,
 }
 
 /// How to log in to all hosts.
@@ -60,6 +68,8 @@ pub struct Host {
     ssh: Option<String>,
     #[serde(default)]
     settings: Settings,
+    #[serde(default)]
+    files: BTreeMap<String, PathBuf>,
 }
 
 impl Host {
@@ -82,6 +92,11 @@ impl ClusterFile {
         file.base = path.parent().unwrap_or(Path::new("")).to_owned();
         let paths = [&file.binary, &file.ssh.key, &file.ssh.config];
         [file.binary, file.ssh.key, file.ssh.config] = paths.map(|path| path.as_deref().map(|path| file.resolve(path)));
+        for path in file.files.values().chain(file.hosts.iter().flat_map(|host| host.files.values())) {
+            let local = file.resolve(path);
+            let failed = |error| CliError::new(format!("files: cannot read {}: {error}", local.display()));
+            file.contents.insert(path.clone(), std::fs::read(&local).map_err(failed)?);
+        }
         Ok(file)
     }
 
@@ -101,6 +116,7 @@ impl ClusterFile {
         }
         file.ssh.user.iter().try_for_each(|user| check_word("ssh.user", user))?;
         check_settings(&file.settings).map_err(|why| format!("settings: {why}"))?;
+        file.files.keys().try_for_each(|name| node_files::check(name))?;
         let mut seen = BTreeSet::new();
         for host in &file.hosts {
             check_name(&host.name).map_err(|error| format!("hosts: {error}"))?;
@@ -117,6 +133,12 @@ impl ClusterFile {
             }
             check_word("ssh", &host.destination()).map_err(refused)?;
             check_settings(&host.settings).map_err(refused)?;
+            for name in host.files.keys() {
+                node_files::check(name).map_err(refused)?;
+                if !node_files::is_for(name, host.role) {
+                    return Err(refused(format!("files: a node of this role does not read {name}")));
+                }
+            }
             file.settings_of(host).arguments(host.command()).map_err(|error| refused(error.to_string()))?;
         }
         Ok(file)
@@ -143,6 +165,15 @@ impl ClusterFile {
             Role::Witness => shared.for_witness(),
         }
         .merged(&host.settings)
+    }
+
+    /// Returns the names and contents of the `files` of a host, in the order in which to write them.
+    pub fn files_of<'a>(&'a self, host: &'a Host) -> Vec<(&'a str, &'a [u8])> {
+        let is_shared = |name: &str| node_files::is_for(name, host.role) && !host.files.contains_key(name);
+        let all = self.files.iter().filter(|(name, _)| is_shared(name)).chain(&host.files);
+        let mut all: Vec<_> = all.map(|(name, path)| (name.as_str(), self.contents[path].as_slice())).collect();
+        all.sort_by_key(|(name, _)| node_files::refers_to_others(name));
+        all
     }
 
     /// Resolves a local path that stands in the file.
@@ -208,6 +239,11 @@ mod tests {
             ("", ", settings: {join: phx1.secret}", "host s1: join"),
             ("settings: {runtim: oci}", "", "did you mean runtime"),
             ("settings: {dir: data}", "", "absolute"),
+            ("files: {../a: a}", "", "relative name"),
+            ("files: {/etc/a: a}", "", "relative name"),
+            ("files: {pki/ca.key: a}", "", "only directories"),
+            ("files: {node.json: a}", "", "uses this name itself"),
+            ("", "}, {name: a, address: 192.0.2.2, role: agent, files: {encryption.yaml: a}", "does not read"),
             ("releases: dist", "", "needs a `version`"),
             ("releases: dist\nbinary: phalanx", "", "not both"),
             ("manifest: []", "", "manifest"),

@@ -130,8 +130,10 @@ impl<'a> Fleet<'a> {
 
     /// Observes one machine. An installed node may have another directory than `dir`, which takes a second call.
     async fn machine(&self, name: &str, dir: &str) -> Result<Machine, CliError> {
+        let files = self.file.host(name).into_iter().flat_map(|host| self.file.files_of(host));
+        let observe = Call::new("observe").set("files", &files.map(|(name, _)| name).collect::<Vec<_>>().join(" "));
         let look = async |dir: &str| {
-            let output = self.remotes[name].call(&Call::new("observe").set("dir", dir)).await?;
+            let output = self.remotes[name].call(&observe.clone().set("dir", dir)).await?;
             Machine::parse(&output, dir).map_err(|why| CliError::new(format!("{name}: {why}")))
         };
         let machine = look(dir).await?;

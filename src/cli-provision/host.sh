@@ -71,6 +71,8 @@ observe() {
     fact entries ls "$dir"
     fact first-start ls "$JOIN_FILE"
     fact strays strays
+    fact encryption cat "$dir/encryption.yaml"
+    for name in $files; do fact "file:$name" checksum "$dir/$name"; done
     if is_up "$pid"; then
         fact up echo yes
         [ "/proc/$pid/exe" -ef "$BINARY" ] || fact other-binary echo yes
@@ -86,14 +88,18 @@ lock() {
     while [ -n "$(timeout 60 head -c 1)" ]; do :; done
 }
 
-# Receives the binary on standard input.
-upload() {
-    new=$(beside "$BINARY" new)
-    mkdir -p "${BINARY%/*}" && rm -f "$new" || exit 1
-    cat >"$new" && [ "$(checksum "$new")" = "$sha256" ] && chmod 755 "$new" && sync "$new" && return
+# Receives the new version of the file $1 on standard input, which ends early if apply is killed.
+receive() {
+    new=$(beside "$1" new)
+    mkdir -p "${1%/*}" && rm -f "$new" || exit 1
+    (umask 077 && cat >"$new") && [ "$(checksum "$new")" = "$sha256" ] && sync "$new" && return
     rm -f "$new"
-    fail "the binary did not arrive intact in ${BINARY%/*}"
+    fail "${1##*/} did not arrive intact in ${1%/*}"
 }
+
+upload() { receive "$BINARY"; }
+stage() { receive "$dir/$name"; }
+write() { stage && mv -fT "$new" "$dir/$name"; }
 
 # Sets $program to the binary that the node will run.
 choose() {
@@ -153,24 +159,25 @@ prepare_all() {
     prepare "$CONFIG_FILE" 600 "$config"
     prepare "$UNIT_FILE" 644 "$unit"
     prepare "$SHUTDOWN_UNIT_FILE" 644 "$shutdown_unit"
-    [ -z "$is_staged" ] || [ -x "$(beside "$BINARY" new)" ] || fail "the uploaded binary is gone"
     forget
-    for file in $(replaced); do
+    replaced | while read -r file; do
+        [ -e "$(beside "$file" new)" ] || fail "the new version of $file is gone"
         [ ! -e "$file" ] || ln "$file" "$(beside "$file" previous)" || fail "cannot keep the previous $file"
-    done
+    done || exit 1
 }
 
-replaced() { echo ${is_staged:+"$BINARY"} "$CONFIG_FILE" "$UNIT_FILE" "$SHUTDOWN_UNIT_FILE"; }
+replaced() {
+    printf '%s\n' ${is_staged:+"$BINARY"} "$CONFIG_FILE" "$UNIT_FILE" "$SHUTDOWN_UNIT_FILE"
+    for name in ${files-}; do printf '%s\n' "$dir/$name"; done
+}
 
 forget() {
-    for file in "$BINARY" "$CONFIG_FILE" "$UNIT_FILE" "$SHUTDOWN_UNIT_FILE"; do
-        rm -f "$(beside "$file" previous)"
-    done
+    { echo "$BINARY"; replaced; } | while read -r file; do rm -f "$(beside "$file" previous)"; done
 }
 
 # Renames the version $1 (new or previous) of each file into place. A file that had no previous version is removed.
 put() {
-    for file in $(replaced); do
+    replaced | while read -r file; do
         if [ -e "$(beside "$file" "$1")" ]; then mv -f "$(beside "$file" "$1")" "$file"; else rm -f "$file"; fi
     done
     systemctl daemon-reload

@@ -16,6 +16,7 @@ mod file;
 mod fleet;
 mod machine;
 mod manifests;
+mod node_files;
 mod plan;
 mod release;
 mod ssh;

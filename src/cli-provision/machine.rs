@@ -14,6 +14,7 @@ use phalanx_security::join::MemberRecord;
 use serde_json::Value;
 
 use crate::file::{ClusterFile, Host};
+use crate::release::sha256;
 
 /// The first line of a configuration that a cluster file owns.
 const MANAGED: &str = "# `phalanx cluster apply` overwrites this file.\n";
@@ -44,6 +45,10 @@ pub struct Machine {
     pub members: Vec<MemberRecord>,
     pub files: Files,
     pub drop_ins: String,
+    /// The checksums of the `files` of the cluster file, by name. That of a missing file is empty.
+    pub checksums: BTreeMap<String, String>,
+    /// The text of `encryption.yaml`.
+    pub encryption: String,
     /// The checksum of the installed binary; empty if there is none.
     pub binary: String,
     /// The checksum of a binary that an earlier apply has uploaded.
@@ -82,6 +87,11 @@ impl Machine {
             members: serde_json::from_str(&text("members")).unwrap_or_default(),
             files: Files { config: text("config"), unit: text("unit"), shutdown_unit: text("shutdown-unit") },
             drop_ins: text("drop-ins"),
+            checksums: facts
+                .keys()
+                .filter_map(|key| Some((key.strip_prefix("file:")?.to_owned(), word(key))))
+                .collect(),
+            encryption: text("encryption"),
             binary: word("binary"),
             staged: word("staged"),
             help: text("help"),
@@ -157,6 +167,12 @@ impl Machine {
         if let Some(other) = wanted.text(DIR).filter(|other| Path::new(other) != Path::new(dir)) {
             return Err(format!("its data is in {dir}, and `apply` does not move it to {other}"));
         }
+        let is_key = |name: &String| self.has(name) && self.encryption.contains(&format!("/{name}"));
+        if let Some(key) = self.changed_files(file, host).into_iter().find(is_key) {
+            return Err(format!(
+                "{key} differs from the key that its encryption.yaml uses, and overwriting that could lose data; to rotate the key, add the new one under another name"
+            ));
+        }
         let has_lost_state =
             (self.is_installed() && !self.is_at_first_start) || (self.has("store") && !self.has("entering"));
         if self.identity.is_none() && has_lost_state {
@@ -213,6 +229,12 @@ impl Machine {
             unit: text(service::UNIT_FILE),
             shutdown_unit: text(service::SHUTDOWN_UNIT_FILE),
         })
+    }
+
+    /// Returns the names of the `files` that the machine lacks or has in another version.
+    pub fn changed_files(&self, file: &ClusterFile, host: &Host) -> Vec<String> {
+        let differs = |(name, content): &(&str, &[u8])| self.checksums.get(*name) != sha256(*content).ok().as_ref();
+        file.files_of(host).into_iter().filter(differs).map(|(name, _)| name.to_owned()).collect()
     }
 
     /// Describes how the wanted settings differ from the current ones.

@@ -1,7 +1,7 @@
 //! The planner: from a cluster file and the observed facts to the steps that make them agree. Does no I/O.
 //!
 //! ```text
-//! start stopped nodes ▶ back up ▶ remove dead nodes ▶ restart: servers (leader last), witness, agents
+//! write files ▶ start stopped nodes ▶ back up ▶ remove dead nodes ▶ restart: servers (leader last), witness, agents
 //!                     ▶ join: servers, witness, agents ▶ remove live nodes
 //! ```
 //! Dead voters go first, because they count against the quorum. Live ones go last, after their replacements have
@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use crate::file::{ClusterFile, Host};
 use crate::machine::Machine;
+use crate::node_files::needs_restart;
 use crate::status::{Member, Status};
 
 /// What was observed.
@@ -63,6 +64,8 @@ pub struct Step {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "action", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Action {
+    /// Writes `files` that a running node reads again by itself.
+    Write { files: Vec<String> },
     /// Starts a stopped node as it is.
     Start,
     /// Makes a backup on this server.
@@ -92,6 +95,7 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (node, role) = (&self.node, role_name(self.role));
         match &self.action {
+            Action::Write { files } => write!(f, "write {} on {node}", files.join(" and ")),
             Action::Start => write!(f, "start {role} {node}"),
             Action::Backup => write!(f, "back up the cluster on {node}"),
             Action::Create => write!(f, "create the cluster on {node}"),
@@ -223,6 +227,11 @@ impl Planner<'_> {
             joins.push(Step::new(host, Action::Join { again: machine.identity.is_some() }));
         }
 
+        for &(host, machine) in &staying {
+            let mut files = machine.changed_files(self.file, host);
+            files.retain(|name| !needs_restart(name));
+            self.plan.steps.extend((!files.is_empty()).then(|| Step::new(host, Action::Write { files })));
+        }
         let (mut updates, mut unwell) = (Vec::new(), None);
         for &(host, machine) in &staying {
             let is_started = !machine.is_up && can_start(machine);
@@ -287,10 +296,12 @@ impl Planner<'_> {
         // The files for a new binary are known only once it is on the machine.
         let wanted = (!upgrade).then(|| machine.wanted_files(self.file, host, &machine.help)).transpose();
         let wanted = wanted.map_err(|why| format!("{}: {why}", host.name))?;
-        if runs && machine.is_enabled && wanted.as_ref() == Some(&machine.files) {
+        let files: Vec<String> =
+            machine.changed_files(self.file, host).into_iter().filter(|name| needs_restart(name)).collect();
+        if runs && files.is_empty() && machine.is_enabled && wanted.as_ref() == Some(&machine.files) {
             return Ok(None);
         }
-        let mut changes = machine.changed_settings(self.file, host);
+        let mut changes = [machine.changed_settings(self.file, host), files].concat();
         if !machine.is_managed() {
             changes.insert(0, "takes over the node".to_owned());
         } else if !runs {

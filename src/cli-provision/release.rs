@@ -95,7 +95,12 @@ async fn obtain(file: &ClusterFile, releases: &str, name: &str, scratch: &Path) 
 }
 
 fn checksum(path: &Path) -> io::Result<String> {
-    let (mut file, mut context, mut buffer) = (File::open(path)?, Context::new(&SHA256), vec![0; 1 << 20]);
+    sha256(File::open(path)?)
+}
+
+/// Returns a checksum as `sha256sum` prints it.
+pub fn sha256(mut file: impl Read) -> io::Result<String> {
+    let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 20]);
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()),

@@ -217,6 +217,11 @@ impl Call {
         call
     }
 
+    /// Calls another function with the same variables.
+    pub fn then(self, function: &'static str) -> Self {
+        Self { command: function.to_owned(), ..self }
+    }
+
     /// Sets a variable.
     pub fn set(mut self, name: &'static str, value: &str) -> Self {
         self.variables.push_str(&format!("{name}={}\n", quoted(value)));

@@ -243,3 +243,21 @@ fn a_handwritten_unit_is_taken_over_without_losing_anything() {
     assert_refused(&plain, &by_hand("\nUser=phalanx"), "sets User");
     assert_refused(&plain, &by_hand("").with("s1", |machine| machine.drop_ins = "ExecStart=".into()), "drop-in");
 }
+
+#[test]
+fn keys_reach_only_servers_and_only_some_files_restart_a_node() {
+    let files = "files: {encryption.yaml: a, key: a, audit-policy.yaml: a, images/policy.yaml: a}";
+    let mut changed = file("s1 w2 a3", files);
+    changed.contents.insert("a".into(), b"secret".to_vec());
+    let writes = "write key and encryption.yaml and images/policy.yaml on s1; write images/policy.yaml on a3";
+    assert_eq!(steps_of(&changed, &cluster("s1 w2 a3")), format!("{writes}; restart server s1 (audit-policy.yaml)"));
+
+    let with_key = |content: &'static [u8]| {
+        cluster("s1 w2 a3").with("s1", |machine| {
+            (machine.entries, machine.encryption) = (vec!["key".into()], "keys: [file: /var/lib/phalanx/key]".into());
+            machine.checksums.insert("key".into(), crate::release::sha256(content).expect("a checksum"));
+        })
+    };
+    assert!(steps_of(&changed, &with_key(b"secret")).starts_with("write encryption.yaml"));
+    assert_refused(&changed, &with_key(b"older"), "add the new one under another name");
+}
