@@ -111,9 +111,10 @@ choose() {
 probe() {
     choose
     [ -z "$is_staged" ] || chmod 755 "$program"
-    timeout 20 "$program" --version && timeout 20 "$program" server --help && return
+    said=$({ timeout 20 "$program" --version && timeout 20 "$program" server --help; } 2>&1) && echo "$said" && return
+    said=$(printf %s "$said" | tr -cd ' -~\n' | head -n 1 | cut -c 1-200)
     [ -z "$is_staged" ] || rm -f "$program"
-    fail "the new binary does not run on this $(uname -m) machine; its node is unchanged"
+    fail "the new binary does not run on this $(uname -m) machine, so nothing was changed: $said"
 }
 
 # Prints the warnings about a new machine, if the binary can check it.
@@ -215,7 +216,7 @@ start() {
 # Prints why the last start failed.
 explain() {
     echo "$why"
-    journalctl --quiet --no-pager --output cat --lines 6 --unit "$UNIT" --since "@$since" 2>/dev/null
+    journalctl --quiet --no-pager --output cat --lines 3 --identifier phalanx --since "@$since" 2>/dev/null
 }
 
 enable() {
@@ -275,7 +276,7 @@ switch() {
     fi
     problem=$(explain)
     restore
-    fail "the node did not come back, and $restored: $problem"
+    fail "the node did not come back, and $restored. The cause: $problem"
 }
 
 restore() {
