@@ -131,6 +131,7 @@ async function heartbeat(signal) {
       if (!answer.ok && answer.status !== 401) trouble = 'The cluster has no leader. The data shown may be stale, and changes are not possible.';
       // The console starts even if one of several clusters is unusable, so show the reason here.
       if (!answer.ok && context !== null) trouble = (await answer.json().catch(() => null))?.message ?? trouble;
+      if (answer.status === 401 && context !== null) trouble = 'The credentials of this context are invalid or have expired.';
     } catch {
       trouble = location.protocol === 'http:'
         ? 'phalanx console is not responding. Is it still running?'

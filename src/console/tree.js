@@ -68,7 +68,8 @@ export async function tree(place, signal) {
     try {
       answer = await get('/phalanx/v1/tree', { signal });
     } catch (error) {
-      if (machines.size === 0) fill(board, h('p', { class: 'trouble', role: 'alert' }, error.message));
+      const why = error.code === 404 ? 'Only Phalanx clusters have a supervision tree.' : error.message;
+      if (machines.size === 0) fill(board, h('p', { class: 'trouble', role: 'alert' }, why));
       throw error;
     }
     next = performance.now() + REST * (performance.now() - begun);

@@ -19,6 +19,13 @@ fn of_users<'a>(facts: &'a Facts, found: &mut Found) -> Vec<&'a Value> {
 }
 
 pub fn pod_security(facts: &Facts, found: &mut Found) {
+    // The Pod Security Standards know nothing of pods that run outside a container.
+    let classes = found.read(&facts.runtime_classes).unwrap_or_default();
+    for class in classes.iter().filter(|class| class["handler"] == "process").map(name) {
+        let message = format!("at any level, a pod with runtimeClassName {class} runs on its node without isolation");
+        let fix = format!("remove that field from your workloads, then run `phalanx delete runtimeclass {class}`");
+        found.add(Medium, &format!("runtimeclass/{class}"), message, fix);
+    }
     for namespace in of_users(facts, found) {
         let name = name(namespace);
         if !matches!(namespace["metadata"]["labels"][ENFORCE].as_str(), Some("baseline" | "restricted")) {

@@ -78,7 +78,8 @@ pub fn encryption_in_transit(facts: &Facts, found: &mut Found) {
             }
             _ => "phalanx create configmap phalanx-pod-network -n kube-system --from-literal=encrypt=true",
         };
-        return found.add(Medium, "pods", "pod traffic between machines is plain text", format!("`{fix}`"));
+        let fix = format!("open UDP port 7445 between the nodes, then run `{fix}`");
+        return found.add(Medium, "pods", "pod traffic between machines is plain text", fix);
     }
     for (node, state) in networked.into_iter().filter(|(_, state)| state["status"] != "True") {
         let (why, fix) = match state["message"].as_str() {

@@ -40,6 +40,7 @@ fn secure() -> Facts {
         pod_network: Ok(Some(json!({"data": {"encrypt": "true"}}))),
         nodes: Ok(vec![node("n1", "True", ""), node("n2", "True", "")]),
         namespaces: Ok(vec![shop, json!({"metadata": {"name": "kube-system"}})]),
+        runtime_classes: Ok(vec![json!({"metadata": {"name": "oci"}, "handler": "oci"})]),
         network_policies: Ok(vec![policy(json!({"podSelector": {}}))]),
         cluster_roles: Ok(vec![
             role("all", json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})),
@@ -132,6 +133,8 @@ fn pod_traffic_counts_only_between_machines_and_must_be_encrypted_on_each() {
 fn a_namespace_needs_a_level_and_a_policy_that_covers_all_its_pods() {
     let new = after(|facts| facts.namespaces = Ok(vec![json!({"metadata": {"name": "new"}})]));
     assert_eq!(new, ["Medium pod-security:new", "Medium network-policies:new"]);
+    let plain = json!({"metadata": {"name": "fast"}, "handler": "process"});
+    assert_eq!(after(|facts| facts.runtime_classes = Ok(vec![plain])), ["Medium pod-security:runtimeclass/fast"]);
     for spec in [
         json!({"podSelector": {"matchLabels": {"app": "web"}}}),
         json!({"podSelector": {}, "policyTypes": ["Egress"]}),

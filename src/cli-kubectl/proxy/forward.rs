@@ -15,7 +15,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use phalanx_api::Status;
-use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::client::{ApiClient, KnownContext};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_sys::errors::root_cause;
 use tokio::sync::Mutex;
@@ -57,9 +57,12 @@ impl Forwarder {
     /// # Errors
     /// No server is reachable, or the kubeconfig is invalid.
     pub async fn open(global: &Global) -> Result<Self, CliError> {
-        let client = ApiClient::connect(global).await?;
+        // A failover reads the kubeconfig again, and must not follow a `config use-context` to another cluster.
+        let current = || KnownContext::all(global).into_iter().find(|one| one.is_current).map(|one| one.name);
+        let global = Global { context: global.context.clone().or_else(current), ..global.clone() };
+        let client = ApiClient::connect(&global).await?;
         let server = Server { client, left: CancellationToken::new(), number: 0 };
-        Ok(Self { global: global.clone(), server: Mutex::new(server) })
+        Ok(Self { global, server: Mutex::new(server) })
     }
 
     /// Returns the current server.

@@ -75,10 +75,7 @@ impl Clusters {
             };
             return Ok(Self(contexts.into_iter().map(cluster).collect()));
         }
-        // A failover reads the kubeconfig again, and must not follow a `config use-context` to another cluster.
-        let current = contexts.into_iter().find(|context| context.is_current).map(|context| context.name);
-        let flags = Global { context: global.context.clone().or(current), ..global.clone() };
-        let forwarder = Arc::new(Forwarder::open(&flags).await?);
+        let (flags, forwarder) = (global.clone(), Arc::new(Forwarder::open(global).await?));
         let client = forwarder.now().await.client;
         Ok(Self(vec![Cluster::new(None, flags, client.server, client.namespace, Connection::Open(forwarder))]))
     }
@@ -180,19 +177,17 @@ impl Cluster {
             Ok(forwarder) => forwarder,
             Err(error) => return failed(503, &error.to_string()),
         };
+        // This request opens the connection, which on a slow link takes longer than `/readyz` may.
+        let (code, version) = get(&forwarder, "/version", JSON).await;
+        if code != 200 {
+            return failed(code, version["message"].as_str().unwrap_or("it does not respond like an API server"));
+        }
         let (code, ready) = get(&forwarder, "/readyz", "*/*").await;
         if code >= 500 {
             return failed(code, ready["message"].as_str().unwrap_or("the API server is not ready"));
         }
-        let ((code, version), nodes, (_, status)) = tokio::join!(
-            get(&forwarder, "/version", JSON),
-            nodes(&forwarder),
-            get(&forwarder, "/phalanx/v1/status", JSON)
-        );
-        match code {
-            200 => health(&version, nodes, &status),
-            _ => failed(code, version["message"].as_str().unwrap_or("it does not respond like an API server")),
-        }
+        let (nodes, (_, status)) = tokio::join!(nodes(&forwarder), get(&forwarder, "/phalanx/v1/status", JSON));
+        health(&version, nodes, &status)
     }
 }
 
