@@ -103,6 +103,7 @@ fn pod(spec: &Value, usage: &mut Usage) {
 fn service(spec: &Value, usage: &mut Usage) {
     let ports = i64::try_from(items(&spec["ports"]).len()).unwrap_or(i64::MAX);
     let (of, own_ports) = (text(spec, "type"), spec["allocateLoadBalancerNodePorts"] != false);
+    let own_ports = own_ports || spec["loadBalancerClass"] == crate::service::ON_NODES_CLASS;
     let node_ports = if of == "NodePort" || (of == "LoadBalancer" && own_ports) { ports } else { 0 };
     usage.insert("services.nodeports".to_owned(), Quantity::from_whole(node_ports));
     usage.insert("services.loadbalancers".to_owned(), Quantity::from_whole(i64::from(of == "LoadBalancer")));

@@ -31,6 +31,8 @@ pub const BALANCED_BY: &str = "phalanx.dev/load-balancer-node";
 pub const ANNOUNCED: &str = "phalanx.dev/Announced";
 /// The declared feature of a node that understands [`ANNOUNCED`].
 pub const ANNOUNCED_FEATURE: &str = "PhalanxAnnouncedCondition";
+/// The `loadBalancerClass` of Services whose own port numbers are served on every node.
+pub const ON_NODES_CLASS: &str = "phalanx.dev/nodes";
 
 /// An IP family, as in `ipFamilies`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -17,7 +17,7 @@ pub(crate) const ON_NODES: &str = "phalanx.dev/nodes";
 /// The annotation that lists spellings of a Service's name that are not valid object names.
 const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 /// The ports that nodes keep for themselves.
-const RESERVED: [(u16, &str); 3] = [(22, "SSH"), (6443, "the API server"), (7443, "the cluster's own traffic")];
+const RESERVED: [u16; 7] = [22, 4789, 6443, 7443, 7444, 7445, 10_256];
 /// The most ports of one service. More are an error, because each is an entry in two objects.
 const PORTS_MAX: usize = 1024;
 
@@ -106,9 +106,9 @@ pub(crate) fn ports(service: &Key) -> Result<BTreeSet<Port>, Error> {
                 Some(number) => Reach::Nodes(number),
             };
             if let Reach::Nodes(number) | Reach::Host(number, _) = reach
-                && let Some((_, user)) = RESERVED.iter().find(|(reserved, _)| *reserved == number)
+                && RESERVED.contains(&number)
             {
-                return Err(key.error(format!("the nodes need port {number} for {user}; publish another port")));
+                return Err(key.error(format!("the nodes need port {number} themselves; publish another port")));
             }
             if let Reach::Nodes(number @ (80 | 443)) = reach {
                 key.warn(format!("while port {number} is published, the nodes serve no Ingress on it"));

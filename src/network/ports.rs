@@ -27,8 +27,9 @@ const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// The `loadBalancerClass` of Services whose own port numbers are served on every node, like node ports.
 const ON_NODES_CLASS: &str = "phalanx.dev/nodes";
-/// The ports that such a Service never gets: SSH, and the defaults of the API server and of the transport.
-const NODES_OWN_PORTS: [u16; 3] = [22, 6443, 7443];
+/// The ports that such a Service never gets: SSH, VXLAN, the defaults of the API server and of the transport, probes of
+/// the pod network, WireGuard, and health checks.
+const NODES_OWN_PORTS: [u16; 7] = [22, 4789, 6443, 7443, 7444, 7445, 10_256];
 
 /// A change for the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -258,7 +258,7 @@ impl Base {
         for edits in self.device_edits(container, runtime).await?.iter().chain(&plugged.edits) {
             edits.apply(&mut isolation, &mut env);
         }
-        if let Some(user) = docker::user(&self.pod) {
+        if let Some(user) = docker::user(&self.pod, has_own_images(runtime))? {
             user.clone_into(&mut isolation.user.image);
         }
         spec.isolation = Some(isolation);

@@ -259,6 +259,8 @@ fn outside(object: &Value, facts: &Facts) -> Option<Finding> {
     let finding = Finding::new(because("It has no external address yet", why));
     let finding = match str_at(object, "/spec/loadBalancerClass") {
         "" | OWN_CLASS => finding,
+        // It uses the nodes' addresses.
+        phalanx_api::service::ON_NODES_CLASS => return None,
         class => finding.helped_by(format!(
             "check that the controller for the loadBalancerClass {class} is running, or recreate it without that class"
         )),

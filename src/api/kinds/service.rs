@@ -317,6 +317,7 @@ fn cells(row: &Row<'_>) -> Vec<Value> {
             let all = Some(balanced.as_str()).filter(|text| !text.is_empty()).into_iter().chain(external);
             all.collect::<Vec<_>>().join(",")
         }
+        "LoadBalancer" if spec["loadBalancerClass"] == service::ON_NODES_CLASS => "<nodes>".to_owned(),
         "LoadBalancer" => "<pending>".to_owned(),
         _ if external.is_empty() => NONE.to_owned(),
         _ => external.join(","),

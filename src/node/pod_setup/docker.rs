@@ -1,13 +1,20 @@
 //! Two things that Docker does and a pod spec cannot express, as annotations of a pod. Compose files need them.
 use k8s_openapi::api::core::v1::{Container, Pod};
+use phalanx_runtime::RuntimeError;
 
 /// Replaces the image's `USER`, so it may be a name. `runAsUser` and `runAsNonRoot` still apply.
 const USER: &str = "phalanx.dev/user";
 /// The volumes that get the image's files while they are empty, separated by commas.
 const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
 
-pub(super) fn user(pod: &Pod) -> Option<&String> {
-    pod.metadata.annotations.as_ref()?.get(USER)
+/// A runtime with its own images reads `USER` there, so `runAsNonRoot` would be checked against the wrong user.
+pub(super) fn user(pod: &Pod, has_own_images: bool) -> Result<Option<&String>, RuntimeError> {
+    match pod.metadata.annotations.as_ref().and_then(|all| all.get(USER)) {
+        Some(_) if has_own_images => {
+            Err(RuntimeError::Config(format!("{USER} needs the oci runtime; use a numeric user")))
+        }
+        user => Ok(user),
+    }
 }
 
 /// The paths at which a container mounts such volumes. Only claims and `emptyDir` count, never the node's own files.
@@ -28,6 +35,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_user_is_refused_where_it_could_hide_that_the_image_runs_as_root() {
+        let pod: Pod = serde_json::from_value(json!({"metadata": {"annotations": {USER: "1000"}}})).unwrap();
+        assert_eq!(user(&pod, false).unwrap().unwrap(), "1000");
+        assert!(user(&pod, true).is_err());
+    }
 
     #[test]
     fn a_host_path_is_never_filled() {

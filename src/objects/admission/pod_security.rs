@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::Request;
 use crate::{ListOptions, Registry, codec};
 use phalanx_api::pod_security::{Level, PREFIX, Policy, Standard, Violations};
+use phalanx_api::service::ON_NODES_CLASS;
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Consistency, KeyValue};
 
@@ -23,6 +24,9 @@ pub(super) async fn check(
     let kind = request.kind;
     if kind.is("", "Namespace") {
         return Box::pin(namespace(registry, kind, old, new)).await;
+    }
+    if kind.is("", "Service") && new["spec"]["loadBalancerClass"] == ON_NODES_CLASS {
+        return Box::pin(published_ports(registry, request, old, new)).await;
     }
     let is_pod = kind.is("", "Pod");
     // Cluster components receive no warnings, so for them only enforcement matters.
@@ -70,6 +74,30 @@ pub(super) async fn check(
         registry.warn(warning);
     }
     Ok(())
+}
+
+/// Rejects a Service that takes ports of the nodes, where a pod may not have a `hostPort`. One that exists already may
+/// be changed in other ways.
+async fn published_ports(
+    registry: &Registry,
+    request: &Request<'_>,
+    old: Option<&Object>,
+    new: &Object,
+) -> Result<(), Status> {
+    let is_known = old
+        .is_some_and(|old| ["loadBalancerClass", "ports"].iter().all(|field| old["spec"][field] == new["spec"][field]));
+    let Some(namespaces) = registry.kinds.by_kind("", "v1", "Namespace").filter(|_| !is_known) else { return Ok(()) };
+    let found = registry.key_value(namespaces, None, request.namespace, Consistency::Linearizable).await?;
+    let Some(found) = found else { return Ok(()) };
+    let standard = Policy::of(meta::labels(&codec::decode(namespaces, &found)?)).0.enforce;
+    if standard.level == Level::Privileged {
+        return Ok(());
+    }
+    let why = format!(
+        "violates PodSecurity \"{standard}\": the loadBalancerClass {ON_NODES_CLASS} takes ports of the nodes, like a \
+         hostPort; use a node port or an Ingress"
+    );
+    Err(Status::forbidden(request.kind, meta::name(new), &why))
 }
 
 /// The object itself if it is a pod, else its pod template.

@@ -201,6 +201,9 @@ async fn namespace_sets_pod_security_level() {
     assert!(
         registry.warnings()[0].starts_with("would violate PodSecurity \"restricted:latest\": allowPrivilegeEscalation")
     );
+    let spec = json!({"type": "LoadBalancer", "loadBalancerClass": "phalanx.dev/nodes", "ports": [{"port": 80}]});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec});
+    assert_eq!(code(make(&ann(), service).await), 403, "it would get what a hostPort does");
     // A workload that would create such pods is admitted with a warning.
     let registry = ann();
     let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": mighty["spec"]});
