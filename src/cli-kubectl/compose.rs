@@ -186,19 +186,21 @@ impl Projects {
             let intent = Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?;
             if let Some(found) = client.find(&intent.path()).await?
                 && live::project(&found) != Some(project)
-                // Projects share a volume by giving it the same `name`.
-                && !live::is_volume(&intent.object)
             {
                 let owner =
                     live::project(&found).map_or("no Compose project".to_owned(), |it| format!("the project {it}"));
-                return Err(CliError::new(format!(
-                    "{}: {} in the namespace {} belongs to {owner}, not to {project}, so nothing was changed; use \
+                // Projects share a volume by giving it the same `name`.
+                if !live::is_volume(&intent.object) {
+                    return Err(CliError::new(format!(
+                        "{}: {} in the namespace {} belongs to {owner}, not to {project}, so nothing was changed; use \
                      another namespace (`phalanx create namespace {project}`, then -n {project}), or set \
                      COMPOSE_PROJECT_NAME if the project was renamed",
-                    document.place.file,
-                    intent.resource.display(&intent.name),
-                    intent.namespace,
-                )));
+                        document.place.file,
+                        intent.resource.display(&intent.name),
+                        intent.namespace,
+                    )));
+                }
+                remark(&format!("Warning: the volume {} belongs to {owner}, and is shared", intent.name));
             }
             projects.insert((intent.namespace.clone(), project));
             all.wanted.push(intent);
@@ -326,7 +328,6 @@ impl Projects {
                 remove(client, old, &json!({"propagationPolicy": "Foreground"})).await?;
             }
         }
-        progress.set("Applying");
         Ok(None)
     }
 
@@ -357,7 +358,7 @@ impl Projects {
                 "it depends on {} ({}), but {why}; see `phalanx why -n {namespace} {shown}`",
                 on.service, on.condition
             );
-            if on.is_required {
+            if on.is_required && (!on.is_only_order() || self.failed.contains(&on.service)) {
                 return Err(held(&why));
             }
             remark(&format!("Warning: service {} is applied anyway: {why}", intent.name));
@@ -412,7 +413,6 @@ async fn wait(
 ) -> Result<Option<String>, CliError> {
     let pods = format!("/api/v1/namespaces/{}/pods", other.namespace);
     let (begun, mut running) = (Instant::now(), None::<Instant>);
-    let mut is_announced = false;
     loop {
         let workload = client.get(&other.path()).await?;
         let pods = list(client, &pods, &format!("{SERVICE}={}", other.name)).await?;
@@ -423,17 +423,7 @@ async fn wait(
             _ if begun.elapsed() > START_MAX => return Ok(Some(format!("it has not started in {START_MAX:?}"))),
             _ => {}
         }
-        let message = format!("Waiting for {} ({})", other.resource.display(&other.name), on.condition);
-        // A log has no spinner.
-        if !is_announced && begun.elapsed() > 20 * POLL {
-            is_announced = true;
-            remark(&format!(
-                "{message}; `phalanx why -n {} {}` explains its state",
-                other.namespace,
-                other.resource.display(&other.name)
-            ));
-        }
-        progress.set(message);
+        progress.set(format!("Waiting for {} ({})", other.resource.display(&other.name), on.condition));
         tokio::time::sleep(POLL).await;
     }
 }

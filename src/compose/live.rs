@@ -109,12 +109,16 @@ impl Dependency {
         let noted = workload["metadata"]["annotations"][DEPENDS_ON].as_str().unwrap_or_default();
         let one = |entry: &Value| {
             let condition = entry["condition"].as_str()?.to_owned();
-            // Docker starts a service even if the one that it merely follows has crashed.
-            let is_required = entry["required"] == true && condition != STARTED;
+            let is_required = entry["required"] == true;
             let service = entry["service"].as_str()?.to_owned();
             Some(Self { service, condition, is_required, seconds: entry["seconds"].as_u64() })
         };
         items(&serde_json::from_str(noted).unwrap_or_default()).filter_map(one).collect()
+    }
+
+    /// Whether it is enough that the other service was started. Docker then goes on even if that one fails.
+    pub fn is_only_order(&self) -> bool {
+        self.condition == STARTED
     }
 
     /// Judges the other service's workload and its pods, which have been [`Progress::Running`] for `running_s`.

@@ -45,7 +45,10 @@ fn parse(file: &str, text: &str) -> Result<Value, Error> {
     };
     let text: String = phalanx_yaml::plain(text).split_inclusive('\n').map(untag).collect();
     let options = serde_saphyr::options! { strict_booleans: true, legacy_octal_numbers: true, with_snippet: false };
-    phalanx_yaml::read_with(&text, options).map_err(|error| Error::new(file, error))
+    phalanx_yaml::read_with(&text, options).map_err(|error| {
+        let at = error.location().map(|at| format!(": line {}, column {}", at.line(), at.column()));
+        Error::new(format!("{file}{}", at.unwrap_or_default()), phalanx_yaml::describe(&error, &text))
+    })
 }
 
 pub(crate) fn project(
