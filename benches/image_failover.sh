@@ -54,20 +54,27 @@ mkdir -p "$dir/root/bin" "$dir/registry"
 cp /bin/busybox "$dir/root/bin/sleep"
 head -c "${MB:-200}000000" /dev/urandom > "$dir/root/data"
 digest() { echo "sha256:$(sha256sum | cut -d' ' -f1)"; }
-describe() { echo "{\"mediaType\":\"application/vnd.oci.image.$1\",\"digest\":\"$(digest < "$2")\",\"size\":$(stat -c%s "$2")}"; }
+describe() {
+    printf '{"mediaType":"application/vnd.oci.image.%s","digest":"%s","size":%s}' \
+        "$1" "$(digest < "$2")" "$(stat -c%s "$2")"
+}
 tar -C "$dir/root" -c . | gzip -1 > "$dir/layer"
 rm -r "$dir/root"
 arch=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
-echo "{\"os\":\"linux\",\"architecture\":\"$arch\",\"rootfs\":{\"type\":\"layers\",\"diff_ids\":[\"$(zcat "$dir/layer" | digest)\"]}}" > "$dir/config"
-echo "{\"schemaVersion\":2,\"config\":$(describe config.v1+json "$dir/config"),\"layers\":[$(describe layer.v1.tar+gzip "$dir/layer")]}" > "$dir/manifest"
-echo "{version: 0.1, log: {level: error}, http: {addr: ':5000'}, storage: {filesystem: {rootdirectory: $dir/registry}}}" > "$dir/registry.yaml"
+printf '{"os":"linux","architecture":"%s","rootfs":{"type":"layers","diff_ids":["%s"]}}' \
+    "$arch" "$(zcat "$dir/layer" | digest)" > "$dir/config"
+printf '{"schemaVersion":2,"config":%s,"layers":[%s]}' \
+    "$(describe config.v1+json "$dir/config")" "$(describe layer.v1.tar+gzip "$dir/layer")" > "$dir/manifest"
+printf "{version: 0.1, http: {addr: ':5000'}, storage: {filesystem: {rootdirectory: %s}}}" \
+    "$dir/registry" > "$dir/registry.yaml"
 push() {
     local url=http://10.20.0.9:5000/v2/big at
     for blob in "$dir/layer" "$dir/config"; do
         at=$(on fabric curl -fsS -X POST -o /dev/null -w '%header{location}' "$url/blobs/uploads/")
         on fabric curl -fsS -T "$blob" "$at&digest=$(digest < "$blob")"
     done
-    on fabric curl -fsS -T "$dir/manifest" -H 'Content-Type: application/vnd.oci.image.manifest.v1+json' "$url/manifests/1"
+    on fabric curl -fsS -T "$dir/manifest" "$url/manifests/1" \
+        -H 'Content-Type: application/vnd.oci.image.manifest.v1+json'
     rm "$dir/layer"
 }
 

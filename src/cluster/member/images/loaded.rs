@@ -1,7 +1,7 @@
 //! The images that are loaded into the cluster.
 //!
 //! ```text
-//! pieces ──▶ an upload file ──▶ verified ──▶ the catalog ──▶ announced to all nodes ──▶ copied to all servers
+//! pieces ──▶ a file ──▶ verified ──▶ the catalog ──▶ announced to all nodes ──▶ copied to all servers
 //! ```
 //! The catalog is one key of the store. The images themselves are in the image store of every server, and a server that
 //! is new or was down copies them later. An agent fetches an image when a pod needs it.
@@ -161,7 +161,8 @@ impl Loader {
                 fs::remove_file(&path)?;
                 let free_mib = disk.available() >> 20;
                 return Err(format!(
-                    "server {me} has only {free_mib} MiB of free disk space, and the image would bring it too close to its eviction threshold; free some space there"
+                    "server {me} has only {free_mib} MiB of free disk space, and the image would bring it too close \
+                     to its eviction threshold; free some space there"
                 )
                 .into());
             }
