@@ -3,7 +3,7 @@
 //! ```text
 //! GET                            lists them
 //! PUT ?upload=ID&offset=BYTES    stores the next piece of an archive; without an ID it starts one and returns its ID
-//! POST ?upload=ID&name=NAME      loads the archive
+//! POST ?upload=ID&name=NAME      loads the archive; repeat it while the response has `pending: true`
 //! DELETE ?name=NAME              removes a name
 //! ```
 //! Allowed for administrators, and by roles that name the path. A loaded image replaces that name for all namespaces.

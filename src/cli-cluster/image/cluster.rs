@@ -91,7 +91,12 @@ async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Resu
     }
     progress.set("verifying the images and copying them to all servers");
     let at = format!("{PATH}{}", query(&[("upload", &upload), ("name", &name)]));
-    let loaded = client.request("POST", &at, JSON, Payload::default()).await?;
+    let loaded = loop {
+        let loaded = client.request("POST", &at, JSON, Payload::default()).await?;
+        if loaded["pending"] != true {
+            break loaded;
+        }
+    };
     drop(progress);
     for warning in texts(&loaded["warnings"]) {
         warn(&format!("warning: {warning}"));

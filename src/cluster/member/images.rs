@@ -32,7 +32,7 @@ use crate::layout::{self, LayoutError, NodeDir};
 
 /// The transport path of the messages and streams.
 const PATH: &str = "images";
-/// The time for loading an archive, or for copying its images to a server.
+/// The time for copying the images of an archive to a server. It also bounds the other requests between servers.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The flags of `server` and `agent` for images.

@@ -11,11 +11,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
+use phalanx_actors::ChildSpec;
 use phalanx_gateway::ImageRequest;
 use phalanx_image::peers::{Catalog, Held};
 use phalanx_image::{Disk, ImageService, full_name, load};
@@ -24,6 +25,7 @@ use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_transport::{AskError, Remote};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::peers::{ASK_TIMEOUT, Edition, Latest, Link};
@@ -31,15 +33,22 @@ use super::sharing::uses;
 use super::warm::each;
 use super::{LOAD_TIMEOUT, Manage, PATH};
 use crate::member::server::Server;
+use crate::member::tree::task;
 use crate::membership::roster::for_servers;
 
 const KEY: &str = "/phalanx/images";
 /// The number of names in the catalog, which every node receives whole.
 const NAMES_MAX: usize = 2_000;
+/// The number of nodes to which the catalog is sent at once.
+const ANNOUNCED_MAX: usize = 64;
 /// How often a change of the catalog is retried after a concurrent one.
 const WRITE_TRIES_MAX: usize = 16;
 /// An upload that gets no piece for this long is deleted.
 const UPLOAD_KEPT: Duration = Duration::from_secs(600);
+/// The number of uploads that may wait to be loaded. Further ones are rejected.
+const JOBS_MAX: usize = 64;
+/// How long a request waits for a load before it reports that the load is pending. Clients give up after a minute.
+const JOB_WAIT: Duration = Duration::from_secs(20);
 /// The free space that loading needs, as a multiple of the archive: its blobs and their unpacked layers.
 const SPACE_FACTOR: u64 = 3;
 /// How often a node compares its images with the catalog, and how soon after a failure.
@@ -102,11 +111,21 @@ struct Loader {
     server: Arc<Server>,
     /// `None` if the server does not isolate pods.
     images: Option<ImageService>,
+    /// By upload. A load does not end with the request that started it.
+    jobs: watch::Sender<BTreeMap<String, Job>>,
 }
 
-/// Registers a server's handlers.
-pub(super) fn serve(link: &Arc<Link>, server: &Arc<Server>, images: Option<ImageService>) {
-    let loader = Arc::new(Loader { link: link.clone(), server: server.clone(), images });
+struct Job {
+    name: String,
+    /// The response, and when it became ready.
+    outcome: Option<(Result<Value, String>, Instant)>,
+}
+
+/// `member/images/loads`. Registers a server's handlers.
+pub(super) fn loader(link: &Arc<Link>, server: &Arc<Server>, images: Option<ImageService>) -> ChildSpec {
+    let jobs = watch::Sender::default();
+    let loader = Arc::new(Loader { link: link.clone(), server: server.clone(), images, jobs });
+    let child = task("loads", loader.clone(), Loader::work);
     let own = loader.clone();
     link.transport.serve(PATH, move |_, Latest { known }: Latest| {
         let own = own.clone();
@@ -131,14 +150,53 @@ pub(super) fn serve(link: &Arc<Link>, server: &Arc<Server>, images: Option<Image
             Ok(own.manage(request).await.map(|reply| reply.to_string()).map_err(|error| in_one_line(&*error)))
         }
     });
+    child
 }
 
 impl Loader {
+    /// Loads one upload after another.
+    async fn work(self: Arc<Self>) {
+        let mut jobs = self.jobs.subscribe();
+        loop {
+            let pending =
+                |(upload, job): (&String, &Job)| job.outcome.is_none().then(|| (upload.clone(), job.name.clone()));
+            let next = jobs.borrow_and_update().iter().find_map(pending);
+            let Some((upload, name)) = next else {
+                // The sender is in `self`, so this cannot fail.
+                let _ = jobs.changed().await;
+                continue;
+            };
+            let result = self.load(&upload, name.clone()).await.map_err(|error| in_one_line(&*error));
+            self.jobs.send_modify(|jobs| {
+                jobs.insert(upload, Job { name, outcome: Some((result, Instant::now())) });
+            });
+        }
+    }
+
+    /// Starts to load an upload unless that has happened, and waits a while for the outcome.
+    async fn await_load(&self, upload: String, name: String) -> Result<Value, Cause> {
+        self.upload(&upload)?;
+        self.jobs.send_modify(|jobs| {
+            jobs.retain(|_, job| job.outcome.as_ref().is_none_or(|(_, at)| at.elapsed() < UPLOAD_KEPT));
+            if jobs.values().filter(|job| job.outcome.is_none()).count() < JOBS_MAX {
+                jobs.entry(upload.clone()).or_insert(Job { name, outcome: None });
+            }
+        });
+        let mut jobs = self.jobs.subscribe();
+        let is_over = |jobs: &BTreeMap<String, Job>| jobs.get(&upload).is_none_or(|job| job.outcome.is_some());
+        let _ = tokio::time::timeout(JOB_WAIT, async { jobs.wait_for(is_over).await.is_ok() }).await;
+        match self.jobs.borrow().get(&upload).map(|job| job.outcome.clone()) {
+            Some(Some((result, _))) => Ok(result?),
+            Some(None) => Ok(json!({"pending": true})),
+            None => Err("too many images are being loaded at once; run the command again".into()),
+        }
+    }
+
     async fn manage(&self, request: ImageRequest) -> Result<Value, Cause> {
         match request {
             ImageRequest::List => Ok(json!(self.read().await?.catalog)),
             ImageRequest::Append { upload, offset, bytes } => self.append(upload, offset, bytes).await,
-            ImageRequest::Load { upload, name } => self.load(&upload, name).await,
+            ImageRequest::Load { upload, name } => self.await_load(upload, name).await,
             ImageRequest::Remove { name } => self.remove(&name).await,
             _ => Err("this server does not know the request".into()),
         }
@@ -250,12 +308,14 @@ impl Loader {
             // The others request the images as soon as they know them.
             self.hold(added).await?;
             let (transport, members) = (&self.link.transport, self.link.roster.members().borrow().clone());
-            let mut announced = Vec::new();
-            for member in members.iter().filter(|member| transport.is_connected(&member.name)) {
-                announced.push(transport.ask(&member.name, PATH, &edition, ASK_TIMEOUT));
+            for batch in members.chunks(ANNOUNCED_MAX) {
+                let mut announced = Vec::new();
+                for member in batch.iter().filter(|member| transport.is_connected(&member.name)) {
+                    announced.push(transport.ask(&member.name, PATH, &edition, ASK_TIMEOUT));
+                }
+                // A node that misses this requests the catalog later.
+                join_all(announced).await;
             }
-            // A node that misses this requests the catalog later.
-            join_all(announced).await;
             return Ok(());
         }
         Err("too many images are being loaded at once; run the command again".into())

@@ -37,11 +37,12 @@ const AGENTS_ASKED_MAX: usize = 32;
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout of other short requests.
 pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long after its start a node lets pods wait for the catalog.
+/// How long after its start a node lets pods wait for the catalog. It normally arrives after one round trip.
 const FIRST_CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the catalog is requested, in case an announcement was lost, and how soon after a failure.
-const REFRESH: Duration = Duration::from_secs(30);
-const REFRESH_RETRY: Duration = Duration::from_secs(1);
+/// How often the catalog is requested, in case an announcement was lost, and how soon after a first failure.
+const REFRESH: Duration = Duration::from_secs(300);
+const REFRESH_RETRY: Duration = Duration::from_millis(250);
+const REFRESH_RETRY_MAX: Duration = Duration::from_secs(15);
 
 /// A version of the catalog. As a message, a server announces it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -104,7 +105,7 @@ pub(crate) fn child(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) 
         children.push(warm::keeper(&link, images, settings.map_or(BUDGET_BYTES, |kept| kept.budget_bytes)));
     }
     if let Some(server) = &member.server {
-        loaded::serve(&link, server, images);
+        children.push(loaded::loader(&link, server, images));
         children.push(warm::planner(&link, server));
     }
     Ok(subtree(retrying("images", children)))
@@ -147,10 +148,12 @@ impl Link {
     /// Requests the catalog regularly, and whenever a server is reachable again.
     async fn follow(self: Arc<Self>) {
         let (mut events, servers) = (self.transport.events(), self.roster.servers());
+        let mut retry = REFRESH_RETRY;
         loop {
             let known = self.known.borrow().as_ref().map(|known| known.changed);
             let answer = self.first(self.servers(), &Latest { known }, ASK_TIMEOUT, |_| true).await;
-            let pause = if answer.is_some() { REFRESH } else { REFRESH_RETRY };
+            let pause = if answer.is_some() { REFRESH } else { retry };
+            retry = if answer.is_some() { REFRESH_RETRY } else { REFRESH_RETRY_MAX.min(retry * 2) };
             if let Some((_, Some(edition))) = answer {
                 self.learn(edition);
             }
