@@ -33,7 +33,7 @@ use crate::membership::roster::for_servers;
 /// The shortest pause between two plans.
 const PLAN_PAUSE: Duration = Duration::from_secs(5);
 /// In a large cluster, the pause is this multiple of the time that planning took.
-const PLAN_PAUSE_FACTOR: u32 = 50;
+const PLAN_PAUSE_FACTOR: u32 = 100;
 /// How long a node is not asked for an image that it has declined.
 const DECLINED_FOR: Duration = Duration::from_secs(60);
 /// How often a node checks that its warm images are still there and current.
@@ -99,6 +99,8 @@ struct Memory {
     declined: BTreeMap<(String, String), Instant>,
     /// The nodes that may still have a list.
     asked: BTreeSet<String>,
+    /// The store revision of the last plan, while that plan is still valid.
+    planned_at: Option<u64>,
 }
 
 async fn lead(link: Arc<Link>, server: Arc<Server>, published: watch::Sender<Plan>) {
@@ -108,6 +110,14 @@ async fn lead(link: Arc<Link>, server: Arc<Server>, published: watch::Sender<Pla
         tokio::time::sleep(pause).await;
         if !leadership.borrow().is_self {
             published.send_replace(Plan::new());
+            memory.planned_at = None;
+            continue;
+        }
+        let revision = Some(server.store.revision());
+        if memory.planned_at == revision && memory.declined.is_empty() {
+            // Repeat the lists, because a node may have restarted, or may decline an image by now.
+            let plan = published.borrow().clone();
+            memory.send(&link, plan).await;
             continue;
         }
         let begun = Instant::now();
@@ -115,6 +125,7 @@ async fn lead(link: Arc<Link>, server: Arc<Server>, published: watch::Sender<Pla
         pause = PLAN_PAUSE.max(begun.elapsed() * PLAN_PAUSE_FACTOR);
         match planned {
             Ok(plan) => {
+                memory.planned_at = revision;
                 published.send_replace(plan.clone());
                 memory.send(&link, plan).await;
             }
@@ -125,6 +136,7 @@ async fn lead(link: Arc<Link>, server: Arc<Server>, published: watch::Sender<Pla
 
 impl Memory {
     async fn plan(&mut self, registry: &Registry) -> Result<Plan, Status> {
+        self.declined.retain(|_, at| at.elapsed() < DECLINED_FOR);
         let mut nodes = Vec::new();
         each(registry, |node: Node| nodes.push(node)).await?;
         for node in nodes.iter().filter(|node| image_names(node).iter().any(|name| name.starts_with(WARM_PREFIX))) {
@@ -144,7 +156,6 @@ impl Memory {
         })
         .await?;
         each(registry, |pod: Pod| successors.add(pod)).await?;
-        self.declined.retain(|_, at| at.elapsed() < DECLINED_FOR);
         let declined = self.declined.clone();
         let plan = move || successors.plan(|node, image| declined.contains_key(&(node.to_owned(), image.to_owned())));
         tokio::task::spawn_blocking(plan).await.map_err(Status::internal)
