@@ -3,6 +3,7 @@
 # without warm images. A server, two agents and docker-registry run in namespaces; each node has its own image store.
 # Needs root, docker-registry, busybox-static, curl and tc.
 #   [MB=200] [RATE=1gbit] [RUNS=3] image_failover.sh [PHALANX]
+# A false suspicion would show that a transfer has delayed a node's lease.
 # RATE limits the traffic to each machine; an empty RATE does not.
 set -euo pipefail
 phalanx=$(realpath "${1:-target/release/phalanx}")
@@ -120,7 +121,8 @@ YAML
     power_off "$victim"
     while read -r -t 120 -u 3 line; do
         if [[ $line == *" 1/1 "* && $line != *" $victim "* ]]; then
-            echo "--warm-image-budget $budget: $((($(date +%s%N) - begun) / 1000000)) ms"
+            echo "--warm-image-budget $budget: $((($(date +%s%N) - begun) / 1000000)) ms;" \
+                "false suspicions: $(($(grep -c 'node suspect' "$dir/h1.log") - 1))"
             break
         fi
     done

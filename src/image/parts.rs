@@ -8,14 +8,14 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Seek};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use oci_spec::image::Descriptor;
 
 use super::locks::{Hold, Lock};
-use super::store::{PIECE_BYTES, sync_dir};
+use super::store::{PIECE_BYTES, append, sync_dir};
 use super::{Hash, ImageError, ImageStore};
 
 /// A partially downloaded blob.
@@ -110,6 +110,7 @@ impl Part {
 
     /// Appends bytes.
     pub(super) fn write(&mut self, piece: &[u8]) -> Result<(), ImageError> {
+        let before = self.bytes;
         self.bytes += piece.len() as u64;
         if self.bytes > self.of.size() {
             let why = format!("more than its {} bytes", self.of.size());
@@ -117,7 +118,7 @@ impl Part {
             return Err(ImageError::damaged(self.of.digest(), why));
         }
         self.hash.update(piece);
-        self.file.write_all(piece).map_err(ImageError::io(&self.path))
+        append(&self.file, before, piece).map_err(ImageError::io(&self.path))
     }
 
     /// Discards the bytes received so far.

@@ -38,6 +38,8 @@ use super::{DOCUMENT_BYTES_MAX, Hash, ImageError, full_name, pinned, reference};
 
 /// The copy buffer size.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
+/// A blob is synced in steps of this size. One large sync would stall the Raft log of a server on the same disk.
+const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
 
 /// Images on disk.
 #[derive(Clone, Debug)]
@@ -384,7 +386,7 @@ impl Locked<'_> {
 
     fn write(&self, mut content: impl Read, what: impl ToString) -> Result<(NamedTempFile, Digest, u64), ImageError> {
         let incoming = self.store.incoming();
-        let mut file = NamedTempFile::new_in(&incoming).map_err(ImageError::io(&incoming))?;
+        let file = NamedTempFile::new_in(&incoming).map_err(ImageError::io(&incoming))?;
         let (mut hash, mut bytes, mut piece) = (Hash::new(), 0, vec![0; PIECE_BYTES]);
         loop {
             let read = match content.read(&mut piece) {
@@ -394,7 +396,7 @@ impl Locked<'_> {
                 Err(error) => return Err(ImageError::damaged(what.to_string(), error)),
             };
             hash.update(&piece[..read]);
-            file.write_all(&piece[..read]).map_err(ImageError::io(&incoming))?;
+            append(file.as_file(), bytes, &piece[..read]).map_err(ImageError::io(&incoming))?;
             bytes += read as u64;
         }
         Ok((file, hash.finish()?, bytes))
@@ -494,6 +496,10 @@ impl Locked<'_> {
             self.mark_loaded(manifest)?;
         }
         let text = serde_json::to_vec(attached).map_err(|e| ImageError::damaged(path.display(), e))?;
+        // A failover to a warm image would wait for the disk.
+        if fs::read(&path).is_ok_and(|known| known == text) {
+            return Ok(());
+        }
         self.store.replace(&path, &text)
     }
 
@@ -537,6 +543,13 @@ impl Locked<'_> {
         }
         Ok(freed)
     }
+}
+
+/// Appends a piece to a blob's file, which has `length` bytes so far.
+pub(super) fn append(mut file: &File, length: u64, piece: &[u8]) -> io::Result<()> {
+    file.write_all(piece)?;
+    let is_step = length % UNSYNCED_BYTES_MAX + piece.len() as u64 >= UNSYNCED_BYTES_MAX;
+    if is_step { file.sync_data() } else { Ok(()) }
 }
 
 /// Syncs a directory, which makes its entries durable.

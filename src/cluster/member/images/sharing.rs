@@ -7,7 +7,8 @@
 //! A pod's node learns the digests of a private image only from the registry, with the pod's credentials. Any node may
 //! ask whether a peer has a digest that it already knows.
 //!
-//! A blob travels on a stream of its own. Streams have the transport's lowest priority, below leases and Raft.
+//! A blob travels on a stream of its own. Streams have the transport's lowest priority, below leases and Raft. That
+//! does not help against a full link or a busy transport thread, so the sender also pauses when round trips get longer.
 
 use std::io;
 use std::path::PathBuf;
@@ -38,6 +39,9 @@ const BUSY_DELAY: Duration = Duration::from_millis(100);
 /// A receiver must accept this many bytes within each timeout, or it loses its turn.
 const PIECE_BYTES: usize = 256 << 10;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer than its shortest a round trip may be before the sender pauses, and the longest pause per piece.
+const DELAY_TOLERATED: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The first byte of a stream.
 const FOLLOWS: u8 = 1;
 const DENIED: u8 = 0;
@@ -117,6 +121,11 @@ fn right(node: &str, image: &str, pod: Option<&Pod>, plan: &Plan) -> Option<Righ
     let is_mirror = pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR));
     let is_bound = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node);
     (is_bound && !is_mirror && uses(pod, image)).then_some(Right::Blobs)
+}
+
+/// Returns how long to pause before the next piece, so that queues drain and the transport threads go idle.
+fn pause(round_trip: Duration, shortest: Duration) -> Option<Duration> {
+    round_trip.checked_sub(shortest + DELAY_TOLERATED).map(|excess| PAUSE_MAX.min(excess * 8))
 }
 
 /// Answers [`Check`]. Called on servers; `plan` is empty except on the leader.
@@ -210,7 +219,13 @@ impl Sharing {
         let _turn = self.sending.acquire().await;
         let (mut file, mut piece) = (tokio::fs::File::open(path).await?, vec![0; PIECE_BYTES]);
         send.write_u8(FOLLOWS).await?;
+        let mut shortest = Duration::MAX;
         loop {
+            let round_trip = self.link.transport.round_trip(node).unwrap_or_default();
+            shortest = shortest.min(round_trip);
+            if let Some(pause) = pause(round_trip, shortest) {
+                tokio::time::sleep(pause).await;
+            }
             match file.read(&mut piece).await? {
                 0 => return send.finish().await,
                 read => timeout(PIECE_TIMEOUT, send.write_all(&piece[..read])).await??,
@@ -238,6 +253,13 @@ mod tests {
     fn pod(node: &str) -> Pod {
         let spec = json!({"nodeName": node, "containers": [{"name": "c", "image": "web:1"}]});
         serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn a_sender_pauses_for_added_delay_but_not_for_distance() {
+        let ms = Duration::from_millis;
+        assert_eq!((pause(ms(4), ms(1)), pause(ms(300), ms(300))), (None, None));
+        assert_eq!((pause(ms(16), ms(1)), pause(ms(900), ms(1))), (Some(ms(80)), Some(PAUSE_MAX)));
     }
 
     #[test]
