@@ -36,6 +36,7 @@ use http_body_util::BodyExt;
 use kube::client::Body;
 use kube::config::{AuthInfo, Context, Kubeconfig};
 pub use phalanx_api::patch::{APPLY_PATCH, JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH as STRATEGIC_PATCH};
+use phalanx_cluster::installed;
 use phalanx_cluster::kubeconfig::{self, Merged};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_security::join::MemberRecord;
@@ -601,6 +602,9 @@ fn source(global: &Global) -> String {
             format!("`{}` starts the server in this directory and writes one", node.command(&dir))
         }
         Some(node) => return elsewhere(&node.member),
+        None if Path::new(installed::CONFIG_FILE).exists() && installed::directory().is_none() => {
+            "the node that is installed on this machine needs sudo".to_owned()
+        }
         None => "`phalanx up` starts a cluster and writes one".to_owned(),
     };
     format!("{writer}; use --kubeconfig or --dir to select another location")

@@ -62,7 +62,10 @@ async fn down(global: &Global) -> Option<String> {
         return None;
     }
     let (name, place) = (member.name, dir.0.display());
-    let start = format!("restart it as before, for example with `phalanx server --dir {place} --name {name}`");
+    let start = match phalanx_cluster::installed::directory().is_some_and(|installed| installed == dir.0) {
+        true => "start it with `systemctl start phalanx`".to_owned(),
+        false => format!("restart it as before, for example with `phalanx server --dir {place} --name {name}`"),
+    };
     match admin::call(&dir, &AdminRequest::Status).await {
         Err(AdminError::NotRunning { .. }) => Some(format!("server {name} in {place} is not running; {start}")),
         Err(AdminError::NoAnswer { .. }) => {

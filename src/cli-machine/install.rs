@@ -87,6 +87,10 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
     };
     let installed = Installed::find()?;
     let mut node = Node::new(role, given, installed.as_ref())?;
+    if node.token.is_none() && node.identity.is_none() {
+        // Otherwise a server whose join was interrupted would create a cluster.
+        node.token = std::fs::read_to_string(JOIN_FILE).ok().as_deref().and_then(plan::pending_token);
+    }
     let (pid, status) = (systemd::main_pid().await, node::status(&node.dir).await);
     let earlier_dir = service::node_dir(&installed::settings(installed.as_ref()).unwrap_or_default());
     let machine = plan::Machine {
@@ -267,7 +271,7 @@ async fn undo(changes: Changes, was_installed: bool, was_running: bool) -> Resul
 fn report(node: &Node, status: &Value, is_changed: bool, global: &Global) -> Result<(), CliError> {
     let (role, dir) = (node::role_name(node.member_role()), node.dir.0.display());
     if global.json() {
-        let result = json!({"name": status["name"], "role": role, "dir": node.dir.0, "api": status["api"], "changed": is_changed});
+        let result = json!({"name": status["name"], "role": role, "dir": node.dir.0, "changed": is_changed});
         return println(&result.to_string());
     }
     for why in ["podsPlain", "podsWait"].into_iter().filter_map(|key| status[key].as_str()) {

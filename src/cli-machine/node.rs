@@ -80,6 +80,11 @@ pub(crate) struct Node {
 impl Node {
     /// Applies the flags to the settings of `--config`, or else to the installed ones.
     pub(crate) fn new(role: Role, mut given: Given, installed: Option<&Installed>) -> Result<Self, CliError> {
+        if let Some(had) = installed.map(|installed| installed.role).filter(|had| *had != role) {
+            return Err(CliError::new(format!(
+                "this machine has a Phalanx {had}, and a node cannot change its role; run `phalanx uninstall --delete-data` first"
+            )));
+        }
         let stored = match &given.config {
             Some(file) => Settings::read(file)?,
             // Other users cannot read the installed settings.

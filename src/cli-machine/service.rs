@@ -101,7 +101,6 @@ fn files_with(role: Role, binary: &Path, settings: &Settings, arguments: &[Strin
         r#"{HEADER}
 [Unit]
 Description=Phalanx {role}
-Documentation=man:phalanx-install(1)
 Wants=network-online.target
 After=network-online.target remote-fs.target nftables.service firewalld.service containerd.service
 RequiresMountsFor={mounts}
@@ -133,7 +132,6 @@ WantedBy=multi-user.target
         r#"{HEADER}
 [Unit]
 Description=Graceful shutdown of Phalanx pods
-Documentation=man:phalanx-shutdown(1)
 # Units stop in reverse order, so the node and the network still run.
 After={UNIT} network-online.target remote-fs.target
 

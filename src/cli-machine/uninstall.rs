@@ -29,9 +29,11 @@ const GRACE: ShutdownGrace = ShutdownGrace { total_s: 30, critical_s: 10 };
 /// Local-path volumes, wherever the node's directory is.
 const VOLUMES: &str = "/var/lib/phalanx/volumes";
 /// The entries of a node's directory that a later start recreates.
-const STATE: [&str; 5] = ["agent", "images", "admin.sock", "api.sock", "run.json"];
-/// The other entries that a node writes. `node.json` marks the directory as a node's, so it is last.
-const DATA: [&str; 12] = [
+const STATE: [&str; 4] = ["agent", "admin.sock", "api.sock", "run.json"];
+/// The other entries that a node writes. Images are among them, because some may have been loaded from a file.
+/// `node.json` marks the directory as a node's, so it is last.
+const DATA: [&str; 18] = [
+    "images",
     "store",
     "store.next",
     "backup.tmp",
@@ -43,6 +45,11 @@ const DATA: [&str; 12] = [
     "members.json",
     "addresses.json",
     "pod-network.json",
+    "pod-encryption.json",
+    "domain.json",
+    "taints.json",
+    "virtual-ip.json",
+    "warm-images.json",
     "node.json",
 ];
 const KUBELET_SOCKET: &str = "/var/lib/kubelet/device-plugins/kubelet.sock";
@@ -63,12 +70,12 @@ const DIRECTORIES: [&str; 10] = [
 /// Arguments of `phalanx uninstall`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  sudo phalanx uninstall                       Keep the store, the node's identity and volumes
+  sudo phalanx uninstall                       Keep the node's identity, store, images and volumes
   sudo phalanx uninstall --delete-data --yes   Delete those too, without a question
 
 The node stays a member of its cluster until you run `phalanx node remove NAME` on a server.")]
 pub struct UninstallArgs {
-    /// Also delete the node's identity, a server's store, and all local-path volumes on this machine
+    /// Also delete the node's identity and images, a server's store, and all local-path volumes on this machine
     #[arg(long)]
     delete_data: bool,
 
@@ -167,21 +174,21 @@ fn directory(installed: Option<&Installed>, global: &Global) -> Result<NodeDir, 
 /// Describes what the command is about to do, for a node with this status.
 fn consequences(dir: &Path, status: &Value, deletes_data: bool) -> String {
     let dir = dir.display();
-    let mut text =
-        "This stops all pods on this machine, and removes the service, its settings and its images.\n".to_owned();
+    let mut text = "This stops all pods on this machine, and removes the service and its settings.\n".to_owned();
     text += &match deletes_data {
-        true => format!("It DELETES the node's identity and store in {dir}, and all volumes in {VOLUMES}."),
-        false => {
-            format!("The node's identity and store in {dir} and its volumes are kept; --delete-data deletes them.")
-        }
+        true => format!("It DELETES the node's identity, store and images in {dir}, and all volumes in {VOLUMES}."),
+        false => format!("The node's identity, store and images in {dir} and its volumes are kept."),
     };
     let voters = status["store"]["votes"].as_array().map(Vec::as_slice).unwrap_or_default();
-    if let Some(name) = status["name"].as_str().filter(|_| voters.contains(&status["name"])) {
-        text += &match voters.len() {
-            1 => format!("\n{name} is the only server, so its cluster stops."),
-            2 => format!("\nThe other voter has no quorum without {name}: run `phalanx server demote {name}` first."),
-            _ => String::new(),
-        };
+    let Some(name) = status["name"].as_str().filter(|_| voters.contains(&status["name"])) else { return text };
+    let down = status["links"]["downTo"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let left = voters.iter().filter(|voter| **voter != name && !down.contains(voter)).count();
+    if left == 0 {
+        text += &format!("\n{name} is the only running server, so its cluster stops.");
+    } else if left * 2 <= voters.len() {
+        let first = if status["server"] == true { "server demote" } else { "node remove --force" };
+        text +=
+            &format!("\nThe cluster loses its quorum without {name}: run `phalanx {first} {name}` on a server first.");
     }
     text
 }
@@ -269,9 +276,14 @@ mod tests {
 
     #[test]
     fn the_question_warns_of_a_lost_quorum() {
-        let asked =
-            |votes: &[&str]| consequences(Path::new("/d"), &json!({"name": "a", "store": {"votes": votes}}), false);
-        assert!(asked(&["a"]).contains("only server") && asked(&["a", "b"]).contains("demote a"));
-        assert_eq!(asked(&["a", "b", "c"]), asked(&["b"]));
+        let asked = |is_server: bool, votes: &[&str]| {
+            let status =
+                json!({"name": "a", "server": is_server, "store": {"votes": votes}, "links": {"downTo": ["x"]}});
+            consequences(Path::new("/d"), &status, false)
+        };
+        assert!(asked(true, &["a"]).contains("only running server"));
+        assert!(asked(true, &["a", "b"]).contains("demote a") && asked(true, &["a", "b", "x"]).contains("demote a"));
+        assert!(asked(false, &["a", "b"]).contains("remove --force a"), "a witness cannot be demoted");
+        assert_eq!(asked(true, &["a", "b", "c"]), asked(true, &["b"]));
     }
 }

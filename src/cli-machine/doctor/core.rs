@@ -223,6 +223,7 @@ fn firewall(facts: &Facts) -> Vec<Finding> {
         closed.map(|port| format!("{}/{}", port.at.port(), port.protocol)).collect()
     };
     match &facts.firewall {
+        None if !facts.has_systemd => return check.or(Level::Skipped, "checked only under systemd"),
         None if facts.is_root => return check.or(Level::Ok, "neither ufw nor firewalld is active"),
         None => return check.or(Level::Skipped, NEEDS_ROOT),
         Some(Firewall::Ufw { status }) => {

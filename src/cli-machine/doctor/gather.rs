@@ -12,6 +12,7 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, access, geteuid};
 use phalanx_cluster::addresses::{API_PORT, TRANSPORT_PORT};
+use phalanx_cluster::member::roles::api_address;
 use phalanx_network::dns::ResolvConf;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::{ClusterNetwork, nft};
@@ -206,11 +207,11 @@ async fn peers(node: &Node) -> Vec<Peer> {
         Some(identity) => {
             let (roots, members) = (node.roots(), node.dir.members().unwrap_or_default());
             let others = members.into_iter().filter(|member| member.name != identity.member.name && !roots.is_empty());
-            let pinned = |api: String| {
-                let (token, _) = JoinToken::create(&api, "", TokenRole::Agent, 0);
+            let pinned = |api: SocketAddr| {
+                let (token, _) = JoinToken::create(&api.to_string(), "", TokenRole::Agent, 0);
                 JoinToken { roots_sha256: roots.clone(), ..token }
             };
-            others.filter_map(|member| member.api).map(pinned).collect()
+            others.filter_map(|member| api_address(&member)).map(pinned).collect()
         }
     };
     let is_needed = node.identity.is_none();

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use phalanx_security::TokenRole;
+use phalanx_security::{JoinToken, TokenRole};
 
 use crate::node::{Node, role_name};
 
@@ -65,6 +65,11 @@ pub(super) fn check(node: &Node, machine: &Machine) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the token in the file of an unfinished first start.
+pub(super) fn pending_token(file: &str) -> Option<JoinToken> {
+    JoinToken::parse(file.strip_prefix("PHALANX_JOIN=")?).ok()
+}
+
 /// Makes the first server of a cluster reachable from other machines. On its own it would listen on loopback.
 pub(super) fn choose_addresses(node: &mut Node) {
     if node.identity.is_some() || node.token.is_some() {
@@ -91,7 +96,6 @@ pub(super) fn environment(unit: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use phalanx_cluster::layout::{FORMAT, NodeDir, NodeFile};
-    use phalanx_security::JoinToken;
     use phalanx_security::join::MemberRecord;
 
     use super::*;
@@ -140,6 +144,14 @@ mod tests {
                 (Err(why), Some(expected)) if why.contains(expected) => {}
                 (found, _) => panic!("{found:?} instead of {expected:?} for {node:?} on {machine:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn an_interrupted_join_continues_with_its_token() {
+        for token in [None, joining(node(Role::Server, "")).token] {
+            let file = crate::service::first_start(token.as_ref().map(JoinToken::render).as_deref());
+            assert_eq!(pending_token(&file.text), token);
         }
     }
 
