@@ -235,7 +235,7 @@ impl Member {
         entry: Entry,
         transport: Transport,
     ) -> Result<Member, MemberError> {
-        virtual_ip::check_flag(&me, settings.virtual_ip)?;
+        virtual_ip::check_flag(&me, entry, settings.virtual_ip).await?;
         // Bind the ports first, so that nothing has started yet if one is in use.
         let https = match me.node.member.server_id {
             Some(_) => Some(ports::https(&config, &me.node, entry).await?),

@@ -24,9 +24,11 @@ fn holder(world: &World, lost: Option<usize>) -> usize {
 fn virtual_ip_survives_the_loss_of_its_holder_and_of_the_quorum() {
     let Some(mut world) = World::of(3) else { return };
     world.outside("ip addr add 10.20.0.200/24 dev br0");
-    let own = ["server", "--name", "h1", "--listen", "10.20.0.1:0", "--virtual-ip", "10.20.0.1"];
-    let said = String::from_utf8_lossy(&world.run(0, &own).stderr).into_owned();
-    assert!(said.contains("cannot use --virtual-ip 10.20.0.1"), "{said}");
+    for (taken, why) in [("10.20.0.1", "is the address of the node h1"), ("10.20.0.200", "another machine has")] {
+        let refused = world.run(0, &["server", "--name", "h1", "--listen", "10.20.0.1:0", "--virtual-ip", taken]);
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(said.contains(why), "{said}");
+    }
 
     // Only the first server has the flag. The second listens on all addresses, and the third on another port.
     let first = ["--listen", "10.20.0.1", "--api", "10.20.0.1", "--virtual-ip", ADDRESS];

@@ -34,6 +34,7 @@ use crate::member::server::Server;
 use crate::member::tree::{retrying, subtree, task};
 use crate::member::{MemberError, Shared, settings};
 use crate::membership::MembershipError;
+use crate::membership::enroll::Entry;
 
 /// The delay after a failure.
 const RETRY: Duration = Duration::from_millis(500);
@@ -74,12 +75,17 @@ pub(crate) fn merge(nodes: &[NodeAnswer]) -> Value {
 
 /// Rejects a flag with a new address that this server could not hold. A known one does not prevent a start, because
 /// the network may not be up yet.
-pub(crate) fn check_flag(me: &NodeIdentity, flag: Flag) -> Result<(), MemberError> {
+pub(crate) async fn check_flag(me: &NodeIdentity, entry: Entry, flag: Flag) -> Result<(), MemberError> {
     let Some(ip) = flag.flatten().filter(|ip| remembered(&me.dir).is_none_or(|known| known.ip() != ip)) else {
         return Ok(());
     };
-    let opened = check_unused(me, &me.dir.members()?, ip).and_then(|()| open(ip).map(drop));
-    Ok(opened.map_err(|why| MembershipError::Refused(format!("cannot use --virtual-ip {ip}: {why}")))?)
+    let refused = |why: String| MemberError::from(MembershipError::Refused(format!("cannot use --virtual-ip: {why}")));
+    let virtual_ip = check_unused(me, &me.dir.members()?, ip).and_then(|()| open(ip)).map_err(refused)?;
+    // In an existing cluster, the machine that answers may be another server.
+    if entry == Entry::Founds && virtual_ip.is_in_use().await {
+        return Err(refused(format!("another machine has the address {ip}; choose an unused one")));
+    }
+    Ok(())
 }
 
 /// Returns the subtree `member/virtual-ip`. From now on, the server gives the address to clients.

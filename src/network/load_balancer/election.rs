@@ -51,8 +51,8 @@ impl Election {
     /// Another machine has claimed the address.
     pub fn claimed(&mut self, now_ms: u64, leads: bool) {
         (self.claimed_ms, self.unanswered) = (now_ms, 0);
-        self.contested_until_ms = now_ms + CONTESTED_MS;
         self.holds &= leads;
+        self.contested_until_ms = if leads { now_ms + CONTESTED_MS } else { 0 };
     }
 
     /// Returns the frame to send now, after the address has been added or removed according to `holds`.
@@ -65,7 +65,7 @@ impl Election {
         } else if leads {
             let interval_ms = if now_ms < self.contested_until_ms { EAGER_MS } else { ANNOUNCE_MS };
             is_due(interval_ms).then_some(Frame::Announcement)?
-        } else if !is_due(EAGER_MS) || !self.holds && now_ms - self.claimed_ms < SILENCE_MS {
+        } else if !is_due(EAGER_MS) || now_ms < self.first_probe_ms() {
             return None;
         } else if !self.holds && self.unanswered >= PROBES_MIN + self.turn {
             self.holds = true;
@@ -76,6 +76,11 @@ impl Election {
         };
         self.sent_ms = now_ms;
         Some(frame)
+    }
+
+    fn first_probe_ms(&self) -> u64 {
+        // A new leader may miss its quorum briefly, while the kernel of its dead predecessor would still answer.
+        if self.holds { self.contested_until_ms } else { self.claimed_ms + SILENCE_MS }
     }
 }
 
@@ -139,6 +144,15 @@ mod tests {
                 assert_eq!(network.run(10_000, Some(1), ALL, ALL), [[1], [1]]);
             }
         }
+    }
+
+    #[test]
+    fn a_new_leader_that_stumbles_does_not_yield_to_the_kernel_of_a_dead_one() {
+        let mut network = Network::new();
+        network.run(1_000, Some(0), ALL, ALL);
+        network.run(40, Some(1), &[1, 2], &[1, 2]);
+        network.run(1_000, None, &[1, 2], ALL);
+        assert!(network.servers[1].holds);
     }
 
     #[test]

@@ -21,6 +21,8 @@ use crate::pods::netlink::Netlink;
 const TICK: Duration = Duration::from_millis(25);
 /// The time for closing the connections to an address before its removal, after which the kernel can send nothing.
 const CLOSING: Duration = Duration::from_millis(20);
+/// How long another machine has to answer a probe for its address.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An address that this machine is able to hold. Dropping it removes the address from the interface.
 pub struct VirtualIp {
@@ -45,6 +47,16 @@ impl VirtualIp {
         Ok(Self { address, link, arp: Arp::open().map_err(needs_root)?, own: macs()?, renewed: None })
     }
 
+    /// Returns whether another machine answers for the address.
+    pub async fn is_in_use(&self) -> bool {
+        let answer = async {
+            self.arp.probe(self.address, &self.link)?;
+            while !self.is_rival(self.arp.next_claim().await?) {}
+            io::Result::Ok(())
+        };
+        matches!(tokio::time::timeout(ANSWER_TIMEOUT, answer).await, Ok(Ok(())))
+    }
+
     /// Takes and releases the address as the election decides, and reports each change to `held`. `leads` returns
     /// whether this server leads with a quorum at that very moment. `turn` is a number that differs between servers.
     ///
@@ -59,7 +71,7 @@ impl VirtualIp {
                 _ = ticks.tick() => None,
             };
             let (now_ms, is_leader) = (u64::try_from(start.elapsed().as_millis()).unwrap_or_default(), leads());
-            if claim.is_some_and(|(address, mac)| address == self.address && !self.own.contains(&mac)) {
+            if claim.is_some_and(|claim| self.is_rival(claim)) {
                 election.claimed(now_ms, is_leader);
             }
             let frame = election.tick(now_ms, is_leader);
@@ -82,6 +94,10 @@ impl VirtualIp {
                 None => {}
             }
         }
+    }
+
+    fn is_rival(&self, (address, mac): (Ipv4Addr, Mac)) -> bool {
+        address == self.address && !self.own.contains(&mac)
     }
 
     async fn set(&self, is_held: bool) -> io::Result<()> {
