@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! node ── its Report: public keys, problems ──▶ any server ──▶ store
-//!      ◀─ the Directory: the mode, and every node's Report ──┘
+//!      ◀─ the Directory: the mode, and every node's Report ──┘ as soon as it changes
 //! ```
 //! `core` decides, and `server` answers. The node keeps the directory and its keys in `pod-encryption.json`, so the
 //! tunnel needs no server after a restart or a reboot.
@@ -25,7 +25,7 @@ use phalanx_sys::errors::in_one_line;
 use phalanx_sys::files::{Survives, replace};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use self::core::{Directory, Mode, Report, address, condition, is_expired, next_stage};
 use self::server::{Exchange, PATH};
@@ -33,11 +33,14 @@ use super::Shared;
 use super::tree::{retrying, subtree, task};
 use crate::layout::{self, NodeDir};
 
-/// How often a node asks a server and checks the kernel. With encryption off, it asks half as often.
+/// How often a node checks its tunnel, and its pause between two requests to a server.
 const POLL: Duration = Duration::from_secs(1);
 /// How often a node asks during its first [`ANSWER_MAX`], if it does not know the mode yet.
 const FIRST_POLL: Duration = Duration::from_millis(50);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// How long a server may hold a request while the directory does not change, with encryption off and on.
+const WAIT_OFF: Duration = Duration::from_secs(120);
+const WAIT_ON: Duration = Duration::from_secs(10);
 /// How often the kernel is checked while a peer is about to change its key. Its packets are lost for about as long.
 const ROTATION_POLL: Duration = Duration::from_millis(10);
 /// The pause after the kernel has refused.
@@ -143,27 +146,27 @@ struct Cluster {
 
 impl Cluster {
     async fn follow(&self, member: &Shared) {
-        let (started_at, mut reports, mut turn) = (Instant::now(), self.report.subscribe(), 0);
+        let (started_at, mut reports, mut turn) =
+            (Instant::now(), self.report.subscribe(), member.me.node.member.index as usize);
         loop {
             let mut servers = member.roster.servers().borrow().clone();
             servers.retain(|server| member.transport.is_connected(server));
-            // Take turns, because a partitioned server answers with an outdated directory.
-            turn = (turn + 1) % servers.len().max(1);
-            servers.rotate_left(turn);
-            for server in servers {
-                let request = self.request(member.name());
-                if let Ok(news) = member.transport.ask(&server, PATH, &request, ANSWER_MAX).await {
-                    self.learn(news);
-                    break;
+            // Take turns, because a partitioned server has an outdated directory.
+            turn += 1;
+            let exchange = async {
+                if let Some(server) = servers.get(turn % servers.len().max(1)) {
+                    let request = self.request(member.name());
+                    if let Ok(news) = member.transport.ask(server, PATH, &request, request.wait + ANSWER_MAX).await {
+                        self.learn(news);
+                    }
                 }
-            }
-            let mode = self.directory.borrow().as_ref().map(|known| known.mode);
-            let pause = match mode {
-                None if started_at.elapsed() < ANSWER_MAX => FIRST_POLL,
-                None | Some(Mode::Off) => POLL * 2,
-                Some(_) => POLL,
+                let is_new = self.directory.borrow().is_none() && started_at.elapsed() < ANSWER_MAX;
+                sleep(if is_new { FIRST_POLL } else { POLL }).await;
             };
-            let _ = timeout(pause, reports.changed()).await;
+            tokio::select! {
+                () = exchange => {}
+                _ = reports.changed() => {}
+            }
         }
     }
 
@@ -172,17 +175,21 @@ impl Cluster {
         let directory = self.directory.borrow();
         let known = directory.as_ref();
         Exchange {
+            wait: match &report {
+                None => WAIT_OFF,
+                // The change to the next key needs recent answers.
+                Some(report) if report.next_key.is_some() => Duration::ZERO,
+                Some(_) => WAIT_ON,
+            },
             report: report.filter(|report| known.is_some_and(|known| known.report_of(me) != Some(report))),
-            knows: known.map(|known| known.checksum.clone()),
+            knows: known.map(|known| (known.revision, known.checksum.clone())),
         }
     }
 
     fn learn(&self, news: Option<Directory>) {
         *self.answered_at.lock() = Instant::now();
-        let Some(news) = news else { return };
-        let is_newer = self.directory.borrow().as_ref().is_none_or(|known| known.revision <= news.revision);
-        if is_newer {
-            self.directory.send_replace(Some(news));
+        if news.is_some() {
+            self.directory.send_replace(news);
         }
     }
 }

@@ -84,6 +84,11 @@ impl Directory {
         self.nodes.get(name)?.1.as_ref()
     }
 
+    /// Whether a node that `knows` this revision and checksum needs this directory.
+    pub fn is_news(&self, knows: Option<&(u64, String)>) -> bool {
+        knows.is_none_or(|(revision, checksum)| *revision <= self.revision && *checksum != self.checksum)
+    }
+
     /// Checks that the node `from` may publish this report.
     pub fn admit(&self, from: &str, report: &Report) -> Result<(), String> {
         if !self.nodes.contains_key(from) {
@@ -273,6 +278,13 @@ mod tests {
         assert!(admits("n1", &own) && !admits("n0", &own) && !admits("stranger", &Report::default()));
         assert!(!admits("n1", &Report { next_key: Some([1; 32]), ..own.clone() }));
         assert!(!admits("n1", &Report { problem: Some("\u{1b}[2J".to_owned()), ..own }));
+    }
+
+    #[test]
+    fn a_lagging_server_cannot_take_a_node_back() {
+        let directory = Directory { revision: 5, checksum: "a".to_owned(), ..Directory::default() };
+        let is_news = |(revision, checksum): (u64, &str)| directory.is_news(Some(&(revision, checksum.to_owned())));
+        assert_eq!([(4, "b"), (4, "a"), (6, "b")].map(is_news), [true, false, false]);
     }
 
     #[test]

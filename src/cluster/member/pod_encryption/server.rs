@@ -9,6 +9,7 @@
 //! name comes from its certificate.
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use phalanx_api::{Patch, Status};
 use phalanx_objects::{Registry, WriteOptions};
@@ -40,8 +41,10 @@ const ON_KEY: &str = "/phalanx/wireguard/on";
 #[derive(Serialize, Deserialize)]
 pub(super) struct Exchange {
     pub report: Option<Report>,
-    /// The checksum of the sender's directory.
-    pub knows: Option<String>,
+    /// The revision and checksum of the sender's directory.
+    pub knows: Option<(u64, String)>,
+    /// How long to wait for a change.
+    pub wait: Duration,
 }
 
 impl Remote for Exchange {
@@ -62,7 +65,7 @@ pub(super) async fn run(member: Shared, server: Arc<Server>) {
     let (latest, written) = (watch::Sender::<Option<Arc<Directory>>>::new(None), Arc::new(Notify::new()));
     let state = (server.store.clone(), latest.subscribe(), written.clone());
     member.transport.serve(PATH, move |peer, request: Exchange| {
-        let (store, latest, written) = state.clone();
+        let (store, mut latest, written) = state.clone();
         async move {
             let directory = latest.borrow().clone().ok_or("this server is starting")?;
             if let Some(report) = request.report.filter(|_| directory.mode != Mode::Off) {
@@ -71,13 +74,21 @@ pub(super) async fn run(member: Shared, server: Arc<Server>) {
                 store.txn(put).await.map_err(|error| in_one_line(&error))?;
                 written.notify_one();
             }
-            Ok((request.knows.as_ref() != Some(&directory.checksum)).then(|| Directory::clone(&directory)))
+            let is_news =
+                |of: &Option<Arc<Directory>>| of.as_ref().is_some_and(|of| of.is_news(request.knows.as_ref()));
+            let Ok(news) = timeout(request.wait, latest.wait_for(is_news)).await else { return Ok(None) };
+            let news = news.map_err(|_| "this server is restarting")?.as_deref().cloned();
+            Ok(news)
         }
     });
     loop {
-        match read(&server, &registry).await {
+        match read(member.name(), &server, &registry).await {
             Ok((directory, writes)) => {
-                latest.send_replace(Some(Arc::new(directory)));
+                // A new revision alone wakes no request.
+                let checksum = directory.checksum.clone();
+                latest.send_if_modified(|known| {
+                    known.replace(Arc::new(directory)).is_none_or(|of| of.checksum != checksum)
+                });
                 // A failed write is repeated in the next round.
                 if !writes.is_empty() && matches!(timeout(ANSWER_MAX, server.store.txn_many(writes)).await, Ok(Ok(_))) {
                     written.notify_one();
@@ -92,9 +103,12 @@ pub(super) async fn run(member: Shared, server: Arc<Server>) {
 }
 
 /// Reads the directory from the local replica. Also returns the writes that are due, which any server may make.
-async fn read(server: &Server, registry: &Registry) -> Result<(Directory, Vec<Txn>), String> {
+async fn read(me: &str, server: &Server, registry: &Registry) -> Result<(Directory, Vec<Txn>), String> {
     let list = |prefix| server.store.range(RangeRequest::prefix(prefix), Consistency::Local);
     let failed = |error: StoreError| in_one_line(&error);
+    // The empty replica of a new server would turn encryption off.
+    let (own, _) = server.store.get(&format!("{MEMBERS_PREFIX}{me}"), Consistency::Local).await.map_err(failed)?;
+    own.ok_or("this server has not caught up yet")?;
     let stored = list(PREFIX).await.map_err(failed)?;
     let kind = registry.kinds().by_kind("", "v1", "ConfigMap").ok_or("there is no kind ConfigMap")?;
     let settings = match registry.get_local(kind, Some(NAMESPACE), SETTINGS).await {
