@@ -87,7 +87,7 @@ def build_network() -> None:
 
 
 def start(machine: str, *flags: str) -> None:
-    role = ["server", "--round-trip", "50"] if machine == "s" else ["agent"]
+    role = ["server", "--api", ADDRESSES["s"], "--round-trip", "50"] if machine == "s" else ["agent"]
     command = [PHALANX, *role, "--name", machine, "--dir", str(WORK / machine), "--listen", ADDRESSES[machine], *flags]
     with (WORK / f"{machine}.log").open("a") as log:
         process = processes[machine] = subprocess.Popen(inside(machine, *command), stdout=subprocess.PIPE, stderr=log)
