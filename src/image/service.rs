@@ -305,7 +305,8 @@ impl ImageService {
         self.0.store.root()
     }
 
-    /// Removes every unused image except loaded and recently used ones. Call this when disk space is low.
+    /// Removes every unused image except loaded and recently used ones, warm images first. Call this when disk space
+    /// is low.
     ///
     /// # Errors
     /// As [`ImageService::collect`].
@@ -316,7 +317,7 @@ impl ImageService {
     }
 
     /// Collects garbage. Unused data without a name is always removed. If the disk is too full, unused named images are
-    /// removed too: warm ones first, then the least recently used. An image that was loaded from a file is never
+    /// removed too, least recently used first, except warm ones. An image that was loaded from a file is never
     /// removed, because it cannot be pulled again.
     ///
     /// # Errors
@@ -400,6 +401,10 @@ fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collec
     let warm = store.warm()?;
     let idle = |image: &Image| {
         let is_warm = warm.iter().any(|warm| warm.digest == image.digest);
+        // Without disk pressure, the node would copy it again at once.
+        if is_warm && settings.high_percent > 0 {
+            return None;
+        }
         let last = if is_warm { SystemTime::UNIX_EPOCH } else { store.last_use(&image.digest) };
         let idle = SystemTime::now().duration_since(last).is_ok_and(|idle| idle >= settings.idle_min);
         (idle && !used.contains(image.digest.digest()) && !store.is_loaded(&image.digest)).then_some(last)

@@ -5,7 +5,7 @@ use crate::fixture::{Fixture, layer_with};
 use crate::mock::{Registry, service, wants_signature_of};
 use crate::signature::signer::Signer;
 use crate::warm::Wanted;
-use crate::{PullPolicy, PullRequest, load};
+use crate::{PullPolicy, PullRequest, Settings, load};
 
 /// One peer with its own store.
 struct Neighbor {
@@ -137,6 +137,9 @@ async fn a_warm_image_fits_its_budget_needs_the_registry_and_is_collected_first(
     assert!(pair.warm(1 << 20, 0).await && is_warm());
     assert_eq!(pair.registry.asked(), Vec::<String>::new());
     assert!(matches!(pair.ensure(&pair.name, PullPolicy::Never).await, Err(ImageError::NeverPulled(_))));
+    let tight = Settings { high_percent: 1, low_percent: 0, idle_min: Duration::ZERO };
+    let routine = ImageService::open(pair.images.dir(), tight).expect("opens");
+    assert!(routine.collect().await.expect("collected").removed.is_empty(), "it would be copied again at once");
     assert_eq!(pair.images.collect_unused().await.expect("collected").removed, std::slice::from_ref(&pair.name));
 
     assert!(pair.warm(1 << 20, 0).await);
