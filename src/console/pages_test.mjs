@@ -13,6 +13,8 @@ let atKill = '';
 let broken = false;
 let edited = 0;
 let crashed = '';
+/** Called while a request for the status is in flight; the response waits for it. */
+let duringStatus = null;
 /** The tabs that have presented the key. */
 const visitors = [];
 /** URLs whose first response has been aborted. */
@@ -126,7 +128,8 @@ function cluster(method, url, body, headers) {
     if (links.up > 0) links.rttMs = { n1: 0.4, n2: 0.4 };
     const node = (name, state, pid) => ({ name, state, pid, leaseAgeMs: 9, answers: true, links: pid && links, delayMs: name === 'n1' ? 20 : 0 });
     const nodes = [node('n1', 'Ready', 1), dead ? node('n2', 'Lost', null) : node('n2', 'Ready', 2)];
-    return { leader: 'n1', faults: ['kill', 'start', 'crash'], nodes, advice: dead ? ['start n2 again'] : [] };
+    const status = { leader: 'n1', faults: ['kill', 'start', 'crash'], nodes, advice: dead ? ['start n2 again'] : [] };
+    return Promise.resolve(duringStatus?.()).then(() => status);
   }
   // The Service responds while n2 is alive.
   if (path.endsWith('/services/web:80/proxy/')) return new Response('', { status: dead ? 503 : 200 });
@@ -285,6 +288,8 @@ const tests = {
     emit('ADDED', podRow('web-3', 'n1', '0/1', 'ContainerCreating'));
     emit('DELETED', podRow(EVIL, 'n2'));
     await has('1/2pods Ready');
+    // The recovery could otherwise fall between two requests of the probe.
+    await until('a failed request', () => /[1-9]\d* of \d+ failed/.test(page.textContent), () => page.textContent);
     emit('MODIFIED', podRow('web-3', 'n1'));
     await has('All pods are Ready again.');
     await has('n2killed1');
@@ -563,6 +568,24 @@ const tests = {
     assert.ok(asked.at(-1).includes('dryRun=All&fieldValidation=Strict'), asked.at(-1));
     await press('Save');
     assert.ok(asked.some((line) => line.startsWith('PUT') && !line.includes('dryRun')));
+  },
+
+  async 'a status that was in flight when a machine was lost does not revive it'() {
+    dead = false;
+    delete streams['/api/v1/nodes'];
+    go('#/wall');
+    await until('a watch', () => streams['/api/v1/nodes']);
+    await has('2/2machines up');
+    const seen = [];
+    duringStatus = async () => {
+      seen.push(page.textContent);
+      if (seen.length !== 3) return;
+      dead = true;
+      streams['/api/v1/nodes'].push({ type: 'MODIFIED', object: table(NODE_COLUMNS, [nodeRow('n2', 'NotReady')]) });
+      await has('1/2machines up');
+    };
+    await until('the next status', () => seen.length > 3);
+    assert.ok(seen[3].includes('1/2machines up'), seen[3]);
   },
 };
 

@@ -349,6 +349,8 @@ export async function wall(place, signal) {
   function alive(panel, lives) {
     panel.state = lives ? 'ready' : 'lost';
     if (panel.lives === lives) return;
+    // Only responses from now on count towards its return.
+    if (!lives) panel.times = 0;
     // Do not time a failure that happened before this page was opened.
     if (panel.lives !== null || lives) watch.machine(panel.name, lives, performance.now());
     else watch.dead.add(panel.name);
