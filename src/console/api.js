@@ -116,6 +116,8 @@ async function borrow() {
     done = resolve;
     setTimeout(resolve, LEND_MS);
   });
+  // On a busy machine, the token may arrive after the page has given up.
+  done = () => location.reload();
 }
 
 /** The contexts of `phalanx console`. There are none if it shows one cluster, or if an API server serves the pages. */

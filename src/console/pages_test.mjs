@@ -242,6 +242,13 @@ const tests = {
     other.onmessage = () => other.postMessage(session);
     await begin();
     assert.ok(hasToken());
+    sign('');
+    other.onmessage = null;
+    await begin();
+    const reloaded = new Promise((resolve) => { location.reload = resolve; });
+    other.postMessage(session);
+    await reloaded;
+    assert.ok(hasToken(), 'a late token is used too');
     other.close();
   },
 
