@@ -29,7 +29,7 @@ spec:
 EVICTION = "--eviction-hard 'nodefs.available<100Mi'"
 TRACES = """
 find /etc /run /usr/local /var/lib /var/log /sys/fs/cgroup -iname '*phalanx*' -o -name kubelet -o -path /var/log/pods
-ip -brief link | cut -d' ' -f1; ip route; ip rule; grep phalanx /proc/mounts; pgrep -lx 'phalanx|sleep'; true
+ls /sys/class/net; ip route; ip rule; grep phalanx /proc/mounts; pgrep -lx 'phalanx|sleep'; true
 """
 
 
