@@ -216,7 +216,8 @@ start() {
 # Prints why the last start failed.
 explain() {
     echo "$why"
-    journalctl --quiet --no-pager --output cat --lines 3 --identifier phalanx --since "@$since" 2>/dev/null
+    timeout 1 journalctl --sync 2>/dev/null
+    journalctl --quiet --output cat --identifier phalanx --since "@$since" 2>/dev/null | grep -v ' INFO ' | tail -n 2
 }
 
 enable() {

@@ -307,7 +307,7 @@ impl Planner<'_> {
         } else if !runs {
             changes.insert(0, "it is down".to_owned());
         } else if changes.is_empty() && !upgrade {
-            changes.push("restores its units".to_owned());
+            changes.push("its units differ".to_owned());
         }
         Ok(Some(Action::Update { upgrade, changes }))
     }

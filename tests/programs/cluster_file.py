@@ -51,11 +51,10 @@ exec sleep 1000
 
 
 def check(machine: Machine) -> str:
-    certificate = registry.serve(machine)
-    registry.push(machine, certificate, "answer")
+    registry.push(machine, registry.serve(machine), "answer")
     with Hosts(machine) as hosts:
         s1, s2, s3, a1, a2, a3, s4 = hosts.boot("s1", "s2", "s3", "a1", "a2", "a3", "s4")
-        file = ClusterFile(machine, hosts, certificate)
+        file = ClusterFile(machine, hosts)
 
         file.hosts = [s1, s2, s3, a1, a2]
         started = time.monotonic()
@@ -107,15 +106,16 @@ def check(machine: Machine) -> str:
 class ClusterFile:
     """The file in the working directory. Hosts whose name starts with s are servers."""
 
-    def __init__(self, machine: Machine, hosts: Hosts, certificate: Path) -> None:
-        self.phalanx, self.ssh_config, self.certificate = machine.phalanx, hosts.ssh_config, certificate
+    def __init__(self, machine: Machine, hosts: Hosts) -> None:
+        self.phalanx, self.ssh_config = machine.phalanx, hosts.ssh_config
         self.hosts: list[Host] = []
         self.binary = Path(os.environ.get("PHALANX_OLD", "old"))
         if "PHALANX_OLD" not in os.environ:
             with Path(shutil.copy(machine.phalanx, self.binary)).open("ab") as copy:
                 copy.write(b"\0")
         login = {"username": registry.USER, "password": registry.PASSWORD}
-        config = {"auth": login, "tls": {"ca_file": "/var/lib/phalanx/images/ca.pem"}}
+        # 766813f2 does not accept a self-signed certificate as a CA.
+        config = {"auth": login, "tls": {"insecure_skip_verify": True}}
         Path("registries.yaml").write_text(json.dumps({"configs": {registry.HOST: config}}))
         Path("key").write_text(base64.b64encode(os.urandom(32)).decode())
         Path("encryption.yaml").write_text("keys: [{file: /var/lib/phalanx/key}]")
@@ -127,14 +127,13 @@ class ClusterFile:
             {"name": host.name, "address": host.address, "role": "server" if host.name[0] == "s" else "agent"}
             for host in self.hosts
         ]
-        files = {"images/ca.pem": str(self.certificate), "images/registries.yaml": "registries.yaml"}
         content = {
             "name": "prod",
             "binary": str(self.binary),
             "ssh": {"config": str(self.ssh_config)},
             # The machines share one disk, which may be nearly full.
             "settings": {"eviction-hard": "nodefs.available<1Gi"},
-            "files": files | {"key": "key", "encryption.yaml": "encryption.yaml"},
+            "files": {"images/registries.yaml": "registries.yaml", "key": "key", "encryption.yaml": "encryption.yaml"},
             "hosts": hosts,
             "manifests": ["web.yaml"],
         }
@@ -142,7 +141,7 @@ class ClusterFile:
         return [str(self.phalanx), "cluster", *arguments]
 
     def apply(self, *options: str) -> None:
-        subprocess.run(self.command("apply", *options), stdin=subprocess.DEVNULL, check=True)
+        subprocess.run(self.command("apply", "--timeout=2m", *options), stdin=subprocess.DEVNULL, check=True)
 
     def failure(self) -> str:
         """Returns the error of an apply that must fail."""
