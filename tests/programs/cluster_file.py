@@ -21,6 +21,7 @@ from harness.hosts import ROOT, Host, Hosts
 NEEDS = [ROOT, *registry.NEEDS]
 FIRST_APPLY_SECONDS_MAX = 60
 PORT = 30080
+VIRTUAL_IP = "192.0.2.100"
 WEB = f"""
 apiVersion: apps/v1
 kind: Deployment
@@ -79,6 +80,7 @@ def check(machine: Machine) -> str:
 
             containers, old = file.containers(), file.running()
             file.binary = machine.phalanx
+            file.settings["virtual-ip"] = VIRTUAL_IP
             file.kill_during("upgrade server")
             file.apply()
             new = file.running()
@@ -96,7 +98,13 @@ def check(machine: Machine) -> str:
         a3.cut_power()
         assert "a3" in file.failure()
         file.hosts.remove(a3)
+        Path("shop").mkdir()
+        Path("shop/kustomization.yaml").write_text("configMapGenerator: [{name: shop, literals: [a=b]}]")
+        service = {"image": f"{registry.HOST}/team/app", "command": "sleep 1000"}
+        Path("shop/compose.yaml").write_text(json.dumps({"services": {"idle": service}}))
+        file.manifests += ["shop", "shop/compose.yaml"]
         file.apply("--yes")
+        assert VIRTUAL_IP in Path("prod.kubeconfig").read_text()
         file.assert_matches()
     result = f"five machines answered after {first_s:.0f} s; {load.count} requests, of which none failed"
     assert first_s < FIRST_APPLY_SECONDS_MAX, result
@@ -109,10 +117,14 @@ class ClusterFile:
     def __init__(self, machine: Machine, hosts: Hosts) -> None:
         self.phalanx, self.ssh_config = machine.phalanx, hosts.ssh_config
         self.hosts: list[Host] = []
+        self.manifests = ["web.yaml"]
+        # The machines share one disk, which may be nearly full.
+        self.settings = {"eviction-hard": "nodefs.available<1Gi"}
         self.binary = Path(os.environ.get("PHALANX_OLD", "old"))
         if "PHALANX_OLD" not in os.environ:
             with Path(shutil.copy(machine.phalanx, self.binary)).open("ab") as copy:
                 copy.write(b"\0")
+            self.settings["virtual-ip"] = VIRTUAL_IP
         login = {"username": registry.USER, "password": registry.PASSWORD}
         # 766813f2 does not accept a self-signed certificate as a CA.
         config = {"auth": login, "tls": {"insecure_skip_verify": True}}
@@ -131,11 +143,10 @@ class ClusterFile:
             "name": "prod",
             "binary": str(self.binary),
             "ssh": {"config": str(self.ssh_config)},
-            # The machines share one disk, which may be nearly full.
-            "settings": {"eviction-hard": "nodefs.available<1Gi"},
+            "settings": self.settings,
             "files": {"images/registries.yaml": "registries.yaml", "key": "key", "encryption.yaml": "encryption.yaml"},
             "hosts": hosts,
-            "manifests": ["web.yaml"],
+            "manifests": self.manifests,
         }
         Path("cluster.yaml").write_text(json.dumps(content))
         return [str(self.phalanx), "cluster", *arguments]
