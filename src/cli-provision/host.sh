@@ -322,7 +322,12 @@ backup() {
     (umask 077 && mkdir -p "$dir/backups") && node backup "$file" >/dev/null && printf %s "$file"
 }
 
-kubeconfig() { cat "$dir/kubeconfig"; }
+# A server writes it shortly after its start.
+kubeconfig() {
+    deadline=$(($(centiseconds) + 2000))
+    until [ -e "$dir/kubeconfig" ] || [ "$(centiseconds)" -ge "$deadline" ]; do sleep 0.05; done
+    cat "$dir/kubeconfig"
+}
 
 # The command also fails if a node does not respond, which its output shows.
 status() { node status -o json || true; }
