@@ -23,6 +23,8 @@ use phalanx_cli_cluster::server::ServerArgs;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::service::{UNIT, UNIT_DIR_ENV};
+
 /// The key of the node's directory.
 pub const DIR: &str = "dir";
 /// The key of the join token, which `install` never writes to a file of settings.
@@ -243,12 +245,26 @@ pub fn added_arguments(program: &ArgMatches) -> Result<Vec<String>, CliError> {
     let Some(role) = Role::named(command) else { return Ok(Vec::new()) };
     let Some(file) = matches.get_one::<PathBuf>("config") else { return Ok(Vec::new()) };
     let mut settings = Settings::read(file)?;
+    let refused = |error: SettingError| CliError::new(format!("{}: {error}", file.display()));
+    if let Ok(dir) = std::env::var(UNIT_DIR_ENV) {
+        keep_directory(&mut settings, &dir).map_err(refused)?;
+    }
     for flag in role.flags() {
         if matches.value_source(flag.get_id().as_str()).is_some_and(|source| source != ValueSource::DefaultValue) {
             settings.remove(key_of(&flag));
         }
     }
-    settings.arguments(role).map_err(|error| CliError::new(format!("{}: {error}", file.display())))
+    settings.arguments(role).map_err(refused)
+}
+
+/// Keeps an installed node in the directory of its unit. In any other, a server would create a new cluster.
+fn keep_directory(settings: &mut Settings, dir: &str) -> Result<(), SettingError> {
+    if settings.text(DIR).is_some_and(|given| Path::new(given) != Path::new(dir)) {
+        let why = format!("{UNIT} expects {dir}; after you have moved the node's directory, run `phalanx install`");
+        return Err(SettingError { key: DIR.to_owned(), why });
+    }
+    settings.set(DIR, dir);
+    Ok(())
 }
 
 fn key_of(flag: &Arg) -> &str {
@@ -379,6 +395,15 @@ mod tests {
             assert!(why.starts_with(expected), "{why}");
         }
         assert_ne!(arguments(Role::Agent, "name: no").as_deref(), Ok("--name=off"));
+    }
+
+    #[test]
+    fn editing_the_file_does_not_move_an_installed_node() {
+        for (text, is_accepted) in [("name: a", true), ("dir: /srv/p/", true), ("dir: /srv/q", false)] {
+            let mut settings = Settings::parse(text).expect(text);
+            assert_eq!(keep_directory(&mut settings, "/srv/p").is_ok(), is_accepted, "{text}");
+            assert_eq!(settings.text(DIR) == Some("/srv/p"), is_accepted, "{text}");
+        }
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub const UNITS: [&str; 2] = [UNIT, SHUTDOWN_UNIT];
 pub const UNIT_FILE: &str = "/etc/systemd/system/phalanx.service";
 /// The file of [`SHUTDOWN_UNIT`].
 pub const SHUTDOWN_UNIT_FILE: &str = "/etc/systemd/system/phalanx-shutdown.service";
+/// The variable in which the unit names the directory whose state it has checked.
+pub(crate) const UNIT_DIR_ENV: &str = "PHALANX_UNIT_DIR";
 /// The first line of both units.
 pub const HEADER: &str = "# Written by Phalanx, which overwrites this file. Make changes with `systemctl edit`.";
 
@@ -96,6 +98,7 @@ fn files_with(role: Role, binary: &Path, settings: &Settings, arguments: &[Strin
     let [binary, state, place] = [binary, &dir.node_file(), &dir.0].map(|path| word(&path.to_string_lossy()));
     // Only commands expand variables.
     let mounts = place.replace("$$", "$");
+    let checked = word(&format!("{UNIT_DIR_ENV}={}", dir.0.display())).replace("$$", "$");
     let arguments = arguments.iter().map(|argument| word(argument)).collect::<Vec<_>>().join(" ");
     let unit = format!(
         r#"{HEADER}
@@ -108,6 +111,7 @@ StartLimitIntervalSec=0
 
 [Service]
 EnvironmentFile=-{JOIN_FILE}
+Environment={checked}
 # Without its state, a server would create a new cluster.
 ExecStartPre=/bin/sh -c 'test -e "$$0" || test -e {JOIN_FILE} || {{ echo "$$0 is missing: mount or restore the directory, or run phalanx install again"; exit 1; }}' {state}
 ExecStart={binary} {role} {arguments}
