@@ -79,6 +79,10 @@ pub struct UninstallArgs {
     #[arg(long)]
     delete_data: bool,
 
+    /// Uninstall even if the cluster loses its quorum
+    #[arg(long)]
+    force: bool,
+
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -100,7 +104,15 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
         return Err(CliError::new(format!("the node in {place} was started by hand; stop it with `kill {pid}` first")));
     }
     let has_others = dir.members().is_ok_and(|members| members.len() > 1);
-    warn(&consequences(&dir.0, &status, args.delete_data));
+    let loss = match quorum_without(&status) {
+        Err(why) if !args.force => return Err(CliError::new(format!("{why}, or pass --force"))),
+        Err(why) => Some(why),
+        Ok(remark) => remark,
+    };
+    warn(&consequences(&dir.0, args.delete_data));
+    if let Some(loss) = loss {
+        warn(&format!("warning: {loss}"));
+    }
     if !args.yes {
         confirm()?;
     }
@@ -171,26 +183,33 @@ fn directory(installed: Option<&Installed>, global: &Global) -> Result<NodeDir, 
     }
 }
 
-/// Describes what the command is about to do, for a node with this status.
-fn consequences(dir: &Path, status: &Value, deletes_data: bool) -> String {
+/// Describes what the command is about to do.
+fn consequences(dir: &Path, deletes_data: bool) -> String {
     let dir = dir.display();
     let mut text = "This stops all pods on this machine, and removes the service and its settings.\n".to_owned();
     text += &match deletes_data {
         true => format!("It DELETES the node's identity, store and images in {dir}, and all volumes in {VOLUMES}."),
         false => format!("The node's identity, store and images in {dir} and its volumes are kept."),
     };
+    text
+}
+
+/// Fails if other servers would be left without a quorum. Returns a warning if no other server runs.
+fn quorum_without(status: &Value) -> Result<Option<String>, String> {
     let voters = status["store"]["votes"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let Some(name) = status["name"].as_str().filter(|_| voters.contains(&status["name"])) else { return text };
+    let Some(name) = status["name"].as_str().filter(|_| voters.contains(&status["name"])) else { return Ok(None) };
     let down = status["links"]["downTo"].as_array().map(Vec::as_slice).unwrap_or_default();
     let left = voters.iter().filter(|voter| **voter != name && !down.contains(voter)).count();
     if left == 0 {
-        text += &format!("\n{name} is the only running server, so its cluster stops.");
-    } else if left * 2 <= voters.len() {
-        let first = if status["server"] == true { "server demote" } else { "node remove --force" };
-        text +=
-            &format!("\nThe cluster loses its quorum without {name}: run `phalanx {first} {name}` on a server first.");
+        return Ok(Some(format!("{name} is the only running voter, so its cluster stops")));
     }
-    text
+    if left * 2 <= voters.len() {
+        let first = if status["server"] == true { "server demote" } else { "node remove --force" };
+        return Err(format!(
+            "the cluster loses its quorum without {name}; first run `phalanx {first} {name}` on a server"
+        ));
+    }
+    Ok(None)
 }
 
 fn confirm() -> Result<(), CliError> {
@@ -275,15 +294,17 @@ mod tests {
     }
 
     #[test]
-    fn the_question_warns_of_a_lost_quorum() {
+    fn a_node_that_the_quorum_needs_is_refused() {
         let asked = |is_server: bool, votes: &[&str]| {
             let status =
                 json!({"name": "a", "server": is_server, "store": {"votes": votes}, "links": {"downTo": ["x"]}});
-            consequences(Path::new("/d"), &status, false)
+            quorum_without(&status)
         };
-        assert!(asked(true, &["a"]).contains("only running server"));
-        assert!(asked(true, &["a", "b"]).contains("demote a") && asked(true, &["a", "b", "x"]).contains("demote a"));
-        assert!(asked(false, &["a", "b"]).contains("remove --force a"), "a witness cannot be demoted");
-        assert_eq!(asked(true, &["a", "b", "c"]), asked(true, &["b"]));
+        let refused = |is_server: bool, votes: &[&str]| asked(is_server, votes).expect_err("refused");
+        assert!(asked(true, &["a"]).expect("allowed").expect("a warning").contains("only running voter"));
+        assert!(refused(true, &["a", "b"]).contains("demote a"));
+        assert!(refused(true, &["a", "b", "x"]).contains("demote a"));
+        assert!(refused(false, &["a", "b"]).contains("remove --force a"), "a witness cannot be demoted");
+        assert_eq!((asked(true, &["a", "b", "c"]), asked(true, &["b"])), (Ok(None), Ok(None)));
     }
 }
