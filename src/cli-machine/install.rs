@@ -33,8 +33,8 @@ use crate::{doctor, systemd};
 
 /// Where a handwritten unit is kept.
 pub(crate) const SAVED_UNIT: &str = "/etc/phalanx/phalanx.service.saved";
-/// Where the environment of a handwritten unit continues to apply.
-pub(crate) const ENVIRONMENT_FILE: &str = "/etc/systemd/system/phalanx.service.d/environment.conf";
+/// Where the environment of a handwritten unit continues to apply. It sorts first, so other drop-in files still win.
+pub(crate) const ENVIRONMENT_FILE: &str = "/etc/systemd/system/phalanx.service.d/00-saved-environment.conf";
 /// The interval between checks of a starting node.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -152,7 +152,10 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
         Err(Failure::Late(error) | Failure::Broken(error)) => {
             match undo(changes, installed.is_some(), pid.is_some()).await {
                 Ok(()) if installed.is_some() => warn("restored the previous installation"),
-                Ok(()) if is_member => warn(&format!("removed the service, and kept {}", node.dir.0.display())),
+                Ok(()) if is_member => warn(&format!(
+                    "removed the service, and kept {}. The node is still a member of its cluster: fix the cause and repeat this command, or run `phalanx node remove` on another server",
+                    node.dir.0.display()
+                )),
                 Ok(()) => {
                     if !had_dir {
                         let _ = std::fs::remove_dir_all(&node.dir.0);
@@ -282,6 +285,9 @@ fn report(node: &Node, status: &Value, is_changed: bool, global: &Global) -> Res
     println(&format!("{role} {name} of cluster {cluster} is Ready{unchanged}"))?;
     if node.identity.is_some() {
         return Ok(());
+    }
+    if node.token.is_none() {
+        println("This is a new cluster, because no join token was given.")?;
     }
     println(&format!("\nSettings:  {CONFIG_FILE}\nLogs:      journalctl -u phalanx"))?;
     if node.member_role() != TokenRole::Server {

@@ -16,6 +16,7 @@ use phalanx_cluster::layout::NodeDir;
 use phalanx_node::ShutdownGrace;
 use phalanx_node::volumes::remove_tree;
 use phalanx_runtime::proc;
+use phalanx_sys::files::remove_unfinished;
 use serde_json::Value;
 
 use crate::config::DIR;
@@ -52,6 +53,8 @@ const DATA: [&str; 18] = [
     "warm-images.json",
     "node.json",
 ];
+/// Exists if `install.sh` has installed the binary, which then stays, like that of a package.
+const RELEASE_DOCS: &str = "/usr/local/share/doc/phalanx";
 const KUBELET_SOCKET: &str = "/var/lib/kubelet/device-plugins/kubelet.sock";
 /// Directories that are removed if they are empty, children first.
 const DIRECTORIES: [&str; 10] = [
@@ -96,7 +99,7 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
     let name = dir.known().ok().flatten().map(|identity| identity.member.name);
     let is_node = dir.node_file().exists();
     if installed.is_none() && !is_node && !Path::new(CONFIG_FILE).exists() {
-        return println("no node is installed on this machine");
+        return println(&format!("no node is installed on this machine, and {} has no data of one", dir.0.display()));
     }
     let status = node::status(&dir).await.unwrap_or_default();
     if !status.is_null() && status["pid"].as_u64() != systemd::main_pid().await.map(u64::from) {
@@ -229,7 +232,11 @@ fn confirm() -> Result<(), CliError> {
 fn remove_entries(dir: &Path, deletes_data: bool) -> Result<(), CliError> {
     STATE.iter().try_for_each(|name| remove(&dir.join(name)))?;
     if deletes_data {
-        let is_rotated = |name: &str| name.starts_with("audit-") && name.ends_with(".log");
+        // They may hold keys.
+        remove_unfinished(dir);
+        // Rotated audit logs, and the stores that `phalanx recover` has replaced.
+        let is_rotated =
+            |name: &str| name.starts_with("store.before-") || (name.starts_with("audit-") && name.ends_with(".log"));
         let names = std::fs::read_dir(dir)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let rotated: Vec<String> = names.filter(|name| is_rotated(name)).collect();
         rotated.iter().map(String::as_str).chain(DATA).try_for_each(|name| remove(&dir.join(name)))?;
@@ -243,11 +250,13 @@ fn remove_entries(dir: &Path, deletes_data: bool) -> Result<(), CliError> {
 fn remove_files(installed: Option<&Installed>) -> Result<(), CliError> {
     let is_abandoned = std::os::unix::net::UnixStream::connect(KUBELET_SOCKET)
         .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
-    let is_copied = installed.is_some_and(|installed| installed.binary == Path::new(BINARY));
-    let had_unit = Path::new(SAVED_UNIT).exists();
-    let optional = [(KUBELET_SOCKET, is_abandoned), (ENVIRONMENT_FILE, had_unit), (BINARY, is_copied)];
+    let is_copied =
+        installed.is_some_and(|installed| installed.binary == Path::new(BINARY)) && !Path::new(RELEASE_DOCS).exists();
+    let optional = [(KUBELET_SOCKET, is_abandoned), (BINARY, is_copied)];
     let optional = optional.into_iter().filter_map(|(file, is_ours)| is_ours.then_some(file));
-    let files = [JOIN_FILE, SAVED_UNIT, SHUTDOWN_UNIT_FILE, UNIT_FILE, CONFIG_FILE].into_iter().chain(optional);
+    let files = [JOIN_FILE, SAVED_UNIT, ENVIRONMENT_FILE, SHUTDOWN_UNIT_FILE, UNIT_FILE, CONFIG_FILE]
+        .into_iter()
+        .chain(optional);
     files.map(Path::new).try_for_each(remove)?;
     for directory in DIRECTORIES {
         let _ = std::fs::remove_dir(directory);
@@ -290,6 +299,9 @@ mod tests {
             names
         };
         assert_eq!(left(false), ["audit-1.log", "backups", "encryption.yaml", "node.json", "photos", "store"]);
+        for file in ["store.before-1", "pod-encryption.json.1-0.tmp"] {
+            std::fs::write(place.path().join(file), "").expect("written");
+        }
         assert_eq!(left(true), ["backups", "encryption.yaml", "photos"]);
     }
 

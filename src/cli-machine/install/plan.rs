@@ -47,7 +47,9 @@ pub(super) fn check(node: &Node, machine: &Machine) -> Result<(), String> {
     };
     let (name, had) = (&identity.member.name, identity.member.role());
     let owner = format!("{dir} belongs to {} {name} of cluster {}", role_name(had), identity.cluster);
-    let start_over = "run `phalanx uninstall --delete-data` first";
+    // Without a unit, `uninstall` looks only in the default directory.
+    let flag = if machine.installed_in.is_some() { String::new() } else { format!(" --dir {dir}") };
+    let start_over = format!("run `phalanx uninstall --delete-data{flag}` first");
     if had != role {
         return Err(format!(
             "{owner}, and a node cannot change its role; to install a new {}, {start_over}",
@@ -134,6 +136,7 @@ mod tests {
             (node(Role::Server, "witness: true"), Machine::default(), Some("--role witness")),
             (agent_a(agent()), installed("/e"), None),
             (agent_a(server()), installed("/d"), Some("cannot change its role")),
+            (agent_a(server()), Machine::default(), Some("--delete-data --dir /d")),
             (agent_a(node(Role::Agent, "name: b")), installed("/d"), Some("cannot change its name")),
             (agent_a(joining(agent())), trusting("root"), None),
             (agent_a(joining(agent())), trusting("other"), Some("another cluster")),
