@@ -122,9 +122,14 @@ impl Global {
 
     /// The directory of the cluster.
     pub fn directory(&self) -> PathBuf {
-        let chosen = self.directory_or(self.around_kubeconfig());
+        let chosen = self.directory_without_installed();
         let is_named = self.dir.is_some() || std::env::var_os("PHALANX_DIR").is_some_and(|dir| !dir.is_empty());
         if is_named || chosen.exists() { chosen } else { installed::directory().unwrap_or(chosen) }
+    }
+
+    /// Like [`Self::directory`], but does not default to that of the installed node.
+    pub fn directory_without_installed(&self) -> PathBuf {
+        self.directory_or(self.around_kubeconfig())
     }
 
     /// Returns the directory for `up`. The kubeconfig's directory is used only if it holds a cluster created by `up`.

@@ -40,6 +40,14 @@ pub async fn run(args: DownArgs, global: &Global) -> Result<(), CliError> {
         Ok(cluster) => cluster,
         Err(error) => match (LocalCluster::unfinished(&dir), Ended::find(&dir)) {
             (Some(cluster), _) => cluster,
+            // A forgotten --dir must not kill the containers of an installed node that is restarting.
+            (None, Some(node)) if dir != global.directory_without_installed() => {
+                return Err(CliError::new(format!(
+                    "there is no local cluster; to kill the containers of the installed node {}, pass --dir {}",
+                    node.name(),
+                    dir.display()
+                )));
+            }
             (None, Some(node)) => {
                 if !global.json() {
                     warn(&format!("{} is not running; cleaning up what it left on this machine", node.name()));
