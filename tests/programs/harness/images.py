@@ -21,7 +21,7 @@ LIBC = ["dl", "m", "pthread", "resolv", "rt", "util"]
 OCI = "application/vnd.oci.image"
 
 
-def assemble(layout: Path, packages: Sequence[Package], files: dict[str, str]) -> None:
+def assemble(layout: Path, packages: Sequence[Package], files: dict[str, str], command: str = "sh") -> None:
     """Writes an OCI layout. Conda environments are not relocatable, so they keep their paths."""
     blobs = layout / "blobs/sha256"
     blobs.mkdir(parents=True)
@@ -42,7 +42,7 @@ def assemble(layout: Path, packages: Sequence[Package], files: dict[str, str]) -
     config = {
         "os": "linux",
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
-        "config": {"Env": ["PATH=" + ":".join([*path, "/usr/sbin:/usr/bin:/sbin:/bin"])], "Cmd": ["sh"]},
+        "config": {"Env": ["PATH=" + ":".join([*path, "/usr/sbin:/usr/bin:/sbin:/bin"])], "Cmd": [command]},
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
     }
     manifest = {"schemaVersion": 2, "config": blob("config.v1+json", config), "layers": [layer]}

@@ -1,0 +1,67 @@
+"""Follows docs/production.md from step 3: writes its files and runs its commands, against machines with systemd and sshd.
+
+Without WireGuard in the kernel, the setting that needs it is left out.
+"""
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+from harness import Machine, http, run, wait
+from harness.hosts import ROOT, Hosts
+from harness.images import assemble
+
+NEEDS = [ROOT]
+PAGE = Path(__file__).resolve().parents[2] / "docs/production.md"
+
+
+def check(machine: Machine) -> str:
+    page = PAGE.read_text().partition("\n## 3. ")[2]
+    # The machines share one disk, which may be nearly full.
+    page = page.replace("\nsettings:\n", "\nsettings:\n  eviction-hard: nodefs.available<1Gi\n")
+    has_wireguard = subprocess.run(["ip", "link", "add", "wg", "type", "wireguard"], capture_output=True).returncode == 0
+    if not has_wireguard:
+        page = page.replace("  encrypt-pod-traffic: true\n", "")
+        page = page.replace("\nphalanx check\n", "\nphalanx check --skip encryption-in-transit\n")
+    script = "docker() { tar -C image -c .; }\n"
+    for language, text in re.findall(r"^```(\w+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
+        script += text if language == "sh" else f"cat >{text.split()[1]} <<'END'\n{text}END\n"
+    write_release(machine.phalanx)
+    write_image()
+    with Hosts(machine) as hosts:
+        machines = hosts.boot("s1", "s2", "s3", "a1")
+        shutil.copy(hosts.ssh_config, "/etc/ssh/ssh_config")
+        Path("bin").mkdir()
+        Path("bin/phalanx").symlink_to(machine.phalanx)
+        variables = os.environ | {"PATH": f"{machine.work}/bin:{os.environ['PATH']}"}
+        subprocess.run(["sh", "-exc", script], env=variables, stdin=subprocess.DEVNULL, check=True)
+
+        for host in machines[:3]:
+            host.cut_power()
+            wait("a write", lambda: run("kubectl", "--kubeconfig=prod.kubeconfig", "create", "namespace", host.name))
+            wait("an answer", lambda: http(f"http://{machines[3].address}/") == "answer")
+            host.power_on()
+            wait("all nodes", lambda: host.run("phalanx doctor"))
+    return "with WireGuard" if has_wireguard else "without WireGuard, which this kernel lacks"
+
+
+def write_release(binary: Path) -> None:
+    stem = f"phalanx-{run(binary, '--version').split()[1]}-linux-{os.uname().machine}"
+    tarball = Path(f"dist/{stem}.tar.gz")
+    tarball.parent.mkdir()
+    with tarfile.open(tarball, "w:gz", compresslevel=0) as archive:
+        archive.add(binary, f"{stem}/bin/phalanx")
+    Path("dist/SHA256SUMS").write_text(f"{hashlib.sha256(tarball.read_bytes()).hexdigest()}  {tarball.name}\n")
+
+
+def write_image() -> None:
+    files = {"/www/index.html": "answer", "/serve": "#!/bin/sh\nexec httpd -f -p 8080 -h /www\n"}
+    assemble(Path("image"), [], files, command="/serve")
+    index = json.loads(Path("image/index.json").read_text())
+    index["manifests"][0]["annotations"] = {"io.containerd.image.name": "registry.example/web:1"}
+    Path("image/index.json").write_text(json.dumps(index))
