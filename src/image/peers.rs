@@ -3,7 +3,7 @@
 //! ```text
 //! loaded into the cluster   the catalog names the manifest; everything comes from peers
 //! in a registry             the registry resolves the name with the pod's credentials; layers come from peers first
-//! registry is down          a peer resolves the name, if the image is public and the image policy needs no attachments
+//! registry is down          a server resolves the name, if the image is public and the policy needs no attachments
 //! ```
 //! Peers are not trusted with content: every blob is verified against its digest. The network and its authorization are
 //! behind [`Peers`]. Called by `service`, `pull` and `warm`.
@@ -52,7 +52,7 @@ pub trait Peers: Send + Sync + 'static {
     /// Whether this machine is connected to no other server.
     fn is_cut_off(&self) -> bool;
 
-    /// Asks `node`, or else any peer, which image has this name.
+    /// Asks `node`, or else the servers, which image has this name. It is public only if a server says so.
     async fn resolve(&self, name: &str, node: Option<&str>) -> Option<Held>;
 
     /// Returns a peer that has this blob of the image's repository and is not in `except`.

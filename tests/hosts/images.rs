@@ -104,7 +104,11 @@ fn a_successor_is_kept_warm_and_peers_stand_in_for_the_registry() {
     let (layout, digest) = build(&world, "v1");
     let registry = serve(&world, &layout, &digest);
     let labels = json!({"app": "app"});
-    let template = json!({"metadata": {"labels": labels}, "spec": spec(IMAGE, "IfNotPresent")});
+    let mut template = json!({"metadata": {"labels": labels}, "spec": spec(IMAGE, "IfNotPresent")});
+    // Only a server is trusted to say what a tag means.
+    let server = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["h1"]}]});
+    template["spec"]["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
+        json!([{"weight": 100, "preference": server}]);
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "app"},
         "spec": {"selector": {"matchLabels": labels}, "template": template},

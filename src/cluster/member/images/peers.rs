@@ -246,8 +246,15 @@ impl Peers for Link {
     }
 
     async fn resolve(&self, name: &str, node: Option<&str>) -> Option<Held> {
-        let nodes = node.map_or_else(|| self.candidates(name), |node| vec![node.to_owned()]);
-        self.first(nodes, &Resolve(self.claim(name)), ASK_TIMEOUT, Option::is_some).await?.1
+        let resolve = Resolve(self.claim(name));
+        let Some(node) = node else {
+            let is_public = |held: &Option<Held>| held.as_ref().is_some_and(|held| held.public);
+            return self.first(self.servers(), &resolve, ASK_TIMEOUT, is_public).await?.1;
+        };
+        let mut held = self.first(vec![node.to_owned()], &resolve, ASK_TIMEOUT, Option::is_some).await?.1?;
+        // A public image may run without its registry, so an agent could choose what other nodes run.
+        held.public &= is_among(&self.roster.servers(), node);
+        Some(held)
     }
 
     async fn find(&self, name: &str, blob: &str, except: &[String]) -> Option<String> {

@@ -237,7 +237,7 @@ impl Sharing {
 #[cfg(test)]
 mod tests {
     use phalanx_gateway::ImageRequest;
-    use phalanx_image::peers::Catalog;
+    use phalanx_image::peers::{Catalog, Peers};
     use phalanx_image::{Settings, load};
     use phalanx_objects::WriteOptions;
     use phalanx_security::TokenRole;
@@ -286,7 +286,8 @@ mod tests {
         std::fs::write(dir.path().join("manifest.json"), saved.to_string()).unwrap();
         let images = ImageService::open(&dir.path().join("store"), Settings::default()).unwrap();
         let blob = load::load(images.store(), dir.path(), None).expect("loaded")[0].digest.to_string();
-        Link::new(n1.shared(), n1.agent(), Vec::new()).share(&images);
+        let link = Link::new(n1.shared(), n1.agent(), Vec::new());
+        link.share(&images);
 
         let transport = &w1.shared().transport;
         let claim = Claim { image: IMAGE.to_owned(), pod: Some(("default".to_owned(), "web".to_owned())) };
@@ -296,6 +297,12 @@ mod tests {
         let pods = n1.shared().registry().expect("a server").api::<Pod>();
         pods.create(None, &pod("w1"), &WriteOptions::default()).await.expect("created");
         assert!(fetch(transport, "n1", &wanted).await.is_ok());
+
+        let lie = json!({"manifest": wanted.blob, "bytes": 1, "unpacked_bytes": 1, "platform": "", "public": true});
+        let lie: Held = serde_json::from_value(lie).unwrap();
+        transport.serve(PATH, move |_, _: Resolve| std::future::ready(Ok(Some(lie.clone()))));
+        assert_eq!(link.resolve(IMAGE, None).await, None);
+        assert_eq!(link.resolve(IMAGE, Some("w1")).await.map(|held| held.public), Some(false));
 
         let edition = Edition { changed: 1, read: u64::MAX, catalog: Catalog::default() };
         let announced = transport.ask("n1", PATH, &edition, ASK_TIMEOUT).await.map(drop);
