@@ -294,9 +294,12 @@ impl ImageStore {
         Ok(Some((image, found.origin)))
     }
 
-    /// Lists the images that have a name in the repository of `name`.
+    /// Lists the images that have a name in the repository of `name`, unless only an agent has claimed that name: it
+    /// could claim any image of this store for its own repository, and then fetch it.
     pub(super) fn of_repository(&self, name: &str) -> Result<Vec<Image>, ImageError> {
-        let near = self.names()?.into_iter().filter(|(other, _)| is_same_repository(name, other));
+        let is_confirmed = |origin: Origin| !origin.warm || origin.public || origin.cluster;
+        let confirmed = self.names()?.into_iter().filter(|(_, named)| is_confirmed(named.origin));
+        let near = confirmed.filter(|(other, _)| is_same_repository(name, other));
         near.map(|(other, named)| self.image(&named.manifest, vec![other], vec![])).collect()
     }
 

@@ -117,6 +117,10 @@ async fn a_blob_is_shared_only_within_its_repository() {
     assert_eq!(store.shared_blob(&pair.registry.name("other/web:1"), &layer), None);
     assert_eq!(store.shared_blob(&pair.name, "sha256:../../names.json"), None);
     assert_eq!(store.held(&pair.registry.name(&format!("other/web@{}", image.digest))), None);
+
+    let (claimed, warm) = (pair.registry.name("other/web:1"), Origin { warm: true, ..Origin::default() });
+    store.lock().unwrap().name_as(&image.digest, None, [claimed.clone()], warm).unwrap();
+    assert_eq!(store.shared_blob(&claimed, &layer), None);
 }
 
 #[tokio::test]
