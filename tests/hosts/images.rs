@@ -58,7 +58,7 @@ fn a_loaded_image_reaches_a_new_node_after_its_server_is_lost() {
         assert!(said.contains("Forbidden"), "{said}");
     }
     let said = image(&world, 2, &["load", &first]);
-    assert!(said.starts_with("docker.io/library/app:latest loaded into the cluster\n"), "{said}");
+    assert!(said.starts_with("docker.io/library/app:latest loaded into the cluster at https://"), "{said}");
     assert!(!said.contains("warning") && !laptop.exists(), "{said}");
 
     let token = world.phalanx(0, &["token", "create"]);

@@ -22,15 +22,19 @@ const PIECE_BYTES: u64 = 2 << 20;
 
 /// Whether the flags and the environment select a cluster, and not the directory of a node or of `phalanx up`.
 pub(super) fn is_selected(global: &Global) -> bool {
+    if global.context.is_some() || global.reach.names_server() {
+        return true;
+    }
     let is_set = |variable: &str| std::env::var_os(variable).is_some_and(|value| !value.is_empty());
     let by_variable = is_set("KUBECONFIG") && global.dir.is_none() && !is_set("PHALANX_DIR");
-    let is_named = by_variable || global.kubeconfig.is_some() || global.context.is_some();
+    let is_named = by_variable || global.kubeconfig.is_some();
     selects(&global.directory(), &global.kubeconfigs(), is_named)
 }
 
 fn selects(dir: &Path, kubeconfigs: &[PathBuf], is_named: bool) -> bool {
     if !is_named {
-        return !has_nodes(dir) && kubeconfigs.iter().any(|file| file.exists());
+        // With `$PHALANX_DIR`, these may be the files of `$KUBECONFIG`, which belong to another cluster.
+        return !has_nodes(dir) && matches!(kubeconfigs, [file] if *file == dir.join("kubeconfig") && file.exists());
     }
     // The nodes of `phalanx up` share the store in its directory.
     let own = dir.join("kubeconfig").canonicalize().ok().filter(|_| ClusterDir(dir.into()).cluster_file().exists());
@@ -101,14 +105,16 @@ async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Resu
     for warning in texts(&loaded["warnings"]) {
         warn(&format!("warning: {warning}"));
     }
-    texts(&loaded["names"]).try_for_each(|name| print(&format!("{name} loaded into the cluster\n")))
+    texts(&loaded["names"])
+        .try_for_each(|name| print(&format!("{name} loaded into the cluster at {}\n", client.server)))
 }
 
 async fn remove(client: &ApiClient, images: &[String]) -> Result<(), CliError> {
     for image in images {
         let at = format!("{PATH}{}", query(&[("name", image)]));
         let removed = client.request("DELETE", &at, JSON, Payload::default()).await?;
-        texts(&removed["names"]).try_for_each(|name| print(&format!("{name} removed from the cluster\n")))?;
+        texts(&removed["names"])
+            .try_for_each(|name| print(&format!("{name} removed from the cluster at {}\n", client.server)))?;
     }
     Ok(())
 }
@@ -160,6 +166,7 @@ mod tests {
             (&node, &node, true, true),
             (&laptop, &laptop, false, true),
             (&empty, &laptop, true, true),
+            (&empty, &laptop, false, false),
             (&empty, &empty, false, false),
         ] {
             assert_eq!(selects(dir, &[of.join("kubeconfig")], is_named), expected, "{dir:?} {of:?} {is_named}");
