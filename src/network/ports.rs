@@ -115,7 +115,7 @@ impl ServicePorts {
             for port in ports_at(key, service, &slices, at) {
                 let name = port.name.clone();
                 let rank = (age, name.clone());
-                for (claim, basis) in claims(&port) {
+                for (claim, basis) in claims(&port, service.spec.as_ref().is_some_and(is_on_nodes)) {
                     let holders = self.claims.entry(claim).or_default();
                     concerned.extend(holders.iter().map(|(_, (_, name))| name.clone()));
                     holders.insert((basis, rank.clone()));
@@ -150,9 +150,9 @@ impl ServicePorts {
     fn withdraw(&mut self, name: &str, concerned: &mut BTreeSet<String>) {
         concerned.insert(name.to_owned());
         let Some((rank, port)) = self.wanted.remove(name) else { return };
-        for (claim, basis) in claims(&port) {
+        for (claim, _) in claims(&port, false) {
             let Some(holders) = self.claims.get_mut(&claim) else { continue };
-            holders.remove(&(basis, rank.clone()));
+            holders.retain(|(_, holder)| *holder != rank);
             concerned.extend(holders.iter().map(|(_, (_, name))| name.clone()));
             if holders.is_empty() {
                 self.claims.remove(&claim);
@@ -173,12 +173,16 @@ impl ServicePorts {
     }
 }
 
-fn claims(port: &ServicePort) -> impl Iterator<Item = (Claim, Basis)> + '_ {
+fn is_on_nodes(spec: &ServiceSpec) -> bool {
+    spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.as_deref() == Some(ON_NODES_CLASS)
+}
+
+fn claims(port: &ServicePort, on_nodes: bool) -> impl Iterator<Item = (Claim, Basis)> + '_ {
     let cluster = port.cluster_ips.iter().map(|ip| (*ip, Basis::Allocated));
     let addresses = cluster.chain(port.external_ips.iter().map(|ip| (*ip, Basis::External)));
     let addresses = addresses.map(|(ip, basis)| (Claim::Address(ip, port.protocol, port.port), basis));
     // A Service that publishes its own port number must not take it from one to which it was allocated.
-    let basis = if port.node_port == Some(port.port) { Basis::External } else { Basis::Allocated };
+    let basis = if on_nodes && port.node_port == Some(port.port) { Basis::External } else { Basis::Allocated };
     addresses.chain(port.node_port.map(|of| (Claim::Node(port.protocol, of), basis)))
 }
 
@@ -217,7 +221,6 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     external_ips.retain(|ip| !cluster_ips.contains(ip));
     tidy(&mut external_ips);
     let exposed = kind != "ClusterIP";
-    let is_on_nodes = kind == "LoadBalancer" && spec.load_balancer_class.as_deref() == Some(ON_NODES_CLASS);
     let mut source_ranges: Vec<IpNet> = parsed(spec.load_balancer_source_ranges.iter().flatten());
     tidy(&mut source_ranges);
     let external_local =
@@ -227,7 +230,7 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     let mut ports = Vec::new();
     for port in spec.ports.iter().flatten() {
         let Some((leading, near)) = leading(key, spec, port, &slices, at) else { continue };
-        let on_nodes = number(port.port).filter(|number| is_on_nodes && !NODES_OWN_PORTS.contains(number));
+        let on_nodes = number(port.port).filter(|number| is_on_nodes(spec) && !NODES_OWN_PORTS.contains(number));
         let mut port = ServicePort {
             cluster_ips: cluster_ips.clone(),
             external_ips: external_ips.clone(),

@@ -244,3 +244,14 @@ fn the_nodes_class_publishes_a_services_own_ports_but_not_those_of_the_node() {
     assert_eq!(published(ON_NODES_CLASS, 22), None);
     assert_eq!(published("example.org/other", 8080), None);
 }
+
+#[test]
+fn the_nodes_class_does_not_take_an_allocated_node_port() {
+    let ports = json!([{"port": 30_080}]);
+    let first = json!({
+        "type": "LoadBalancer", "loadBalancerClass": ON_NODES_CLASS, "clusterIP": "10.96.0.21", "ports": ports,
+    });
+    let allocated = web(json!({"type": "NodePort", "ports": [{"port": 30_080, "nodePort": 30_080}]}));
+    let all = Node::with([service("a", first), allocated]).ports.all();
+    assert_eq!(all.iter().map(|port| port.node_port).collect::<Vec<_>>(), [None, Some(30_080)]);
+}
