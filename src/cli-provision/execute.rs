@@ -198,6 +198,9 @@ impl<'a> Executor<'a> {
     /// The membership ends last, because only a member is found again after an interruption.
     async fn remove(&self, step: &Step, is_alive: bool, uninstall: bool, holds_quorum: bool) -> Result<(), CliError> {
         let (fleet, name) = (self.fleet, step.node.as_str());
+        if is_alive && step.role == Role::Server {
+            self.await_image_copies(name).await?;
+        }
         let (server, status) = self.healthy_cluster().await?;
         let remove = Call::phalanx(&["node", "remove", name, "--force"]);
         if is_alive && step.role != Role::Witness {
@@ -223,6 +226,18 @@ impl<'a> Executor<'a> {
             fleet.call(name, Call::new("uninstall").set("program", &fleet.facts.machines[name].program())).await?;
         }
         fleet.call(&server, remove).await.map(drop)
+    }
+
+    /// Waits until a server that stays has the loaded images, of which `leaving` may have the last copies.
+    async fn await_image_copies(&self, leaving: &str) -> Result<(), CliError> {
+        let staying = self.servers();
+        let is_done = |status: &Status| status.keeps_images(leaving, &staying);
+        match self.fleet.status_when(&staying, self.options.wait(), is_done).await {
+            Some((_, status)) if is_done(&status) => Ok(()),
+            _ => Err(CliError::new(format!(
+                "{leaving} stays in the cluster, because no remaining server is known to have all its loaded images; see `phalanx status`, and repeat the command"
+            ))),
+        }
     }
 
     /// Waits until the nodes that were healthy still are. Returns a server that takes commands, and the status.

@@ -80,7 +80,7 @@ pub struct ApplyOptions {
     /// Do not run `phalanx doctor` on new machines
     #[arg(long)]
     pub skip_checks: bool,
-    /// How long to wait for each drain, and for each workload to become ready
+    /// How long to wait for each drain, for copies of loaded images, and for each workload to become ready
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = limit)]
     pub timeout: u64,
     /// How long a restarted node may take to start before it is rolled back; after 10s, it becomes suspect

@@ -1,4 +1,5 @@
-//! The part of `phalanx status -o json` that planning needs. Every released version prints these fields.
+//! The part of `phalanx status -o json` that planning needs. Every released version prints these fields, except
+//! `imageCopies`.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +25,8 @@ pub struct Member {
     pub is_healthy: bool,
     /// Whether it can never return, as after a restore.
     pub is_cast_out: bool,
+    /// The number of the cluster's loaded images of which it has a copy.
+    pub image_copies: u64,
 }
 
 impl Status {
@@ -41,7 +44,8 @@ impl Status {
             let is_current = status["servers"]["behind"][name].is_null() && !is_in("/servers/stuck");
             let is_healthy = is_alive && node["state"] == "Ready" && node["fenced"] != true && is_current;
             let (votes, is_cast_out) = (is_in("/servers/voters"), node["castOut"] == true);
-            (name.to_owned(), Member { role, votes, is_alive, is_healthy, is_cast_out })
+            let image_copies = node["imageCopies"].as_u64().unwrap_or(0);
+            (name.to_owned(), Member { role, votes, is_alive, is_healthy, is_cast_out, image_copies })
         };
         let leader = status["leader"].as_str()?.to_owned();
         Some(Self { leader, members: list_at(status, "/nodes").iter().map(member).collect() })
@@ -50,6 +54,12 @@ impl Status {
     /// Returns whether `name` is a healthy member.
     pub fn is_healthy(&self, name: &str) -> bool {
         self.members.get(name).is_some_and(|member| member.is_healthy)
+    }
+
+    /// Returns whether one of the `staying` servers has as many loaded images as `leaving`.
+    pub fn keeps_images(&self, leaving: &str, staying: &[String]) -> bool {
+        let copies = |name: &str| self.members.get(name).map_or(0, |member| member.image_copies);
+        staying.iter().any(|name| copies(name) >= copies(leaving))
     }
 }
 
@@ -69,5 +79,14 @@ mod tests {
         assert_eq!(["a", "b", "c", "d", "e"].map(|name| status.is_healthy(name)), [true, false, false, false, false]);
         answer["leader"] = Value::Null;
         assert!(Status::of(&answer).is_none());
+    }
+
+    #[test]
+    fn a_server_may_leave_once_another_has_its_loaded_images() {
+        let node = |name: &str, copies: Option<u64>| json!({"name": name, "imageCopies": copies});
+        let nodes = [node("a", Some(2)), node("b", Some(1)), node("c", Some(2)), node("old", None)];
+        let status = Status::of(&json!({"leader": "a", "nodes": nodes})).expect("a leader");
+        assert!(!status.keeps_images("a", &["b".into(), "old".into()]));
+        assert!(status.keeps_images("a", &["b".into(), "c".into()]) && status.keeps_images("old", &["b".into()]));
     }
 }

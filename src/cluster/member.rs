@@ -30,7 +30,7 @@ pub mod witness;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -171,6 +171,8 @@ pub struct Shared {
     pub(super) pod_encryption: Arc<Mutex<Vec<String>>>,
     /// Whether `phalanx shutdown` has terminated the pods. The node accepts no new ones until its next start.
     pub(super) shut_down: Arc<AtomicBool>,
+    /// On a server, the number of the cluster's loaded images of which it has a copy.
+    pub(super) image_copies: Arc<AtomicUsize>,
 }
 
 impl Member {

@@ -312,6 +312,15 @@ impl ImageService {
         blocking(move || if store.is_loaded(&digest) { Ok(()) } else { store.lock()?.mark_loaded(&digest) }).await
     }
 
+    /// Lists the images of a catalog that still need [`ImageService::hold`].
+    ///
+    /// # Errors
+    /// [`ImageError::Io`]; [`ImageError::Damaged`].
+    pub async fn missing(&self, catalog: Arc<Catalog>) -> Result<BTreeMap<String, Held>, ImageError> {
+        let store = self.store().clone();
+        blocking(move || store.missing(&catalog)).await
+    }
+
     /// Removes this machine's copies of the images that were removed from the cluster, unless they are in use.
     ///
     /// # Errors

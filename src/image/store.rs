@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use super::layers::stack;
-use super::peers::is_same_repository;
+use super::peers::{Catalog, Held, is_same_repository};
 use super::platform::configuration;
 use super::policy::Attached;
 use super::providers::Cache;
@@ -103,6 +103,13 @@ struct Named {
     /// Earlier versions ignore and drop this.
     #[serde(default)]
     origin: Origin,
+}
+
+fn look_up<'a>(names: &'a Names, full_name: &str) -> Option<&'a Named> {
+    names.get(full_name).or_else(|| {
+        let pin = pinned(full_name)?;
+        names.values().find(|named| named.manifest == pin || named.index.as_ref() == Some(&pin))
+    })
 }
 
 /// How an image got its name.
@@ -278,11 +285,7 @@ impl ImageStore {
     /// Like [`ImageStore::named`], with the origin of the name.
     pub(super) fn with_origin(&self, full_name: &str) -> Result<Option<(Image, Origin)>, ImageError> {
         let names = self.names()?;
-        let pin = pinned(full_name);
-        let is_pinned = |named: &&Named| {
-            pin.as_ref().is_some_and(|pin| named.manifest == *pin || named.index.as_ref() == Some(pin))
-        };
-        let Some(found) = names.get(full_name).or_else(|| names.values().find(is_pinned)) else { return Ok(None) };
+        let Some(found) = look_up(&names, full_name) else { return Ok(None) };
         let same = || names.iter().filter(|(_, named)| named.manifest == found.manifest);
         let mut indexes: Vec<Digest> = vec![];
         for index in same().filter_map(|(_, named)| named.index.clone()) {
@@ -301,6 +304,16 @@ impl ImageStore {
         let confirmed = self.names()?.into_iter().filter(|(_, named)| is_confirmed(named.origin));
         let near = confirmed.filter(|(other, _)| is_same_repository(name, other));
         near.map(|(other, named)| self.image(&named.manifest, vec![other], vec![])).collect()
+    }
+
+    /// Lists the images of a catalog of which this store has no permanent copy.
+    pub(super) fn missing(&self, catalog: &Catalog) -> Result<BTreeMap<String, Held>, ImageError> {
+        let (names, mut missing) = (self.names()?, catalog.images.clone());
+        let is_kept = |named: &Named| named.origin.cluster && !named.origin.warm && self.is_loaded(&named.manifest);
+        missing.retain(|name, held| {
+            !look_up(&names, name).is_some_and(|named| named.manifest == held.manifest && is_kept(named))
+        });
+        Ok(missing)
     }
 
     /// Lists the images that are here only because a pod may move to this machine.

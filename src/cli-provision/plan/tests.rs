@@ -45,7 +45,7 @@ fn cluster(names: &str) -> Facts {
         machine.files = machine.wanted_files(&file, host, HELP).expect("files");
         facts.machines.insert(host.name.clone(), machine);
         let (role, votes) = (host.role, host.role != Role::Agent);
-        let member = Member { role, votes, is_alive: true, is_healthy: true, is_cast_out: false };
+        let member = Member { role, votes, is_alive: true, is_healthy: true, is_cast_out: false, image_copies: 0 };
         status.members.insert(host.name.clone(), member);
     }
     Facts { status: Some(status), has_kubeconfig: true, ..facts }

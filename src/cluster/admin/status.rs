@@ -71,6 +71,7 @@ impl NodeAnswer {
 /// - `podsWait`: why no new pods are scheduled on the node.
 /// - `podsPlain`: why its pods run as plain processes although they should be isolated.
 /// - `podNetwork`: why pod traffic between it and other nodes fails.
+/// - `imageCopies`: on a server, the number of the cluster's loaded images of which it has a copy.
 /// - `shutDown`: whether its pods were shut down permanently and it accepts no new ones.
 /// - `keptOut`: why the other members reject it.
 pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) -> bool) -> Value {
@@ -132,6 +133,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "podsWait": field("podsWait"),
                 "podsPlain": field("podsPlain"),
                 "podNetwork": field("podNetwork"),
+                "imageCopies": field("imageCopies"),
                 "shutDown": field("shutDown"),
                 "keptOut": field("keptOut"),
                 "castOut": is_cast_out(&node.name),
@@ -279,6 +281,11 @@ pub fn advice(status: &Value) -> Vec<String> {
             "no new pods are scheduled on {shut_down} after `phalanx shutdown`: power off the machine, or restart the node to undo the shutdown"
         ));
     }
+    let most = nodes().filter_map(|node| node["imageCopies"].as_u64()).max().unwrap_or(0);
+    lines.extend(nodes().filter_map(|node| {
+        let (name, copies) = (node["name"].as_str()?, node["imageCopies"].as_u64().filter(|copies| *copies < most)?);
+        Some(format!("{name} has only {copies} of {most} loaded images; if that does not change, its log says why"))
+    }));
     lines.extend(status["neverConnected"].as_str().map(str::to_owned));
     let virtual_ip = status["virtualIp"]["problems"].as_array().into_iter().flatten();
     lines.extend(virtual_ip.filter_map(Value::as_str).map(str::to_owned));
@@ -506,5 +513,12 @@ mod tests {
         let copy = json!({"nodes": [{"name": "n1", "keptOut": "an older copy"}, {"name": "n2", "keptOut": null}]});
         assert_eq!(advice(&copy), ["n1 is kept out of the cluster: an older copy"]);
         assert_eq!((&rows[0]["cutOff"], &rows[3]["cutOff"]), (&json!(true), &Value::Null));
+    }
+
+    #[test]
+    fn a_server_that_lacks_loaded_images_is_named() {
+        let node = |name: &str, copies: Option<u64>| json!({"name": name, "imageCopies": copies});
+        let lines = advice(&json!({"nodes": [node("n1", Some(2)), node("n2", Some(1)), node("w1", None)]}));
+        assert!(matches!(&lines[..], [line] if line.starts_with("n2 has only 1 of 2 loaded images")), "{lines:?}");
     }
 }

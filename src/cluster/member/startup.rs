@@ -76,6 +76,7 @@ impl Startup {
             pod_network: Arc::default(),
             pod_encryption: Arc::default(),
             shut_down: Arc::default(),
+            image_copies: Arc::default(),
         };
         Ok((shared, removal_watcher))
     }

@@ -11,6 +11,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use k8s_openapi::api::core::v1::Pod;
 use phalanx_actors::ChildSpec;
 use phalanx_gateway::ImageRequest;
 use phalanx_image::peers::{Catalog, Held};
-use phalanx_image::{Disk, ImageService, full_name, load};
+use phalanx_image::{Disk, ImageError, ImageService, full_name, load};
 use phalanx_store::{Consistency, Store, Txn};
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_transport::{AskError, Remote};
@@ -28,7 +29,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::peers::{ASK_TIMEOUT, Edition, Latest, Link};
+use super::peers::{ASK_TIMEOUT, Edition, Known, Latest, Link};
 use super::sharing::uses;
 use super::warm::each;
 use super::{LOAD_TIMEOUT, Manage, PATH};
@@ -73,12 +74,7 @@ pub(super) async fn keep(link: Arc<Link>, images: ImageService) {
         if let Some(catalog) = catalog {
             failure = images.remove_unlisted(catalog.clone()).await.err();
             if link.is_server() {
-                for (name, held) in &catalog.images {
-                    // An outdated catalog would restore a version that was just replaced.
-                    if !known.has_changed().unwrap_or(true) {
-                        failure = images.hold(name, held).await.err().or(failure);
-                    }
-                }
+                failure = copy_missing(&link, &images, catalog, &known).await.err().or(failure);
             }
         }
         let dir = uploads(&images);
@@ -90,6 +86,30 @@ pub(super) async fn keep(link: Arc<Link>, images: ImageService) {
         reported = failure;
         let _ = tokio::time::timeout(if reported.is_some() { ROUND_RETRY } else { ROUND }, known.changed()).await;
     }
+}
+
+/// Copies the images that this server lacks, and counts those that it has. Returns the last error.
+async fn copy_missing(
+    link: &Link,
+    images: &ImageService,
+    catalog: Arc<Catalog>,
+    known: &watch::Receiver<Option<Known>>,
+) -> Result<(), ImageError> {
+    let (missing, mut outcome) = (images.missing(catalog.clone()).await?, Ok(()));
+    link.copies.store(catalog.images.len() - missing.len(), Ordering::Relaxed);
+    for (name, held) in &missing {
+        // An outdated catalog would restore a version that was just replaced.
+        if known.has_changed().unwrap_or(true) {
+            break;
+        }
+        match images.hold(name, held).await {
+            Ok(()) => {
+                link.copies.fetch_add(1, Ordering::Relaxed);
+            }
+            Err(error) => outcome = Err(error),
+        }
+    }
+    outcome
 }
 
 fn uploads(images: &ImageService) -> PathBuf {

@@ -5,6 +5,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -87,6 +88,8 @@ pub(super) struct Link {
     pub known: watch::Sender<Option<Known>>,
     /// The images that the leader wants warm here.
     pub wanted: watch::Sender<Vec<Wanted>>,
+    /// See [`Shared::image_copies`].
+    pub copies: Arc<AtomicUsize>,
     /// The node's eviction thresholds.
     thresholds: Vec<Threshold>,
     started: Instant,
@@ -119,6 +122,7 @@ impl Link {
             agent: Arc::downgrade(agent),
             known: watch::Sender::new(None),
             wanted: watch::Sender::default(),
+            copies: member.image_copies.clone(),
             thresholds,
             started: Instant::now(),
         })
