@@ -83,17 +83,24 @@ impl ImageStore {
     /// # Errors
     /// [`ImageError::Damaged`] if a layer fails verification or has a forbidden entry, or [`ImageError::Io`].
     pub fn unpack(&self, image: &Image) -> Result<Vec<PathBuf>, ImageError> {
+        self.unpack_within(image, u64::MAX)
+    }
+
+    /// Like [`ImageStore::unpack`], but stops when the layers exceed `most` bytes.
+    pub(super) fn unpack_within(&self, image: &Image, mut most: u64) -> Result<Vec<PathBuf>, ImageError> {
         let mut layers = vec![];
         for diff_id in stack(&image.config)? {
-            let dir = self.unpack_layer(image, &diff_id)?;
-            layers.push(Layer { implied: whole(&dir).map(|whole| whole.implied).unwrap_or_default(), dir });
+            let dir = self.unpack_layer(image, &diff_id, most)?;
+            let (bytes, implied) = whole(&dir).map(|whole| (whole.bytes, whole.implied)).unwrap_or_default();
+            most = most.saturating_sub(bytes);
+            layers.push(Layer { implied, dir });
         }
         let correcting = correcting_layer(image, &layers)?;
         Ok(layers.into_iter().map(|layer| layer.dir).chain(correcting).collect())
     }
 
-    /// Returns the directory of one layer. Waits if another caller is unpacking it.
-    pub(super) fn unpack_layer(&self, image: &Image, diff_id: &Digest) -> Result<PathBuf, ImageError> {
+    /// Returns the directory of one layer, which may unpack to `most` bytes. Waits if another caller is unpacking it.
+    pub(super) fn unpack_layer(&self, image: &Image, diff_id: &Digest, most: u64) -> Result<PathBuf, ImageError> {
         let dir = self.layer(diff_id)?;
         if whole(&dir).is_some() {
             return Ok(dir);
@@ -114,7 +121,7 @@ impl ImageStore {
         let unpacked = fs::create_dir(&dir)
             .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o755)))
             .map_err(ImageError::io(&dir))
-            .and_then(|()| unpack(blob, diff_id, &dir))
+            .and_then(|()| unpack(blob, diff_id, &dir, most))
             .and_then(|Unpacked { bytes, implied }| write(&dir, &Whole { bytes, boot: boot(), implied }));
         if unpacked.is_err() {
             // Report the original error.

@@ -27,7 +27,7 @@ use super::policy::Needs;
 use super::service::blocking;
 use super::store::Origin;
 use super::{
-    DOCUMENT_BYTES_MAX, Image, ImageError, ImageService, ImageStore, Meter, ReadyImage, Use, digest_of, packing,
+    DOCUMENT_BYTES_MAX, Disk, Image, ImageError, ImageService, ImageStore, Meter, ReadyImage, Use, digest_of, packing,
     pinned, platform, reference,
 };
 
@@ -168,8 +168,8 @@ impl<'a> Sources<'a> {
         Self { store, peers, name, timeout, failed: Mutex::default() }
     }
 
-    /// Copies, unpacks and names an image.
-    pub(super) async fn image(&self, held: &Held, origin: Origin) -> Result<(Image, Use), ImageError> {
+    /// Copies, unpacks and names an image. Fails if its layers unpack to more than `most` bytes.
+    pub(super) async fn image(&self, held: &Held, origin: Origin, most: u64) -> Result<(Image, Use), ImageError> {
         let digest = held.manifest.clone();
         let text = self.document(&digest).await?;
         let manifest: ImageManifest = serde_json::from_slice(&text).map_err(|e| ImageError::damaged(&digest, e))?;
@@ -202,7 +202,7 @@ impl<'a> Sources<'a> {
         }
         let (store, name) = (self.store.clone(), self.name.to_owned());
         blocking(move || {
-            store.unpack(&image)?;
+            store.unpack_within(&image, most)?;
             store.lock()?.name_as(&image.digest, image.indexes.first(), [name], origin)?;
             store.end_pull(&image.digest)?;
             Ok((image, used))
@@ -305,8 +305,19 @@ impl ImageService {
     /// Keeps a loaded image of the cluster on this machine, where garbage collection does not remove it.
     ///
     /// # Errors
-    /// [`ImageError::Pull`] if no peer delivers it; [`ImageError::Io`].
-    pub async fn hold(&self, name: &str, held: &Held) -> Result<(), ImageError> {
+    /// [`ImageError::Pull`] if no peer delivers it, or if it would leave less than `reserve_bytes` of the disk free;
+    /// [`ImageError::Io`].
+    pub async fn hold(&self, name: &str, held: &Held, reserve_bytes: u64) -> Result<(), ImageError> {
+        let (store, digest, bytes) = (self.store().clone(), held.manifest.clone(), held.disk_bytes());
+        let has_room = blocking(move || {
+            let is_here =
+                store.image(&digest, vec![], vec![]).is_ok_and(|image| store.unpacked_bytes(&image).is_some());
+            Ok(is_here || Disk::of(store.root())?.available() >= reserve_bytes.saturating_add(bytes))
+        });
+        if !has_room.await? {
+            let why = "it would bring the disk too close to its eviction threshold; free some space".to_owned();
+            return Err(ImageError::Pull { image: name.to_owned(), why });
+        }
         self.adopt(name, held, &Meter::default()).await?;
         let (store, digest) = (self.store().clone(), held.manifest.clone());
         blocking(move || if store.is_loaded(&digest) { Ok(()) } else { store.lock()?.mark_loaded(&digest) }).await
@@ -368,7 +379,7 @@ impl ImageService {
             None => meter.change(|_| {}),
         }
         let peers = self.peers().ok_or_else(|| ImageError::NotFound(name.to_owned()))?;
-        Sources::new(self.store(), peers, name, ONLY_SOURCE_TIMEOUT).image(held, origin).await.map(drop)
+        Sources::new(self.store(), peers, name, ONLY_SOURCE_TIMEOUT).image(held, origin, u64::MAX).await.map(drop)
     }
 
     /// Returns a public image without its registry: the warm copy, or that of a peer.
@@ -385,7 +396,8 @@ impl ImageService {
             return None;
         }
         let origin = Origin { public: true, ..Origin::default() };
-        let copied = Sources::new(self.store(), peers, name, ONLY_SOURCE_TIMEOUT).image(&held, origin).await.ok()?;
+        let copied =
+            Sources::new(self.store(), peers, name, ONLY_SOURCE_TIMEOUT).image(&held, origin, u64::MAX).await.ok()?;
         tracing::info!(image = name, digest = %held.manifest, "the registry is unavailable; using a peer's image");
         Some(copied)
     }

@@ -133,7 +133,7 @@ impl Pull<'_> {
                     remote.layer(self.store, layer, self.meter).await?;
                     let diff_id: Digest = diff_id.parse().map_err(|e| ImageError::damaged(diff_id, e))?;
                     let store = self.store.clone();
-                    blocking(move || store.unpack_layer(&shared, &diff_id)).await?;
+                    blocking(move || store.unpack_layer(&shared, &diff_id, u64::MAX)).await?;
                     self.meter.change(|now| now.layers += 1);
                     Ok(())
                 }

@@ -56,16 +56,13 @@ pub(super) struct Unpacked {
     pub implied: BTreeSet<PathBuf>,
 }
 
-/// Unpacks a layer into an empty directory.
+/// Unpacks a layer of at most `most` uncompressed bytes into an empty directory.
 ///
 /// # Errors
 /// [`ImageError::Damaged`] if the layer does not match its diff ID or has a forbidden entry. [`ImageError::Io`] for
 /// disk errors, such as a full disk.
-pub(super) fn unpack(layer: File, diff_id: &Digest, into: &Path) -> Result<Unpacked, ImageError> {
-    unpack_within(layer, diff_id, into, LAYER_BYTES_MAX)
-}
-
-fn unpack_within(layer: File, diff_id: &Digest, into: &Path, most: u64) -> Result<Unpacked, ImageError> {
+pub(super) fn unpack(layer: File, diff_id: &Digest, into: &Path, most: u64) -> Result<Unpacked, ImageError> {
+    let most = most.min(LAYER_BYTES_MAX);
     // OS errors are attributed to the disk, and all others to the layer.
     let blame = |error: io::Error| match error.raw_os_error() {
         Some(_) => ImageError::io(into)(error),

@@ -90,22 +90,24 @@ impl ImageService {
         };
         let is_current = local.is_some_and(|(image, _)| image.digest == held.manifest);
         let (store, named, all, bytes) = (self.store().clone(), reference(name)?, all.clone(), held.disk_bytes());
-        let has_room = blocking(move || {
+        let room = blocking(move || {
             Policy::read(store.root())?.evaluate(&named)?;
             if is_current {
-                return Ok(true);
+                return Ok(u64::MAX);
             }
-            let fits = || store.warm_bytes().map(|used| used.saturating_add(bytes) <= budget_bytes);
-            if !fits()? {
+            let left = || store.warm_bytes().map(|used| budget_bytes.saturating_sub(used));
+            if left()? < bytes {
                 store.remove_names(|name, origin| origin.warm && !all.contains(name))?;
             }
-            Ok(fits()? && Disk::of(store.root())?.available() >= reserve_bytes.saturating_add(bytes))
+            Ok(left()?.min(Disk::of(store.root())?.available().saturating_sub(reserve_bytes)))
         });
-        if !has_room.await? {
+        let room = room.await?;
+        if room < bytes {
             return Err(declined("it exceeds the budget or the free disk space"));
         }
         let origin = Origin { public: held.public, cluster, warm: true };
-        Sources::new(self.store(), peers, name, TIMEOUT).image(&held, origin).await.map(drop)
+        // The unpacked size is only a peer's claim.
+        Sources::new(self.store(), peers, name, TIMEOUT).image(&held, origin, room - held.bytes).await.map(drop)
     }
 }
 

@@ -174,3 +174,23 @@ async fn a_loaded_image_follows_the_catalog_and_the_image_policy() {
     pair.images.remove_unlisted(Arc::default()).await.expect("removed");
     assert!(pair.images.store().list().expect("readable").is_empty());
 }
+
+#[tokio::test]
+async fn a_copy_needs_free_space_unless_the_image_is_already_here() {
+    let pair = Pair::new().await;
+    let held = pair.neighbor.store.held(&pair.name).expect("pulled");
+    let catalog = Arc::new(Catalog { images: [(pair.name.clone(), held.clone())].into() });
+    for (reserve_bytes, is_held) in [(u64::MAX, false), (0, true), (u64::MAX, true)] {
+        assert_eq!(pair.images.hold(&pair.name, &held, reserve_bytes).await.is_ok(), is_held);
+        assert_eq!(pair.images.missing(catalog.clone()).await.expect("readable").is_empty(), is_held);
+    }
+}
+
+#[tokio::test]
+async fn an_understated_size_does_not_get_a_warm_image_past_its_budget() {
+    let pair = Pair::new().await;
+    let held = Held { unpacked_bytes: 0, ..pair.neighbor.store.held(&pair.name).expect("pulled") };
+    let budget_bytes = held.bytes + 1;
+    pair.neighbor.catalog.lock().images.insert(pair.name.clone(), held);
+    assert!(!pair.warm(budget_bytes, 0).await && pair.warm(1 << 20, 0).await);
+}

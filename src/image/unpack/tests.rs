@@ -76,7 +76,7 @@ impl Layer {
         let dir = tempfile::tempdir().expect("a directory");
         files::create_dir(dir.path().join("layer")).expect("writable");
         let (diff_id, layer) = (digest_of(&bytes).expect("SHA-256"), file(&bytes));
-        let unpacked = unpack_within(layer, &diff_id, &dir.path().join("layer"), most);
+        let unpacked = unpack(layer, &diff_id, &dir.path().join("layer"), most);
         (dir, unpacked.map(|unpacked| unpacked.bytes))
     }
 
@@ -225,7 +225,7 @@ fn irregular_archives_of_image_builders_are_unpacked() {
     // Remove the end marker and the last padding.
     layer.truncate(layer.len() - 1_024 - 510);
     let dir = tempfile::tempdir().expect("a directory");
-    unpack(file(&layer), &digest_of(&layer).expect("SHA-256"), dir.path()).expect("in order");
+    unpack(file(&layer), &digest_of(&layer).expect("SHA-256"), dir.path(), u64::MAX).expect("in order");
     for path in ["d/x", "same", "was-directory", "last"] {
         assert_eq!(files::read_to_string(dir.path().join(path)).expect(path), "in");
     }
@@ -404,7 +404,7 @@ fn decompression_bomb_is_aborted() {
     let mut layer = Layer::new().file("x", "").0.into_inner().expect("memory");
     layer.resize(200_000, 0);
     let (dir, diff_id) = (tempfile::tempdir().expect("a directory"), digest_of(&layer).expect("SHA-256"));
-    let error = unpack_within(file(&layer), &diff_id, dir.path(), 100_000).expect_err("refused").to_string();
+    let error = unpack(file(&layer), &diff_id, dir.path(), 100_000).expect_err("refused").to_string();
     assert!(error.contains("more than 100000 bytes"), "{error}");
     // A name that claims to be as long as a disk.
     let bomb = |header: &mut Header| header.set_size(1 << 40);
@@ -417,7 +417,7 @@ fn layer_with_wrong_diff_id_is_rejected() {
     let layer = Layer::new().file("x", "").0.into_inner().expect("memory");
     let dir = tempfile::tempdir().expect("a directory");
     let other = digest_of(b"other").expect("SHA-256");
-    let error = unpack(file(&layer), &other, dir.path()).expect_err("refused").to_string();
+    let error = unpack(file(&layer), &other, dir.path(), u64::MAX).expect_err("refused").to_string();
     assert!(error.contains("its uncompressed digest is sha256:"), "{error}");
 }
 
@@ -466,7 +466,7 @@ fn sparse_files_stay_sparse() {
         whole[n * (64 << 10) + (8 << 10)..][..4 << 10].fill(letter);
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let unpacked = unpack(file(&layer), &digest_of(&layer).expect("SHA-256"), dir.path()).expect("in order");
+    let unpacked = unpack(file(&layer), &digest_of(&layer).expect("SHA-256"), dir.path(), u64::MAX).expect("in order");
     assert_eq!(unpacked.bytes, 4 * 30 * (4 << 10));
     for name in ["f-0.0", "f-0.1", "f-1.0", "f-gnu"] {
         let path = dir.path().join(name);

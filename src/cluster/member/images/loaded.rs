@@ -102,7 +102,7 @@ async fn copy_missing(
         if known.has_changed().unwrap_or(true) {
             break;
         }
-        match images.hold(name, held).await {
+        match images.hold(name, held, link.reserve_for(images)).await {
             Ok(()) => {
                 link.copies.fetch_add(1, Ordering::Relaxed);
             }
@@ -351,7 +351,7 @@ impl Loader {
     async fn hold(&self, images: &BTreeMap<String, Held>) -> Result<(), Cause> {
         for (name, held) in images {
             let store = self.images()?;
-            store.hold(name, held).await?;
+            store.hold(name, held, self.link.reserve_for(store)).await?;
         }
         Ok(())
     }

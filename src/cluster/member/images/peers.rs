@@ -13,9 +13,9 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use phalanx_actors::ChildSpec;
-use phalanx_image::ImageService;
 use phalanx_image::peers::{Body, Catalog, Held, Peers};
 use phalanx_image::warm::Wanted;
+use phalanx_image::{Disk, ImageService};
 use phalanx_node::Agent;
 use phalanx_node::eviction::thresholds::{Signal, Threshold};
 use phalanx_transport::{PeerEvent, Remote, Transport};
@@ -191,6 +191,11 @@ impl Link {
         let is_of_disk = |one: &&Threshold| matches!(one.signal, Signal::NodefsAvailable | Signal::ImagefsAvailable);
         let highest = self.thresholds.iter().filter(is_of_disk).map(|one| one.value.of(total_bytes)).max();
         (highest.unwrap_or(0) / 3).saturating_mul(4)
+    }
+
+    /// [`Self::reserve_bytes`] for the disk of an image store.
+    pub(super) fn reserve_for(&self, images: &ImageService) -> u64 {
+        Disk::of(images.dir()).map_or(u64::MAX, |disk| self.reserve_bytes(disk.total()))
     }
 
     /// Asks all `nodes` at once, and returns the first reply that is useful, with its sender.

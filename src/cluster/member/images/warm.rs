@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
 use phalanx_api::Status;
 use phalanx_api::meta::WARM_PREFIX;
+use phalanx_image::ImageService;
 use phalanx_image::warm::Wanted;
-use phalanx_image::{Disk, ImageService};
 use phalanx_objects::{ApiObject, ListOptions, Registry, from_object};
 use phalanx_scheduler::successors::{Plan, Successors};
 use phalanx_store::Store;
@@ -73,8 +73,7 @@ async fn keep(link: Arc<Link>, images: ImageService, budget_bytes: u64, cold: Ar
     let mut changes = link.wanted.subscribe();
     loop {
         let wanted = changes.borrow_and_update().clone();
-        let reserve_bytes = Disk::of(images.dir()).map_or(u64::MAX, |disk| link.reserve_bytes(disk.total()));
-        match images.keep_warm(&wanted, budget_bytes, reserve_bytes).await {
+        match images.keep_warm(&wanted, budget_bytes, link.reserve_for(&images)).await {
             Ok(names) => *cold.lock() = names,
             Err(error) => tracing::warn!(error = in_one_line(&error), "cannot update the warm images"),
         }
