@@ -354,6 +354,7 @@ impl ImageService {
             return if is_copy { self.present(name, needs).await } else { Ok(None) };
         };
         let Some(held) = catalog.get(name) else { return Ok(None) };
+        platform::check_loaded(name, &held.platform)?;
         let adopted = self.adopt(name, held, meter).await;
         match (adopted, self.present(name, needs).await) {
             // An outage must not keep a container from restarting with the previous version.

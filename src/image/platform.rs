@@ -60,6 +60,17 @@ pub(super) fn is_ours(config: &ImageConfiguration) -> bool {
     *config.os() == Os::default() && rank(&machine, &architecture, config.variant().as_deref()).is_some()
 }
 
+/// Checks the platform of an image that was loaded into the cluster, given as `OS/ARCHITECTURE`.
+pub(super) fn check_loaded(name: &str, platform: &str) -> Result<(), ImageError> {
+    let (os, machine) = (Os::default().to_string(), Arch::default().to_string());
+    match platform.split_once('/') {
+        Some((of, architecture)) if of == os && rank(&machine, architecture, None).is_some() => Ok(()),
+        _ => Err(ImageError::Unsupported(format!(
+            "image {name} was loaded into the cluster for {platform}, but this node is {os}/{machine}; select other nodes with the label kubernetes.io/arch, or use a registry"
+        ))),
+    }
+}
+
 /// The error for an index that has no image for this machine.
 pub(super) fn not_ours(index: &ImageIndex, digest: &Digest) -> ImageError {
     let platforms = index.manifests().iter().filter_map(|manifest| manifest.platform().as_ref());

@@ -12,7 +12,7 @@ use super::peers::{Sources, TIMEOUT};
 use super::policy::Policy;
 use super::service::blocking;
 use super::store::Origin;
-use super::{Disk, Image, ImageError, ImageService, ImageStore, reference};
+use super::{Disk, Image, ImageError, ImageService, ImageStore, platform, reference};
 
 /// How long an image stays after it was last wanted. In a failover it stops being wanted just before its pod starts.
 const UNWANTED_KEPT: Duration = Duration::from_secs(300);
@@ -85,7 +85,7 @@ impl ImageService {
         }
         let cluster = loaded.is_some();
         let held = match loaded {
-            Some(held) => held,
+            Some(held) => platform::check_loaded(name, &held.platform).map(|()| held)?,
             None => peers.resolve(name, Some(from.as_str())).await.ok_or_else(|| declined("no peer offers it"))?,
         };
         let is_current = local.is_some_and(|(image, _)| image.digest == held.manifest);

@@ -194,3 +194,14 @@ async fn an_understated_size_does_not_get_a_warm_image_past_its_budget() {
     pair.neighbor.catalog.lock().images.insert(pair.name.clone(), held);
     assert!(!pair.warm(budget_bytes, 0).await && pair.warm(1 << 20, 0).await);
 }
+
+#[tokio::test]
+async fn a_loaded_image_of_another_platform_is_kept_but_not_run() {
+    let pair = Pair::new().await;
+    let held = Held { platform: "linux/mips".into(), ..pair.neighbor.store.held(&pair.name).expect("pulled") };
+    pair.neighbor.catalog.lock().images.insert(pair.name.clone(), held.clone());
+    assert!(!pair.warm(1 << 20, 0).await);
+    pair.images.hold(&pair.name, &held, 0).await.expect("copied");
+    let error = pair.ensure(&pair.name, PullPolicy::IfNotPresent).await.expect_err("refused").to_string();
+    assert!(error.contains("for linux/mips, but this node is"), "{error}");
+}
