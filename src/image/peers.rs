@@ -49,6 +49,9 @@ pub trait Peers: Send + Sync + 'static {
     /// Returns the images that were loaded into the cluster, or `None` if no server has reported them yet.
     async fn catalog(&self) -> Option<Arc<Catalog>>;
 
+    /// Requests the catalog again, without waiting for it.
+    fn refresh_catalog(&self);
+
     /// Whether this machine is connected to no other server.
     fn is_cut_off(&self) -> bool;
 

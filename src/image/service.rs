@@ -197,7 +197,14 @@ impl ImageService {
         {
             return Ok(ready);
         }
+        // The image may have been loaded into the cluster unnoticed. The next attempt then finds it.
+        let refresh_catalog = || {
+            if let Some(peers) = self.peers() {
+                peers.refresh_catalog();
+            }
+        };
         if request.policy == PullPolicy::Never {
+            refresh_catalog();
             return Err(match signers.is_empty() {
                 true => ImageError::NeverPulled(name),
                 false => ImageError::Unsigned {
@@ -231,7 +238,7 @@ impl ImageService {
             peers: self.peers().map(|all| Sources::new(store, all, &name, peers::TIMEOUT)),
             is_unanswered: true.into(),
         };
-        let (image, used) = Box::pin(self.pull(pull, policy)).await?;
+        let (image, used) = Box::pin(self.pull(pull, policy)).await.inspect_err(|_| refresh_catalog())?;
         let store = store.clone();
         blocking(move || ready(&store, name, &image, used, &needs)).await
     }

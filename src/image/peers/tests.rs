@@ -11,6 +11,7 @@ use crate::{PullPolicy, PullRequest, Settings, load};
 struct Neighbor {
     store: ImageStore,
     catalog: Mutex<Catalog>,
+    refreshes: Mutex<usize>,
     /// Replaces the content of every blob.
     sends: Mutex<Option<fn() -> Body>>,
 }
@@ -19,6 +20,10 @@ struct Neighbor {
 impl Peers for Neighbor {
     async fn catalog(&self) -> Option<Arc<Catalog>> {
         Some(Arc::new(self.catalog.lock().clone()))
+    }
+
+    fn refresh_catalog(&self) {
+        *self.refreshes.lock() += 1;
     }
 
     fn is_cut_off(&self) -> bool {
@@ -62,7 +67,12 @@ impl Pair {
         theirs.ensure(PullRequest { image: name.clone(), ..PullRequest::default() }).await.expect("pulled");
         registry.asked();
         let (store, images) = (theirs.store().clone(), service(&here));
-        let neighbor = Arc::new(Neighbor { store, catalog: Mutex::default(), sends: Mutex::default() });
+        let neighbor = Arc::new(Neighbor {
+            store,
+            catalog: Mutex::default(),
+            refreshes: Mutex::default(),
+            sends: Mutex::default(),
+        });
         images.connect(neighbor.clone());
         Self { registry, name, neighbor, images, here, there }
     }
@@ -131,6 +141,7 @@ async fn only_a_public_image_starts_while_its_registry_is_down() {
         tokio::join!(pair.ensure(&private, PullPolicy::IfNotPresent), pair.ensure(&public, PullPolicy::Always));
     assert!(private.is_err() && always.is_err());
     pair.ensure(&public, PullPolicy::IfNotPresent).await.expect("from the peer");
+    assert_eq!(*pair.neighbor.refreshes.lock(), 2, "after each failed pull");
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ use phalanx_node::Agent;
 use phalanx_node::eviction::thresholds::{Signal, Threshold};
 use phalanx_transport::{PeerEvent, Remote, Transport};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::sharing::{self, Claim, Fetch, Has, Resolve, uses};
@@ -93,6 +93,8 @@ pub(super) struct Link {
     /// The node's eviction thresholds.
     thresholds: Vec<Threshold>,
     started: Instant,
+    /// Makes [`Self::follow`] request the catalog now.
+    refresh: Notify,
 }
 
 /// `member/images`. Registers the handlers, and connects the agent's image service to the cluster.
@@ -125,6 +127,7 @@ impl Link {
             copies: member.image_copies.clone(),
             thresholds,
             started: Instant::now(),
+            refresh: Notify::new(),
         })
     }
 
@@ -149,7 +152,7 @@ impl Link {
         });
     }
 
-    /// Requests the catalog regularly, and whenever a server is reachable again.
+    /// Requests the catalog regularly, after a failed pull, and whenever a server is reachable again.
     async fn follow(self: Arc<Self>) {
         let (mut events, servers) = (self.transport.events(), self.roster.servers());
         let mut retry = REFRESH_RETRY;
@@ -170,7 +173,11 @@ impl Link {
                 // Events were lost, or the transport has closed.
                 sleep(REFRESH_RETRY).await;
             };
-            let _ = tokio::time::timeout(pause, returned).await;
+            tokio::select! {
+                () = returned => {}
+                () = self.refresh.notified() => {}
+                () = sleep(pause) => {}
+            }
         }
     }
 
@@ -248,6 +255,10 @@ impl Peers for Link {
             let _ = timeout_at(deadline, async { known.wait_for(Option::is_some).await.is_ok() }).await;
         }
         self.known.borrow().as_ref().map(|known| known.catalog.clone())
+    }
+
+    fn refresh_catalog(&self) {
+        self.refresh.notify_one();
     }
 
     fn is_cut_off(&self) -> bool {
