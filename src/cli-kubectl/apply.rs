@@ -109,6 +109,10 @@ pub struct ApplyArgs {
     #[arg(long, requires = "prune", conflicts_with = "selector")]
     pub all: bool,
 
+    /// Treat the manifests as all objects of their Compose project; set by `cluster apply`
+    #[arg(long, hide = true)]
+    pub whole_project: bool,
+
     #[command(flatten)]
     pub validation: Validation,
 }
@@ -138,6 +142,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     let mut outcomes = Outcomes::new(trial, global.output());
     let mut applied = Vec::new();
     let mut projects = Projects::find(&client, &resources, &documents, global).await?;
+    projects.is_whole |= args.whole_project;
     projects.check(&client).await?;
     for document in documents {
         let result = match document {

@@ -162,7 +162,7 @@ pub(crate) struct Projects {
     wanted: Vec<Intent>,
     live: Vec<Intent>,
     /// Whether the documents come from a Compose file.
-    is_whole: bool,
+    pub is_whole: bool,
     /// The services that were not applied.
     failed: Vec<String>,
 }
@@ -233,6 +233,7 @@ impl Projects {
     pub fn obsolete(&self) -> impl Iterator<Item = &Intent> {
         self.live
             .iter()
+            .filter(|old| live::is_converted(&old.object))
             .filter(|old| self.is_whole && self.has_service(old) && !self.wanted.iter().any(|new| is_same(old, new)))
     }
 
@@ -273,6 +274,19 @@ impl Projects {
             remark(&format!(
                 "Warning: {shown} is no longer in the project and keeps running; remove it with {removal}"
             ));
+        }
+        for (old, new) in self.live.iter().flat_map(|old| self.wanted.iter().map(move |new| (old, new))) {
+            if old.namespace == new.namespace
+                && old.name == new.name
+                && let Some(path) = live::hidden_claim(&old.object, &new.object)
+            {
+                let (shown, namespace) = (old.resource.display(&old.name), &old.namespace);
+                return Err(CliError::new(format!(
+                    "{shown} has a volume at {path}, which a read-only copy of local files would replace, so nothing \
+                     was changed; to keep the volume, move the local files away, and otherwise run \
+                     `phalanx delete -n {namespace} {shown}` first"
+                )));
+            }
         }
         if self.wanted.iter().all(|new| new.object["spec"]["loadBalancerClass"].is_null()) {
             return Ok(());

@@ -100,6 +100,7 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     let hidden = |now, then| if shows_secrets { (now, then) } else { masked(now, then) };
     let own = |object: Value| if shows_owners { object } else { text::without_managed_fields(object) };
     let applied = ApplyArgs {
+        whole_project: false,
         command: None,
         force: false,
         removal: Removal { grace_period: None, timeout: 0, cascade: Cascade::Background },

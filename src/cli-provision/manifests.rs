@@ -20,6 +20,7 @@ const KUSTOMIZATIONS: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "K
 pub struct Manifest {
     pub source: String,
     objects: Vec<Value>,
+    is_compose: bool,
 }
 
 impl Manifest {
@@ -35,8 +36,10 @@ impl Manifest {
             true => files.kustomize = Some(local),
             false => files.filename = vec![if source.contains("://") { source.to_owned() } else { local }],
         }
-        let objects = files.documents()?.into_iter().map(|document| document.map(|document| document.object));
-        Ok(Self { source: source.to_owned(), objects: objects.collect::<Result<_, _>>().map_err(CliError::new)? })
+        let documents = files.documents()?.into_iter().collect::<Result<Vec<_>, _>>().map_err(CliError::new)?;
+        let is_compose = documents.iter().any(|document| document.place.is_compose());
+        let objects = documents.into_iter().map(|document| document.object).collect();
+        Ok(Self { source: source.to_owned(), objects, is_compose })
     }
 
     /// Returns whether applying would change something. Without a server to ask, it would.
@@ -51,8 +54,9 @@ impl Manifest {
     pub async fn apply(&self, fleet: &Fleet<'_>, server: &str, wait: Duration) -> Result<(), CliError> {
         let applied = self.send(fleet, server, "--dry-run=none", wait).await;
         let (output, errors) = applied.map_err(|why| CliError::Message(format!("{}: on {why}", self.source)))?;
-        let warnings = errors.lines().map(str::trim).filter(|line| line.starts_with("Warning"));
-        for line in output.lines().filter(|line| !line.ends_with(" unchanged")).chain(warnings) {
+        let notes =
+            errors.lines().map(str::trim).filter(|line| line.starts_with("Warning") || line.ends_with(" deleted"));
+        for line in output.lines().filter(|line| !line.ends_with(" unchanged")).chain(notes) {
             remark(&format!("{:8}{line}", ""));
         }
         Ok(())
@@ -85,7 +89,9 @@ impl Manifest {
             return Ok(Default::default());
         }
         let list = json!({"apiVersion": "v1", "kind": "List", "items": self.objects}).to_string();
-        let (remote, call) = fleet.on(server, Call::phalanx(&["apply", "-f", "-", mode]).lasting(wait));
+        let mut arguments = vec!["apply", "-f", "-", mode];
+        arguments.extend(self.is_compose.then_some("--whole-project"));
+        let (remote, call) = fleet.on(server, Call::phalanx(&arguments).lasting(wait));
         remote.call_with(&call, list.as_bytes()).await
     }
 }

@@ -47,6 +47,19 @@ pub fn is_volume(object: &Value) -> bool {
     project(object).is_some() && object["kind"] == "PersistentVolumeClaim"
 }
 
+/// Whether an object with a project's labels looks like a conversion's. Others inherit the labels, such as the Service
+/// of `expose` or the claims of a StatefulSet.
+pub fn is_converted(object: &Value) -> bool {
+    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    match object["kind"].as_str() {
+        Some("Service") => {
+            let suffix = service(object).and_then(|service| name.strip_prefix(service));
+            object["spec"]["clusterIP"] == "None" || matches!(suffix, Some("-published" | "-nodeport"))
+        }
+        _ => is_copy(object) || is_workload(object) && service(object) == Some(name),
+    }
+}
+
 /// Whether two objects have the same kind and name.
 pub fn is_same(one: &Value, other: &Value) -> bool {
     one["kind"] == other["kind"] && one["metadata"]["name"] == other["metadata"]["name"]
@@ -64,6 +77,19 @@ pub fn shared_claim<'a>(one: &'a Value, other: &Value) -> Option<&'a str> {
         volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
     }
     claims(one).find(|claim| claims(other).any(|own| own == *claim))
+}
+
+/// A path at which `live` mounts a claim and `wanted` a read-only copy, as when files appear in an empty `./data`.
+pub fn hidden_claim<'a>(live: &'a Value, wanted: &Value) -> Option<&'a str> {
+    fn paths<'a>(workload: &'a Value, kinds: &[&str]) -> Vec<&'a str> {
+        let pod = &workload["spec"]["template"]["spec"];
+        let volumes = items(&pod["volumes"]).filter(|volume| kinds.iter().any(|kind| volume[*kind].is_object()));
+        let names: Vec<&Value> = volumes.map(|volume| &volume["name"]).collect();
+        let mounts = items(&pod["containers"][0]["volumeMounts"]).filter(|mount| names.contains(&&mount["name"]));
+        mounts.filter_map(|mount| mount["mountPath"].as_str()).collect()
+    }
+    let copied = paths(wanted, &["configMap", "secret"]);
+    paths(live, &["persistentVolumeClaim"]).into_iter().find(|path| copied.contains(path))
 }
 
 /// A port that both Services publish on the nodes.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 
 use crate::key::Report;
+use crate::mounts::LOCAL;
 use crate::{Error, Variables, variables};
 
 /// The longest chain of `extends` or `include`. A longer one is reported as a cycle.
@@ -140,6 +141,12 @@ impl Loader<'_> {
         if !document.is_object() {
             return Err(Error::new(file, "not a Compose file: expected a map with `services`"));
         }
+        // `${PWD}/conf` is meant like `./conf`. After interpolation, it would look like a path on the node.
+        for source in members(&mut document, "services").flat_map(|(_, service)| mount_sources(service)) {
+            if ["${PWD}", "$PWD/", "$PWD:"].into_iter().any(|start| source.starts_with(start)) {
+                source.insert_str(0, LOCAL);
+            }
+        }
         self.interpolate(&mut document, file, "")?;
         for (_, service) in members(&mut document, "services") {
             for (key, value) in service.as_object_mut().into_iter().flatten() {
@@ -225,15 +232,27 @@ fn rebase_service(service: &mut Value, directory: &Path) {
     for file in service.get_mut("env_file").and_then(Value::as_array_mut).into_iter().flatten() {
         rebase(if file.is_object() { file.get_mut("path") } else { Some(file) }, directory);
     }
-    for volume in service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
-        let source = if volume.is_object() { volume.get_mut("source") } else { Some(volume) };
+    for source in mount_sources(service) {
         // A bind mount stays relative, which marks it as a path on this machine instead of on the node.
-        if let Some(Value::String(source)) = source
-            && source.starts_with('.')
-        {
-            *source = format!("{}{}/{source}", crate::mounts::LOCAL, directory.display());
+        if source.starts_with('.') && !source.starts_with(LOCAL) {
+            *source = format!("{LOCAL}{}/{source}", directory.display());
         }
     }
+}
+
+/// The texts that start with the sources of a service's volumes.
+fn mount_sources(service: &mut Value) -> Vec<&mut String> {
+    let mut sources = Vec::new();
+    let lists = service.as_object_mut().into_iter().flatten();
+    for (_, volumes) in lists.filter(|(key, _)| key.trim_end_matches(OVERRIDE) == "volumes") {
+        for volume in volumes.as_array_mut().into_iter().flatten() {
+            let source = if volume.is_object() { volume.get_mut("source") } else { Some(volume) };
+            if let Some(Value::String(source)) = source {
+                sources.push(source);
+            }
+        }
+    }
+    sources
 }
 
 fn rebase(path: Option<&mut Value>, directory: &Path) {

@@ -16,7 +16,7 @@ use crate::key::Key;
 use crate::project::{Project, Service, digest, name};
 use crate::{Error, PROJECT, workload};
 
-/// The prefix of an absolute path that was relative in an included or extended file.
+/// The prefix of an absolute path on this machine: it was relative in another file, or started with `$PWD`.
 pub(crate) const LOCAL: &str = "./\0";
 /// The limits of one copied file or directory. More is an error. An object holds at most 1 MiB.
 const COPY_BYTES_MAX: usize = 1_000_000;
@@ -60,6 +60,11 @@ struct File {
 
 impl Mounts {
     pub fn of(project: &Project, service: &Service) -> Result<Self, Error> {
+        let inherited = service.key.get("volumes_from");
+        // Without the mounts, the service would write its data into the container.
+        if !inherited.items()?.is_empty() {
+            return Err(inherited.error("not supported; list the volumes under `volumes`"));
+        }
         let mut all = Self::default();
         for (target, wanted) in wanted(&service.key)? {
             let mut mount = json!({"mountPath": target, "readOnly": wanted.read_only.then_some(true)});
@@ -169,13 +174,7 @@ impl Mounts {
         mount: &mut Value,
     ) -> Result<Value, Error> {
         let (key, source) = (&wanted.key, wanted.source.as_str());
-        // `${PWD}/conf` is meant like `./conf`.
-        if source.starts_with('/')
-            && (!Path::new(source).starts_with(project.directory) || project.directory.parent().is_none())
-        {
-            return Ok(on_node(wanted, source));
-        }
-        let path: PathBuf = project.path(source.strip_prefix(LOCAL).unwrap_or(source)).components().collect();
+        let Some(path) = local(project, wanted) else { return Ok(on_node(wanted, source)) };
         let shown = path.strip_prefix(project.directory).map_or(path.clone(), |inside| Path::new(".").join(inside));
         let shown = shown.display().to_string();
         let mut files = Vec::new();
@@ -191,8 +190,16 @@ impl Mounts {
         if files.iter().all(|file| [".gitkeep", ".keep", ".gitignore"].contains(&file.path.as_str())) {
             let is_file =
                 Path::new(mount["mountPath"].as_str().unwrap_or_default()).extension().is_some_and(|of| of != "d");
-            if !path.exists() && (wanted.read_only || is_file && path.extension().is_some()) {
+            let written = written(project)?;
+            if !path.exists() && (!written.contains(&path) || is_file && path.extension().is_some()) {
                 return Err(key.error(format!("{shown} does not exist")));
+            }
+            if let Some(inner) = written.iter().find(|inner| **inner != path && inner.starts_with(&path)) {
+                let remedy = "to share the files, use a named volume with `subpath`";
+                key.warn(format!(
+                    "{shown} will not contain {}, which is mounted separately; {remedy}",
+                    inner.display()
+                ));
             }
             key.warn(format!("{shown} is missing or empty, so a volume in the cluster takes its place"));
             let id = if source.starts_with('~') { source } else { &shown };
@@ -200,7 +207,14 @@ impl Mounts {
             return self.claim(project, service, wanted, &id, None);
         }
         if !wanted.read_only {
-            key.warn(format!("{shown} is copied to the cluster, and is read-only there; add `:ro` to confirm"));
+            let remedy = "use a named volume or an absolute path on the node";
+            if files.iter().any(|file| file.content.starts_with(b"SQLite format 3\0")) {
+                return Err(key.error(format!("{shown} has a database, and a copy would be read-only; {remedy}")));
+            }
+            key.warn(format!(
+                "{shown} is copied to the cluster, and is read-only there; add `:ro` to confirm, or, if the service \
+                 writes to it, {remedy}"
+            ));
         }
         let is_secret = files
             .iter()
@@ -347,6 +361,23 @@ fn wanted<'a>(service: &Key<'a>) -> Result<BTreeMap<String, Wanted<'a>>, Error> 
     Ok(all)
 }
 
+/// The source of a bind mount, if it is on this machine. An absolute path is on the node.
+fn local(project: &Project, wanted: &Wanted) -> Option<PathBuf> {
+    let source = wanted.source.as_str();
+    let is_local = wanted.kind == "bind" && !source.starts_with('/');
+    is_local.then(|| project.path(source.strip_prefix(LOCAL).unwrap_or(source)).components().collect())
+}
+
+/// The paths on this machine that some service mounts writable.
+fn written(project: &Project) -> Result<Vec<PathBuf>, Error> {
+    let mut paths = Vec::new();
+    for service in &project.services {
+        let mounts = wanted(&service.key)?;
+        paths.extend(mounts.values().filter(|mount| !mount.read_only).filter_map(|mount| local(project, mount)));
+    }
+    Ok(paths)
+}
+
 /// Reads `[SOURCE:]TARGET[:OPTIONS]`, and returns the target.
 fn short_volume(text: &str, wanted: &mut Wanted) -> Result<String, Error> {
     let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
@@ -387,15 +418,20 @@ fn external(definition: &Key, wanted: &Wanted) -> Result<Option<String>, Error> 
 }
 
 fn on_node(wanted: &Wanted, path: &str) -> Value {
-    match path.ends_with("docker.sock") {
-        true => wanted.key.warn("nodes do not run Docker, so a program that needs its socket will not work"),
-        false => wanted.key.warn(format!("{path} is a path on whichever node runs the service")),
-    }
     // Docker creates a missing directory. Whether the path is a file is not known here, so guess from its name.
     let is_system = ["/dev", "/proc", "/sys", "/run", "/var/run"].iter().any(|top| Path::new(path).starts_with(top));
     let is_file =
         Path::new(path).extension().is_some_and(|of| of != "d") || Path::new(path).parent() == Some(Path::new("/etc"));
     let creates = !wanted.read_only && !is_system && !is_file;
+    let place = format!("{path} is a path on whichever node runs the service");
+    if path.ends_with("docker.sock") {
+        wanted.key.warn("nodes do not run Docker, so a program that needs its socket will not work");
+    } else if creates {
+        let remedy = "with several nodes, choose one with `deploy.placement.constraints: [node.hostname == NAME]`";
+        wanted.key.warn(format!("{place}, and its data does not follow the service; {remedy}"));
+    } else {
+        wanted.key.warn(place);
+    }
     json!({"hostPath": {"path": path, "type": creates.then_some("DirectoryOrCreate")}})
 }
 

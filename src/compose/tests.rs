@@ -157,6 +157,46 @@ fn the_kind_follows_from_restart_mode_and_storage() {
 }
 
 #[test]
+fn an_absolute_path_is_on_the_node_unless_it_comes_from_pwd() {
+    let dir = tempfile::tempdir().unwrap();
+    let here = dir.path().display().to_string();
+    std::fs::write(dir.path().join("conf"), "text").unwrap();
+    let file = "services: {web: {image: a, volumes: ['${PWD}/conf:/a:ro', '${HERE}/data:/b']}}";
+    let variables = ["PWD", "HERE"].map(|name| (name.to_owned(), here.clone()));
+    let converted = convert(&[("compose.yaml".to_owned(), file.to_owned())], dir.path(), &variables.into()).unwrap();
+    assert!(converted.pod()["volumes"][0]["configMap"].is_object());
+    assert_eq!(converted.pod()["volumes"][1]["hostPath"]["path"], format!("{here}/data"));
+}
+
+#[test]
+fn a_file_is_found_through_nested_includes() {
+    let inner = "services: {web: {image: a, volumes: ['./conf:/conf:ro']}}";
+    let (outer, middle) = (("compose.yaml", "include: [a/a.yaml]"), ("a/a.yaml", "include: [b/b.yaml]"));
+    let converted = project(&[outer, middle, ("a/b/b.yaml", inner), ("a/b/conf", "text")]).unwrap();
+    assert!(converted.pod()["volumes"][0]["configMap"].is_object());
+}
+
+#[test]
+fn a_copy_replaces_no_data() {
+    let file = "services: {a: {image: a, volumes: ['./data:/data:ro']}, db: {image: a, volumes: ['./data:/data']}}";
+    let with = |name: &str, text: &str| project(&[("compose.yaml", file), (name, text)]);
+    let (missing, filled) = (with("other", "").unwrap(), with("data/note", "").unwrap());
+    assert_eq!(live::hidden_claim(missing.last(), filled.last()), Some("/data"));
+    assert_eq!(live::hidden_claim(missing.last(), missing.last()), None);
+    assert!(with("data/db", "SQLite format 3\0").unwrap_err().message.contains("has a database"));
+}
+
+#[test]
+fn objects_that_only_inherit_the_labels_are_not_the_projects() {
+    let converted = web("hostname: www, ports: ['81:80', 90]").unwrap();
+    assert!(converted.objects.iter().all(live::is_converted));
+    let metadata = json!({"name": "web-lb", "labels": converted.last()["metadata"]["labels"]});
+    for kind in ["Service", "PersistentVolumeClaim", "Secret", "Job"] {
+        assert!(!live::is_converted(&json!({"kind": kind, "metadata": metadata})), "{kind}");
+    }
+}
+
+#[test]
 fn a_changed_secret_changes_the_pod_and_nothing_else_does() {
     let file = "services: {web: {image: a, secrets: [{source: key, mode: 0440}]}}\nsecrets: {key: {file: key}}";
     let with = |key: &str| project(&[("compose.yaml", file), ("key", key)]).unwrap();
@@ -192,6 +232,8 @@ fn errors_name_the_file_the_service_and_the_key() {
         ("ports: ['22:22']", "services.web.ports[0]: the nodes need port 22"),
         ("volumes: ['other:/a']", "services.web.volumes[0]: \"other\" is not defined"),
         ("volumes: ['./a.conf:/a.conf']", "services.web.volumes[0]: ./a.conf does not exist"),
+        ("volumes: ['./data:/data:ro']", "services.web.volumes[0]: ./data does not exist"),
+        ("volumes_from: [db]", "services.web.volumes_from: not supported"),
         ("depends_on: [db]", "services.web.depends_on.db: there is no service"),
         ("depends_on: [web]", "services: depends_on has a cycle"),
         ("extends: web", "services.web.extends: the services extend each other"),

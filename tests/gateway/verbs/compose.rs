@@ -50,6 +50,9 @@ async fn a_compose_project_is_applied_once_and_deleted_without_its_volumes() {
     phalanx.fails("apply -f b/deploy", "was applied from").await;
     phalanx.file("renamed.yaml", &PROJECT.replace("my_db", "database"));
     phalanx.fails("apply -f renamed.yaml", "uses the volume shop-data").await;
+    // This is how a cluster file's project reaches the server.
+    phalanx.file("converted.yaml", &phalanx.ok("convert -f renamed.yaml").await);
+    phalanx.fails("apply -f converted.yaml --whole-project", "uses the volume shop-data").await;
     phalanx.fails("replace --force -f compose.yaml", "use `phalanx apply`").await;
 
     phalanx.ok("delete -f compose.yaml --wait=false").await;
