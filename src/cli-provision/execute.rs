@@ -109,6 +109,12 @@ impl<'a> Executor<'a> {
         if let Some(wanted) = fleet.file.version.as_ref().filter(|wanted| *wanted != version) {
             return Err(refused(format!("the binary has version {version}, but the file names {wanted}")));
         }
+        if machine.is_newer_than(version) && !self.options.allow_downgrade {
+            return Err(refused(format!(
+                "it runs {}, and the older {version} may not read its data; check that the file and your `phalanx` are current, or pass --allow-downgrade",
+                machine.version
+            )));
+        }
         let files = machine.wanted_files(fleet.file, host, &help).map_err(refused)?;
         let with_files = |function| {
             let call = Call::new(function).switch("is_staged", is_staged).set("config", &files.config);
@@ -202,6 +208,10 @@ impl<'a> Executor<'a> {
             self.await_image_copies(name).await?;
         }
         let (server, status) = self.healthy_cluster().await?;
+        // It was only rebooting, perhaps while the user read the question. It would be removed without a drain.
+        if !is_alive && status.members.get(name).is_some_and(|member| member.is_alive) {
+            return Err(CliError::new(format!("{name} responds again, so it was not removed; repeat the command")));
+        }
         let remove = Call::phalanx(&["node", "remove", name, "--force"]);
         if is_alive && step.role != Role::Witness {
             let timeout = format!("--timeout={}", self.options.timeout);

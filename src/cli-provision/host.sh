@@ -10,6 +10,8 @@ umask 022
 cd /
 # Held while a job changes this machine.
 JOB_LOCK=/run/phalanx-cluster-job.lock
+# Where a handwritten unit is kept, as by `phalanx install`.
+SAVED_UNIT=${CONFIG_FILE%/*}/$UNIT.saved
 
 fail() { printf '%s\n' "$*" >&2; exit 1; }
 beside() { printf '%s/.%s.%s' "${1%/*}" "${1##*/}" "$2"; }
@@ -75,6 +77,7 @@ observe() {
     for name in $files; do fact "file:$name" checksum "$dir/$name"; done
     if is_up "$pid"; then
         fact up echo yes
+        fact version timeout 10 "/proc/$pid/exe" --version
         [ "/proc/$pid/exe" -ef "$BINARY" ] || fact other-binary echo yes
     fi
 }
@@ -137,6 +140,8 @@ detach() {
         rm -f "$0"
         exec 9>>"$JOB_LOCK" >"$0.log" 2>&1
         flock 9
+        exec 7<"${UNIT_FILE%/*}"
+        flock -w 10 7 || fail "\`phalanx install\` or \`uninstall\` is running on this machine"
         return
     fi
     job=$(mktemp /run/phalanx-cluster-job.XXXXXX) || exit 1
@@ -183,6 +188,9 @@ put() {
     done
     systemctl daemon-reload
 }
+
+# Makes the renames survive a power cut.
+flush() { replaced | while read -r file; do sync "${file%/*}"; done; }
 
 # Stops the node, and kills it after $1 seconds. Its containers keep running.
 stop() {
@@ -235,6 +243,8 @@ install() {
         choose
         stop 10
         "$program" down --dir "$dir" >/dev/null 2>&1
+        # After a power cut, a unit without its state would look like a lost disk.
+        remove_units
         aside=$dir/removed-$(date -u +%Y%m%dT%H%M%SZ)
         mkdir -m 700 "$aside" || exit 1
         # node.json is last, so that an interrupted move is repeated.
@@ -249,11 +259,12 @@ install() {
     mv -f "$(beside "$JOIN_FILE" new)" "$JOIN_FILE"
     put new
     forget
+    flush
     enable && start 90 && { rm -f "$JOIN_FILE"; return; }
     problem=$(explain)
     stop 2
-    rm -f "$JOIN_FILE"
     if [ -e "$dir/node.json" ]; then
+        rm -f "$JOIN_FILE"
         systemctl start --no-block "$UNIT"
     else
         # It must not join or create a cluster later, when nobody expects that.
@@ -266,14 +277,24 @@ install() {
 switch() {
     detach
     prepare_all
-    is_up "$(property MainPID)" || start_timeout=60
-    stop 30
+    pid=$(property MainPID)
+    is_up "$pid" || start_timeout=60
+    # If the binary was replaced without a restart, only the running one is known to work.
+    if [ -n "$is_staged" ] && [ "$(readlink "/proc/$pid/exe")" = "$BINARY (deleted)" ]; then
+        previous=$(beside "$BINARY" previous)
+        rm -f "$previous" && cp "/proc/$pid/exe" "$previous" && sync "$previous" ||
+            fail "cannot keep the running binary; the node is unchanged"
+    fi
+    [ ! -e "$UNIT_FILE" ] || grep -qxF "$HEADER" "$UNIT_FILE" || (umask 077 && cp "$UNIT_FILE" "$SAVED_UNIT") || exit 1
+    # The new units come first, because handwritten ones may stop the containers with the node.
     put new
+    flush
+    stop 30
     if start "$start_timeout"; then
         # Some faults show only after the start.
         sleep 0.5
         why="it exited right after its start"
-        kill -0 "$pid" 2>/dev/null && { enable; return; }
+        kill -0 "$pid" 2>/dev/null && { rm -f "$JOIN_FILE"; enable; return; }
     fi
     problem=$(explain)
     restore
@@ -285,6 +306,7 @@ restore() {
     put previous
     restored="runs with its previous binary and settings again"
     start 60 || restored="does not start with its previous binary and settings either ($why)"
+    flush
 }
 
 # Undoes a switch after which the node runs, but does not take part in the cluster.
@@ -312,7 +334,7 @@ uninstall() {
         "$program" down --dir "$dir" || fail "cannot remove the node's containers and interfaces"
     fi
     forget
-    rm -f "$BINARY" "$(beside "$BINARY" new)"
+    rm -f "$BINARY" "$(beside "$BINARY" new)" "$SAVED_UNIT"
     rmdir "${CONFIG_FILE%/*}" 2>/dev/null
     return 0
 }

@@ -80,6 +80,9 @@ pub struct ApplyOptions {
     /// Do not run `phalanx doctor` on new machines
     #[arg(long)]
     pub skip_checks: bool,
+    /// Install a version that is older than the running one
+    #[arg(long)]
+    pub allow_downgrade: bool,
     /// How long to wait for each drain, for copies of loaded images, and for each workload to become ready
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = limit)]
     pub timeout: u64,

@@ -55,6 +55,8 @@ pub struct Machine {
     pub staged: String,
     /// `server --help` of the installed binary.
     pub help: String,
+    /// The version of the running node; empty if it is down.
+    pub version: String,
     /// Whether the node runs and has finished starting.
     pub is_up: bool,
     /// Whether it was stopped, as opposed to failing.
@@ -95,6 +97,7 @@ impl Machine {
             binary: word("binary"),
             staged: word("staged"),
             help: text("help"),
+            version: text("version").split_whitespace().nth(1).unwrap_or_default().to_owned(),
             is_up: facts.contains_key("up"),
             is_stopped: word("state") == "inactive",
             is_enabled: word("enabled") == "enabled",
@@ -117,6 +120,14 @@ impl Machine {
     /// Returns whether a cluster file has set up the node.
     pub fn is_managed(&self) -> bool {
         self.files.config.starts_with(MANAGED)
+    }
+
+    /// Returns whether the node runs a later release than `version`.
+    pub fn is_newer_than(&self, version: &str) -> bool {
+        let numbers = |text: &str| -> Option<Vec<u64>> {
+            text.split(['.', '-', '+']).take(3).map(|part| part.parse().ok()).collect()
+        };
+        numbers(&self.version).zip(numbers(version)).is_some_and(|(own, other)| own > other)
     }
 
     /// Returns the binary that the unit runs.
@@ -185,8 +196,12 @@ impl Machine {
             return Ok(());
         }
         if !self.files.unit.starts_with(service::HEADER) {
-            if service::command_of(&self.files.unit).is_none() {
+            let Some(words) = service::command_of(&self.files.unit) else {
                 return Err(format!("the ExecStart of {unit} has variables; replace them with their values"));
+            };
+            // The flags inside a script would be lost.
+            if !words.iter().any(|word| word == "server" || word == "agent") {
+                return Err(format!("the ExecStart of {unit} must run `phalanx server` or `agent` directly"));
             }
             if self.settings().get(DIR).is_none() && wanted.get(DIR).is_none() {
                 return Err(format!("{unit} has no --dir; set `dir` to the node's directory"));

@@ -34,9 +34,9 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Returns whether the machine lacks the wanted binary.
+    /// Returns whether the machine lacks the wanted binary, or runs another one.
     pub fn needs_binary(&self, machine: &Machine) -> bool {
-        self.checksums.get(&machine.arch) != Some(&machine.binary)
+        self.checksums.get(&machine.arch) != Some(&machine.binary) || machine.runs_other_binary
     }
 }
 
@@ -163,14 +163,14 @@ impl Planner<'_> {
         let mut known = self.hosts.iter().filter_map(|(host, machine)| Some((&host.name, machine.identity.as_ref()?)));
         if let Some((name, node)) = known.clone().find(|(_, node)| node.cluster != self.file.name) {
             return Err(format!(
-                "{name} belongs to the cluster {0}, not to {1}; write `name: {0}` if that is the one, or else uninstall its node and delete its data",
+                "{name} belongs to the cluster {0}, not to {1}; check its address, or write `name: {0}` if that is the one",
                 node.cluster, self.file.name
             ));
         }
         let Some((first, cluster)) = known.next() else { return Ok(false) };
         match known.find(|(_, node)| node.cluster_id != cluster.cluster_id) {
             Some((name, _)) => Err(format!(
-                "{first} and {name} belong to different clusters of the same name; take the wrong one out of the file, or uninstall its node and delete its data"
+                "{first} and {name} belong to different clusters of the same name; check their addresses, and take the wrong one out of the file"
             )),
             None => Ok(true),
         }
@@ -205,7 +205,7 @@ impl Planner<'_> {
             self.plan.steps.extend(action.map(|action| Step::new(host, action)));
         }
         if self.plan.steps.is_empty() {
-            return Err("the cluster has no leader, although the listed servers run; `phalanx status` on a server shows why, and `phalanx recover` helps if the others are lost".into());
+            return Err("the cluster has no leader, although the listed servers run; check that the file lists its current servers, and see `phalanx status` on one of them".into());
         }
         self.plan.is_partial = true;
         Ok(self.plan)
@@ -244,6 +244,15 @@ impl Planner<'_> {
                 Some(action) => updates.push((is_healthy, Step::new(host, action))),
                 None if !is_healthy => unwell = Some(&host.name),
                 None => {}
+            }
+            let is_wildcard = |api: &str| ["0.0.0.0", "[::]", "::"].iter().any(|any| api.starts_with(*any));
+            if machine.settings().text("api").is_some_and(is_wildcard)
+                && self.file.settings_of(host).get("api").is_none()
+            {
+                self.plan.warnings.push(format!(
+                    "the API of {} will listen only on {}; set `api` to keep it on all addresses",
+                    host.name, host.address
+                ));
             }
             if host.role == Role::Server && !self.voters.contains_key(&host.name) {
                 let warning = format!("{0} does not vote; `phalanx server promote {0}` changes that", host.name);
@@ -292,13 +301,15 @@ impl Planner<'_> {
 
     /// Returns the update that a member needs, if any.
     fn update(&self, host: &Host, machine: &Machine, runs: bool) -> Result<Option<Action>, String> {
-        let upgrade = self.facts.needs_binary(machine) || machine.runs_other_binary;
+        let upgrade = self.facts.needs_binary(machine);
         // The files for a new binary are known only once it is on the machine.
         let wanted = (!upgrade).then(|| machine.wanted_files(self.file, host, &machine.help)).transpose();
         let wanted = wanted.map_err(|why| format!("{}: {why}", host.name))?;
         let files: Vec<String> =
             machine.changed_files(self.file, host).into_iter().filter(|name| needs_restart(name)).collect();
-        if runs && files.is_empty() && machine.is_enabled && wanted.as_ref() == Some(&machine.files) {
+        // A power cut can leave the file of the first start, with which a server that lacks its disk creates a cluster.
+        let is_complete = machine.is_enabled && !machine.is_at_first_start;
+        if runs && files.is_empty() && is_complete && wanted.as_ref() == Some(&machine.files) {
             return Ok(None);
         }
         let mut changes = [machine.changed_settings(self.file, host), files].concat();
@@ -307,7 +318,8 @@ impl Planner<'_> {
         } else if !runs {
             changes.insert(0, "it is down".to_owned());
         } else if changes.is_empty() && !upgrade {
-            changes.push("its units differ".to_owned());
+            let repair = if machine.is_at_first_start { "its installation is incomplete" } else { "its units differ" };
+            changes.push(repair.to_owned());
         }
         Ok(Some(Action::Update { upgrade, changes }))
     }
@@ -342,7 +354,7 @@ impl Planner<'_> {
         let uninstall = !is_listed && self.facts.machines.contains_key(name);
         if !is_listed && !uninstall {
             self.plan.warnings.push(format!(
-                "ssh does not reach {name} at its address; if the machine still exists, run `phalanx uninstall` there"
+                "ssh does not find {name} at its address; if its machine still exists, run `phalanx uninstall` on it"
             ));
         }
         if member.is_alive && member.role != Role::Witness {
@@ -389,7 +401,7 @@ fn is_member(host: &Host, machine: &Machine, status: &Status) -> Result<bool, St
     let own = machine.identity.as_ref().map(|node| &node.member);
     match own.filter(|own| status.members.get(&own.name).is_some_and(|member| !member.is_cast_out)) {
         Some(own) if own.name != *name => Err(format!(
-            "{name}: this machine is the node {}, and cannot be renamed; remove it in one apply, and add it in the next",
+            "{name}: this machine is the node {}, and cannot be renamed; check the address, or remove it in one apply and add it in the next",
             own.name
         )),
         Some(own) if own.role() != host.role => Err(format!(
@@ -398,7 +410,7 @@ fn is_member(host: &Host, machine: &Machine, status: &Status) -> Result<bool, St
         )),
         Some(_) => Ok(true),
         None if status.members.get(name).is_some_and(|member| member.is_alive) => Err(format!(
-            "{name}: a node of this name runs on another machine than {}; give the new machine another name",
+            "{name}: a node of this name runs on another machine than {}; check the address, or give the new machine another name",
             host.address
         )),
         None => Ok(false),

@@ -203,6 +203,7 @@ impl Call {
         Self { variables: String::new(), command: function.to_owned(), timeout: TIMEOUT }
             .set("BINARY", service::BINARY)
             .set("CONFIG_FILE", service::CONFIG_FILE)
+            .set("HEADER", service::HEADER)
             .set("JOIN_FILE", service::JOIN_FILE)
             .set("UNIT", service::UNIT)
             .set("UNIT_FILE", service::UNIT_FILE)

@@ -158,6 +158,20 @@ fn an_upgrade_backs_up_and_follows_the_manual() {
 }
 
 #[test]
+fn a_downgrade_is_recognized() {
+    let machine = Machine { version: "0.10.0".into(), ..fresh() };
+    let is_older = ["0.9.3", "0.9.3-rc.1", "0.10.0", "1.0.0", ""].map(|version| machine.is_newer_than(version));
+    assert_eq!(is_older, [true, true, false, false, false]);
+    assert!(!fresh().is_newer_than("0.1.0"));
+}
+
+#[test]
+fn a_first_start_is_completed_after_a_power_cut() {
+    let facts = cluster("s1").with("s1", |machine| machine.is_at_first_start = true);
+    assert_eq!(steps("s1", &facts), "restart server s1 (its installation is incomplete)");
+}
+
+#[test]
 fn a_changed_setting_is_a_rolling_restart() {
     let (changed, facts) = (file("s1 a2", "settings: {runtime: oci}"), cluster("s1 a2"));
     assert_eq!(steps_of(&changed, &facts), "restart server s1 (runtime=oci); restart agent a2 (runtime=oci)");
@@ -241,6 +255,9 @@ fn a_handwritten_unit_is_taken_over_without_losing_anything() {
     );
     assert_refused(&plain, &by_hand("\nEnvironment=HTTPS_PROXY=proxy"), "move them to a drop-in");
     assert_refused(&plain, &by_hand("\nUser=phalanx"), "sets User");
+    let script = by_hand("").with("s1", |machine| machine.files.unit = "ExecStart=/opt/start.sh".into());
+    assert_refused(&plain, &script, "directly");
+    assert!(plan(&plain, &by_hand("--api 0.0.0.0")).expect("a plan").warnings[0].contains("only on 192.0.2.1"));
     assert_refused(&plain, &by_hand("").with("s1", |machine| machine.drop_ins = "ExecStart=".into()), "drop-in");
 }
 
