@@ -6,6 +6,7 @@
 //! ```
 //! Whoever may write that ConfigMap may change the address, as with the pool of load balancers. Each server keeps a
 //! copy in `virtual-ip.json`, so that it can report a lost quorum at the address after a restart.
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ use phalanx_security::join::MemberRecord;
 use phalanx_security::{GivenCertificate, NodeRequest};
 use phalanx_sys::errors::in_one_line;
 use serde_json::{Value, json};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::admin::status::NodeAnswer;
@@ -38,6 +40,8 @@ use crate::membership::enroll::Entry;
 
 /// The delay after a failure.
 const RETRY: Duration = Duration::from_millis(500);
+/// How long the machine that has the address may take to accept a connection. It covers one retransmission.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The value of `--virtual-ip`, if it was given. `Some(None)` clears the address.
 type Flag = Option<Option<Ipv4Addr>>;
@@ -80,12 +84,26 @@ pub(crate) async fn check_flag(me: &NodeIdentity, entry: Entry, flag: Flag) -> R
         return Ok(());
     };
     let refused = |why: String| MemberError::from(MembershipError::Refused(format!("cannot use --virtual-ip: {why}")));
-    let virtual_ip = check_unused(me, &me.dir.members()?, ip).and_then(|()| open(ip)).map_err(refused)?;
-    // In an existing cluster, the machine that answers may be another server.
-    if entry == Entry::Founds && virtual_ip.is_in_use().await {
+    let members = me.dir.members()?;
+    let virtual_ip = check_unused(me, &members, ip).and_then(|()| open(ip)).map_err(refused)?;
+    // In an existing cluster, the machine that answers may be another server. Taking a router's address would cut off
+    // the whole network.
+    if virtual_ip.is_in_use().await && (entry == Entry::Founds || !has_api_port(ip, &members).await) {
         return Err(refused(format!("another machine has the address {ip}; choose an unused one")));
     }
     Ok(())
+}
+
+/// Whether the machine at `ip` listens on the API port of any server.
+async fn has_api_port(ip: Ipv4Addr, members: &[MemberRecord]) -> bool {
+    let port_of = |one: &MemberRecord| Some(one.api.as_ref()?.parse::<SocketAddr>().ok()?.port());
+    let ports: BTreeSet<u16> = members.iter().filter_map(port_of).collect();
+    for port in ports {
+        if matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await, Ok(Ok(_))) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the subtree `member/virtual-ip`. From now on, the server gives the address to clients.
@@ -108,10 +126,11 @@ async fn follow(server: Arc<Server>, mut flag: Flag) {
     let (namespace, field) = (Some(POOL_NAMESPACE.to_owned()), FieldSelector::name(VIRTUAL_IP));
     let options = InformerOptions { namespace, field, ..InformerOptions::default() };
     let (_informer, mut changes) = Informer::<ConfigMap>::start(&registry, options);
+    let mut last = None;
     loop {
-        match exchange(&registry, flag, server.api.port()).await {
+        match exchange(&registry, flag, last, server.api.port()).await {
             Ok(address) => {
-                flag = None;
+                (flag, last) = (None, address);
                 server.virtual_ip.address.send_if_modified(|known| std::mem::replace(known, address) != address);
                 if changes.recv().await.is_none() {
                     return;
@@ -126,17 +145,33 @@ async fn follow(server: Arc<Server>, mut flag: Flag) {
 }
 
 /// Returns the cluster's address after applying the flag. The read needs a leader, because a replica may lag.
-async fn exchange(registry: &Registry, flag: Flag, own_port: u16) -> Result<Option<SocketAddrV4>, Status> {
-    let stored = match registry.api::<ConfigMap>().get(Some(POOL_NAMESPACE), VIRTUAL_IP).await {
-        Err(status) if status.http_code() == 404 => None,
-        map => virtual_ip_in(&map?),
+async fn exchange(
+    registry: &Registry,
+    flag: Flag,
+    last: Option<SocketAddrV4>,
+    own_port: u16,
+) -> Result<Option<SocketAddrV4>, Status> {
+    let map = match registry.api::<ConfigMap>().get(Some(POOL_NAMESPACE), VIRTUAL_IP).await {
+        Err(status) if status.http_code() == 404 => ConfigMap::default(),
+        map => map?,
     };
-    let wanted = flag.map_or(stored, |ip| with_port(ip, stored, own_port));
+    let stored = virtual_ip_in(&map);
+    let wanted = flag.map_or(address_in(&map, last), |ip| with_port(ip, stored, own_port));
     if wanted != stored {
         let text = wanted.map(|address| address.to_string()).unwrap_or_default();
         settings::write(registry, VIRTUAL_IP, VIRTUAL_IP_KEY, &text).await?;
+        if flag.is_none() {
+            tracing::warn!("restored {text} in the ConfigMap {POOL_NAMESPACE}/{VIRTUAL_IP}; expected IP:PORT or none");
+        }
     }
     Ok(wanted)
+}
+
+/// Parses the setting. A typo or a deletion keeps the `last` address, which administrators need for a repair.
+fn address_in(map: &ConfigMap, last: Option<SocketAddrV4>) -> Option<SocketAddrV4> {
+    let text = map.data.as_ref().and_then(|data| data.get(VIRTUAL_IP_KEY));
+    let is_cleared = text.is_some_and(|text| ["", "none"].contains(&text.trim()));
+    if is_cleared { None } else { virtual_ip_in(map).or(last) }
 }
 
 /// Serves and holds the address on one server.
@@ -259,4 +294,21 @@ fn remembered(dir: &NodeDir) -> Option<SocketAddrV4> {
 
 fn file(dir: &NodeDir) -> PathBuf {
     dir.0.join("virtual-ip.json")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_explicit_value_clears_the_address() {
+        let (last, next) = ("192.0.2.1:6443".parse::<SocketAddrV4>().ok(), "192.0.2.2:6443");
+        let after = |text: &str| {
+            let data = Some([(VIRTUAL_IP_KEY.to_owned(), text.to_owned())].into());
+            address_in(&ConfigMap { data, ..ConfigMap::default() }, last)
+        };
+        assert_eq!([next, "192.0.2.2", "", "none"].map(after), [next.parse::<SocketAddrV4>().ok(), last, None, None]);
+        assert_eq!(address_in(&ConfigMap::default(), last), last);
+        assert_eq!(address_in(&ConfigMap::default(), None), None);
+    }
 }
