@@ -20,6 +20,7 @@
 //!                 /run.json          the running process; absent after a graceful stop
 //!                 /admin.sock        the admin socket
 //!                 /pod-network.json  --overlay and --mtu, if they were ever given
+//!                 /pod-encryption.json  the WireGuard keys, if pod traffic was ever encrypted; owner only
 //!                 /domain.json       the cluster domain, unless it is the default
 //!                 /taints.json       --node-taint at the last start, if it was ever given
 //!                 /virtual-ip.json   servers: the cluster's virtual IP, if it ever had one

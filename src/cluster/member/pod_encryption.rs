@@ -338,7 +338,7 @@ impl Node<'_> {
         let condition = condition(directory.mode, self.saved.stage, &report, reaches);
         if condition != self.condition {
             match (&condition, &self.condition) {
-                (Some(now), Some(before)) if now.reason == before.reason => {}
+                (Some(now), Some(before)) if now.reason == before.reason && report.problem.is_none() => {}
                 (Some(now), _) if report.problem.is_some() => tracing::warn!("{}", now.message),
                 (Some(now), _) => tracing::info!("{}", now.message),
                 (None, _) => tracing::info!("the encryption of pod traffic was turned off"),

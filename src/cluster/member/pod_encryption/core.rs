@@ -168,9 +168,9 @@ impl Directory {
     }
 }
 
-/// Parses the setting. A typo must not turn encryption off.
-pub(super) fn is_requested(value: Option<&str>) -> bool {
-    value.is_some_and(|value| !["false", "off", "no", "0"].contains(&value.trim().to_ascii_lowercase().as_str()))
+/// Parses the setting. Neither a typo nor a deletion may turn encryption off once it `has_begun`.
+pub(super) fn is_requested(value: Option<&str>, has_begun: bool) -> bool {
+    value.map_or(has_begun, |value| !["false", "off", "no", "0"].contains(&value.trim().to_ascii_lowercase().as_str()))
 }
 
 /// Also true after the clock was set back a long way.
@@ -308,8 +308,13 @@ mod tests {
         assert_eq!(walk(Stage::Enforced, Mode::Off), [Stage::Routed, Stage::Prepared, Stage::Off]);
         assert_eq!(walk(Stage::Off, Mode::On), [Stage::Enforced]);
         assert_eq!(next_stage(Stage::Routed, Mode::On, Duration::ZERO), Stage::Routed);
-        let requested = [None, Some("false"), Some("Off\n"), Some("true"), Some("ture")].map(is_requested);
-        assert_eq!(requested, [false, false, false, true, true]);
         assert!(!is_expired(0, 6 * 86_400) && is_expired(0, 7 * 86_400));
+    }
+
+    #[test]
+    fn only_an_explicit_value_turns_encryption_off() {
+        let values = [None, Some("false"), Some("Off\n"), Some("true"), Some("ture")];
+        assert_eq!(values.map(|value| is_requested(value, false)), [false, false, false, true, true]);
+        assert_eq!(values.map(|value| is_requested(value, true)), [true, false, false, true, true]);
     }
 }

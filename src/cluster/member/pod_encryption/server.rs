@@ -83,14 +83,16 @@ pub(super) async fn run(member: Shared, server: Arc<Server>) {
     });
     loop {
         match read(member.name(), &server, &registry).await {
-            Ok((directory, writes)) => {
+            Ok((directory, due)) => {
                 // A new revision alone wakes no request.
                 let checksum = directory.checksum.clone();
                 latest.send_if_modified(|known| {
                     known.replace(Arc::new(directory)).is_none_or(|of| of.checksum != checksum)
                 });
                 // A failed write is repeated in the next round.
-                if !writes.is_empty() && matches!(timeout(ANSWER_MAX, server.store.txn_many(writes)).await, Ok(Ok(_))) {
+                if (due.lacks_setting || !due.writes.is_empty())
+                    && matches!(timeout(ANSWER_MAX, write_due(member.name(), &server, &registry)).await, Ok(Ok(())))
+                {
                     written.notify_one();
                 }
             }
@@ -102,8 +104,30 @@ pub(super) async fn run(member: Shared, server: Arc<Server>) {
     }
 }
 
-/// Reads the directory from the local replica. Also returns the writes that are due, which any server may make.
-async fn read(me: &str, server: &Server, registry: &Registry) -> Result<(Directory, Vec<Txn>), String> {
+/// The changes that are due. Any server may make them.
+struct Due {
+    writes: Vec<Txn>,
+    /// Whether the setting was deleted while encryption is on.
+    lacks_setting: bool,
+}
+
+/// Decides again on a current replica: one that lags or replays its log could begin encryption and cut off a node.
+async fn write_due(me: &str, server: &Server, registry: &Registry) -> Result<(), String> {
+    let failed = |error: StoreError| in_one_line(&error);
+    server.store.get(ON_KEY, Consistency::Linearizable).await.map_err(failed)?;
+    let (_, due) = read(me, server, registry).await?;
+    if !due.writes.is_empty() {
+        server.store.txn_many(due.writes).await.map_err(failed)?;
+    }
+    if due.lacks_setting {
+        write_setting(registry, true).await.map_err(|status| status.to_string())?;
+        tracing::warn!("restored `encrypt` in the ConfigMap {NAMESPACE}/{SETTINGS}; only `false` turns encryption off");
+    }
+    Ok(())
+}
+
+/// Reads the directory from the local replica.
+async fn read(me: &str, server: &Server, registry: &Registry) -> Result<(Directory, Due), String> {
     let list = |prefix| server.store.range(RangeRequest::prefix(prefix), Consistency::Local);
     let failed = |error: StoreError| in_one_line(&error);
     // The empty replica of a new server would turn encryption off.
@@ -119,7 +143,8 @@ async fn read(me: &str, server: &Server, registry: &Registry) -> Result<(Directo
     let mut directory = Directory { revision: stored.revision, ..Directory::default() };
     let mut unused: HashMap<&str, &KeyValue> = stored.kvs.iter().map(|kv| (&*kv.key, kv)).collect();
     let mut writes = Vec::new();
-    if is_requested(settings["data"]["encrypt"].as_str()) {
+    let setting = settings["data"]["encrypt"].as_str();
+    if is_requested(setting, unused.contains_key(ON_KEY)) {
         directory.mode = if unused.remove(ON_KEY).is_some() { Mode::On } else { Mode::Waiting };
         settings["data"]["rotate"].as_str().unwrap_or_default().clone_into(&mut directory.rotation);
         let (records, mut members) = (list(MEMBERS_PREFIX).await.map_err(failed)?, Vec::new());
@@ -141,7 +166,8 @@ async fn read(me: &str, server: &Server, registry: &Registry) -> Result<(Directo
     }
     writes.extend(unused.into_iter().map(|(key, kv)| Txn::remove(key, kv.mod_revision)));
     directory.checksum = fingerprint(&encoded(&(directory.mode, &directory.rotation, &directory.nodes)));
-    Ok((directory, writes))
+    let lacks_setting = setting.is_none() && directory.mode == Mode::On;
+    Ok((directory, Due { writes, lacks_setting }))
 }
 
 async fn write_setting(registry: &Registry, encrypt: bool) -> Result<(), Status> {
