@@ -89,6 +89,7 @@ def build_network() -> None:
 def start(machine: str, *flags: str) -> None:
     role = ["server", "--api", ADDRESSES["s"], "--round-trip", "50"] if machine == "s" else ["agent"]
     command = [PHALANX, *role, "--name", machine, "--dir", str(WORK / machine), "--listen", ADDRESSES[machine], *flags]
+    command += ["--eviction-hard", "memory.available<1Mi"]
     with (WORK / f"{machine}.log").open("a") as log:
         process = processes[machine] = subprocess.Popen(inside(machine, *command), stdout=subprocess.PIPE, stderr=log)
     assert process.stdout and b'"ready":true' in process.stdout.readline(), f"{machine} did not start"
