@@ -244,7 +244,9 @@ def remove_and_turn_off() -> None:
     (removed,) = keys("b")
     phalanx("node remove b --force")
     wait("a removed node is dropped", lambda: not any(removed in keys(machine, "peers") for machine in "sna"))
-    phalanx("down", "a")
+    processes["a"].terminate()
+    processes["a"].wait()
+    phalanx("down --now", "a")
     assert not re.search("px-|phalanx", sh("a", "ip link; nft list tables")), "down leaves nothing"
     configure(encrypt="false")
     wait("no interface is left", lambda: not keys("s") and not keys("n"))
