@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
-"""Tries encrypted pod traffic on a kernel that has WireGuard. It takes about ten minutes under emulation.
+"""Tries encrypted pod traffic on a kernel that has WireGuard.
 
-    tests/vm/run -t 1800 tests/vm/encryption.py target/debug/phalanx
+    tests/vm/run -t 1800 tests/vm/encryption.py target/release/phalanx
 
     s 10.20.0.1 (server) ─┬─ router ─┬─ a 10.21.0.2 (agent behind NAT)
     n 10.20.0.2 (agent)  ─┘          └─ b 10.22.0.2 (agent behind another NAT)
 
 The machines are network namespaces, and the cluster is dual-stack. Needs tcpdump, nft, wg and a static busybox.
+Keep the host idle: four nodes of a development build saturate the emulated cores, and requests then time out.
 """
 
 import json
