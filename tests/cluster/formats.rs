@@ -176,3 +176,15 @@ fn second_release_cluster_opens_with_all_data_and_keeps_fencing() {
     }
     cluster.wait_for("the advice gone", || !says_how_to_change_it());
 }
+
+#[test]
+fn first_catalog_of_loaded_images_opens() {
+    let digest = format!("sha256:{}", "ab".repeat(32));
+    let stored = format!(
+        r#"{{"images":{{"docker.io/library/web:1":{{"manifest":"{digest}","index":null,"bytes":700,
+        "unpacked_bytes":2000,"platform":"linux/amd64","public":false}}}}}}"#
+    );
+    let catalog: phalanx::image::peers::Catalog = serde_json::from_str(&stored).expect("a catalog");
+    let image = catalog.get("docker.io/library/web:1").expect("the image");
+    assert_eq!((image.manifest.to_string(), image.bytes, image.unpacked_bytes), (digest, 700, 2000));
+}
