@@ -325,9 +325,10 @@ fn tls_error(address: &str, error: std::io::Error) -> JoinError {
         Some(rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)) => {
             JoinError::OtherCluster { address: address.into() }
         }
-        Some(rustls::Error::InvalidCertificate(error)) if let Some(why) = clock_fault(error) => {
-            JoinError::Clock { address: address.into(), why }
-        }
+        Some(rustls::Error::InvalidCertificate(invalid)) => match clock_fault(invalid) {
+            Some(why) => JoinError::Clock { address: address.into(), why },
+            None => unreachable(address)(error),
+        },
         _ => unreachable(address)(error),
     }
 }
