@@ -36,14 +36,14 @@ ROOT = DebianRoot("systemd-sysv", "dbus", "openssh-server", "sudo", "iproute2", 
 class Hosts:
     """Boots machines on the network of `machine`, and writes `ssh_config`, with which it can log in to them."""
 
-    def __init__(self, machine: Machine) -> None:
-        self.machine, self.directory = machine, machine.work / "hosts"
+    def __init__(self, machine: Machine, root: DebianRoot = ROOT) -> None:
+        self.machine, self.root, self.directory = machine, root.path, machine.work / "hosts"
         self.all: list[Host] = []
         self.directory.mkdir()
         self.key, self.ssh_config = self.directory / "key", self.directory / "ssh_config"
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key)
         known = self.directory / "known_hosts"
-        known.write_text("* " + (ROOT.path / "etc/ssh/ssh_host_ed25519_key.pub").read_text())
+        known.write_text("* " + (self.root / "etc/ssh/ssh_host_ed25519_key.pub").read_text())
         self.ssh_config.write_text(f"User {USER}\nIdentityFile {self.key}\nUserKnownHostsFile {known}\n")
         run("ip", "-batch", "-", stdin="link add name switch up type bridge\nlink set wire master switch")
 
@@ -85,7 +85,7 @@ class Host:
         for file, text in files.items():
             (etc / file).write_text(text + "\n")
         # Containers need a /var that is not an overlay itself.
-        run("cp", "--archive", ROOT.path / "var", self.directory)
+        run("cp", "--archive", hosts.root / "var", self.directory)
         self.power_on()
 
     def power_on(self) -> None:
@@ -103,7 +103,7 @@ class Host:
         namespaces = ["unshare", "--cgroup", "--ipc", "--mount", "--uts", "--pid", "--kill-child"]
         command: list[Word] = ["sh", "-ec", enter, "sh", "nsenter", f"--net=/run/netns/{self.name}", *namespaces]
         cgroups = {"CGROUPS": " ".join(map(str, self.cgroups))}
-        self.process = self.hosts.machine.start(*command, BOOT, ROOT.path, self.directory, env=cgroups)
+        self.process = self.hosts.machine.start(*command, BOOT, self.hosts.root, self.directory, env=cgroups)
 
     def wait_for_login(self) -> None:
         wait(f"sshd on {self.name}", lambda: self.run("echo up"))
