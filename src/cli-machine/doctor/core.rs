@@ -92,6 +92,7 @@ pub(super) enum Purpose {
     Transport,
     Api,
     Vxlan,
+    WireGuard,
     Ingress,
 }
 
@@ -227,7 +228,7 @@ fn firewall(facts: &Facts) -> Vec<Finding> {
         None if facts.is_root => return check.or(Level::Ok, "neither ufw nor firewalld is active"),
         None => return check.or(Level::Skipped, NEEDS_ROOT),
         Some(Firewall::Ufw { status }) => {
-            let allowed = status.lines().filter(|line| line.contains(" ALLOW ") && !line.contains("ALLOW OUT"));
+            let allowed = status.lines().filter(|line| line.contains(" ALLOW IN ") && !line.contains(" on lo "));
             let targets: Vec<&str> = allowed.filter_map(|line| line.split_whitespace().next()).collect();
             let closed = closed(&targets.join(" "));
             // A rule for all ports of some source is probably for the other nodes.
@@ -281,6 +282,7 @@ fn ports(facts: &Facts) -> Vec<Finding> {
             Purpose::Transport => (Level::Failed, "traffic between nodes", "--listen"),
             Purpose::Api => (Level::Failed, "the API", "--api"),
             Purpose::Vxlan => (Level::Warning, "pod traffic", "--overlay routes"),
+            Purpose::WireGuard => (Level::Failed, "encrypted pod traffic", "--encrypt-pod-traffic=false"),
             Purpose::Ingress => (Level::Warning, "Ingresses", "--ingress-ports"),
         };
         if port.is_foreign {
@@ -489,6 +491,18 @@ mod tests {
             (
                 |f| f.firewall = ufw("6443/tcp ALLOW IN Anywhere\n7443 DENY IN Anywhere"),
                 "Warning firewall: ufw allow 7443/udp",
+            ),
+            (
+                |f| f.firewall = ufw("7443 ALLOW IN Anywhere\nAnywhere ALLOW FWD Anywhere on docker0"),
+                "Warning firewall: ufw allow 6443/tcp",
+            ),
+            (
+                |f| {
+                    f.ports[2] = Port { purpose: Purpose::WireGuard, protocol: "udp", ..f.ports[2].clone() };
+                    f.ports[2].at.set_port(7445);
+                    f.firewall = ufw("6443,7443 ALLOW IN Anywhere\nAnywhere on lo ALLOW IN Anywhere");
+                },
+                "Warning firewall: ufw allow 7445/udp",
             ),
             (|f| f.firewall = firewalld("6443/tcp 7443/udp", ""), "Warning firewall: firewall-cmd --permanent --zone"),
             (|f| f.ports[1].is_taken = true, "Failed ports: stop"),

@@ -15,7 +15,7 @@ use phalanx_cluster::addresses::{API_PORT, TRANSPORT_PORT};
 use phalanx_cluster::member::roles::api_address;
 use phalanx_network::dns::ResolvConf;
 use phalanx_network::ingress::IngressPorts;
-use phalanx_network::{ClusterNetwork, nft};
+use phalanx_network::{ClusterNetwork, encryption, nft};
 use phalanx_runtime::oci::cgroup::Cgroup;
 use phalanx_runtime::oci::try_kernel;
 use phalanx_security::join::server_time;
@@ -30,8 +30,8 @@ use crate::service::{JOIN_FILE, UNITS};
 use crate::systemd;
 
 const VXLAN_PORT: u16 = 4789;
-/// The time after which a tool's answer counts as unknown.
-const TOOL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time after which a tool's answer counts as unknown. `firewall-cmd` takes seconds on a small machine.
+const TOOL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The disk is measured with this many writes, or for this long.
 const FLUSHES_MAX: usize = 21;
 const FLUSHING_MAX: Duration = Duration::from_millis(500);
@@ -62,7 +62,7 @@ pub(super) async fn facts(node: &Node) -> Facts {
         has_store: role != TokenRole::Agent,
         isolates_pods: role != TokenRole::Witness && node.settings.text("runtime") != Some("process"),
         kernel: scratch.as_ref().ok().and_then(|scratch| try_kernel(scratch.path()).ok()),
-        missing_modules: missing_modules(&release, node.settings.is_on("encrypt-pod-traffic")),
+        missing_modules: missing_modules(&release, encrypts(node)),
         release,
         controllers: cgroups.controllers(),
         is_cgroup_v2: cgroups.is_unified(),
@@ -133,6 +133,13 @@ async fn firewall() -> Option<Firewall> {
     ufw.or(ports.zip(trusted).map(|(ports, trusted)| Firewall::Firewalld { ports, trusted }))
 }
 
+/// Returns whether the node's pod traffic uses WireGuard. Only one server needs the setting; the others have a tunnel.
+fn encrypts(node: &Node) -> bool {
+    let is_tunnel = |name: &str| name.starts_with("px-") && name.ends_with("-wg");
+    node.settings.is_on("encrypt-pod-traffic")
+        || procfs::net::dev_status().is_ok_and(|interfaces| interfaces.keys().any(|name| is_tunnel(name)))
+}
+
 /// Returns the modules that are neither loaded nor installed. A container does not have the host's lists.
 fn missing_modules(release: &str, needs_wireguard: bool) -> Vec<&'static str> {
     let lists = ["dep", "builtin"].map(|list| read(&format!("/lib/modules/{release}/modules.{list}")));
@@ -176,7 +183,9 @@ fn ports(node: &Node, is_running: bool) -> Vec<Port> {
         wanted.push((place("api", member.and_then(|member| member.api.as_deref()), API_PORT), "tcp", Purpose::Api));
     }
     if role != TokenRole::Witness {
-        if node.settings.text("overlay") != Some("routes") {
+        if encrypts(node) {
+            wanted.push((SocketAddr::new(any, encryption::PORT), "udp", Purpose::WireGuard));
+        } else if node.settings.text("overlay") != Some("routes") {
             wanted.push((SocketAddr::new(any, VXLAN_PORT), "udp", Purpose::Vxlan));
         }
         let arguments = node.settings.arguments(node.role).unwrap_or_default();
@@ -192,7 +201,7 @@ fn ports(node: &Node, is_running: bool) -> Vec<Port> {
     let used: Vec<(SocketAddr, &str)> = tcp.chain(udp.map(|socket| (socket.local_address, "udp"))).collect();
     let port = |(at, protocol, purpose): (SocketAddr, &'static str, Purpose)| {
         // The tunnel outlives the node's process.
-        let may_be_own = is_running || (purpose == Purpose::Vxlan && member.is_some());
+        let may_be_own = is_running || (matches!(purpose, Purpose::Vxlan | Purpose::WireGuard) && member.is_some());
         let is_taken = !may_be_own && used.iter().any(|(other, kind)| *kind == protocol && collide(at, *other));
         let is_foreign = UdpSocket::bind((at.ip(), 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         Port { at, protocol, purpose, is_taken, is_foreign }
