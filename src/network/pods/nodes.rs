@@ -7,8 +7,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::Ordering;
 
 use ipnet::IpNet;
+use nix::errno::Errno;
 
-use super::links::{Route, Sources, TunnelEnd};
+use super::links::{Route, Sources, TunnelEnd, is};
 use super::netlink::Netlink;
 use super::{Doing, NetworkError, Node, Overlay, names};
 
@@ -266,7 +267,16 @@ async fn make(
                 let end = TunnelEnd { node: other, id: names::tunnel_id(range), stand_in, machine };
                 net.add_tunnel_end(link, end).await?;
             }
-            net.replace_route(Route { via, metric, mtu: *mtu, ..Route::new(*pods, link) }).await
+            let route = Route { via, metric, mtu: *mtu, ..Route::new(*pods, link) };
+            match net.replace_route(route).await {
+                // Linux 6.1 rejects an IPv6 gateway while a route on another interface covers it, such as the one
+                // that this route replaces.
+                Err(error) if next_hop.is_tunnel() && pods.addr().is_ipv6() && is(&error, Errno::EINVAL) => {
+                    net.replace_route(Route { via: None, ..route }).await?;
+                    net.replace_route(route).await
+                }
+                result => result,
+            }
         };
         match lead().await.doing(|| format!("add the route to the pods {pods}")) {
             Ok(()) => drop(known.insert(*pods, *next_hop)),
