@@ -240,8 +240,8 @@ impl NodeActor {
                     // A pod that only a finalizer keeps was already removed, and would be counted again each time.
                     pods.retain(|pod| !is_given_up(pod));
                     let loss = node_lost(&deps.registry, &node, pods.clone()).await?;
-                    tracing::info!(node, pods = loss.evicted, "removed the fenced pods of a lost node");
                     if loss.marked || loss.evicted > 0 {
+                        tracing::info!(node, pods = loss.evicted, "removed the fenced pods of a lost node");
                         deps.remember(&node, &pods).await;
                     }
                     if loss.marked {
