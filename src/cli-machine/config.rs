@@ -60,7 +60,7 @@ impl Role {
     }
 
     /// Returns the command without the global flags.
-    pub(crate) fn command(self) -> Command {
+    pub fn command(self) -> Command {
         match self {
             Self::Server => ServerArgs::augment_args(Command::new("server")),
             Self::Agent => AgentArgs::augment_args(Command::new("agent")),

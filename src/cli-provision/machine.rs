@@ -229,8 +229,7 @@ impl Machine {
     /// Returns the files that the machine should have, for the binary whose `server --help` is `help`.
     pub fn wanted_files(&self, file: &ClusterFile, host: &Host, help: &str) -> Result<Files, String> {
         let settings = self.wanted_settings(file, host);
-        let knows =
-            |key: &str| help.split_whitespace().any(|word| word.trim_end_matches('.').strip_prefix("--") == Some(key));
+        let knows = |key: &str| has_flag(help, key);
         let is_set = |key: &&str| settings.get(key).is_some_and(|value| value != false);
         if let Some(key) = settings.keys().filter(is_set).find(|key| !knows(key)) {
             return Err(format!("the binary to install does not have the setting {key}"));
@@ -288,5 +287,28 @@ impl Machine {
     pub fn address_of(&self, name: &str) -> Option<IpAddr> {
         let member = self.members.iter().find(|member| member.name == name)?;
         member.transport.parse::<SocketAddr>().ok().map(|at| at.ip())
+    }
+}
+
+/// Returns whether a help text names a long flag. It may be followed by `...` or `[=<VALUE>]`.
+fn has_flag(help: &str, name: &str) -> bool {
+    help.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').any(|word| word.strip_prefix("--") == Some(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_cli_machine::config::Role;
+
+    use super::has_flag;
+
+    #[test]
+    fn every_flag_of_a_node_is_found_in_the_help_of_the_server() {
+        let help = Role::Server.command().render_long_help().to_string();
+        for command in [Role::Server.command(), Role::Agent.command()] {
+            for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()).filter_map(clap::Arg::get_long) {
+                assert!(has_flag(&help, flag), "--{flag}");
+            }
+        }
+        assert!(has_flag("-v, --verbose...", "verbose") && !has_flag(&help, "encrypt-pod"));
     }
 }
