@@ -97,11 +97,12 @@ class Host:
         for cgroup in self.cgroups:
             cgroup.mkdir()
             for file in ("cpuset.cpus", "cpuset.mems"):
-                if (cgroup / file).exists():
+                if (cgroup.parent / file).exists():
                     (cgroup / file).write_text((cgroup.parent / file).read_text())
-        enter = 'for cgroup in $CGROUPS; do echo $$ >"$cgroup/cgroup.procs"; done; exec "$@"'
-        namespaces = ["unshare", "--cgroup", "--ipc", "--mount", "--uts", "--pid", "--kill-child"]
-        command: list[Word] = ["sh", "-ec", enter, "sh", "nsenter", f"--net=/run/netns/{self.name}", *namespaces]
+        # `unshare` waits outside the cgroups: with cgroup v2, it would keep systemd from enabling controllers.
+        enter = 'for cgroup in $CGROUPS; do echo 0 >"$cgroup/cgroup.procs"; done; exec unshare --cgroup "$@"'
+        namespaces = ["unshare", "--ipc", "--mount", "--uts", "--pid", "--kill-child"]
+        command: list[Word] = ["nsenter", f"--net=/run/netns/{self.name}", *namespaces, "sh", "-ec", enter, "sh"]
         cgroups = {"CGROUPS": " ".join(map(str, self.cgroups))}
         self.process = self.hosts.machine.start(*command, BOOT, self.hosts.root, self.directory, env=cgroups)
 
