@@ -1,8 +1,8 @@
 //! `metadata.managedFields`: the owned fields for each manager, operation, subresource and, for updates, version.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use super::set::FieldSet;
+use super::set::{Encoded, FieldSet};
 use crate::{Object, meta};
 
 /// The maximum number of update entries, as in Kubernetes. Older ones are merged.
@@ -10,9 +10,9 @@ const UPDATERS_MAX: usize = 10;
 /// The manager name for merged old updates.
 const ANCIENT: &str = "ancient-changes";
 
-/// The fields of one manager.
+/// The fields of one manager, parsed or [`Encoded`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entry {
+pub struct Entry<F = FieldSet> {
     pub manager: String,
     /// The operation is `Apply`, not `Update`.
     pub applies: bool,
@@ -21,12 +21,12 @@ pub struct Entry {
     pub subresource: String,
     /// The time of this manager's last change, in RFC 3339 with whole seconds.
     pub time: String,
-    pub fields: FieldSet,
+    pub fields: F,
 }
 
-impl Entry {
+impl<F> Entry<F> {
     /// Whether both entries have the same manager and role. An applier has one entry for all versions.
-    pub fn is_of(&self, other: &Entry) -> bool {
+    pub fn is_of(&self, other: &Entry<F>) -> bool {
         self.manager == other.manager
             && self.applies == other.applies
             && self.subresource == other.subresource
@@ -42,7 +42,8 @@ impl Entry {
         if self.applies { title } else { format!("{title} using {}", self.api_version) }
     }
 
-    fn read(value: &Value) -> Option<Entry> {
+    /// Reads everything except `fieldsV1`.
+    fn read(value: &Value, fields: F) -> Option<Entry<F>> {
         let text = |field: &str| value[field].as_str().unwrap_or_default().to_owned();
         let applies = match value["operation"].as_str()? {
             "Apply" => true,
@@ -55,23 +56,26 @@ impl Entry {
             api_version: text("apiVersion"),
             subresource: text("subresource"),
             time: text("time"),
-            fields: FieldSet::from_value(&value["fieldsV1"]),
+            fields,
         };
         (!entry.api_version.is_empty() && value["fieldsType"] == "FieldsV1").then_some(entry)
     }
+}
 
-    fn write(mut self) -> Value {
-        let fields = std::mem::take(&mut self.fields).into_value();
-        self.write_with(fields)
+impl Entry {
+    pub fn encoded(self) -> Entry<Encoded> {
+        let Entry { manager, applies, api_version, subresource, time, fields } = self;
+        Entry { manager, applies, api_version, subresource, time, fields: fields.into_tree() }
     }
+}
 
-    /// Serializes the entry with `fields` as its `fieldsV1`.
-    fn write_with(self, fields: Value) -> Value {
+impl Entry<Encoded> {
+    fn write(self) -> Value {
         let operation = if self.applies { "Apply" } else { "Update" };
         let fields: [(&str, Value); 7] = [
             ("apiVersion", self.api_version.into()),
             ("fieldsType", "FieldsV1".into()),
-            ("fieldsV1", fields),
+            ("fieldsV1", Value::Object(self.fields)),
             ("manager", self.manager.into()),
             ("operation", operation.into()),
             ("subresource", self.subresource.into()),
@@ -86,55 +90,53 @@ impl Entry {
 /// Parses an object's entries. As in Kubernetes, returns none if any of them is invalid.
 pub fn read(object: &Object) -> Vec<Entry> {
     let list = object["metadata"]["managedFields"].as_array();
-    list.and_then(|list| list.iter().map(Entry::read).collect()).unwrap_or_default()
+    let entry = |value: &Value| Entry::read(value, FieldSet::from_value(&value["fieldsV1"]));
+    list.and_then(|list| list.iter().map(entry).collect()).unwrap_or_default()
+}
+
+/// Like [`read`], but moves the entries out of the object and leaves their fields encoded.
+pub fn take(object: &mut Object) -> Vec<Entry<Encoded>> {
+    let Some(Value::Array(list)) = meta::metadata_mut(object).remove("managedFields") else { return Vec::new() };
+    let entry = |mut value: Value| {
+        let fields = value.get_mut("fieldsV1").and_then(Value::as_object_mut).map(std::mem::take);
+        Entry::read(&value, fields.unwrap_or_default())
+    };
+    list.into_iter().map(entry).collect::<Option<Vec<_>>>().unwrap_or_default()
 }
 
 /// Writes the entries to an object, omitting empty ones.
-pub fn write(object: &mut Object, mut entries: Vec<Entry>) {
+pub fn write(object: &mut Object, mut entries: Vec<Entry<Encoded>>) {
     entries.retain(|entry| !entry.fields.is_empty());
     sort(&mut entries);
-    put(object, entries.into_iter().map(Entry::write).collect());
+    let metadata = meta::metadata_mut(object);
+    if entries.is_empty() {
+        metadata.remove("managedFields");
+    } else {
+        metadata.insert("managedFields".to_owned(), Value::Array(entries.into_iter().map(Entry::write).collect()));
+    }
 }
 
 /// Sorts apply entries first, then by time.
-fn sort(entries: &mut [Entry]) {
-    fn place(entry: &Entry) -> (bool, [&String; 4]) {
+fn sort<F>(entries: &mut [Entry<F>]) {
+    fn place<F>(entry: &Entry<F>) -> (bool, [&String; 4]) {
         (!entry.applies, [&entry.time, &entry.manager, &entry.api_version, &entry.subresource])
     }
     entries.sort_by(|a, b| place(a).cmp(&place(b)));
 }
 
-/// Makes `entry` an object's only entry, unless it owns nothing. Its fields are passed separately, as `fieldsV1`.
-pub fn write_only(object: &mut Object, entry: Entry, fields: Map<String, Value>) {
-    let entries = match fields.is_empty() {
-        true => Vec::new(),
-        false => vec![entry.write_with(Value::Object(fields))],
-    };
-    put(object, entries);
-}
-
-fn put(object: &mut Object, entries: Vec<Value>) {
-    let metadata = meta::metadata_mut(object);
-    if entries.is_empty() {
-        metadata.remove("managedFields");
-    } else {
-        metadata.insert("managedFields".to_owned(), Value::Array(entries));
-    }
-}
-
 /// Merges the oldest updates, so that an object with many writers does not grow without bound.
-pub fn limit(entries: &mut Vec<Entry>) {
+pub fn limit(entries: &mut Vec<Entry<Encoded>>) {
     let (mut updaters, appliers) = std::mem::take(entries).into_iter().partition::<Vec<_>, _>(|entry| !entry.applies);
     *entries = appliers;
     updaters.sort_by(|a, b| (&a.time, &a.manager).cmp(&(&b.time, &b.manager)));
     while updaters.len() > UPDATERS_MAX {
         let oldest = updaters.remove(0);
-        let of_its_version = |entry: &Entry| entry.api_version == oldest.api_version;
+        let of_its_version = |entry: &Entry<Encoded>| entry.api_version == oldest.api_version;
         let ancient = updaters.iter().position(|entry| of_its_version(entry) && entry.manager == ANCIENT);
         match ancient.or_else(|| updaters.iter().position(of_its_version)) {
             Some(at) => {
                 let next = &mut updaters[at];
-                next.fields.add(&oldest.fields);
+                FieldSet::from_value(&Value::Object(oldest.fields)).add_to(&mut next.fields);
                 next.manager = ANCIENT.to_owned();
                 next.subresource.clear();
             }

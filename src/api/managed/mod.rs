@@ -42,10 +42,10 @@ use serde_json::{Value, json};
 use self::entries::Entry;
 pub use self::intent::Intent;
 use self::schema::{Parts, Schema};
-use self::set::{FieldSet, Node, Tree};
+use self::set::{Encoded, FieldSet, Node, Tree};
 pub use self::views::Views;
 use self::walk::Changes;
-use super::fields::replace;
+use super::fields::{items, replace};
 use super::{Cause, FieldValidation, Kind, Object, Status, conform_object, meta};
 
 /// The owner of the fields that an object had before tracking started.
@@ -77,7 +77,7 @@ pub struct Author<'a> {
 }
 
 impl Author<'_> {
-    fn entry(&self, kind: &Kind, applies: bool, fields: FieldSet) -> Entry {
+    fn entry<F>(&self, kind: &Kind, applies: bool, fields: F) -> Entry<F> {
         Entry {
             manager: if self.manager.is_empty() { "unknown" } else { self.manager }.to_owned(),
             applies,
@@ -133,7 +133,7 @@ pub fn create(kind: &Kind, object: &mut Object, author: &Author<'_>) {
         return entries::write(object, Vec::new());
     }
     let fields = fields_of(kind, "", object);
-    entries::write_only(object, author.entry(kind, false, FieldSet::default()), fields);
+    entries::write(object, vec![author.entry(kind, false, fields)]);
 }
 
 /// Records the writer as the owner of the fields that an update changes. Apart from this, `new` must be in its final
@@ -143,45 +143,50 @@ pub fn create(kind: &Kind, object: &mut Object, author: &Author<'_>) {
 /// stops all tracking.
 pub fn update(kind: &Kind, old: &Object, new: &mut Object, author: &Author<'_>) {
     let (recorded, sent) = (&old["metadata"]["managedFields"], &new["metadata"]["managedFields"]);
-    let may_edit = author.is_user && author.subresource.is_empty() && !sent.is_null() && sent != recorded;
+    let is_resent = sent == recorded;
+    let may_edit = author.is_user && author.subresource.is_empty() && !sent.is_null() && !is_resent;
     let reports = !author.is_user && author.subresource == "status";
     let is_shared = || recorded.as_array().into_iter().flatten().any(|entry| entry["subresource"] == "status");
-    if !may_edit && (recorded.is_null() || reports && !is_shared()) {
-        if sent != recorded {
-            replace(&mut new["metadata"], "managedFields", recorded.clone());
-        }
+    let edited = if may_edit { edited_entries(new) } else { None };
+    if edited.is_none() && !is_resent {
+        replace(&mut new["metadata"], "managedFields", recorded.clone());
+    }
+    if edited.is_none() && (recorded.is_null() || reports && !is_shared()) {
         return;
-    }
-    let mut entries = entries::read(old);
-    if may_edit {
-        let is_empty = |entry: &Value| entry.as_object().is_some_and(serde_json::Map::is_empty);
-        match entries::read(new) {
-            _ if matches!(sent.as_array().map(Vec::as_slice), Some([one]) if is_empty(one)) => entries.clear(),
-            sent if sent.is_empty() => {}
-            sent => entries = sent,
-        }
-    }
-    if entries.is_empty() {
-        return entries::write(new, entries);
     }
     let mut changes = walk::compare(schema_of(kind), old, new);
     changes.written.subtract(&SYSTEM);
+    // The entries are as large as the rest of the object and a write changes few fields, so they are not parsed.
+    let mut entries = edited.unwrap_or_else(|| entries::take(new));
     for entry in &mut entries {
-        entry.fields.subtract(&changes.written);
-        entry.fields.subtract(&changes.removed);
+        changes.written.subtract_from(&mut entry.fields);
+        changes.removed.subtract_from(&mut entry.fields);
     }
-    if !changes.written.is_empty() {
-        let own = author.entry(kind, false, changes.written);
+    if !entries.is_empty() && !changes.written.is_empty() {
+        let mut own = author.entry(kind, false, Encoded::new());
         match entries.iter_mut().find(|entry| entry.is_of(&own)) {
             Some(entry) => {
-                entry.fields.add(&own.fields);
+                changes.written.add_to(&mut entry.fields);
                 entry.time = own.time;
             }
-            None => entries.push(own),
+            None => {
+                own.fields = changes.written.into_tree();
+                entries.push(own);
+            }
         }
         entries::limit(&mut entries);
     }
     entries::write(new, entries);
+}
+
+/// The entries that a user sent in place of the recorded ones. `None` if there are none, or any is invalid.
+fn edited_entries(new: &Object) -> Option<Vec<Entry<Encoded>>> {
+    let is_empty = |entry: &Value| entry.as_object().is_some_and(serde_json::Map::is_empty);
+    if matches!(items(&new["metadata"]["managedFields"]), [one] if is_empty(one)) {
+        return Some(Vec::new());
+    }
+    let sent = entries::read(new);
+    (!sent.is_empty()).then(|| sent.into_iter().map(Entry::encoded).collect())
 }
 
 /// Applies a manager's intent, and returns the new object with its new owners. The result is not defaulted or
@@ -246,7 +251,7 @@ pub fn apply(
         own.time = before.time;
     }
     entries.push(own);
-    entries::write(&mut merged, entries);
+    entries::write(&mut merged, entries.into_iter().map(Entry::encoded).collect());
     client_side::keep_up(&mut merged, intent, author);
     Ok(merged)
 }
@@ -258,7 +263,7 @@ pub fn apply(
 pub fn apply_new(kind: &Kind, intent: &Intent, author: &Author<'_>) -> Result<Object, Status> {
     let mut object = conform_object(kind, intent.object().clone(), FieldValidation::Ignore)?.object;
     let fields = fields_of(kind, author.subresource, intent.object());
-    entries::write_only(&mut object, author.entry(kind, true, FieldSet::default()), fields);
+    entries::write(&mut object, vec![author.entry(kind, true, fields)]);
     Ok(object)
 }
 

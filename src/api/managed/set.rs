@@ -12,6 +12,9 @@ use serde_json::{Map, Value};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet(BTreeMap<String, Node>);
 
+/// A set as it is stored in `fieldsV1`.
+pub type Encoded = Map<String, Value>;
+
 /// One field's membership in a set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node<T = FieldSet> {
@@ -32,7 +35,7 @@ impl Tree for FieldSet {
     }
 }
 
-impl Tree for Map<String, Value> {
+impl Tree for Encoded {
     fn grow(&mut self, step: String, node: Node<Self>) {
         let Node { itself, mut below } = node;
         match (itself, below.is_empty()) {
@@ -48,6 +51,14 @@ impl<T: Default> Node<T> {
     /// The field itself, without children.
     pub fn whole() -> Node<T> {
         Node { itself: true, below: T::default() }
+    }
+}
+
+impl Node<Encoded> {
+    /// The inverse of [`Tree::grow`]. The children stay encoded.
+    fn decode(value: Value) -> Node<Encoded> {
+        let Value::Object(mut below) = value else { return Node::whole() };
+        Node { itself: below.remove(".").is_some() || below.is_empty(), below }
     }
 }
 
@@ -73,16 +84,33 @@ impl FieldSet {
     }
 
     /// Writes `fieldsV1`.
-    pub fn into_value(self) -> Value {
-        Value::Object(self.into_tree())
-    }
-
-    fn into_tree(self) -> Map<String, Value> {
+    pub fn into_tree(self) -> Encoded {
         let mut tree = Map::new();
         for (step, Node { itself, below }) in self.0 {
             tree.grow(step, Node { itself, below: below.into_tree() });
         }
         tree
+    }
+
+    /// Like `tree.add(self)` for an encoded set. Visits only the fields of `self`.
+    pub fn add_to(&self, tree: &mut Encoded) {
+        for (step, node) in &self.0 {
+            let mut known = tree.remove(step).map(Node::decode).unwrap_or_default();
+            known.itself |= node.itself;
+            node.below.add_to(&mut known.below);
+            tree.grow(step.clone(), known);
+        }
+    }
+
+    /// Like `tree.subtract(self)` for an encoded set. Visits only the fields of `self`.
+    pub fn subtract_from(&self, tree: &mut Encoded) {
+        for (step, node) in &self.0 {
+            let Some((step, known)) = tree.remove_entry(step) else { continue };
+            let mut known = Node::decode(known);
+            known.itself &= !node.itself;
+            node.below.subtract_from(&mut known.below);
+            tree.grow(step, known);
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -200,7 +228,7 @@ mod tests {
             "f:spec": {"f:containers": {"k:{\"name\":\"web\"}": {".": {}, "f:image": {}, "f:name": {}}}, "f:replicas": {}},
         });
         let set = FieldSet::from_value(&fields);
-        assert_eq!(set.clone().into_value(), fields);
+        assert_eq!(Value::Object(set.clone().into_tree()), fields);
         assert_eq!(
             set.paths(),
             [
@@ -215,6 +243,31 @@ mod tests {
         );
         // A kind of step that a later version may add.
         assert_eq!(FieldSet::from_value(&json!({"z:1": {}, "f:a": {}})).paths(), [".a"]);
+    }
+
+    #[test]
+    fn encoded_sets_are_added_and_subtracted_like_parsed_ones() {
+        let sets = [
+            json!({}),
+            json!({"f:a": {}}),
+            json!({"f:a": {"f:b": {}}}),
+            json!({"f:a": {".": {}, "f:b": {}}, "f:d": {}}),
+            json!({"f:a": {"f:b": {"f:c": {}}, "f:d": {}}}),
+            json!({"f:a": {".": {}, "f:b": {".": {}, "f:c": {}}}}),
+        ];
+        let sets = sets.map(|set| FieldSet::from_value(&set));
+        for one in &sets {
+            for other in &sets {
+                let (mut sum, mut encoded) = (one.clone(), one.clone().into_tree());
+                sum.add(other);
+                other.add_to(&mut encoded);
+                assert_eq!(encoded, sum.into_tree(), "{one:?} + {other:?}");
+                let (mut rest, mut encoded) = (one.clone(), one.clone().into_tree());
+                rest.subtract(other);
+                other.subtract_from(&mut encoded);
+                assert_eq!(encoded, rest.into_tree(), "{one:?} - {other:?}");
+            }
+        }
     }
 
     #[test]

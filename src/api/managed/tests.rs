@@ -248,7 +248,7 @@ fn fields_are_the_same_with_and_without_a_set() {
         let set: FieldSet = fields_of(&kind, part, &pod);
         let tree: serde_json::Map<String, Value> = fields_of(&kind, part, &pod);
         assert_eq!(set, expected, "{part}");
-        assert_eq!(Value::Object(tree), expected.into_value(), "{part}");
+        assert_eq!(tree, expected.into_tree(), "{part}");
     }
 }
 
