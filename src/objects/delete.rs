@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use super::admission::Written;
-use super::write::{Current, WRITE_ATTEMPTS, is_released};
+use super::write::{Current, WRITE_ATTEMPTS, holds_of, is_released};
 use super::{ListOptions, ObjectList, Registry, Write, allocation, codec, spans};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::priority::SYSTEM_CLASSES;
@@ -294,12 +294,20 @@ pub(super) fn check(kind: &Kind, object: &Object, options: &DeleteOptions) -> Re
 }
 
 fn decide(kind: &Kind, object: &Object, options: &DeleteOptions, now: Timestamp) -> Step {
-    let marked = meta::is_terminating(object);
-    let mut next = object.clone();
+    // Most objects are removed at once, which can be decided without copying them.
+    if is_released(kind, &marked(kind, object, holds_of(object), options, now)) {
+        return Step::Remove;
+    }
+    let next = marked(kind, object, object.clone(), options, now);
+    if next == *object { Step::Keep } else { Step::Mark(next) }
+}
+
+/// Adds the effects of a deletion request to `next`, which is a copy of `object` or of a part of it.
+fn marked(kind: &Kind, object: &Object, mut next: Object, options: &DeleteOptions, now: Timestamp) -> Object {
     // The garbage collector does not watch Events, so it would never remove its finalizers from one.
     let is_event = kind.is("", "Event") || kind.is("events.k8s.io", "Event");
     set_finalizers(&mut next, if is_event { Some(Propagation::Background) } else { options.propagation });
-    if !marked {
+    if !meta::is_terminating(object) {
         kind.prepare_delete(&mut next, now);
         let grace = grace_seconds(kind, object, options);
         mark(&mut next, after(now, grace), grace);
@@ -313,13 +321,7 @@ fn decide(kind: &Kind, object: &Object, options: &DeleteOptions, now: Timestamp)
     if kind.is("", "Namespace") {
         meta::child_mut(&mut next, "status").insert("phase".to_owned(), "Terminating".into());
     }
-    if is_released(kind, &next) {
-        Step::Remove
-    } else if next == *object {
-        Step::Keep
-    } else {
-        Step::Mark(next)
-    }
+    next
 }
 
 /// A later delete can only shorten the grace period, counted from the first request (Kubernetes' `rest.BeforeDelete`).

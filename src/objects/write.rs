@@ -366,6 +366,23 @@ pub(super) fn is_released(kind: &Kind, object: &Object) -> bool {
     meta::is_terminating(object) && meta::finalizers(object).is_empty() && grace_over && !namespace_held
 }
 
+/// A copy of only those fields of an object that [`is_released`] reads.
+pub(super) fn holds_of(object: &Object) -> Object {
+    const FIELDS: [(&str, &str); 4] = [
+        ("metadata", "deletionGracePeriodSeconds"),
+        ("metadata", "deletionTimestamp"),
+        ("metadata", "finalizers"),
+        ("spec", "finalizers"),
+    ];
+    let mut holds = Value::Null;
+    for (part, field) in FIELDS {
+        if let Some(value) = object[part].get(field) {
+            holds[part][field] = value.clone();
+        }
+    }
+    holds
+}
+
 #[cfg(test)]
 mod tests {
     use phalanx_api::Kinds;
