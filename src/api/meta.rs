@@ -6,7 +6,7 @@
 use serde_json::{Map, Value};
 
 use super::Object;
-use super::fields::items;
+use super::fields::{entries, items};
 
 /// The annotation that orders a set's pods for scale-down. Pods with a lower cost are deleted first.
 pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -144,6 +144,28 @@ pub fn set_text(obj: &mut Object, field: &str, value: &str) {
     }
 }
 
+/// A copy of an object without some top-level `fields` and some fields of its `metadata`, which are never copied.
+pub fn without(obj: &Object, fields: &[&str], metadata: &[&str]) -> Object {
+    let copy = |(name, value): (&String, &Value)| (name.clone(), value.clone());
+    let part = |(name, value): (&String, &Value)| match name.as_str() {
+        "metadata" => (name.clone(), Value::Object(all_but(value, metadata).map(copy).collect())),
+        _ => copy((name, value)),
+    };
+    Value::Object(all_but(obj, fields).map(part).collect())
+}
+
+/// The entries of a map, except those with these names. Empty if the map is missing.
+fn all_but<'a>(map: &'a Value, names: &'a [&'a str]) -> impl Iterator<Item = (&'a String, &'a Value)> {
+    entries(map).iter().filter(move |(name, _)| !names.contains(&name.as_str()))
+}
+
+/// Whether [`without`] would return equal copies of both objects.
+pub fn same_without(one: &Object, other: &Object, fields: &[&str], metadata: &[&str]) -> bool {
+    let is_content = |(name, _): &(&String, &Value)| name.as_str() != "metadata";
+    all_but(one, fields).filter(is_content).eq(all_but(other, fields).filter(is_content))
+        && all_but(&one["metadata"], metadata).eq(all_but(&other["metadata"], metadata))
+}
+
 /// A time as `metav1.Time` writes it: UTC, whole seconds.
 pub fn time(at: jiff::Timestamp) -> String {
     const LEN: usize = 20;
@@ -172,7 +194,19 @@ pub fn micro_time(at: jiff::Timestamp) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn omitted_fields_are_neither_copied_nor_compared() {
+        let object = json!({"a": {"b": 1}, "b": 2, "metadata": {"a": 3, "b": 4}});
+        let rest = json!({"b": 2, "metadata": {"a": 3}});
+        assert_eq!(without(&object, &["a"], &["b"]), rest);
+        assert!(same_without(&object, &rest, &["a"], &["b"]));
+        assert!(!same_without(&object, &rest, &[], &["b"]));
+        assert!(!same_without(&object, &rest, &["a"], &[]));
+    }
 
     #[test]
     fn times_are_serialized_in_the_specified_format() {

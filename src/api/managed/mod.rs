@@ -287,16 +287,7 @@ pub fn merge(kind: &Kind, object: &mut Object, change: &Value) -> Result<(), Str
 
 /// Whether two states differ only in their `managedFields` timestamps, in which case nothing needs to be stored.
 pub fn same_but_times(one: &Object, other: &Object) -> bool {
-    let same = |one, other, but| all_but(one, but).eq(all_but(other, but));
-    one == other
-        || same(one, other, "metadata")
-            && same(&one["metadata"], &other["metadata"], "managedFields")
-            && entries::same_but_times(one, other)
-}
-
-/// The entries of a map except `name`. Empty if the map is missing.
-fn all_but<'a>(map: &'a Value, name: &'a str) -> impl Iterator<Item = (&'a String, &'a Value)> {
-    map.as_object().into_iter().flatten().filter(move |(other, _)| other.as_str() != name)
+    one == other || meta::same_without(one, other, &[], &["managedFields"]) && entries::same_but_times(one, other)
 }
 
 fn conflicts_with(entry: &Entry, lost: &FieldSet) -> Vec<Cause> {

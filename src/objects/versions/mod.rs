@@ -62,6 +62,9 @@ const TXN_HEADROOM_BYTES: usize = 64 * 1024;
 const REMOVALS: usize = 1_000;
 /// The tolerated clock skew. A time at most this far in the future is treated as now.
 const AHEAD_MAX: SignedDuration = SignedDuration::from_mins(1);
+/// The metadata that the system maintains, which is not part of a version.
+const SYSTEM_METADATA: [&str; 5] =
+    ["managedFields", "resourceVersion", "generation", "deletionTimestamp", "deletionGracePeriodSeconds"];
 
 /// A version's metadata. Add new fields at the end, with defaults.
 #[derive(Debug, Deserialize, Serialize)]
@@ -172,10 +175,10 @@ impl Registry {
         if !kind.keeps_versions() || meta::controller(&current.object).is_some() {
             return Vec::new();
         }
-        let old = wanted_of(&current.object);
-        if next.is_some_and(|next| wanted_of(next) == old) {
+        if next.is_some_and(|next| meta::same_without(next, &current.object, &["status"], &SYSTEM_METADATA)) {
             return Vec::new();
         }
+        let old = wanted_of(&current.object);
         let written = self.version_of(kind, current, &old, manager, txn).await;
         written.unwrap_or_else(|status| {
             tracing::warn!(kind = kind.kind, name = meta::name(&old), %status, "failed to keep the previous version of an object");
@@ -505,15 +508,7 @@ fn numbered(mut object: Object, revision: Revision) -> Object {
 
 /// The desired state of an object: everything except its status and the metadata that the system maintains.
 fn wanted_of(object: &Object) -> Object {
-    let mut wanted = object.clone();
-    if let Some(fields) = wanted.as_object_mut() {
-        fields.remove("status");
-    }
-    let metadata = meta::metadata_mut(&mut wanted);
-    for field in ["managedFields", "resourceVersion", "generation", "deletionTimestamp", "deletionGracePeriodSeconds"] {
-        metadata.remove(field);
-    }
-    wanted
+    meta::without(object, &["status"], &SYSTEM_METADATA)
 }
 
 /// Selects the versions to remove: the expired ones, then the oldest until at most `bytes_max` remain.
