@@ -35,6 +35,7 @@ mod set;
 mod views;
 mod walk;
 
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use serde_json::{Value, json};
@@ -63,6 +64,10 @@ static SYSTEM: LazyLock<FieldSet> = LazyLock::new(|| {
         },
     }))
 });
+
+/// The field that holds the entries.
+static ENTRIES: LazyLock<FieldSet> =
+    LazyLock::new(|| FieldSet::from_value(&json!({"f:metadata": {"f:managedFields": {}}})));
 
 /// The writer of a change.
 #[derive(Clone, Copy, Debug)]
@@ -106,11 +111,10 @@ fn is_writable(kind: &Kind, subresource: &str, field: &str) -> bool {
 }
 
 /// Keeps only the fields that can be written through this subresource.
-fn writable(kind: &Kind, subresource: &str, mut object: Object) -> Object {
-    if let Some(map) = object.as_object_mut() {
-        map.retain(|field, _| is_writable(kind, subresource, field));
-    }
-    object
+fn writable<'a>(kind: &Kind, subresource: &str, object: &'a Object) -> Cow<'a, Object> {
+    let fields = object.as_object().into_iter().flatten().map(|(field, _)| field.as_str());
+    let others: Vec<&str> = fields.filter(|field| !is_writable(kind, subresource, field)).collect();
+    if others.is_empty() { Cow::Borrowed(object) } else { Cow::Owned(meta::without(object, &others, &[])) }
 }
 
 /// The fields of an object that can be owned through this subresource.
@@ -204,7 +208,7 @@ pub fn apply(
     views: &mut Views,
 ) -> Result<Object, Status> {
     let schema = schema_of(kind);
-    let config = writable(kind, author.subresource, intent.object().clone());
+    let config = writable(kind, author.subresource, intent.object());
     let mut entries = entries::read(live);
     if entries.iter().all(|entry| (entry.subresource == "status") != (author.subresource == "status")) {
         let unknown = Author { manager: BEFORE_FIRST_APPLY, ..*author };
@@ -220,7 +224,8 @@ pub fn apply(
         None => Entry::default(),
     };
 
-    let mut merged = live.clone();
+    // The entries are written anew below.
+    let mut merged = meta::without(live, &[], &["managedFields"]);
     walk::merge(schema, &mut merged, &config);
     let mut claimed = applied.clone();
     claimed.put("f:metadata".to_owned(), Node::whole());
@@ -228,7 +233,8 @@ pub fn apply(
     views.give_up(kind, &mut merged, &before, &claimed, &entries)?;
     let mut merged = conform_object(kind, merged, FieldValidation::Ignore)?.object;
 
-    let changes = walk::compare(schema, live, &merged);
+    let mut changes = walk::compare(schema, live, &merged);
+    changes.removed.subtract(&ENTRIES);
     let is_same = changes.is_empty();
     // An applied field that is missing now was set to its zero value, which is not stored.
     let mut taken = changes.written.shared_with(&applied);

@@ -243,7 +243,7 @@ fn fields_are_the_same_with_and_without_a_set() {
             "imagePullSecrets": [], "nodeSelector": {}, "hostNetwork": null},
         "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
     for part in ["", "status"] {
-        let mut expected = walk::extract(schema_of(&kind), &writable(&kind, part, pod.clone()));
+        let mut expected = walk::extract(schema_of(&kind), &writable(&kind, part, &pod));
         expected.subtract(&SYSTEM);
         let set: FieldSet = fields_of(&kind, part, &pod);
         let tree: serde_json::Map<String, Value> = fields_of(&kind, part, &pod);
