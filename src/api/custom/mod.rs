@@ -98,9 +98,8 @@ impl Custom {
     pub(crate) fn conform(&self, object: &mut Object) -> Result<Unknown, String> {
         let mut unknown = Unknown::new();
         if let Some(metadata) = object.get_mut("metadata").filter(|metadata| !metadata.is_null()) {
-            let before = metadata.clone();
-            let dropped =
-                conform(object_meta(), metadata).map_err(|why| format!("metadata: Invalid value: {before}: {why}"))?;
+            let dropped = conform(object_meta(), metadata)
+                .map_err(|why| format!("metadata: Invalid value: {metadata}: {why}"))?;
             unknown.extend(dropped.into_iter().map(|path| format!("metadata.{path}")));
         }
         let mut dropped = Vec::new();
