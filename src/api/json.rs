@@ -65,6 +65,12 @@ impl At<'_> {
     }
 }
 
+impl fmt::Display for At<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.path())
+    }
+}
+
 struct Seed<'a> {
     at: &'a At<'a>,
     duplicates: &'a RefCell<Vec<String>>,

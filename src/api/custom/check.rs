@@ -8,6 +8,7 @@ use super::formats::Check;
 use super::rules;
 use super::schema::{Additional, Bounds, Checks, ListKind, Schema, Type};
 use crate::fields::items;
+use crate::json::{At, join};
 use crate::validate::Causes;
 
 /// What Go prints for a field that the validator cannot name.
@@ -16,10 +17,10 @@ const NO_FIELD: &str = "<nil>";
 impl Schema {
     /// Validates `value` at `path`, which is empty for the whole object. `old` is its previous value.
     pub(crate) fn check(&self, path: &str, value: &Value, old: Option<&Value>, causes: &mut Causes) {
-        add(causes, self.outcome(path, value, old).causes);
+        add(causes, self.outcome(&At::Field(&At::Root, path), value, old).causes);
     }
 
-    fn outcome(&self, path: &str, value: &Value, old: Option<&Value>) -> Outcome {
+    fn outcome(&self, path: &At<'_>, value: &Value, old: Option<&Value>) -> Outcome {
         if old == Some(value) {
             // Validation ratcheting: a schema that has become stricter blocks only changes to this value.
             return Outcome::default();
@@ -48,7 +49,7 @@ impl Schema {
         found.inside(self, path, value, old);
         if let Value::Object(map) = value {
             for name in checks.required.iter().filter(|name| !map.contains_key(*name)) {
-                found.causes.required(join(path, name), "");
+                found.causes.required(At::Field(path, name), "");
             }
         }
         found
@@ -76,16 +77,16 @@ impl Outcome {
         self.right += other.right;
     }
 
-    fn wrong_type(&mut self, path: &str, wanted: &str, found: &str) {
+    fn wrong_type(&mut self, path: &At<'_>, wanted: &str, found: &str) {
         let message = format!("Invalid value: {found:?}: {path} in body must be of type {wanted}: {found:?}");
-        self.causes.push("FieldValueTypeInvalid", named(path), message);
+        self.causes.push("FieldValueTypeInvalid", named(&path.path()), message);
     }
 
-    fn wrong(&mut self, path: &str, value: &Value, why: &str) {
-        self.causes.invalid(named(path), value, &format!("{path} in body {why}"));
+    fn wrong(&mut self, path: &At<'_>, value: &Value, why: &str) {
+        self.causes.invalid(named(&path.path()), value, &format!("{path} in body {why}"));
     }
 
-    fn ty(&mut self, schema: &Schema, path: &str, value: &Value) {
+    fn ty(&mut self, schema: &Schema, path: &At<'_>, value: &Value) {
         let whole =
             |value: &Value| value.is_i64() || value.is_u64() || value.as_f64().is_some_and(|n| n.fract() == 0.0);
         let (wanted, fits) = match schema.ty {
@@ -115,10 +116,10 @@ impl Outcome {
         self.wrong_type(path, wanted, found);
     }
 
-    fn text(&mut self, schema: &Schema, checks: &Checks, path: &str, text: &str) {
+    fn text(&mut self, schema: &Schema, checks: &Checks, path: &At<'_>, text: &str) {
         let length = text.chars().count() as u64;
         if let Some(max) = checks.length.max.filter(|max| length > *max) {
-            return self.causes.too_long(named(path), usize::try_from(max).unwrap_or(usize::MAX));
+            return self.causes.too_long(named(&path.path()), usize::try_from(max).unwrap_or(usize::MAX));
         }
         if let Some(min) = checks.length.min.filter(|min| length < *min) {
             return self.wrong(path, &text.into(), &format!("should be at least {min} chars long"));
@@ -131,12 +132,12 @@ impl Outcome {
             && !fits(text)
         {
             let message = format!("Invalid value: {text:?}: {path} in body must be of type {}: {text:?}", format.name);
-            return self.causes.push("FieldValueTypeInvalid", named(path), message);
+            return self.causes.push("FieldValueTypeInvalid", named(&path.path()), message);
         }
         self.right += 1;
     }
 
-    fn number(&mut self, checks: &Checks, path: &str, value: &Value) {
+    fn number(&mut self, checks: &Checks, path: &At<'_>, value: &Value) {
         let before = self.causes.len();
         if let Some(format) = &checks.format
             && matches!(format.check, Check::Int32)
@@ -169,16 +170,16 @@ impl Outcome {
         self.right += usize::from(self.causes.len() == before);
     }
 
-    fn count(&mut self, bounds: Bounds, path: &str, count: usize, what: &str) {
+    fn count(&mut self, bounds: Bounds, path: &At<'_>, count: usize, what: &str) {
         if let Some(min) = bounds.min.filter(|min| (count as u64) < *min) {
             self.wrong(path, &count.into(), &format!("should have at least {min} {what}"));
         }
-        if let Some(max) = bounds.max.and_then(|max| usize::try_from(max).ok()) {
-            self.causes.too_many(named(path), count, max);
+        if let Some(max) = bounds.max.and_then(|max| usize::try_from(max).ok()).filter(|max| count > *max) {
+            self.causes.too_many(named(&path.path()), count, max);
         }
     }
 
-    fn values(&mut self, checks: &Checks, path: &str, value: &Value) {
+    fn values(&mut self, checks: &Checks, path: &At<'_>, value: &Value) {
         let same = |allowed: &Value| {
             allowed == value || (allowed.is_number() && value.is_number() && compare(allowed, value).is_eq())
         };
@@ -188,13 +189,14 @@ impl Outcome {
         let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let allowed: Vec<String> = checks.values.iter().map(|value| format!("{:?}", word(value))).collect();
         let message = format!("Unsupported value: {value}: supported values: {}", allowed.join(", "));
-        self.causes.push("FieldValueNotSupported", named(path), message);
+        self.causes.push("FieldValueNotSupported", named(&path.path()), message);
     }
 
     /// Checks `anyOf`, `oneOf`, `allOf` and `not`. Ratcheting applies to the combination, not within each alternative.
-    fn combined(&mut self, checks: &Checks, path: &str, value: &Value) {
-        let add_cause =
-            |causes: &mut Causes, why: &str| causes.invalid(NO_FIELD, &"".into(), &format!("{path:?} must {why}"));
+    fn combined(&mut self, checks: &Checks, path: &At<'_>, value: &Value) {
+        let add_cause = |causes: &mut Causes, why: &str| {
+            causes.invalid(NO_FIELD, &"".into(), &format!("{:?} must {why}", path.path()))
+        };
         if !checks.any_of.is_empty() {
             let (good, best) = choose(&checks.any_of, path, value);
             if good == 0 {
@@ -227,7 +229,7 @@ impl Outcome {
     }
 
     /// Validates the items and fields of a value.
-    fn inside(&mut self, schema: &Schema, path: &str, value: &Value, old: Option<&Value>) {
+    fn inside(&mut self, schema: &Schema, path: &At<'_>, value: &Value, old: Option<&Value>) {
         match value {
             Value::Array(list) => {
                 let Some(each) = &schema.items else { return };
@@ -242,18 +244,18 @@ impl Outcome {
                         // Other items have no identity, so all of them are checked once the list changes.
                         ListKind::Map(_) | ListKind::Atomic | ListKind::Set => None,
                     };
-                    self.take(each.outcome(&format!("{path}[{at}]"), value, old));
+                    self.take(each.outcome(&At::Item(path, at), value, old));
                 }
             }
             Value::Object(map) => {
                 for (name, value) in map {
                     let old = old.and_then(|old| old.get(name));
                     match (schema.properties.get(name), &schema.additional) {
-                        (Some(field), _) => self.take(field.outcome(&join(path, name), value, old)),
-                        (None, Additional::Each(each)) => self.take(each.outcome(&join(path, name), value, old)),
+                        (Some(field), _) => self.take(field.outcome(&At::Field(path, name), value, old)),
+                        (None, Additional::Each(each)) => self.take(each.outcome(&At::Field(path, name), value, old)),
                         (None, Additional::Nothing) => {
                             let why = format!("{path}.{name} in body is a forbidden property");
-                            self.causes.invalid(named(path), &name.as_str().into(), &why);
+                            self.causes.invalid(named(&path.path()), &name.as_str().into(), &why);
                         }
                         (None, Additional::Unsaid | Additional::Anything) => {}
                     }
@@ -265,7 +267,7 @@ impl Outcome {
 }
 
 /// The number of schemas that a value matches, and the outcome of a matching one or else of the closest.
-fn choose(schemas: &[Schema], path: &str, value: &Value) -> (usize, Outcome) {
+fn choose(schemas: &[Schema], path: &At<'_>, value: &Value) -> (usize, Outcome) {
     let mut good = 0;
     let mut best: Option<Outcome> = None;
     for schema in schemas {
@@ -285,10 +287,6 @@ fn choose(schemas: &[Schema], path: &str, value: &Value) -> (usize, Outcome) {
 /// The path of a field, or Go's placeholder for the whole object.
 pub(super) fn named(path: &str) -> &str {
     if path.is_empty() { NO_FIELD } else { path }
-}
-
-fn join(path: &str, name: &str) -> String {
-    crate::json::join(path, name)
 }
 
 /// Compares numbers: exactly for integers, otherwise as floats.

@@ -220,6 +220,9 @@ fn conform_embedded(schema: &Schema, at: &At<'_>, value: &mut Value, unknown: &m
 
 /// Checks that embedded resources have an `apiVersion`, a `kind` and valid metadata.
 fn embedded(schema: &Schema, path: &str, value: &Value, root: bool, causes: &mut Causes) {
+    if !schema.has_embedded {
+        return;
+    }
     match value {
         Value::Object(map) => {
             if schema.embedded && !root {

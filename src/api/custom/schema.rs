@@ -12,6 +12,7 @@ use super::formats::Format;
 use super::pattern::Pattern;
 use super::rules::{self, Rules};
 use crate::fields::{entries, items, text};
+use crate::json::At;
 
 /// The fields that every object has, regardless of its schema.
 pub const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -124,7 +125,7 @@ impl Schema {
 
     /// Removes unknown fields from a whole object. `unknown` receives their paths, such as `spec.containers[0].nope`.
     pub fn prune(&self, object: &mut Value, unknown: Option<&mut Vec<String>>) {
-        Pruner { path: String::new(), unknown }.prune(Some(self), object, false);
+        Pruner { unknown }.prune(Some(self), &At::Root, object, false);
     }
 
     /// Removes nulls that are not allowed, and fills in defaults. Idempotent.
@@ -167,31 +168,29 @@ impl Schema {
 }
 
 struct Pruner<'a> {
-    /// The current path. Tracked only if the caller wants the unknown fields.
-    path: String,
     unknown: Option<&'a mut Vec<String>>,
 }
 
 impl Pruner<'_> {
     /// `keep` preserves unknown fields at this level.
-    fn prune(&mut self, schema: Option<&Schema>, value: &mut Value, keep: bool) {
+    fn prune(&mut self, schema: Option<&Schema>, at: &At<'_>, value: &mut Value, keep: bool) {
         let keep = keep || schema.is_some_and(|schema| schema.preserve);
         match value {
-            Value::Object(map) => self.fields(schema, map, keep),
+            Value::Object(map) => self.fields(schema, at, map, keep),
             Value::Array(list) => {
                 let each = schema.and_then(|schema| schema.items.as_deref());
                 if keep && each.is_none() {
                     return;
                 }
-                for (at, value) in list.iter_mut().enumerate() {
-                    self.below(|| format!("[{at}]"), |pruner| pruner.prune(each, value, keep));
+                for (index, value) in list.iter_mut().enumerate() {
+                    self.prune(each, &At::Item(at, index), value, keep);
                 }
             }
             _ => {}
         }
     }
 
-    fn fields(&mut self, schema: Option<&Schema>, map: &mut Map<String, Value>, keep: bool) {
+    fn fields(&mut self, schema: Option<&Schema>, at: &At<'_>, map: &mut Map<String, Value>, keep: bool) {
         let mut unknown = Vec::new();
         for (name, value) in map.iter_mut() {
             let field = match schema {
@@ -205,30 +204,16 @@ impl Pruner<'_> {
                 None => None,
             };
             match field {
-                Some(field) => self.below(|| format!(".{name}"), |pruner| pruner.prune(field, value, false)),
+                Some(field) => self.prune(field, &At::Field(at, name), value, false),
                 None if keep => {}
                 None => unknown.push(name.clone()),
             }
         }
         for name in unknown {
-            self.note(&name);
+            if let Some(paths) = &mut self.unknown {
+                paths.push(At::Field(at, &name).path());
+            }
             map.remove(&name);
-        }
-    }
-
-    fn below(&mut self, part: impl FnOnce() -> String, walk: impl FnOnce(&mut Self)) {
-        let length = self.path.len();
-        if self.unknown.is_some() {
-            self.path.push_str(&part());
-        }
-        walk(self);
-        self.path.truncate(length);
-    }
-
-    fn note(&mut self, name: &str) {
-        if let Some(unknown) = &mut self.unknown {
-            let path = format!("{}.{name}", self.path);
-            unknown.push(path.trim_start_matches('.').to_owned());
         }
     }
 }

@@ -33,7 +33,7 @@ impl Intent {
             let path = path.filter(|path| kind.custom.is_some() || !path.contains(".subresources.status."));
             wrong.extend(path.map(|path| format!(".{path}: field not declared in schema")));
         }
-        walk::alike(schema_of(kind), sent, "", &mut wrong);
+        walk::alike(schema_of(kind), sent, &"", &mut wrong);
         if !wrong.is_empty() {
             let (group, version) = parse_group_version(api_version);
             let (namespace, object) = (meta::namespace(sent), meta::name(sent));

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 use super::schema::{Entry, Parts, Schema, Untyped};
 use super::set::{FieldSet, Node, Tree};
+use crate::validate::Path;
 
 /// The difference between two objects.
 #[derive(Debug, Default, PartialEq)]
@@ -349,13 +350,13 @@ pub fn remove(schema: &dyn Schema, value: &mut Value, gone: &FieldSet) {
 
 /// Reports applied list items without unique keys, with Kubernetes' message: `.spec.ports: duplicate entries for key
 /// [port=80]`.
-pub fn alike(schema: &dyn Schema, value: &Value, path: &str, found: &mut Vec<String>) {
+pub fn alike(schema: &dyn Schema, value: &Value, path: Path<'_>, found: &mut Vec<String>) {
     let parts = schema.parts();
     match value {
         Value::Object(map) => {
             for (name, value) in map {
                 if let (Parts::Entries, Entry::Field(schema) | Entry::Key(schema)) = (&parts, schema.entry(name)) {
-                    alike(schema, value, &format!("{path}.{name}"), found);
+                    alike(schema, value, &format_args!("{path}.{name}"), found);
                 }
             }
         }
@@ -369,7 +370,7 @@ pub fn alike(schema: &dyn Schema, value: &Value, path: &str, found: &mut Vec<Str
             for (step, same) in items(&parts, value).into_iter().flatten() {
                 let step = super::set::spoken(&step);
                 match (&parts, same.as_slice()) {
-                    (Parts::Items(_, schema), [item]) => alike(*schema, item, &format!("{path}{step}"), found),
+                    (Parts::Items(_, schema), [item]) => alike(*schema, item, &format_args!("{path}{step}"), found),
                     (_, [_]) => {}
                     _ => found.push(format!("{path}: duplicate entries for key {step}")),
                 }
