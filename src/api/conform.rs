@@ -112,17 +112,22 @@ impl Walk {
     }
 
     fn fields(&mut self, ty: &'static Type, map: &mut Map<String, Value>, at: &At<'_>) -> Result<(), String> {
-        let unknown: Vec<String> = map.keys().filter(|key| ty.field(key).is_none()).cloned().collect();
-        for key in unknown {
-            map.remove(&key);
-            if self.unknown.len() < UNKNOWN_MAX {
-                self.unknown.push(Path::Field(at.path, &key).path());
-            }
-        }
+        // Unknown fields at this level are reported before those below it.
+        let mut place = self.unknown.len();
         // Iterate over the fields that are present, which are far fewer than those that the type allows.
         let mut wrong: Option<String> = None;
         map.retain(|name, value| {
-            let Some(field) = ty.field(name).filter(|_| wrong.is_none()) else { return true };
+            let Some(field) = ty.field(name) else {
+                if place < UNKNOWN_MAX {
+                    self.unknown.insert(place, Path::Field(at.path, name).path());
+                    self.unknown.truncate(UNKNOWN_MAX);
+                    place += 1;
+                }
+                return false;
+            };
+            if wrong.is_some() {
+                return true;
+            }
             if value.is_null() {
                 return false;
             }
@@ -296,6 +301,15 @@ mod tests {
             assert!(stored(text).is_err(), "{text:?}");
         }
         assert_eq!(stored("YWJjYQ"), Err("illegal base64 data at input byte 4".to_owned()));
+    }
+
+    #[test]
+    fn outer_unknown_fields_are_reported_first_and_up_to_a_limit() {
+        let inner: Map<String, Value> = (0..2 * UNKNOWN_MAX).map(|at| (format!("x{at:03}"), Value::Null)).collect();
+        let mut pod = json!({"a": 1, "spec": inner, "z": 1});
+        let unknown = conform(schema::type_named("io.k8s.api.core.v1.Pod").expect("a type"), &mut pod).expect("valid");
+        assert_eq!(unknown[..3], ["a", "z", "spec.x000"]);
+        assert_eq!((unknown.len(), pod), (UNKNOWN_MAX, json!({"spec": {}})));
     }
 
     #[test]
