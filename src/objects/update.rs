@@ -302,14 +302,7 @@ impl Registry {
             let wanted = match wanted {
                 Ok(wanted) => wanted,
                 Err(status) => {
-                    if current.fresh {
-                        return Err(status);
-                    }
-                    let newest = self.fresh(kind, namespace, name).await?;
-                    if newest.revision == current.revision {
-                        return Err(status);
-                    }
-                    current = newest;
+                    current = self.newer(kind, namespace, name, &current).await?.ok_or(status)?;
                     continue;
                 }
             };
@@ -338,24 +331,15 @@ impl Registry {
             };
             let Some(mut wanted) = wanted else {
                 // Nothing to write. The caller may rely on the response being the latest state.
-                if current.fresh || options.dry_run {
-                    return Ok((current.object, Bytes::new()));
-                }
-                let newest = self.fresh(kind, namespace, name).await?;
-                if newest.revision == current.revision {
-                    return Ok((current.object, Bytes::new()));
-                }
-                current = newest;
+                let newer = if options.dry_run { None } else { self.newer(kind, namespace, name, &current).await? };
+                let Some(newer) = newer else { return Ok((current.object, Bytes::new())) };
+                current = newer;
                 continue;
             };
             let gone = is_released(kind, &wanted);
             if !gone && let Err(status) = self.allocate(kind, Some(&current.object), &mut wanted).await {
                 // The latest state may already hold the requested address or port.
-                let newest = if current.fresh { None } else { Some(self.fresh(kind, namespace, name).await?) };
-                match newest.filter(|newest| newest.revision != current.revision) {
-                    Some(newest) => current = newest,
-                    None => return Err(status),
-                }
+                current = self.newer(kind, namespace, name, &current).await?.ok_or(status)?;
                 continue;
             }
             if !gone {
@@ -375,16 +359,12 @@ impl Registry {
                 false => Ok(Txn::default()),
             };
             let charged = match charged {
-                Err(status) if !current.fresh => {
+                Ok(charged) => charged,
+                Err(status) => {
                     // The latest state may already be charged for this request.
-                    let newest = self.fresh(kind, namespace, name).await?;
-                    if newest.revision == current.revision {
-                        return Err(status);
-                    }
-                    current = newest;
+                    current = self.newer(kind, namespace, name, &current).await?.ok_or(status)?;
                     continue;
                 }
-                charged => charged?,
             };
             if options.dry_run {
                 return Ok((wanted, Bytes::new()));

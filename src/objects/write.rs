@@ -279,6 +279,24 @@ impl Registry {
         }
     }
 
+    /// Like [`Registry::fresh`], but returns `None`, and decodes nothing, if `current` is still the latest state.
+    pub(super) async fn newer(
+        &self,
+        kind: &Kind,
+        namespace: &str,
+        name: &str,
+        current: &Current,
+    ) -> Result<Option<Current>, Status> {
+        if current.fresh {
+            return Ok(None);
+        }
+        match self.key_value(kind, Some(namespace), name, Consistency::Linearizable).await? {
+            Some(kv) if kv.mod_revision == current.revision => Ok(None),
+            Some(kv) => Current::new(kind, &kv, true).map(Some),
+            None => Err(Status::not_found(kind, name)),
+        }
+    }
+
     /// The namespace for a request: that of the URL, which the object must not contradict.
     ///
     /// # Errors
