@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use super::fields::{entries, items, text};
 use super::quantity::Quantity;
+use super::validate::Path;
 use super::{Kind, Object, meta};
 
 /// The maximum number of warnings for one write.
@@ -126,7 +127,7 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
         ("apps", "StatefulSet") => {
             pod::collect_warnings("spec.template.", &spec["template"], &mut collected);
             for (n, claim) in items(&spec["volumeClaimTemplates"]).iter().enumerate() {
-                asked_storage(&format!("spec.volumeClaimTemplates[{n}]"), &claim["spec"], &mut collected);
+                asked_storage(&format_args!("spec.volumeClaimTemplates[{n}]"), &claim["spec"], &mut collected);
             }
             if spec["revisionHistoryLimit"].as_i64().is_some_and(|limit| limit < 0) {
                 let why = "a negative value retains all historical revisions; a value >= 0 is recommended";
@@ -148,7 +149,7 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
             if meta::annotation(new, STORAGE_CLASS).is_some() {
                 collected.annotation("", STORAGE_CLASS, STORAGE_CLASS_NOW);
             }
-            asked_storage("spec", spec, &mut collected);
+            asked_storage(&"spec", spec, &mut collected);
         }
         ("", "ServiceAccount") => {
             let has = |account: &Object| meta::annotation(account, MOUNTABLE_SECRETS).is_some();
@@ -283,7 +284,7 @@ fn volume(volume: &Object, collected: &mut Warnings) {
     }
     // Kubernetes warns about Flocker only in pods.
     if spec["flocker"].is_null() {
-        old_volume("spec", spec, collected);
+        old_volume(&"spec", spec, collected);
     }
 }
 
@@ -305,7 +306,7 @@ fn node_term(at: &str, term: &Value, collected: &mut Warnings) {
 }
 
 /// Warns about a deprecated volume type.
-fn old_volume(at: &str, source: &Value, collected: &mut Warnings) {
+fn old_volume(at: Path<'_>, source: &Value, collected: &mut Warnings) {
     for (field, name, why) in OLD_VOLUMES {
         if source[field].is_object() {
             collected.of(format_args!("{at}.{name}"), why);
@@ -314,15 +315,15 @@ fn old_volume(at: &str, source: &Value, collected: &mut Warnings) {
 }
 
 /// Checks the storage that a claim requests.
-fn asked_storage(at: &str, claim: &Value, collected: &mut Warnings) {
+fn asked_storage(at: Path<'_>, claim: &Value, collected: &mut Warnings) {
     for part in ["requests", "limits"] {
-        whole_bytes(&format!("{at}.resources.{part}"), &claim["resources"][part], "storage", collected);
+        whole_bytes(&format_args!("{at}.resources.{part}"), &claim["resources"][part], "storage", collected);
     }
 }
 
 /// Warns about fractional bytes: `100m` of memory is a tenth of a byte, where 100 MB was meant.
-fn whole_bytes(at: &str, amounts: &Value, resource: &str, collected: &mut Warnings) {
-    let Ok(amount) = Quantity::from_value(&amounts[resource]) else { return };
+fn whole_bytes(at: Path<'_>, amounts: &Value, resource: &str, collected: &mut Warnings) {
+    let Some(Ok(amount)) = amounts.get(resource).map(Quantity::from_value) else { return };
     if !amount.is_whole() {
         let why = format!("fractional byte value \"{amount}\" is invalid, must be an integer");
         collected.of(format_args!("{at}[{resource}]"), why);

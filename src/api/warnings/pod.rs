@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::{COMPARED_MAX, Warnings, address, asked_storage, node_term, old_label, old_volume, whole_bytes};
 use crate::Object;
 use crate::fields::{entries, items, text};
-use crate::validate::label_value;
+use crate::validate::{Path, label_value};
 
 const SECCOMP_OF_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 const SECCOMP_OF: &str = "container.seccomp.security.alpha.kubernetes.io/";
@@ -41,19 +41,18 @@ pub fn collect_warnings(at: &str, pod: &Object, collected: &mut Warnings) {
         collected.annotation(at, key, why);
     }
     for (n, volume) in items(&spec["volumes"]).iter().enumerate() {
-        let here = format!("{here}.volumes[{n}]");
-        old_volume(&here, volume, collected);
+        old_volume(&format_args!("{here}.volumes[{n}]"), volume, collected);
         let claim = &volume["ephemeral"]["volumeClaimTemplate"]["spec"];
-        asked_storage(&format!("{here}.ephemeral.volumeClaimTemplate.spec"), claim, collected);
+        asked_storage(&format_args!("{here}.volumes[{n}].ephemeral.volumeClaimTemplate.spec"), claim, collected);
     }
     items(&spec["volumes"]).iter().for_each(|volume| files(volume, collected));
-    twice(&format!("{here}.hostAliases"), &spec["hostAliases"], "ip", collected);
-    twice(&format!("{here}.imagePullSecrets"), &spec["imagePullSecrets"], "name", collected);
+    twice(&format_args!("{here}.hostAliases"), &spec["hostAliases"], "ip", collected);
+    twice(&format_args!("{here}.imagePullSecrets"), &spec["imagePullSecrets"], "name", collected);
     for (n, _) in items(&spec["imagePullSecrets"]).iter().enumerate().filter(|(_, one)| text(one, "name").is_empty()) {
         collected.of(format_args!("{here}.imagePullSecrets[{n}].name"), "invalid empty name \"\"");
     }
     for resource in ["memory", "ephemeral-storage"] {
-        whole_bytes(&format!("{here}.overhead"), &spec["overhead"], resource, collected);
+        whole_bytes(&format_args!("{here}.overhead"), &spec["overhead"], resource, collected);
     }
     if annotations.get(SECCOMP_OF_POD).is_some() && spec["securityContext"]["seccompProfile"].is_null() {
         collected.annotation(at, SECCOMP_OF_POD, SECCOMP_NOW);
@@ -63,7 +62,12 @@ pub fn collect_warnings(at: &str, pod: &Object, collected: &mut Warnings) {
         profiles(at, annotations, spec, container, collected);
         for resource in ["memory", "ephemeral-storage"] {
             for part in ["limits", "requests"] {
-                whole_bytes(&format!("{here}.resources.{part}"), &container["resources"][part], resource, collected);
+                whole_bytes(
+                    &format_args!("{here}.resources.{part}"),
+                    &container["resources"][part],
+                    resource,
+                    collected,
+                );
             }
         }
         environment(here, container, collected);
@@ -153,7 +157,7 @@ fn selects(at: &str, term: &Value, collected: &mut Warnings) {
 }
 
 /// Warns about list items with the same value in `field`.
-fn twice(at: &str, list: &Value, field: &str, collected: &mut Warnings) {
+fn twice(at: Path<'_>, list: &Value, field: &str, collected: &mut Warnings) {
     let mut known = BTreeSet::new();
     for (n, item) in items(list).iter().enumerate() {
         let value = text(item, field);
@@ -266,7 +270,7 @@ fn files(volume: &Value, collected: &mut Warnings) {
         if name.is_empty() { kind.to_owned() } else { format!("{kind} {name:?}") }
     }
     for (field, kind) in KINDS {
-        let source = &volume[field];
+        let Some(source) = volume.get(field) else { continue };
         let name = text(source, if field == "secret" { "secretName" } else { "name" });
         overlaps(volume, &called(kind, name), &listed(source, "").collect::<Vec<_>>(), collected);
     }
@@ -276,7 +280,7 @@ fn files(volume: &Value, collected: &mut Warnings) {
             collected.add_warning(format!("volume {:?} (Projected) has no sources provided", text(volume, "name")));
         }
         for (field, kind) in KINDS {
-            let source = &source[field];
+            let Some(source) = source.get(field) else { continue };
             all.extend(listed(source, &called(kind, text(source, "name"))));
         }
         let token = &source["serviceAccountToken"];
