@@ -19,6 +19,7 @@ mod fitness;
 mod handover;
 mod heartbeat;
 mod members;
+mod reads;
 mod rewrite;
 mod succession;
 mod term;
@@ -663,9 +664,7 @@ fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Refusa
 #[async_trait]
 impl Store for ReplicatedStore {
     async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<KeyValue>, Revision), StoreError> {
-        if consistency == Consistency::Linearizable {
-            Box::pin(self.inner.linearize()).await?;
-        }
+        self.inner.prepare_read(consistency).await?;
         let (mut found, revision) = {
             let state = self.inner.replica.state();
             (state.get(key).map(KeyValue::from), state.revision())
@@ -675,9 +674,7 @@ impl Store for ReplicatedStore {
     }
 
     async fn range(&self, request: RangeRequest, consistency: Consistency) -> Result<RangeResult, StoreError> {
-        if consistency == Consistency::Linearizable {
-            Box::pin(self.inner.linearize()).await?;
-        }
+        self.inner.prepare_read(consistency).await?;
         let mut found = self.inner.replica.state().range(&request)?;
         self.inner.replica.reveal(&mut found.kvs)?;
         Ok(found)

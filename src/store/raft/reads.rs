@@ -1,0 +1,69 @@
+//! Decides whether a read must ask Raft first.
+//!
+//! A linearizable read normally confirms the leadership, and waits until the leader's commit position is applied here.
+//! A cluster's only server needs neither: no other leader can exist, and it applies each write before it acknowledges
+//! it. That argument uses no clock.
+
+use openraft::async_runtime::WatchReceiver;
+use tokio::task::coop::consume_budget;
+
+use super::Inner;
+use crate::types::log_index;
+use crate::{Consistency, StoreError};
+
+impl Inner {
+    /// Waits until the local state is as fresh as `consistency` requires.
+    pub(super) async fn prepare_read(&self, consistency: Consistency) -> Result<(), StoreError> {
+        match consistency {
+            Consistency::Local => {}
+            // A caller that reads in a loop must still yield to other tasks.
+            Consistency::Linearizable if self.leads_alone() => consume_budget().await,
+            Consistency::Linearizable => Box::pin(self.linearize()).await?,
+        }
+        Ok(())
+    }
+
+    /// Whether this server is the only member, and has applied everything from earlier terms and memberships.
+    ///
+    /// Raft's metrics may lag, but never by a voter: `members` promotes a learner only after they have shown it.
+    fn leads_alone(&self) -> bool {
+        let is_alone = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let members = &metrics.membership_config;
+            let is_applied = log_index(*members.log_id()) <= log_index(metrics.last_applied);
+            is_applied && members.membership().nodes().all(|(id, _)| *id == self.me.id)
+        };
+        is_alone && self.leadership_now().in_office && self.log.failure().is_none() && !self.replica.is_abandoned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use crate::tests::simulation::several;
+    use crate::{Consistency, MemoryNetwork, Store, StoreError, StoreFaults, Txn};
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_running_sole_member_reads_without_asking_raft() {
+        let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
+        let stores = several(2, &network, dir.path(), &disk).await;
+        let read = || stores[0].get("a", Consistency::Linearizable);
+        assert!(read().now_or_never().is_none(), "another voter");
+        stores[0].take_vote(2).await.unwrap();
+        assert!(read().now_or_never().is_none(), "a learner may become a voter at any time");
+
+        stores[0].remove_server(2).await.unwrap();
+        let written = stores[0].txn(Txn::put("a", "1")).await.unwrap();
+        // Start with a full budget.
+        tokio::task::yield_now().await;
+        let (found, _) = read().now_or_never().expect("no round trip").unwrap();
+        assert_eq!(found.as_ref(), written.first());
+
+        for store in &stores {
+            store.abort().await;
+        }
+        assert_eq!(read().await, Err(StoreError::Closed));
+    }
+}
