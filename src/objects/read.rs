@@ -234,11 +234,9 @@ impl Registry {
             // All pages are read at the revision of the first, so that the list is consistent.
             revision = Some(result.revision);
             list.resource_version = result.revision;
-            let mut last = None;
             let mut taken = 0;
             for kv in &result.kvs {
                 taken += 1;
-                last = Some(kv.key.clone());
                 if !codec::may_be_selected(kind, &options.field, kv) {
                     continue;
                 }
@@ -250,14 +248,14 @@ impl Registry {
                 }
             }
             let more = result.more || taken < result.kvs.len();
-            let Some(last) = last.filter(|_| more) else { return Ok(list) };
+            let Some(last) = result.kvs[..taken].last().filter(|_| more).map(|kv| &*kv.key) else { return Ok(list) };
             if found == options.limit {
-                let start = format!("{}\0", last.strip_prefix(&kind.storage_prefix()).unwrap_or(&last));
+                let start = format!("{}\0", last.strip_prefix(&kind.storage_prefix()).unwrap_or(last));
                 list.continue_token = render_continue(result.revision, start, begun)?;
                 list.remaining = (!selective).then(|| result.count.saturating_sub(taken) as u64);
                 return Ok(list);
             }
-            range = range.after(&last);
+            range = range.after(last);
         }
     }
 

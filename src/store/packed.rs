@@ -14,7 +14,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::{KeyValue, Revision};
 
@@ -105,7 +105,8 @@ impl From<&KeyValue> for Packed {
 
 impl From<&Packed> for KeyValue {
     fn from(packed: &Packed) -> KeyValue {
-        let value = Bytes::from_owner(Arc::clone(&packed.0)).slice(packed.value_at()..);
+        let mut value = Bytes::from_owner(Arc::clone(&packed.0));
+        value.advance(packed.value_at());
         KeyValue { value, ..packed.bare() }
     }
 }
