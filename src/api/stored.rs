@@ -1,14 +1,107 @@
 //! Serves stored objects as text. Only the `resourceVersion` is inserted, and nothing is decoded or encoded again.
 //!
-//! Stored text is canonical JSON (sorted keys, no whitespace), so scanning a few keys finds the insertion point. Text
-//! in any other form is rejected, and the caller then decodes it. Used by the object registry for lists, and by the
-//! gateway for single objects.
+//! Stored text is canonical JSON (sorted keys, no whitespace), so one scan validates it and finds the insertion point.
+//! Text in any other form is rejected, and the caller then decodes it. Used by the object registry for reads, and by
+//! the gateway for the responses to writes.
 
-use memchr::{memchr2, memmem};
+mod scan;
+
+use std::io::Write;
+use std::ops::Range;
+
+use memchr::memmem;
 use serde::Deserialize;
 use serde_json::Value;
 
-const VERSION: &[u8] = b"resourceVersion";
+pub(crate) use self::scan::Scan;
+use crate::Kind;
+
+const VERSION: &str = "resourceVersion";
+
+/// A stored object that is valid and canonical JSON, and has no `resourceVersion`.
+#[derive(Debug, Default)]
+pub struct Canonical<'a> {
+    text: &'a str,
+    /// Where `apiVersion` and `kind` are, each with its comma.
+    type_fields: [Range<usize>; 2],
+    /// The JSON of `metadata.labels`, or empty.
+    labels: &'a str,
+    /// Where the `resourceVersion` belongs.
+    version_at: usize,
+}
+
+impl<'a> Canonical<'a> {
+    /// Returns `None` if the text must be decoded: it is not canonical, or [`Kind::read`] might change it.
+    pub fn of(kind: &Kind, text: &'a [u8]) -> Option<Self> {
+        kind.is_served_as_stored().then(|| Self::parse(text))?
+    }
+
+    /// Like [`Canonical::of`], for an object of any kind and version.
+    pub fn parse(text: &'a [u8]) -> Option<Self> {
+        let text = std::str::from_utf8(text).ok()?;
+        let mut found = Canonical { text, ..Canonical::default() };
+        let (mut scan, mut last) = (Scan::new(text), None);
+        scan.fields(|scan, name, from| {
+            (last.replace(name) < Some(name)).then_some(())?;
+            if name == "metadata" {
+                return found.scan_metadata(scan);
+            }
+            scan.value()?;
+            match name {
+                "apiVersion" => found.type_fields[0] = from..scan.position() + 1,
+                "kind" => found.type_fields[1] = from..scan.position() + 1,
+                _ => {}
+            }
+            Some(())
+        })?;
+        (found.version_at != 0 && scan.peek().is_none()).then_some(found)
+    }
+
+    fn scan_metadata(&mut self, scan: &mut Scan<'a>) -> Option<()> {
+        let (mut last, mut next_field) = (None, None);
+        scan.fields(|scan, name, from| {
+            (last.replace(name) < Some(name) && name != VERSION).then_some(())?;
+            if name > VERSION {
+                next_field.get_or_insert(from);
+            }
+            let value = scan.value()?;
+            if name == "labels" {
+                self.labels = value;
+            }
+            Some(())
+        })?;
+        self.version_at = next_field.unwrap_or(scan.position() - 1);
+        Some(())
+    }
+
+    /// The object's labels, or null if it has none.
+    pub fn labels(&self) -> Value {
+        match self.labels {
+            "" => Value::Null,
+            labels => serde_json::from_str(labels).unwrap_or_default(),
+        }
+    }
+
+    /// Appends the object with this revision as its `resourceVersion`. `omit_type` omits `apiVersion` and `kind`.
+    pub fn write(&self, revision: u64, omit_type: bool, out: &mut Vec<u8>) {
+        let (before, after) = self.text.as_bytes().split_at(self.version_at);
+        let mut from = 0;
+        for omitted in self.type_fields.iter().filter(|field| omit_type && !field.is_empty()) {
+            out.extend_from_slice(&before[from..omitted.start]);
+            from = omitted.end;
+        }
+        out.extend_from_slice(&before[from..]);
+        if !matches!(before.last(), Some(b'{' | b',')) {
+            out.push(b',');
+        }
+        // Writing to a `Vec` never fails.
+        let _ = write!(out, "\"resourceVersion\":\"{revision}\"");
+        if after.first() != Some(&b'}') {
+            out.push(b',');
+        }
+        out.extend_from_slice(after);
+    }
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -45,129 +138,7 @@ pub fn may_say(text: &[u8], name: &str) -> bool {
 /// Returns false and leaves `out` unchanged if the text is not canonical or already has a `resourceVersion`.
 #[must_use]
 pub fn tell(text: &[u8], revision: u64, in_list: bool, out: &mut Vec<u8>) -> bool {
-    let before = out.len();
-    let is_written = put(text, revision, in_list, out).is_some();
-    if !is_written {
-        out.truncate(before);
-    }
-    is_written
-}
-
-fn put(text: &[u8], revision: u64, in_list: bool, out: &mut Vec<u8>) -> Option<()> {
-    let mut scan = Scan { text, at: 0 };
-    scan.pass(b'{')?;
-    out.push(b'{');
-    let mut last = None;
-    loop {
-        let from = scan.at;
-        let name = scan.name()?;
-        if last >= Some(name) {
-            return None;
-        }
-        last = Some(name);
-        if name == b"metadata" {
-            scan.pass(b'{')?;
-            let (place, before, behind) = scan.place_of(VERSION)?;
-            out.extend_from_slice(&text[from..place]);
-            out.extend_from_slice(before.as_bytes());
-            out.extend_from_slice(b"\"resourceVersion\":\"");
-            out.extend_from_slice(revision.to_string().as_bytes());
-            out.push(b'"');
-            out.extend_from_slice(behind.as_bytes());
-            out.extend_from_slice(&text[place..]);
-            return Some(());
-        }
-        scan.value()?;
-        scan.pass(b',')?;
-        if !in_list || (name != b"apiVersion" && name != b"kind") {
-            out.extend_from_slice(&text[from..scan.at]);
-        }
-    }
-}
-
-/// A scanner for JSON that is assumed to be complete and to have no whitespace.
-struct Scan<'a> {
-    text: &'a [u8],
-    at: usize,
-}
-
-impl<'a> Scan<'a> {
-    fn byte(&mut self) -> Option<u8> {
-        let byte = *self.text.get(self.at)?;
-        self.at += 1;
-        Some(byte)
-    }
-
-    fn pass(&mut self, wanted: u8) -> Option<()> {
-        (self.byte()? == wanted).then_some(())
-    }
-
-    /// Consumes the rest of a string after its opening quote.
-    fn string(&mut self) -> Option<&'a [u8]> {
-        let from = self.at;
-        loop {
-            let at = self.at + memchr2(b'"', b'\\', self.text.get(self.at..)?)?;
-            if self.text[at] == b'"' {
-                self.at = at + 1;
-                return self.text.get(from..at);
-            }
-            // Skip the escaped character too.
-            self.at = at + 2;
-        }
-    }
-
-    /// Consumes a field name and its colon.
-    fn name(&mut self) -> Option<&'a [u8]> {
-        self.pass(b'"')?;
-        let name = self.string()?;
-        self.pass(b':')?;
-        Some(name)
-    }
-
-    /// Consumes a whole value.
-    fn value(&mut self) -> Option<()> {
-        let mut depth = 0_usize;
-        loop {
-            match *self.text.get(self.at)? {
-                b',' | b'}' | b']' if depth == 0 => return Some(()),
-                b'}' | b']' => depth -= 1,
-                b'{' | b'[' => depth += 1,
-                b'"' => {
-                    self.at += 1;
-                    self.string()?;
-                    continue;
-                }
-                _ => {}
-            }
-            self.at += 1;
-        }
-    }
-
-    /// Finds where to insert a field in the map that the scanner has just entered, and the separators before and after
-    /// it. Returns `None` if the field already exists.
-    fn place_of(&mut self, field: &[u8]) -> Option<(usize, &'static str, &'static str)> {
-        if *self.text.get(self.at)? == b'}' {
-            return Some((self.at, "", ""));
-        }
-        let mut last = None;
-        loop {
-            let from = self.at;
-            let name = self.name()?;
-            if name == field || last >= Some(name) {
-                return None;
-            }
-            if name > field {
-                return Some((from, "", ","));
-            }
-            last = Some(name);
-            self.value()?;
-            match self.byte()? {
-                b',' => {}
-                b'}' => return Some((self.at - 1, ",", "")),
-                _ => return None,
-            }
-        }
-    }
+    Canonical::parse(text).map(|object| object.write(revision, in_list, out)).is_some()
 }
 
 #[cfg(test)]
@@ -224,8 +195,10 @@ mod tests {
         let whole = json!({"kind": "A", "metadata": {"labels": {"a": "b"}, "name": "a"}}).to_string();
         for length in 0..whole.len() {
             assert!(labels(&whole.as_bytes()[..length]).is_err());
-            let _ = told(&whole[..length], true);
+            assert_eq!(told(&whole[..length], true), None);
         }
+        assert_eq!(told(&format!("{whole}}}"), true), None);
+        assert_eq!(Canonical::parse(whole.as_bytes()).expect("whole").labels(), json!({"a": "b"}));
         assert_eq!(labels(whole.as_bytes()).expect("whole"), json!({"a": "b"}));
         assert_eq!(labels(br#"{"metadata":{}}"#).expect("whole"), Value::Null);
         assert!(labels(b"{\"metadata\":{},\"spec\":\"\xff\"}").is_err());

@@ -101,10 +101,7 @@ async fn get(registry: &Registry, wanted: &ResourceRequest, query: &Query, form:
         return Ok(object(200, form, wanted, registry.scale(kind, namespace, &wanted.name).await?));
     }
     if form.is_as_stored(kind) {
-        let (text, revision) = registry.get_text(kind, namespace, &wanted.name).await?;
-        if let Some(response) = respond::stored(200, &text, revision) {
-            return Ok(response);
-        }
+        return Ok(respond::of(200, respond::JSON, registry.get_json(kind, namespace, &wanted.name).await?));
     }
     Ok(object(200, form, wanted, registry.get(kind, namespace, &wanted.name).await?))
 }

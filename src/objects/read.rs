@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{Registry, codec};
+use phalanx_api::stored::Canonical;
 use phalanx_api::{Cause, FieldSelector, Kind, LabelSelector, Object, Status, meta};
 use phalanx_store::{Consistency, KeyValue, RangeRequest, StoreError, prefix_end};
 
@@ -61,6 +62,15 @@ impl ListOptions {
     /// Whether there is a label or field selector.
     pub(super) fn is_selective(&self) -> bool {
         !self.label.is_empty() || !self.field.is_empty()
+    }
+
+    /// Whether an object matches the selectors. It is decoded only if its `canonical` text cannot answer that.
+    pub(super) fn selects(&self, kind: &Kind, kv: &KeyValue, canonical: Option<&Canonical<'_>>) -> bool {
+        match canonical {
+            _ if !self.is_selective() => true,
+            Some(canonical) if self.field.is_empty() => self.label.matches(canonical.labels().as_object()),
+            _ => self.selected(kind, kv).is_some(),
+        }
     }
 
     /// Decodes the object, and returns it if it matches the selectors.

@@ -7,8 +7,12 @@ use bytes::Bytes;
 
 use super::write::author;
 use super::{ListOptions, ObjectList, Registry, WriteOptions, codec};
-use phalanx_api::{Kind, Object, Status, stored, to_text};
+use phalanx_api::stored::{self, Canonical};
+use phalanx_api::{Kind, Object, Status, to_text};
 use phalanx_store::{Consistency, KeyValue};
+
+/// Space for the `resourceVersion` field and a separator.
+const INSERTED_BYTES_MAX: usize = 48;
 
 impl Registry {
     /// Whether a kind's objects are served as stored, apart from their `resourceVersion`. Custom resources are not,
@@ -29,6 +33,19 @@ impl Registry {
             codec::decode(kind, &kv)?;
         }
         Ok((kv.value, kv.mod_revision))
+    }
+
+    /// Like [`Registry::get`], for a kind whose objects are stored. Returns the object as a line of JSON.
+    ///
+    /// # Errors
+    /// 404, or 500 for a corrupt value.
+    pub async fn get_json(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<Vec<u8>, Status> {
+        let found = self.key_value(kind, namespace, name, Consistency::Linearizable).await?;
+        let kv = found.ok_or_else(|| Status::not_found(kind, name))?;
+        let mut out = Vec::with_capacity(kv.value.len() + INSERTED_BYTES_MAX);
+        write(kind, &kv, Canonical::of(kind, &kv.value), false, &mut out)?;
+        out.push(b'\n');
+        Ok(out)
     }
 
     /// Like [`Registry::create`], but also returns the stored text, which is empty if nothing was stored.
@@ -59,41 +76,44 @@ impl Registry {
     ) -> Result<ObjectList, Status> {
         let start = out.len();
         let mut take = |kv: &KeyValue| {
-            if !is_selected(kind, options, kv) {
+            let canonical = Canonical::of(kind, &kv.value);
+            if !options.selects(kind, kv, canonical.as_ref()) {
                 return false;
             }
             let before = out.len();
             if before > start {
                 out.push(b',');
             }
-            let is_written = stored::tell(&kv.value, kv.mod_revision, true, out) || write(kind, kv, out);
-            if !is_written {
+            let written = write(kind, kv, canonical, true, out);
+            if let Err(status) = &written {
+                tracing::error!(%status, "skipped an object that cannot be decoded");
                 out.truncate(before);
             }
-            is_written
+            written.is_ok()
         };
         self.select(kind, namespace, options, &mut take).await
     }
 }
 
-fn is_selected(kind: &Kind, options: &ListOptions, kv: &KeyValue) -> bool {
-    match stored::labels(&kv.value) {
-        Ok(labels) if options.field.is_empty() => options.label.matches(labels.as_object()),
-        // This logs corrupt values.
-        _ => options.selected(kind, kv).is_some(),
+/// Appends one object, which is decoded only if it has no `canonical` text. `omit_type` omits `apiVersion` and `kind`.
+pub(super) fn write(
+    kind: &Kind,
+    kv: &KeyValue,
+    canonical: Option<Canonical<'_>>,
+    omit_type: bool,
+    out: &mut Vec<u8>,
+) -> Result<(), Status> {
+    if let Some(canonical) = canonical {
+        canonical.write(kv.mod_revision, omit_type, out);
+        return Ok(());
     }
-}
-
-/// Appends one object. One that is not in canonical form is decoded after all.
-fn write(kind: &Kind, kv: &KeyValue, out: &mut Vec<u8>) -> bool {
-    let Some(mut object) = codec::legible(kind, kv) else { return false };
-    if let Some(fields) = object.as_object_mut() {
+    let mut object = codec::decode(kind, kv)?;
+    if let Some(fields) = object.as_object_mut().filter(|_| omit_type) {
         fields.remove("apiVersion");
         fields.remove("kind");
     }
-    let Ok(text) = to_text(&object) else { return false };
-    out.extend_from_slice(&text);
-    true
+    out.extend_from_slice(&to_text(&object).map_err(Status::internal)?);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -134,6 +154,11 @@ mod tests {
             cluster.store.txn(Txn::put(kind.storage_key("default", name), text)).await.unwrap();
         }
         assert_eq!(registry.get_text(kind, namespace, "damaged").await.unwrap_err().http_code(), 500);
+        assert_eq!(registry.get_json(kind, namespace, "damaged").await.unwrap_err().http_code(), 500);
+        for name in ["a", "old"] {
+            let line = format!("{}\n", registry.get(kind, namespace, name).await.unwrap());
+            assert_eq!(registry.get_json(kind, namespace, name).await.unwrap(), line.as_bytes());
+        }
 
         for (label, field) in [("", ""), ("x=1", ""), ("!x", ""), ("", "metadata.name=b"), ("x", "metadata.name!=a")] {
             for limit in [0, 1, 2] {
