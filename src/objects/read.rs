@@ -92,6 +92,21 @@ pub struct ObjectList {
     pub remaining: Option<u64>,
 }
 
+/// Receives the candidates of a list.
+pub(super) trait Collector: Send {
+    /// Announces candidates that no selector will reject.
+    fn reserve(&mut self, _kvs: &[KeyValue]) {}
+
+    /// Returns whether the candidate belongs to the page.
+    fn offer(&mut self, kv: &KeyValue) -> bool;
+}
+
+impl<F: FnMut(&KeyValue) -> bool + Send> Collector for F {
+    fn offer(&mut self, kv: &KeyValue) -> bool {
+        self(kv)
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct ContinueToken {
     v: String,
@@ -182,14 +197,13 @@ impl Registry {
         Ok(ObjectList { items, ..list })
     }
 
-    /// Like [`Registry::list`], for callers that decode the objects themselves. `take` receives each candidate, and
-    /// returns whether it belongs to the page. The returned list has no items.
+    /// Like [`Registry::list`], for callers that decode the objects themselves. The returned list has no items.
     pub(super) fn select<'a>(
         &'a self,
         kind: &'a Kind,
         namespace: Option<&'a str>,
         options: &'a ListOptions,
-        take: &'a mut (dyn FnMut(&KeyValue) -> bool + Send),
+        take: &'a mut dyn Collector,
     ) -> BoxFuture<'a, Result<ObjectList, Status>> {
         Box::pin(self.pages(kind, namespace, options, take))
     }
@@ -199,7 +213,7 @@ impl Registry {
         kind: &Kind,
         namespace: Option<&str>,
         options: &ListOptions,
-        take: &mut (dyn FnMut(&KeyValue) -> bool + Send),
+        take: &mut dyn Collector,
     ) -> Result<ObjectList, Status> {
         let prefix = codec::prefix(kind, namespace);
         let mut begun = Timestamp::now().as_second();
@@ -244,13 +258,16 @@ impl Registry {
             // All pages are read at the revision of the first, so that the list is consistent.
             revision = Some(result.revision);
             list.resource_version = result.revision;
+            if !selective {
+                take.reserve(&result.kvs);
+            }
             let mut taken = 0;
             for kv in &result.kvs {
                 taken += 1;
                 if !codec::may_be_selected(kind, &options.field, kv) {
                     continue;
                 }
-                if take(kv) {
+                if take.offer(kv) {
                     found += 1;
                     if options.limit != 0 && found == options.limit {
                         break;

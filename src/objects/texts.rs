@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use super::read::Collector;
 use super::write::author;
 use super::{ListOptions, ObjectList, Registry, WriteOptions, codec};
 use phalanx_api::stored::{self, Canonical};
@@ -74,24 +75,39 @@ impl Registry {
         options: &ListOptions,
         out: &mut Vec<u8>,
     ) -> Result<ObjectList, Status> {
-        let start = out.len();
-        let mut take = |kv: &KeyValue| {
-            let canonical = Canonical::of(kind, &kv.value);
-            if !options.selects(kind, kv, canonical.as_ref()) {
-                return false;
-            }
-            let before = out.len();
-            if before > start {
-                out.push(b',');
-            }
-            let written = write(kind, kv, canonical, true, out);
-            if let Err(status) = &written {
-                tracing::error!(%status, "skipped an object that cannot be decoded");
-                out.truncate(before);
-            }
-            written.is_ok()
-        };
-        self.select(kind, namespace, options, &mut take).await
+        self.select(kind, namespace, options, &mut Items { kind, options, start: out.len(), out }).await
+    }
+}
+
+/// The text of a list's items.
+struct Items<'a> {
+    kind: &'a Kind,
+    options: &'a ListOptions,
+    /// Where the first item starts in `out`.
+    start: usize,
+    out: &'a mut Vec<u8>,
+}
+
+impl Collector for Items<'_> {
+    fn reserve(&mut self, kvs: &[KeyValue]) {
+        self.out.reserve(kvs.iter().map(|kv| kv.value.len() + INSERTED_BYTES_MAX).sum());
+    }
+
+    fn offer(&mut self, kv: &KeyValue) -> bool {
+        let canonical = Canonical::of(self.kind, &kv.value);
+        if !self.options.selects(self.kind, kv, canonical.as_ref()) {
+            return false;
+        }
+        let before = self.out.len();
+        if before > self.start {
+            self.out.push(b',');
+        }
+        let written = write(self.kind, kv, canonical, true, self.out);
+        if let Err(status) = &written {
+            tracing::error!(%status, "skipped an object that cannot be decoded");
+            self.out.truncate(before);
+        }
+        written.is_ok()
     }
 }
 
