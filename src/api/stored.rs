@@ -33,7 +33,8 @@ pub struct Canonical<'a> {
 impl<'a> Canonical<'a> {
     /// Returns `None` if the text must be decoded: it is not canonical, or [`Kind::read`] might change it.
     pub fn of(kind: &Kind, text: &'a [u8]) -> Option<Self> {
-        kind.is_served_as_stored().then(|| Self::parse(text))?
+        let Some(custom) = &kind.custom else { return kind.is_served_as_stored().then(|| Self::parse(text))? };
+        Self::parse(text).filter(|object| object.is_in_version(kind) && custom.schema().leaves_unchanged(object.text))
     }
 
     /// Like [`Canonical::of`], for an object of any kind and version.
@@ -72,6 +73,13 @@ impl<'a> Canonical<'a> {
         })?;
         self.version_at = next_field.unwrap_or(scan.position() - 1);
         Some(())
+    }
+
+    /// Whether the object has the `apiVersion` of this custom kind.
+    pub fn is_in_version(&self, kind: &Kind) -> bool {
+        let field = self.text[self.type_fields[0].clone()].strip_prefix("\"apiVersion\":\"");
+        let value = field.and_then(|field| field.strip_suffix("\","));
+        value.and_then(|value| value.split_once('/')) == Some((kind.group.as_str(), kind.version.as_str()))
     }
 
     /// The object's labels, or null if it has none.

@@ -145,6 +145,12 @@ impl Form {
         self.view == View::Whole && self.encoding == Encoding::Json && Registry::shows_as_stored(kind)
     }
 
+    /// Whether the registry writes the JSON for a read of this kind. It decodes only those objects that must change.
+    pub fn is_text(&self, kind: &Kind) -> bool {
+        let is_stored = kind.custom.is_some() || Registry::shows_as_stored(kind);
+        self.view == View::Whole && self.encoding == Encoding::Json && is_stored
+    }
+
     /// One object in this form.
     pub fn object(&self, kind: &Kind, object: Object) -> Value {
         self.one(object, |object, list| self.rows(kind, &[object], list))

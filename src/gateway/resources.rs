@@ -100,7 +100,7 @@ async fn get(registry: &Registry, wanted: &ResourceRequest, query: &Query, form:
     if wanted.subresource == "scale" {
         return Ok(object(200, form, wanted, registry.scale(kind, namespace, &wanted.name).await?));
     }
-    if form.is_as_stored(kind) {
+    if form.is_text(kind) {
         return Ok(respond::of(200, respond::JSON, registry.get_json(kind, namespace, &wanted.name).await?));
     }
     Ok(object(200, form, wanted, registry.get(kind, namespace, &wanted.name).await?))
@@ -134,7 +134,7 @@ async fn listed(
     form: &Form,
 ) -> Result<Response, Status> {
     let (kind, namespace) = (&wanted.kind, wanted.namespace.as_deref());
-    if form.is_as_stored(kind) {
+    if form.is_text(kind) {
         let mut text = head_of_list(kind).into_bytes();
         let list = registry.list_text(kind, namespace, options, &mut text).await?;
         let version = list.resource_version.to_string();

@@ -1,4 +1,4 @@
-//! Serves objects as text. Most kinds are served exactly as they are stored, so they need no decoding.
+//! Serves objects as text. Most objects are served exactly as they are stored, so they need no decoding.
 //!
 //! A list of thousands of objects takes little more memory than its own text. [`phalanx_api::stored`] inserts the
 //! `resourceVersion` into a text.
@@ -63,8 +63,8 @@ impl Registry {
         self.create_by(kind, namespace, object, options, Some(&author(options, ""))).await
     }
 
-    /// Like [`Registry::list`], for a kind that is served as stored. Appends the objects to `out`, separated by commas
-    /// and without `apiVersion` and `kind`, which the list carries. The returned list has no items.
+    /// Like [`Registry::list`], for a kind whose objects are stored. Appends them to `out`, separated by commas. As in
+    /// Kubernetes, only custom objects keep their `apiVersion` and `kind`. The returned list has no items.
     ///
     /// # Errors
     /// As [`Registry::list`]. Anything already appended stays in `out`.
@@ -102,7 +102,7 @@ impl Collector for Items<'_> {
         if before > self.start {
             self.out.push(b',');
         }
-        let written = write(self.kind, kv, canonical, true, self.out);
+        let written = write(self.kind, kv, canonical, self.kind.custom.is_none(), self.out);
         if let Err(status) = &written {
             tracing::error!(%status, "skipped an object that cannot be decoded");
             self.out.truncate(before);

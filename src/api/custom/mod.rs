@@ -22,6 +22,7 @@ mod pattern;
 mod rules;
 mod schema;
 pub(crate) mod structural;
+mod unchanged;
 
 #[cfg(test)]
 mod tests;
@@ -112,6 +113,7 @@ impl Custom {
     }
 
     /// Brings an object that was stored under an earlier schema, or in another version, up to the current one.
+    /// [`Schema::leaves_unchanged`] must notice everything that this changes.
     pub(crate) fn read(&self, object: &mut Object) {
         self.schema().prune(object, None);
         conform_embedded(self.schema(), &At::Root, object, &mut Vec::new());

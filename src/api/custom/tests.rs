@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Schema, Source, api_order, kinds_of};
 use crate::decode::decode;
+use crate::stored::Canonical;
 use crate::table::ListMeta;
 use crate::validate::Causes;
 use crate::{
@@ -85,6 +86,27 @@ fn made(kind: &Kind, object: Object) -> (Object, Vec<String>) {
     prepare_create(kind, &mut object, &NewObject { now: now(), uid: "u", namespace: "default" });
     let causes = validate_create(kind, &object);
     (object, causes.into_iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect())
+}
+
+#[test]
+fn stored_text_is_served_only_if_reading_would_not_change_it() {
+    let mut spec = spec();
+    spec["properties"]["inner"] =
+        json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
+    let kind = served(definition(spec)).remove(0);
+    let (stored, _) = made(&kind, widget(json!({"size": 1, "parts": [{"name": "a"}]})));
+    let is_served = |object: &Object| Canonical::of(&kind, object.to_string().as_bytes()).is_some();
+    assert!(is_served(&stored));
+    for (field, value) in [
+        ("apiVersion", json!("example.org/v1beta1")),
+        ("unknown", json!(1)),
+        ("spec", json!({"size": 1})),
+        ("spec", json!({"color": "red", "quiet": true, "inner": {"metadata": {"unknown": 1}}})),
+    ] {
+        let mut earlier = stored.clone();
+        earlier[field] = value;
+        assert!(!is_served(&earlier), "{earlier}");
+    }
 }
 
 #[test]

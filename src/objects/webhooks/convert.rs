@@ -13,6 +13,7 @@ use serde_json::json;
 use super::in_time;
 use crate::{Registry, codec};
 use phalanx_api::managed::Views;
+use phalanx_api::stored::Canonical;
 use phalanx_api::webhook::conversion::Conversion;
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{KeyValue, WatchBatch, WatchEventKind};
@@ -58,6 +59,9 @@ impl Registry {
     ) -> Result<Vec<KeyValue>, Status> {
         let version = kind.api_version();
         let foreign = kvs.iter().enumerate().filter_map(|(at, kv)| {
+            if Canonical::parse(&kv.value).is_some_and(|object| object.is_in_version(kind)) {
+                return None;
+            }
             // Corrupt values are reported when they are decoded.
             let object: Object = serde_json::from_slice(&kv.value).ok()?;
             (meta::api_version(&object) != version).then_some((at, object))
