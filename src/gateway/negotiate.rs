@@ -164,7 +164,7 @@ impl Form {
     fn one(&self, object: Object, rows: impl FnOnce(&Object, &ListMeta<'_>) -> Value) -> Value {
         match self.view {
             View::Whole => object,
-            View::Metadata { beta } => metadata_of(&object, beta),
+            View::Metadata { beta } => metadata_of(object, beta),
             View::Table { .. } => {
                 let version = object["metadata"]["resourceVersion"].as_str().unwrap_or_default();
                 let list = ListMeta { resource_version: version, ..ListMeta::default() };
@@ -181,13 +181,10 @@ impl Form {
         }
         let metadata = metadata_of_list(list);
         if let View::Metadata { beta } = self.view {
-            let items: Vec<Value> = items.iter().map(|object| metadata_of(object, beta)).collect();
-            return json!({
-                "kind": "PartialObjectMetadataList",
-                "apiVersion": meta_version(beta),
-                "metadata": metadata,
-                "items": items,
-            });
+            let mut shown =
+                json!({"kind": "PartialObjectMetadataList", "apiVersion": meta_version(beta), "metadata": metadata});
+            shown["items"] = items.into_iter().map(|object| metadata_of(object, beta)).collect();
+            return shown;
         }
         for object in &mut items {
             // As in Kubernetes, items of built-in kinds omit `kind` and `apiVersion`, because the list states the type.
@@ -197,19 +194,17 @@ impl Form {
                 object.remove("apiVersion");
             }
         }
-        json!({
-            "kind": kind.list_kind(),
-            "apiVersion": kind.api_version(),
-            "metadata": metadata,
-            "items": items,
-        })
+        let mut shown = json!({"kind": kind.list_kind(), "apiVersion": kind.api_version(), "metadata": metadata});
+        // `json!` would copy them.
+        shown["items"] = items.into();
+        shown
     }
 
     /// A bookmark in this form. It contains only a revision, and may mark the end of the initial events.
     pub fn bookmark(&self, kind: &Kind, bookmark: Object) -> Value {
         match self.view {
             View::Whole => bookmark,
-            View::Metadata { beta } => metadata_of(&bookmark, beta),
+            View::Metadata { beta } => metadata_of(bookmark, beta),
             View::Table { .. } => {
                 let version = meta::resource_version(&bookmark).unwrap_or(0).to_string();
                 let list = ListMeta { resource_version: &version, ..ListMeta::default() };
@@ -258,12 +253,10 @@ fn meta_version(beta: bool) -> &'static str {
     if beta { "meta.k8s.io/v1beta1" } else { "meta.k8s.io/v1" }
 }
 
-fn metadata_of(object: &Object, beta: bool) -> Value {
-    json!({
-        "kind": "PartialObjectMetadata",
-        "apiVersion": meta_version(beta),
-        "metadata": object["metadata"],
-    })
+fn metadata_of(mut object: Object, beta: bool) -> Value {
+    let mut shown = json!({"kind": "PartialObjectMetadata", "apiVersion": meta_version(beta)});
+    shown["metadata"] = object.get_mut("metadata").map(Value::take).unwrap_or_default();
+    shown
 }
 
 #[cfg(test)]

@@ -74,12 +74,15 @@ pub fn scale_table(scale: &Object, now: jiff::Timestamp, include: IncludeObject,
 }
 
 fn filled(object: &Object, cells: Vec<Value>, include: IncludeObject) -> Value {
-    match include {
-        IncludeObject::None => json!({"cells": cells}),
-        IncludeObject::Identity => json!({"cells": cells, "object": identity(object)}),
-        IncludeObject::Metadata => json!({"cells": cells, "object": partial_object_metadata(object)}),
-        IncludeObject::Object => json!({"cells": cells, "object": object}),
-    }
+    let mut row = json!({});
+    row["cells"] = cells.into();
+    row["object"] = match include {
+        IncludeObject::None => return row,
+        IncludeObject::Identity => identity(object),
+        IncludeObject::Metadata => partial_object_metadata(object),
+        IncludeObject::Object => object.clone(),
+    };
+    row
 }
 
 fn with_rows(columns: Vec<Value>, rows: Vec<Value>, list: &ListMeta<'_>) -> Object {
@@ -93,13 +96,11 @@ fn with_rows(columns: Vec<Value>, rows: Vec<Value>, list: &ListMeta<'_>) -> Obje
     if let Some(count) = list.remaining_item_count {
         metadata.insert("remainingItemCount".to_owned(), count.into());
     }
-    json!({
-        "kind": "Table",
-        "apiVersion": "meta.k8s.io/v1",
-        "metadata": metadata,
-        "columnDefinitions": columns,
-        "rows": rows,
-    })
+    let mut table =
+        json!({"kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata, "columnDefinitions": columns});
+    // `json!` would copy them.
+    table["rows"] = rows.into();
+    table
 }
 
 fn identity(object: &Object) -> Object {
