@@ -1,5 +1,6 @@
 //! Watches: events as lines of JSON, as messages of a WebSocket, or as protobuf, each sent as soon as it happens.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use rand::Rng;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::flow::Place;
@@ -33,13 +34,20 @@ struct Stream {
     first: Option<Value>,
     request: ResourceRequest,
     form: Form,
-    until: Instant,
+    timeout: Pin<Box<Sleep>>,
     stopping: CancellationToken,
     bookmarks: bool,
     /// An object has been sent, and with it a table's column definitions.
     has_columns: bool,
     ended: bool,
     _permit: Place,
+}
+
+/// The next event of a watch.
+enum Next {
+    /// Already in the requested form.
+    Line(Vec<u8>),
+    Event(ObjectEvent),
 }
 
 pub async fn serve(
@@ -69,18 +77,19 @@ pub async fn serve(
     };
     let messages = Messages::of_lines(head).await?;
     let stopping = permit.end(&gate.stopping);
-    let stream = Stream {
+    // Boxed, because it is moved for each chunk.
+    let stream = Box::new(Stream {
         watch,
         first,
         request: wanted,
         form,
-        until,
+        timeout: Box::pin(sleep_until(until)),
         stopping,
         bookmarks,
         has_columns: false,
         ended: false,
         _permit: permit,
-    };
+    });
     let lines = futures::stream::unfold(stream, |mut stream| async move {
         let chunk = stream.chunk().await?;
         Some((chunk, stream))
@@ -143,27 +152,39 @@ impl Stream {
             self.ended = true;
             return Some(lines.into());
         }
-        let event = {
-            let watch = self.watch.as_mut()?;
-            tokio::select! {
-                biased;
-                () = self.stopping.cancelled() => None,
-                event = watch.next() => event,
-                () = sleep_until(self.until) => {
-                    self.ended = true;
-                    // The client resumes from here without missing or repeating anything.
-                    let progress = watch.progress();
-                    self.bookmarks.then_some(ObjectEvent::Bookmark(progress))
-                }
+        let is_text = self.form.is_text(&self.request.kind);
+        let watch = self.watch.as_mut()?;
+        let next = async {
+            match is_text {
+                true => watch.next_line().await.map(Next::Line),
+                false => watch.next().await.map(Next::Event),
             }
-        }?;
-        self.push(&mut lines, event);
-        // Batch the events that are ready now.
-        while lines.len() < CHUNK_BYTES && !self.ended {
-            let Some(event) = self.watch.as_mut().and_then(ObjectWatch::try_next) else { break };
-            self.push(&mut lines, event);
+        };
+        let mut next = tokio::select! {
+            biased;
+            () = self.stopping.cancelled() => None,
+            next = next => next,
+            () = &mut self.timeout => {
+                self.ended = true;
+                // The client resumes from here without missing or repeating anything.
+                let progress = watch.progress();
+                self.bookmarks.then_some(Next::Event(ObjectEvent::Bookmark(progress)))
+            }
+        };
+        while let Some(event) = next {
+            match event {
+                Next::Line(line) if lines.is_empty() => lines = line,
+                Next::Line(line) => lines.extend_from_slice(&line),
+                Next::Event(event) => self.push(&mut lines, event),
+            }
+            // Batch the events that are ready now.
+            next = match self.watch.as_mut().filter(|_| lines.len() < CHUNK_BYTES && !self.ended) {
+                Some(watch) if is_text => watch.try_next_line().map(Next::Line),
+                Some(watch) => watch.try_next().map(Next::Event),
+                None => None,
+            };
         }
-        Some(lines.into())
+        (!lines.is_empty()).then(|| lines.into())
     }
 
     fn push(&mut self, lines: &mut Vec<u8>, event: ObjectEvent) {
@@ -185,7 +206,9 @@ impl Stream {
             }
             self.has_columns |= word != "BOOKMARK";
         }
-        self.line(lines, &json!({ "type": word, "object": object }));
+        let mut event = json!({ "type": word });
+        event["object"] = object;
+        self.line(lines, &event);
     }
 
     fn line(&self, lines: &mut Vec<u8>, event: &Value) {

@@ -1,4 +1,6 @@
-//! Watches: decodes and filters the store's events, and converts them to Kubernetes watch events.
+//! Watches: filters the store's events, and converts them to Kubernetes watch events.
+//!
+//! An object is decoded only if a field selector or the caller needs that. Otherwise its stored text is passed on.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,12 +9,15 @@ use serde_json::json;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::read::parse_resource_version;
-use super::{ListOptions, Registry, codec};
+use super::{ListOptions, Registry, codec, texts};
+use phalanx_api::stored::Canonical;
 use phalanx_api::{FieldSelector, Kind, LabelSelector, Object, Status, meta};
 use phalanx_store::{KeyValue, Watch, WatchBatch, WatchEvent, WatchEventKind, prefix_end};
 
 /// How often an idle watch sends a bookmark.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+/// Space in a line for the `resourceVersion` and the type of the event.
+const LINE_OVERHEAD_BYTES: usize = 64;
 /// The annotation of the bookmark that follows the initial events of a watch-list.
 pub const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
@@ -44,6 +49,29 @@ pub enum ObjectEvent {
     Error(Status),
 }
 
+/// An event that waits to be sent.
+enum Queued {
+    Change(Change, State),
+    Bookmark(Object),
+    Error(Status),
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    Added,
+    Modified,
+    Deleted,
+}
+
+/// An object, with the revision of its event.
+enum State {
+    Stored(KeyValue),
+    Decoded(Object),
+}
+
+/// Converts an event to the form that the caller wants.
+type Render<T> = fn(&ObjectWatch, Queued) -> Result<T, Status>;
+
 /// A stream of watch events. Dropping it ends the watch.
 pub struct ObjectWatch {
     /// The watched kind, in the requested version.
@@ -58,7 +86,7 @@ pub struct ObjectWatch {
     /// would take gigabytes until the client has read them.
     present: VecDeque<KeyValue>,
     /// Events to send after the initial objects.
-    ready: VecDeque<ObjectEvent>,
+    ready: VecDeque<Queued>,
     watch: Watch,
     /// A batch that a webhook must convert to the requested version.
     foreign: Option<WatchBatch>,
@@ -103,7 +131,8 @@ impl Registry {
                     ..ListOptions::default()
                 };
                 let mut take = |kv: &KeyValue| {
-                    let is_wanted = !list.is_selective() || list.selected(kind, kv).is_some();
+                    let is_wanted =
+                        !list.is_selective() || list.selects(kind, kv, Canonical::of(kind, &kv.value).as_ref());
                     present.extend(is_wanted.then(|| kv.clone()));
                     is_wanted
                 };
@@ -132,7 +161,7 @@ impl Registry {
         if options.send_initial_events {
             let mut bookmark = watch.bookmark(from);
             bookmark["metadata"]["annotations"] = json!({ INITIAL_EVENTS_END: "true" });
-            watch.ready.push_back(ObjectEvent::Bookmark(bookmark));
+            watch.ready.push_back(Queued::Bookmark(bookmark));
         }
         Ok(watch)
     }
@@ -148,8 +177,27 @@ impl ObjectWatch {
 
     /// The next event; `None` after [`ObjectEvent::Error`]. Cancel safe.
     pub async fn next(&mut self) -> Option<ObjectEvent> {
+        self.next_as(Self::event).await
+    }
+
+    /// The next event, if one is available without waiting.
+    pub fn try_next(&mut self) -> Option<ObjectEvent> {
+        self.try_next_as(Self::event)
+    }
+
+    /// Like [`ObjectWatch::next`], as a line of JSON with `object` and `type`. Not for outlines.
+    pub async fn next_line(&mut self) -> Option<Vec<u8>> {
+        self.next_as(Self::line).await
+    }
+
+    /// Like [`ObjectWatch::try_next`], in the form of [`ObjectWatch::next_line`].
+    pub fn try_next_line(&mut self) -> Option<Vec<u8>> {
+        self.try_next_as(Self::line)
+    }
+
+    async fn next_as<T>(&mut self, render: Render<T>) -> Option<T> {
         loop {
-            if let Some(event) = self.next_queued() {
+            if let Some(event) = self.next_queued(render) {
                 return Some(event);
             }
             if self.ended {
@@ -180,33 +228,41 @@ impl ObjectWatch {
                 },
                 _ = tick => {
                     let bookmark = self.progress();
-                    self.ready.push_back(ObjectEvent::Bookmark(bookmark));
+                    self.ready.push_back(Queued::Bookmark(bookmark));
                 }
             }
         }
     }
 
-    /// The next event, if one is available without waiting.
-    pub fn try_next(&mut self) -> Option<ObjectEvent> {
-        while self.present.is_empty() && self.ready.is_empty() && !self.ended && self.foreign.is_none() {
+    fn try_next_as<T>(&mut self, render: Render<T>) -> Option<T> {
+        loop {
+            let event = self.next_queued(render);
+            if event.is_some() || self.ended || self.foreign.is_some() {
+                return event;
+            }
             match self.watch.try_next()? {
                 Ok(batch) => self.receive(batch),
                 Err(error) => self.fail(codec::watch_status(error)),
             }
         }
-        self.next_queued()
     }
 
-    /// The next queued event.
-    fn next_queued(&mut self) -> Option<ObjectEvent> {
-        while let Some(kv) = self.present.pop_front() {
-            if let Some(object) = codec::legible(&self.kind, &kv) {
-                return Some(ObjectEvent::Added(object));
+    /// The next queued event that can be decoded.
+    fn next_queued<T>(&mut self, render: Render<T>) -> Option<T> {
+        loop {
+            let queued = match self.present.pop_front() {
+                Some(kv) => Queued::Change(Change::Added, State::Stored(kv)),
+                None => {
+                    // Free the buffer, because it is not needed again and watches are long-lived.
+                    self.present = VecDeque::new();
+                    self.ready.pop_front()?
+                }
+            };
+            match render(self, queued) {
+                Ok(event) => return Some(event),
+                Err(status) => tracing::error!(%status, "skipped a watch event that cannot be decoded"),
             }
         }
-        // Free the buffer, because it is not needed again and watches are long-lived.
-        self.present = VecDeque::new();
-        self.ready.pop_front()
     }
 
     /// A bookmark for the watch's current position, which excludes events that are still queued.
@@ -249,7 +305,7 @@ impl ObjectWatch {
             if !may_be(&event.kv) && !event.prev.as_ref().is_some_and(may_be) {
                 continue;
             }
-            match self.to_object_event(&event) {
+            match self.change(event) {
                 Ok(event) => self.ready.extend(event),
                 Err(status) => tracing::error!(%status, "skipped a watch event that cannot be decoded"),
             }
@@ -257,52 +313,138 @@ impl ObjectWatch {
     }
 
     fn fail(&mut self, status: Status) {
-        self.ready.push_back(ObjectEvent::Error(status));
+        self.ready.push_back(Queued::Error(status));
         self.ended = true;
     }
 
-    fn decode(&self, kv: &KeyValue, revision: u64) -> Result<Object, Status> {
-        match self.is_outline {
-            true => codec::outline_at(kv, revision),
-            false => codec::decode_at(&self.kind, kv, revision),
-        }
-    }
-
-    fn matches(&self, object: &Object) -> bool {
-        self.label.matches(meta::labels(object)) && self.field.matches(object)
-    }
-
-    fn to_object_event(&self, event: &WatchEvent) -> Result<Option<ObjectEvent>, Status> {
-        let selective = !self.label.is_empty() || !self.field.is_empty();
+    /// What a store event means for this watch's selection.
+    fn change(&self, event: WatchEvent) -> Result<Option<Queued>, Status> {
         let revision = event.kv.mod_revision;
-        // Decode the previous state only if it is sent or needed for filtering.
-        let before = match &event.prev {
-            Some(prev) if selective || event.kind == WatchEventKind::Delete => {
-                let object = self.decode(prev, revision)?;
-                self.matches(&object).then_some(object)
-            }
-            _ => None,
+        let before = match event.prev {
+            Some(prev) => self.selected(KeyValue { mod_revision: revision, ..prev })?,
+            None => None,
         };
-        if event.kind == WatchEventKind::Delete {
-            return Ok(before.map(ObjectEvent::Deleted));
-        }
-        let now = self.decode(&event.kv, revision)?;
-        let was = if selective { before.is_some() } else { event.prev.is_some() };
-        Ok(match (was, self.matches(&now)) {
-            (false, true) => Some(ObjectEvent::Added(now)),
-            (true, true) => Some(ObjectEvent::Modified(now)),
-            (true, false) => before.map(ObjectEvent::Deleted),
-            (false, false) => None,
+        let now = match event.kind {
+            WatchEventKind::Put => self.selected(event.kv)?,
+            WatchEventKind::Delete => None,
+        };
+        Ok(match (before, now) {
+            (None, Some(now)) => Some(Queued::Change(Change::Added, now)),
+            (Some(_), Some(now)) => Some(Queued::Change(Change::Modified, now)),
+            (Some(before), None) => Some(Queued::Change(Change::Deleted, before)),
+            (None, None) => None,
         })
+    }
+
+    /// Returns the object if it matches the selectors.
+    fn selected(&self, kv: KeyValue) -> Result<Option<State>, Status> {
+        if self.field.is_empty() {
+            if self.label.is_empty() {
+                return Ok(Some(State::Stored(kv)));
+            }
+            if let Some(labels) = Canonical::of(&self.kind, &kv.value).map(|object| object.labels()) {
+                return Ok(self.label.matches(labels.as_object()).then_some(State::Stored(kv)));
+            }
+        }
+        let object = self.decode(&kv)?;
+        let matches = self.label.matches(meta::labels(&object)) && self.field.matches(&object);
+        Ok(matches.then_some(State::Decoded(object)))
+    }
+
+    fn decode(&self, kv: &KeyValue) -> Result<Object, Status> {
+        match self.is_outline {
+            true => codec::outline_at(kv, kv.mod_revision),
+            false => codec::decode(&self.kind, kv),
+        }
+    }
+
+    fn event(&self, queued: Queued) -> Result<ObjectEvent, Status> {
+        let (change, object) = match queued {
+            Queued::Change(change, State::Stored(kv)) => (change, self.decode(&kv)?),
+            Queued::Change(change, State::Decoded(object)) => (change, object),
+            Queued::Bookmark(bookmark) => return Ok(ObjectEvent::Bookmark(bookmark)),
+            Queued::Error(status) => return Ok(ObjectEvent::Error(status)),
+        };
+        Ok(match change {
+            Change::Added => ObjectEvent::Added(object),
+            Change::Modified => ObjectEvent::Modified(object),
+            Change::Deleted => ObjectEvent::Deleted(object),
+        })
+    }
+
+    fn line(&self, queued: Queued) -> Result<Vec<u8>, Status> {
+        let (word, state) = match queued {
+            Queued::Change(Change::Added, state) => ("ADDED", state),
+            Queued::Change(Change::Modified, state) => ("MODIFIED", state),
+            Queued::Change(Change::Deleted, state) => ("DELETED", state),
+            Queued::Bookmark(bookmark) => ("BOOKMARK", State::Decoded(bookmark)),
+            Queued::Error(status) => ("ERROR", State::Decoded(status.to_value())),
+        };
+        let mut line = b"{\"object\":".to_vec();
+        match state {
+            State::Stored(kv) => {
+                line.reserve(kv.value.len() + LINE_OVERHEAD_BYTES);
+                texts::write(&self.kind, &kv, Canonical::of(&self.kind, &kv.value), false, &mut line)?;
+            }
+            State::Decoded(object) => serde_json::to_writer(&mut line, &object).map_err(Status::internal)?,
+        }
+        for part in [",\"type\":\"", word, "\"}\n"] {
+            line.extend_from_slice(part.as_bytes());
+        }
+        Ok(line)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use phalanx_store::{Consistency, RangeRequest, Store};
+    use phalanx_store::{Consistency, RangeRequest, Store, Txn};
 
     use super::*;
+    use crate::DeleteOptions;
     use crate::tests::{Cluster, config_map};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn lines_match_decoded_events() {
+        let cluster = Cluster::start().await;
+        let (kind, namespace) = (cluster.kind("cm"), Some("default"));
+        cluster.create(config_map("a", json!({}))).await.unwrap();
+        let mut watches = Vec::new();
+        for (label, field, words) in [
+            ("", "", "ADDED BOOKMARK MODIFIED MODIFIED ADDED DELETED"),
+            ("x=1", "", "BOOKMARK ADDED DELETED ADDED"),
+            ("x!=1", "metadata.name=a", "ADDED BOOKMARK DELETED ADDED DELETED"),
+        ] {
+            let (label, field) = (LabelSelector::parse(label).unwrap(), FieldSelector::parse(&kind, field).unwrap());
+            let options = WatchOptions { label, field, send_initial_events: true, ..WatchOptions::default() };
+            let watch = || cluster.registry.watch(&kind, namespace, &options);
+            watches.push((watch().await.unwrap(), watch().await.unwrap(), words));
+        }
+        for value in ["1", "2"] {
+            cluster.patch("cm", "a", json!({"metadata": {"labels": {"x": value}}})).await.unwrap();
+        }
+        let unsorted = r#"{"metadata":{"name":"old","labels":{"x":"1"}},"kind":"ConfigMap"}"#;
+        for (name, text) in [("damaged", r#"{"metadata":{},"spec":x}"#), ("old", unsorted)] {
+            cluster.store.txn(Txn::put(kind.storage_key("default", name), text)).await.unwrap();
+        }
+        cluster.delete("cm", "a", DeleteOptions::default()).await.unwrap();
+
+        for (mut events, mut lines, words) in watches {
+            for word in words.split(' ') {
+                let (found, object) = match events.try_next().unwrap() {
+                    ObjectEvent::Added(object) => ("ADDED", object),
+                    ObjectEvent::Modified(object) => ("MODIFIED", object),
+                    ObjectEvent::Deleted(object) => ("DELETED", object),
+                    ObjectEvent::Bookmark(object) => ("BOOKMARK", object),
+                    ObjectEvent::Error(status) => panic!("{status}"),
+                };
+                assert_eq!(found, word, "{words}");
+                let line = String::from_utf8(lines.next_line().await.unwrap()).unwrap();
+                assert_eq!(line, format!("{}\n", json!({"type": word, "object": object})));
+            }
+            assert_eq!((events.try_next(), lines.try_next_line()), (None, None));
+        }
+        cluster.end().await;
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn initial_events_are_not_copied_until_sent() {
