@@ -64,7 +64,7 @@ pub async fn serve(
         Verb::Create if wanted.subresource == "token" => {
             Box::pin(token(registry, wanted, headers, query, body, &form)).await
         }
-        Verb::Create => create(registry, wanted, headers, query, body, &form).await,
+        Verb::Create => Box::pin(create(registry, wanted, headers, query, body, &form)).await,
         Verb::Update => Box::pin(update(registry, wanted, headers, query, body, &form)).await,
         Verb::Patch => Box::pin(patch(registry, wanted, headers, query, body, &form)).await,
         Verb::Delete => Box::pin(delete(registry, wanted, headers, query, body, &form)).await,
@@ -98,7 +98,7 @@ async fn get(registry: &Registry, wanted: &ResourceRequest, query: &Query, form:
         Box::pin(registry.reach(parse_resource_version(version)?)).await?;
     }
     if wanted.subresource == "scale" {
-        return Ok(object(200, form, wanted, registry.scale(kind, namespace, &wanted.name).await?));
+        return Ok(object(200, form, wanted, Box::pin(registry.scale(kind, namespace, &wanted.name)).await?));
     }
     if form.is_text(kind) {
         return Ok(respond::of(200, respond::JSON, registry.get_json(kind, namespace, &wanted.name).await?));
