@@ -108,14 +108,14 @@ impl Authorizer {
     ///
     /// # Errors
     /// 403 if impersonation is not allowed, 400 if its headers are incomplete.
-    pub async fn effective_user(&self, asker: User, headers: &HeaderMap) -> Result<User, Status> {
+    pub async fn effective_user(&self, asker: Arc<User>, headers: &HeaderMap) -> Result<Arc<User>, Status> {
         let Some(wanted) = Impersonation::of(headers)? else { return Ok(asker) };
         if !asker.is_trusted() {
             for ask in wanted.asks() {
                 self.by_roles(&asker, &ask, "").await?;
             }
         }
-        Ok(wanted.user)
+        Ok(Arc::new(wanted.user))
     }
 
     /// # Errors

@@ -30,7 +30,7 @@ use phalanx_security::{certificate_life, ended_advice, fingerprint};
 /// A client whose certificate was valid when it connected.
 #[derive(Debug)]
 pub struct Client {
-    pub user: User,
+    pub user: Arc<User>,
     leaf: CertificateDer<'static>,
     life: Life,
     /// The verifier that last accepted it, so that the signature is checked once for all its requests.
@@ -41,7 +41,7 @@ impl Client {
     /// Reads the leaf of a chain that `by` has verified; `None` if it names no user.
     pub(super) fn of(leaf: CertificateDer<'static>, by: Arc<Clients>) -> Option<Client> {
         let (identity, life) = (Identity::of_certificate(&leaf)?, certificate_life(&leaf).ok()?);
-        let user = User::of_certificate(&identity, &fingerprint(&leaf));
+        let user = Arc::new(User::of_certificate(&identity, &fingerprint(&leaf)));
         Some(Client { user, leaf, life, by: Mutex::new(by) })
     }
 

@@ -28,7 +28,7 @@ pub struct Granted {
     pub gate: Arc<Gate>,
     /// Restricted to what the user may do.
     pub registry: Registry,
-    pub user: User,
+    pub user: Arc<User>,
     /// The client, if it authenticated with a certificate.
     pub by: Option<Arc<Client>>,
     pub client: SocketAddr,

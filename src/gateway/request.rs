@@ -1,5 +1,6 @@
 //! Parses the URLs and parameters of Kubernetes API requests. Pure.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -179,8 +180,8 @@ pub fn watch_by_parameter(method: &Method, uri: &mut Uri) {
 /// # Errors
 /// 404 for a resource that is not served, 405 for a method it does not have.
 pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Result<Target, Status> {
-    let segments: Vec<String> = path.split('/').filter(|s| !s.is_empty()).map(percent::decode).collect();
-    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let segments: Vec<Cow<'_, str>> = path.split('/').filter(|s| !s.is_empty()).map(decoded).collect();
+    let segments: Vec<&str> = segments.iter().map(|segment| &**segment).collect();
     let (group, version, rest) = match segments.as_slice() {
         ["api", version, rest @ ..] => ("", *version, rest),
         ["apis", group, version, rest @ ..] => (*group, *version, rest),
@@ -236,6 +237,10 @@ pub fn target(kinds: &Kinds, method: &Method, path: &str, query: &Query) -> Resu
         name: name.to_owned(),
         subresource: subresource.to_owned(),
     }))
+}
+
+fn decoded(segment: &str) -> Cow<'_, str> {
+    if segment.contains('%') { Cow::Owned(percent::decode(segment)) } else { Cow::Borrowed(segment) }
 }
 
 /// The older form of `pods/NAME/binding`, which client libraries offer as `create_namespaced_binding`. Bindings are not
