@@ -3,11 +3,14 @@
 //! A request is counted when its response starts. The duration of a watch or a connection into a pod is not recorded,
 //! because it does not reflect server latency. Called by `routes`.
 
-use std::time::Instant;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use ::metrics::{Gauge, Label, SharedString};
+use ::metrics::{Counter, Gauge, Histogram, Label};
 use axum::http::{HeaderMap, StatusCode, header};
 use hyper::Method;
+use parking_lot::RwLock;
 use phalanx_sys::metrics::Metrics;
 
 use super::request::{Query, ResourceRequest, Verb};
@@ -17,13 +20,17 @@ const DURATION: &str = "apiserver_request_duration_seconds";
 /// The histogram from which dashboards compute availability. It has fewer labels, to limit the number of series.
 const SLI_DURATION: &str = "apiserver_request_sli_duration_seconds";
 const IN_FLIGHT: &str = "apiserver_current_inflight_requests";
-/// The number of labels, including the response code.
-const LABELS: usize = 9;
+/// The labels that vary between requests, apart from the response code.
+const LABELS: [&str; 7] = ["verb", "group", "version", "resource", "subresource", "scope", "dry_run"];
+/// Separates the values of [`LABELS`]. They are names of served resources, which cannot contain it.
+const SEPARATOR: &str = "/";
+/// The number of label sets whose handles are kept. Further ones are looked up for each request.
+const HANDLES_MAX: usize = 1_024;
 const APPLY: &str = "application/apply-patch";
 
 /// The request metrics of one gateway.
 pub struct Requests {
-    metrics: Metrics,
+    series: Arc<Series>,
     reading: Gauge,
     changing: Gauge,
 }
@@ -36,7 +43,8 @@ impl Requests {
             ::metrics::describe_histogram!(DURATION, "Latency of requests that are not long-running");
             ::metrics::describe_histogram!(SLI_DURATION, "Request latency, as measured for service level indicators");
             ::metrics::describe_gauge!(IN_FLIGHT, "Requests in flight");
-            Requests { metrics: metrics.clone(), reading: of_kind("readOnly"), changing: of_kind("mutating") }
+            let series = Arc::new(Series { metrics: metrics.clone(), handles: RwLock::default() });
+            Requests { series, reading: of_kind("readOnly"), changing: of_kind("mutating") }
         })
     }
 
@@ -53,25 +61,23 @@ impl Requests {
             _ => "other",
         };
         Counted {
-            metrics: self.metrics.clone(),
+            series: Arc::clone(&self.series),
             in_flight: in_flight.clone(),
             began: Instant::now(),
             verb,
-            asked: Vec::new(),
-            lasts: false,
+            asked: String::new(),
         }
     }
 }
 
 /// A request in flight. It is not counted if its client disconnects before the response.
 pub struct Counted {
-    metrics: Metrics,
+    series: Arc<Series>,
     in_flight: Gauge,
     began: Instant,
     verb: &'static str,
-    /// Empty for a non-resource request.
-    asked: Vec<Label>,
-    lasts: bool,
+    /// The values of [`LABELS`], joined. Empty for a non-resource request.
+    asked: String,
 }
 
 impl Counted {
@@ -87,33 +93,69 @@ impl Counted {
         let dry_run = if query.text("dryRun") == "All" { "All" } else { "" };
         let kind = &wanted.kind;
         let (resource, subresource) = if is_own { (&*kind.plural, &*wanted.subresource) } else { ("", "") };
-        let named = [&*kind.group, &*kind.version, resource, subresource].map(|name| name.to_owned().into());
-        self.asked = labels(verb, named, [scope, dry_run]);
-        self.lasts = matches!(verb, "WATCH" | "CONNECT");
+        self.asked = [verb, &kind.group, &kind.version, resource, subresource, scope, dry_run].join(SEPARATOR);
     }
 
     /// Records the request when its response starts.
     pub fn end(mut self, code: StatusCode) {
-        let (took, lasts, mut asked) = (self.began.elapsed(), self.lasts, std::mem::take(&mut self.asked));
+        let mut asked = std::mem::take(&mut self.asked);
         if asked.is_empty() {
-            asked = labels(self.verb, [""; 4].map(SharedString::from), [""; 2]);
+            asked = [self.verb, "", "", "", "", "", ""].join(SEPARATOR);
         }
-        self.metrics.record(|| {
-            if !lasts {
-                ::metrics::histogram!(DURATION, asked.clone()).record(took);
-                let is_wanted = |label: &&Label| matches!(label.key(), "component" | "verb" | "resource" | "scope");
-                let wanted: Vec<Label> = asked.iter().filter(is_wanted).cloned().collect();
-                ::metrics::histogram!(SLI_DURATION, wanted).record(took);
-            }
-            asked.push(Label::new("code", code.as_str().to_owned()));
-            ::metrics::counter!(COUNT, asked).increment(1);
-        });
+        self.series.record((asked, code), self.began.elapsed());
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
         self.in_flight.decrement(1.0);
+    }
+}
+
+/// The series of finished requests. Their handles are kept, because a lookup builds, hashes and compares all labels.
+struct Series {
+    metrics: Metrics,
+    handles: RwLock<HashMap<(String, StatusCode), Handles>>,
+}
+
+impl Series {
+    fn record(&self, key: (String, StatusCode), took: Duration) {
+        if let Some(handles) = self.handles.read().get(&key) {
+            return handles.record(took);
+        }
+        let handles = self.metrics.record(|| Handles::of(&key.0, key.1));
+        handles.record(took);
+        let mut kept = self.handles.write();
+        if kept.len() < HANDLES_MAX {
+            kept.insert(key, handles);
+        }
+    }
+}
+
+/// The series in which one request is recorded.
+struct Handles {
+    count: Counter,
+    /// `None` for long-running requests.
+    durations: Option<[Histogram; 2]>,
+}
+
+impl Handles {
+    fn of(asked: &str, code: StatusCode) -> Handles {
+        let values = || asked.split(SEPARATOR);
+        let mut labels = vec![Label::from_static_parts("component", "apiserver")];
+        labels.extend(LABELS.into_iter().zip(values()).map(|(name, value)| Label::new(name, value.to_owned())));
+        let durations = (!matches!(values().next(), Some("WATCH" | "CONNECT"))).then(|| {
+            let is_wanted = |label: &&Label| matches!(label.key(), "component" | "verb" | "resource" | "scope");
+            let wanted: Vec<Label> = labels.iter().filter(is_wanted).cloned().collect();
+            [::metrics::histogram!(DURATION, labels.clone()), ::metrics::histogram!(SLI_DURATION, wanted)]
+        });
+        labels.push(Label::new("code", code.as_str().to_owned()));
+        Handles { count: ::metrics::counter!(COUNT, labels), durations }
+    }
+
+    fn record(&self, took: Duration) {
+        self.durations.iter().flatten().for_each(|histogram| histogram.record(took));
+        self.count.increment(1);
     }
 }
 
@@ -130,23 +172,6 @@ fn verb(wanted: &ResourceRequest, headers: &HeaderMap) -> &'static str {
         Verb::Patch => "PATCH",
         Verb::Delete | Verb::DeleteCollection => "DELETE",
     }
-}
-
-/// `named` holds group, version, resource and subresource. The scope and the dry-run flag follow.
-fn labels(verb: &'static str, named: [SharedString; 4], [scope, dry_run]: [&'static str; 2]) -> Vec<Label> {
-    let [group, version, resource, subresource] = named;
-    let mut labels = Vec::with_capacity(LABELS);
-    labels.extend([
-        Label::from_static_parts("component", "apiserver"),
-        Label::from_static_parts("verb", verb),
-        Label::new("group", group),
-        Label::new("version", version),
-        Label::new("resource", resource),
-        Label::new("subresource", subresource),
-        Label::from_static_parts("scope", scope),
-        Label::from_static_parts("dry_run", dry_run),
-    ]);
-    labels
 }
 
 #[cfg(test)]
@@ -196,5 +221,7 @@ mod tests {
         assert!(metrics.says(promised), "{}", metrics.text());
         assert!(metrics.says(r#"apiserver_current_inflight_requests{request_kind="readOnly"} 0"#));
         assert!(!metrics.text().contains(&format!("{DURATION}_count{{component=\"apiserver\",verb=\"WATCH\"")));
+        ask(Method::GET, "/api/v1/pods", "").end(StatusCode::OK);
+        assert!(metrics.says(&promised.replace("} 1", "} 2")), "the kept handles record in the same series");
     }
 }
