@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{Registry, codec};
+use phalanx_api::stored::Canonical;
 use phalanx_api::{Cause, FieldSelector, Kind, LabelSelector, Object, Status, meta};
 use phalanx_store::{Consistency, KeyValue, RangeRequest, StoreError, prefix_end};
 
@@ -63,6 +64,15 @@ impl ListOptions {
         !self.label.is_empty() || !self.field.is_empty()
     }
 
+    /// Whether an object matches the selectors. It is decoded only if its `canonical` text cannot answer that.
+    pub(super) fn selects(&self, kind: &Kind, kv: &KeyValue, canonical: Option<&Canonical<'_>>) -> bool {
+        match canonical {
+            _ if !self.is_selective() => true,
+            Some(canonical) if self.field.is_empty() => self.label.matches(canonical.labels().as_object()),
+            _ => self.selected(kind, kv).is_some(),
+        }
+    }
+
     /// Decodes the object, and returns it if it matches the selectors.
     pub(super) fn selected(&self, kind: &Kind, kv: &KeyValue) -> Option<Object> {
         let object = codec::legible(kind, kv)?;
@@ -80,6 +90,21 @@ pub struct ObjectList {
     pub continue_token: String,
     /// The number of objects after this page. Known only without selectors.
     pub remaining: Option<u64>,
+}
+
+/// Receives the candidates of a list.
+pub(super) trait Collector: Send {
+    /// Announces candidates that no selector will reject.
+    fn reserve(&mut self, _kvs: &[KeyValue]) {}
+
+    /// Returns whether the candidate belongs to the page.
+    fn offer(&mut self, kv: &KeyValue) -> bool;
+}
+
+impl<F: FnMut(&KeyValue) -> bool + Send> Collector for F {
+    fn offer(&mut self, kv: &KeyValue) -> bool {
+        self(kv)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -172,14 +197,13 @@ impl Registry {
         Ok(ObjectList { items, ..list })
     }
 
-    /// Like [`Registry::list`], for callers that decode the objects themselves. `take` receives each candidate, and
-    /// returns whether it belongs to the page. The returned list has no items.
+    /// Like [`Registry::list`], for callers that decode the objects themselves. The returned list has no items.
     pub(super) fn select<'a>(
         &'a self,
         kind: &'a Kind,
         namespace: Option<&'a str>,
         options: &'a ListOptions,
-        take: &'a mut (dyn FnMut(&KeyValue) -> bool + Send),
+        take: &'a mut dyn Collector,
     ) -> BoxFuture<'a, Result<ObjectList, Status>> {
         Box::pin(self.pages(kind, namespace, options, take))
     }
@@ -189,7 +213,7 @@ impl Registry {
         kind: &Kind,
         namespace: Option<&str>,
         options: &ListOptions,
-        take: &mut (dyn FnMut(&KeyValue) -> bool + Send),
+        take: &mut dyn Collector,
     ) -> Result<ObjectList, Status> {
         let prefix = codec::prefix(kind, namespace);
         let mut begun = Timestamp::now().as_second();
@@ -234,15 +258,16 @@ impl Registry {
             // All pages are read at the revision of the first, so that the list is consistent.
             revision = Some(result.revision);
             list.resource_version = result.revision;
-            let mut last = None;
+            if !selective {
+                take.reserve(&result.kvs);
+            }
             let mut taken = 0;
             for kv in &result.kvs {
                 taken += 1;
-                last = Some(kv.key.clone());
                 if !codec::may_be_selected(kind, &options.field, kv) {
                     continue;
                 }
-                if take(kv) {
+                if take.offer(kv) {
                     found += 1;
                     if options.limit != 0 && found == options.limit {
                         break;
@@ -250,14 +275,14 @@ impl Registry {
                 }
             }
             let more = result.more || taken < result.kvs.len();
-            let Some(last) = last.filter(|_| more) else { return Ok(list) };
+            let Some(last) = result.kvs[..taken].last().filter(|_| more).map(|kv| &*kv.key) else { return Ok(list) };
             if found == options.limit {
-                let start = format!("{}\0", last.strip_prefix(&kind.storage_prefix()).unwrap_or(&last));
+                let start = format!("{}\0", last.strip_prefix(&kind.storage_prefix()).unwrap_or(last));
                 list.continue_token = render_continue(result.revision, start, begun)?;
                 list.remaining = (!selective).then(|| result.count.saturating_sub(taken) as u64);
                 return Ok(list);
             }
-            range = range.after(&last);
+            range = range.after(last);
         }
     }
 

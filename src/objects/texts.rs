@@ -1,14 +1,19 @@
-//! Serves objects as text. Most kinds are served exactly as they are stored, so they need no decoding.
+//! Serves objects as text. Most objects are served exactly as they are stored, so they need no decoding.
 //!
 //! A list of thousands of objects takes little more memory than its own text. [`phalanx_api::stored`] inserts the
 //! `resourceVersion` into a text.
 
 use bytes::Bytes;
 
+use super::read::Collector;
 use super::write::author;
 use super::{ListOptions, ObjectList, Registry, WriteOptions, codec};
-use phalanx_api::{Kind, Object, Status, stored, to_text};
+use phalanx_api::stored::{self, Canonical};
+use phalanx_api::{Kind, Object, Status, to_text};
 use phalanx_store::{Consistency, KeyValue};
+
+/// Space for the `resourceVersion` field and a separator.
+const INSERTED_BYTES_MAX: usize = 48;
 
 impl Registry {
     /// Whether a kind's objects are served as stored, apart from their `resourceVersion`. Custom resources are not,
@@ -31,6 +36,19 @@ impl Registry {
         Ok((kv.value, kv.mod_revision))
     }
 
+    /// Like [`Registry::get`], for a kind whose objects are stored. Returns the object as a line of JSON.
+    ///
+    /// # Errors
+    /// 404, or 500 for a corrupt value.
+    pub async fn get_json(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<Vec<u8>, Status> {
+        let found = self.key_value(kind, namespace, name, Consistency::Linearizable).await?;
+        let kv = found.ok_or_else(|| Status::not_found(kind, name))?;
+        let mut out = Vec::with_capacity(kv.value.len() + INSERTED_BYTES_MAX);
+        write(kind, &kv, Canonical::of(kind, &kv.value), false, &mut out)?;
+        out.push(b'\n');
+        Ok(out)
+    }
+
     /// Like [`Registry::create`], but also returns the stored text, which is empty if nothing was stored.
     ///
     /// # Errors
@@ -45,8 +63,8 @@ impl Registry {
         self.create_by(kind, namespace, object, options, Some(&author(options, ""))).await
     }
 
-    /// Like [`Registry::list`], for a kind that is served as stored. Appends the objects to `out`, separated by commas
-    /// and without `apiVersion` and `kind`, which the list carries. The returned list has no items.
+    /// Like [`Registry::list`], for a kind whose objects are stored. Appends them to `out`, separated by commas. As in
+    /// Kubernetes, only custom objects keep their `apiVersion` and `kind`. The returned list has no items.
     ///
     /// # Errors
     /// As [`Registry::list`]. Anything already appended stays in `out`.
@@ -57,43 +75,61 @@ impl Registry {
         options: &ListOptions,
         out: &mut Vec<u8>,
     ) -> Result<ObjectList, Status> {
-        let start = out.len();
-        let mut take = |kv: &KeyValue| {
-            if !is_selected(kind, options, kv) {
-                return false;
-            }
-            let before = out.len();
-            if before > start {
-                out.push(b',');
-            }
-            let is_written = stored::tell(&kv.value, kv.mod_revision, true, out) || write(kind, kv, out);
-            if !is_written {
-                out.truncate(before);
-            }
-            is_written
-        };
-        self.select(kind, namespace, options, &mut take).await
+        self.select(kind, namespace, options, &mut Items { kind, options, start: out.len(), out }).await
     }
 }
 
-fn is_selected(kind: &Kind, options: &ListOptions, kv: &KeyValue) -> bool {
-    match stored::labels(&kv.value) {
-        Ok(labels) if options.field.is_empty() => options.label.matches(labels.as_object()),
-        // This logs corrupt values.
-        _ => options.selected(kind, kv).is_some(),
+/// The text of a list's items.
+struct Items<'a> {
+    kind: &'a Kind,
+    options: &'a ListOptions,
+    /// Where the first item starts in `out`.
+    start: usize,
+    out: &'a mut Vec<u8>,
+}
+
+impl Collector for Items<'_> {
+    fn reserve(&mut self, kvs: &[KeyValue]) {
+        self.out.reserve(kvs.iter().map(|kv| kv.value.len() + INSERTED_BYTES_MAX).sum());
+    }
+
+    fn offer(&mut self, kv: &KeyValue) -> bool {
+        let canonical = Canonical::of(self.kind, &kv.value);
+        if !self.options.selects(self.kind, kv, canonical.as_ref()) {
+            return false;
+        }
+        let before = self.out.len();
+        if before > self.start {
+            self.out.push(b',');
+        }
+        let written = write(self.kind, kv, canonical, self.kind.custom.is_none(), self.out);
+        if let Err(status) = &written {
+            tracing::error!(%status, "skipped an object that cannot be decoded");
+            self.out.truncate(before);
+        }
+        written.is_ok()
     }
 }
 
-/// Appends one object. One that is not in canonical form is decoded after all.
-fn write(kind: &Kind, kv: &KeyValue, out: &mut Vec<u8>) -> bool {
-    let Some(mut object) = codec::legible(kind, kv) else { return false };
-    if let Some(fields) = object.as_object_mut() {
+/// Appends one object, which is decoded only if it has no `canonical` text. `omit_type` omits `apiVersion` and `kind`.
+pub(super) fn write(
+    kind: &Kind,
+    kv: &KeyValue,
+    canonical: Option<Canonical<'_>>,
+    omit_type: bool,
+    out: &mut Vec<u8>,
+) -> Result<(), Status> {
+    if let Some(canonical) = canonical {
+        canonical.write(kv.mod_revision, omit_type, out);
+        return Ok(());
+    }
+    let mut object = codec::decode(kind, kv)?;
+    if let Some(fields) = object.as_object_mut().filter(|_| omit_type) {
         fields.remove("apiVersion");
         fields.remove("kind");
     }
-    let Ok(text) = to_text(&object) else { return false };
-    out.extend_from_slice(&text);
-    true
+    out.extend_from_slice(&to_text(&object).map_err(Status::internal)?);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -134,6 +170,11 @@ mod tests {
             cluster.store.txn(Txn::put(kind.storage_key("default", name), text)).await.unwrap();
         }
         assert_eq!(registry.get_text(kind, namespace, "damaged").await.unwrap_err().http_code(), 500);
+        assert_eq!(registry.get_json(kind, namespace, "damaged").await.unwrap_err().http_code(), 500);
+        for name in ["a", "old"] {
+            let line = format!("{}\n", registry.get(kind, namespace, name).await.unwrap());
+            assert_eq!(registry.get_json(kind, namespace, name).await.unwrap(), line.as_bytes());
+        }
 
         for (label, field) in [("", ""), ("x=1", ""), ("!x", ""), ("", "metadata.name=b"), ("x", "metadata.name!=a")] {
             for limit in [0, 1, 2] {
