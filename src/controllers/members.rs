@@ -159,9 +159,7 @@ impl Members {
             left = rest;
             for result in join_all(batch.iter().map(|pod| self.create(pod))).await {
                 match result {
-                    Ok(name) => {
-                        self.writer.note(owner, EventType::Normal, "SuccessfulCreate", &format!("Created pod: {name}"));
-                    }
+                    Ok(name) => self.writer.note_once(owner, "SuccessfulCreate", format!("Created pod: {name}")),
                     Err(status) if is_namespace_terminating(&status) => return None,
                     Err(status) => {
                         let message = format!("Error creating: {}", status.message);
@@ -187,7 +185,7 @@ impl Members {
                 Ok(false) => {}
                 Ok(true) => {
                     let message = format!("Deleted pod: {}", pod.metadata.name.as_deref().unwrap_or_default());
-                    self.writer.note(owner, EventType::Normal, "SuccessfulDelete", &message);
+                    self.writer.note_once(owner, "SuccessfulDelete", message);
                 }
                 Err(status) => {
                     let message = format!("Error deleting: {}", status.message);

@@ -53,6 +53,17 @@ impl Writer {
         self.recorder.record(about, event_type, reason, message, self.component);
     }
 
+    /// Records a normal event that will not be repeated, such as one that names a pod with a generated name. The
+    /// recorder then need not search the object's earlier events, of which a large workload has thousands.
+    pub(crate) fn note_once<K: ApiObject>(&self, about: &K, reason: &str, message: String) {
+        self.recorder.record_once(
+            vec![(ObjectRef::of_typed(about), message)],
+            EventType::Normal,
+            reason,
+            self.component,
+        );
+    }
+
     /// The events that this controller recorded about an object, under any leader, in order of creation.
     pub async fn noted<K: ApiObject>(&self, about: &K) -> Result<Vec<Object>, Status> {
         let mut events = self.registry.events_about(&ObjectRef::of_typed(about)).await?;
