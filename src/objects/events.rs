@@ -460,7 +460,9 @@ fn prefix(about: &ObjectRef) -> String {
 
 /// Finds an equal event that an earlier leader recorded. Searches only the events about objects with this name.
 async fn recorded(registry: &Registry, kind: &Kind, record: &Record) -> Result<Option<String>, Status> {
-    let events = about(registry, kind, &record.about).await?;
+    // The message as it appears in the stored text.
+    let message = Value::from(record.message.as_str()).to_string();
+    let events = about(registry, kind, &record.about, &message[1..message.len() - 1]).await?;
     let same = events
         .iter()
         .rev()
@@ -475,7 +477,7 @@ impl Registry {
     /// 503 while the store is unavailable.
     pub async fn events_about(&self, of: &ObjectRef) -> Result<Vec<Object>, Status> {
         let kind = self.kinds().by_kind("", "v1", "Event").cloned().ok_or_else(Status::unknown_resource)?;
-        let mut events = about(self, &kind, of).await?;
+        let mut events = about(self, &kind, of, "").await?;
         events.retain(|event| {
             let whom = &event["involvedObject"];
             whom["kind"] == of.kind && whom["uid"] == of.uid
@@ -484,11 +486,14 @@ impl Registry {
     }
 }
 
-/// The events about objects with this name, in the order in which they were recorded.
-async fn about(registry: &Registry, kind: &Kind, about: &ObjectRef) -> Result<Vec<Object>, Status> {
+/// The events about objects with this name, in the order in which they were recorded. Only those whose stored text
+/// contains `text` are decoded, because an object may have thousands.
+async fn about(registry: &Registry, kind: &Kind, about: &ObjectRef, text: &str) -> Result<Vec<Object>, Status> {
     let prefix = codec::key(kind, Some(home(about)), &prefix(about));
     let found = registry.store().range(RangeRequest::prefix(&prefix), Consistency::Local).await;
-    Ok(found.map_err(codec::store_status)?.kvs.iter().filter_map(|kv| codec::legible(kind, kv)).collect())
+    let mut found = found.map_err(codec::store_status)?.kvs;
+    found.retain(|kv| std::str::from_utf8(&kv.value).is_ok_and(|stored| stored.contains(text)));
+    Ok(found.iter().filter_map(|kv| codec::legible(kind, kv)).collect())
 }
 
 /// Increments the count of a stored event.

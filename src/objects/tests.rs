@@ -499,7 +499,7 @@ async fn repeated_events_are_counted_in_one_object() {
     let recorder = Recorder::start(cluster.registry.clone());
     let about = ObjectRef::of(&created);
     for _ in 0..3 {
-        recorder.record(&about, EventType::Warning, "BackOff", "restarting", "kubelet");
+        recorder.record(&about, EventType::Warning, "BackOff", "restarting \"web\"\n", "kubelet");
     }
     recorder.record(&about, EventType::Normal, "Started", "started", "kubelet");
     let kind = cluster.kind("events");
@@ -526,7 +526,7 @@ async fn repeated_events_are_counted_in_one_object() {
     // A new leader's recorder has none of the previous one's state, but continues the counts.
     drop(recorder);
     let next = Recorder::start(cluster.registry.clone());
-    next.record(&about, EventType::Warning, "BackOff", "restarting", "kubelet");
+    next.record(&about, EventType::Warning, "BackOff", "restarting \"web\"\n", "kubelet");
     timeout(WAIT, async {
         loop {
             let events = cluster.registry.list(&kind, Some("default"), &list).await.unwrap().items;

@@ -35,7 +35,7 @@ pub(super) async fn write(
     options: &WriteOptions,
 ) -> Result<(), Status> {
     let of = top_controller(registry, &record.about, memory.owner.as_ref()).await;
-    let mut known = about(registry, kind, &of).await?;
+    let mut known = about(registry, kind, &of, HISTORY).await?;
     known.retain(|event| {
         is_labelled(event) && event["involvedObject"]["uid"] == of.uid && event["reason"] == record.reason
     });
