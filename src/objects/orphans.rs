@@ -25,11 +25,13 @@ impl Registry {
                 if present.contains(&namespace) {
                     continue;
                 }
-                // List before checking the namespace, so that objects in a new namespace of the same name are not
-                // deleted.
-                let objects = self.list(kind, Some(&namespace), &ListOptions::default()).await?.items;
-                if !matches!(self.namespace_state(&namespace, true).await?, NamespaceState::Missing) {
+                if !self.is_missing(&namespace).await? {
                     present.insert(namespace);
+                    continue;
+                }
+                // Check again after the list, so that objects in a new namespace of the same name are not deleted.
+                let objects = self.list(kind, Some(&namespace), &ListOptions::default()).await?.items;
+                if !self.is_missing(&namespace).await? {
                     continue;
                 }
                 for object in objects {
@@ -44,6 +46,10 @@ impl Registry {
             }
         }
         refusal.map_or(Ok(count), Err)
+    }
+
+    async fn is_missing(&self, namespace: &str) -> Result<bool, Status> {
+        Ok(matches!(self.namespace_state(namespace, true).await?, NamespaceState::Missing))
     }
 
     /// The namespaces that have objects of this kind in the local replica.
