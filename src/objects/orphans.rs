@@ -1,16 +1,44 @@
-//! Cleans up objects whose namespace no longer exists.
+//! Cleans up objects whose namespace is being deleted or no longer exists.
 //!
 //! Deleting a namespace deletes its contents, but only of the kinds that the server knows. An older server leaves
 //! objects of newer kinds behind, and they would be listed and counted forever.
 
 use std::collections::{BTreeSet, HashSet};
 
+use futures::StreamExt;
+
 use super::write::NamespaceState;
 use super::{DeleteOptions, ListOptions, Registry, codec};
 use phalanx_api::{Kind, Status, meta};
 use phalanx_store::{Consistency, RangeRequest};
 
+/// The number of concurrent deletions in a namespace. The store commits them together.
+const DELETIONS: usize = 256;
+
 impl Registry {
+    /// Deletes all objects of a namespaced kind in one namespace, each as [`Registry::delete`] does. Unlike
+    /// [`Registry::delete_collection`], it does not return them, so it need not decode a list.
+    ///
+    /// # Errors
+    /// The first error of a deletion. Objects that are already gone, or that a list would skip, are not errors.
+    pub async fn delete_all_in(&self, kind: &Kind, namespace: &str, options: &DeleteOptions) -> Result<(), Status> {
+        let prefix = kind.storage_key(namespace, "");
+        let stored = self.store.range(RangeRequest::prefix(&prefix), Consistency::Linearizable).await;
+        let stored = stored.map_err(codec::store_status)?.kvs;
+        let name_at = prefix.len();
+        let deletions = futures::stream::iter(stored).map(|kv| async move {
+            let deleted = self.delete(kind, Some(namespace), &kv.key[name_at..], options).await;
+            deleted.err().filter(|status| status.http_code() != 404 && codec::legible(kind, &kv).is_some())
+        });
+        let mut deletions = deletions.buffer_unordered(DELETIONS);
+        while let Some(refusal) = deletions.next().await {
+            if let Some(status) = refusal {
+                return Err(status);
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes the objects whose namespace no longer exists, and returns their number.
     ///
     /// # Errors

@@ -51,9 +51,8 @@ impl Namespaces {
         let mut remains = Remains::default();
         let mut finalizers: BTreeMap<String, usize> = BTreeMap::new();
         for kind in kinds {
-            let all = ListOptions::default();
-            let deleted = registry.delete_collection(&kind, Some(namespace), &all, &options).await;
-            let listed = registry.list(&kind, Some(namespace), &all).await;
+            let deleted = registry.delete_all_in(&kind, namespace, &options).await;
+            let listed = registry.list(&kind, Some(namespace), &ListOptions::default()).await;
             if let Some(status) = deleted.as_ref().err().or(listed.as_ref().err()) {
                 remains.failures.push(format!("{}: {}", kind.group_resource(), status.message));
             }
