@@ -264,6 +264,8 @@ impl QuotaChanges {
         let got_deadline =
             || has(&event.kv.value, DEADLINE) && event.prev.as_ref().is_some_and(|prev| !has(&prev.value, DEADLINE));
         let less = || match plural {
+            // No quota counts Events, and thousands expire at a time.
+            "events" if is_core => false,
             _ if event.kind == WatchEventKind::Delete => true,
             "pods" => is_core && (ended(&event.kv.value) || got_deadline()),
             // An update may have removed ports or lowered a request.
