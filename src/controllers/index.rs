@@ -193,6 +193,12 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
     }
 
     fn insert(&mut self, key: Key, object: Arc<K>) {
+        if let Some(known) = self.objects.get_mut(&key)
+            && owner_of(known.metadata()) == owner_of(object.metadata())
+        {
+            *known = object;
+            return;
+        }
         if let Some(old) = self.objects.remove(&key) {
             self.unlink(&key, old.metadata());
         }
@@ -229,6 +235,11 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         }
         drop_from(&mut self.namespaces, namespace, key);
     }
+}
+
+/// The UID of the controlling owner.
+fn owner_of(meta: &ObjectMeta) -> Option<&str> {
+    controller_of(meta).map(|owner| owner.uid.as_str())
 }
 
 fn drop_from(sets: &mut HashMap<String, HashSet<Key>>, of: &str, key: &Key) {
