@@ -17,6 +17,7 @@
 //! |---|---|
 //! | [`watches`] | one informer per kind |
 //! | [`index`] | a controller's cache, including its own writes |
+//! | `labels` | pods and selectors by label |
 //! | [`ownership`] | controller references and selectors |
 //! | `writer` | API writes and events |
 //! | `members` | adopting, creating and deleting a workload's pods |
@@ -44,6 +45,7 @@ pub mod garbage;
 pub mod index;
 pub mod ingress;
 pub mod job;
+mod labels;
 pub mod loadbalancers;
 mod members;
 pub mod namespace;

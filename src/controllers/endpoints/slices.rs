@@ -1,9 +1,9 @@
 //! Writes the EndpointSlices that [`core`](super::core) plans, one service at a time.
 //!
-//! A pod's event finds its Services through an index on one label of their selectors, so the cost depends on neither
-//! the number of Services nor that of pods.
+//! A pod's event finds its Services, and a Service finds its pods, through indexes by label, so the cost depends on
+//! neither the number of Services nor that of other pods.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use super::core::{self, Plan};
 use super::topology::{self, Capacity, Zones};
 use crate::index::Index;
+use crate::labels::{LabelledPods, Selectors};
 use crate::ownership::{Labels, key_of};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
@@ -30,61 +31,13 @@ const AHEAD_CHECK: Duration = Duration::from_secs(6);
 pub struct EndpointSlices {
     writer: Writer,
     watches: Watches,
-    services: Mutex<Labelled<Service>>,
-    pods: Mutex<Labelled<Pod>>,
+    services: Mutex<Index<Service>>,
+    selectors: Mutex<Selectors>,
+    pods: Mutex<LabelledPods>,
     slices: Mutex<Index<EndpointSlice>>,
     /// The nodes that count for automatic topology hints, by name.
     capacities: Mutex<HashMap<String, Capacity>>,
     synced: Synced,
-}
-
-/// Objects with an index by label.
-struct Labelled<K> {
-    index: Index<K>,
-    by_label: HashMap<Label, HashSet<Key>>,
-}
-
-impl<K> Default for Labelled<K> {
-    fn default() -> Self {
-        Labelled { index: Index::default(), by_label: HashMap::new() }
-    }
-}
-
-/// Namespace, key and value.
-type Label = (String, String, String);
-
-fn label(namespace: Option<&str>, (key, value): (&String, &String)) -> Label {
-    (namespace.unwrap_or_default().to_owned(), key.clone(), value.clone())
-}
-
-impl<K> Labelled<K> {
-    fn link(&mut self, key: &Key, labels: impl Iterator<Item = Label>) {
-        for label in labels {
-            self.by_label.entry(label).or_default().insert(Arc::clone(key));
-        }
-    }
-
-    fn unlink(&mut self, key: &Key, labels: impl Iterator<Item = Label>) {
-        for label in labels {
-            if let Some(keys) = self.by_label.get_mut(&label) {
-                keys.remove(key);
-                if keys.is_empty() {
-                    self.by_label.remove(&label);
-                }
-            }
-        }
-    }
-}
-
-fn labels_of(pod: &Pod) -> impl Iterator<Item = Label> {
-    let namespace = pod.metadata.namespace.as_deref();
-    pod.metadata.labels.iter().flatten().map(move |pair| label(namespace, pair))
-}
-
-/// One label that all pods of the Service have.
-fn label_of(service: &Service) -> Option<Label> {
-    let first = core::selector(service)?.iter().next()?;
-    Some(label(service.metadata.namespace.as_deref(), first))
 }
 
 impl EndpointSlices {
@@ -93,6 +46,7 @@ impl EndpointSlices {
             writer,
             watches,
             services: Mutex::default(),
+            selectors: Mutex::default(),
             pods: Mutex::default(),
             slices: Mutex::default(),
             capacities: Mutex::default(),
@@ -101,44 +55,26 @@ impl EndpointSlices {
     }
 
     fn on_service(&self, event: &InformerEvent<Service>, keys: &mut Vec<Key>) {
-        let mut services = self.services.lock();
-        match event {
-            InformerEvent::Applied { new, .. } => {
-                let key: Key = key_of(&new.metadata).into();
-                let old = services.index.get(&key).and_then(|old| label_of(old));
-                services.index.applied(new);
-                services.unlink(&key, old.into_iter());
-                services.link(&key, label_of(new).into_iter());
-                keys.push(key);
-            }
-            InformerEvent::Deleted(old) => {
-                let key: Key = key_of(&old.metadata).into();
-                services.index.deleted(old);
-                if !services.index.contains(&key) {
-                    services.unlink(&key, label_of(old).into_iter());
-                }
-                keys.push(key);
-            }
-            InformerEvent::Resynced => self.synced.mark(0),
+        let service = match event {
+            InformerEvent::Applied { new: service, .. } | InformerEvent::Deleted(service) => service,
+            InformerEvent::Resynced => return self.synced.mark(0),
+        };
+        let (key, mut services) = (key_of(&service.metadata), self.services.lock());
+        services.follow(event, keys);
+        match services.get(&key).and_then(|service| core::selector(service)) {
+            Some(selector) => self.selectors.lock().insert(&service.metadata, Some(selector)),
+            None => self.selectors.lock().remove(&key),
         }
     }
 
     fn on_pod(&self, event: &InformerEvent<Pod>, keys: &mut Vec<Key>) {
         match event {
             InformerEvent::Applied { new, .. } => {
-                let key: Key = key_of(&new.metadata).into();
                 let mut pods = self.pods.lock();
-                let old = pods.index.get(&key).cloned();
-                if !pods.index.applied(new) {
+                let old = pods.get(&key_of(&new.metadata)).cloned();
+                if !pods.applied(new) || old.as_ref().is_some_and(|old| core::shown(old) == core::shown(new)) {
                     return;
                 }
-                if let Some(old) = &old {
-                    if core::shown(old) == core::shown(new) {
-                        return;
-                    }
-                    pods.unlink(&key, labels_of(old));
-                }
-                pods.link(&key, labels_of(new));
                 drop(pods);
                 self.concerned(new, keys);
                 if let Some(old) = old.filter(|old| old.metadata.labels != new.metadata.labels) {
@@ -146,14 +82,7 @@ impl EndpointSlices {
                 }
             }
             InformerEvent::Deleted(old) => {
-                let key: Key = key_of(&old.metadata).into();
-                let mut pods = self.pods.lock();
-                let known = pods.index.get(&key).cloned();
-                pods.index.deleted(old);
-                if let Some(known) = known.filter(|_| !pods.index.contains(&key)) {
-                    pods.unlink(&key, labels_of(&known));
-                }
-                drop(pods);
+                self.pods.lock().deleted(old);
                 self.concerned(old, keys);
             }
             InformerEvent::Resynced => self.synced.mark(1),
@@ -162,15 +91,12 @@ impl EndpointSlices {
 
     /// The services that select the pod.
     fn concerned(&self, pod: &Pod, keys: &mut Vec<Key>) {
+        let candidates = self.selectors.lock().candidates(&pod.metadata);
         let services = self.services.lock();
-        for label in labels_of(pod) {
-            for key in services.by_label.get(&label).into_iter().flatten() {
-                let selector = services.index.get(key).and_then(|service| core::selector(service));
-                if selector.is_some_and(|selector| core::selects(selector, pod.metadata.labels.as_ref())) {
-                    keys.push(Arc::clone(key));
-                }
-            }
-        }
+        keys.extend(candidates.into_iter().filter(|key| {
+            let selector = services.get(key).and_then(|service| core::selector(service));
+            selector.is_some_and(|selector| core::selects(selector, pod.metadata.labels.as_ref()))
+        }));
     }
 
     fn on_slice(&self, event: &InformerEvent<EndpointSlice>, keys: &mut Vec<Key>) {
@@ -193,16 +119,15 @@ impl EndpointSlices {
         };
         if before != now {
             let services = self.services.lock();
-            let concerned = services.index.all().filter(|service| topology::is_auto(service));
+            let concerned = services.all().filter(|service| topology::is_auto(service));
             keys.extend(concerned.map(|service| Key::from(key_of(&service.metadata))));
         }
     }
 
     fn selected(&self, service: &Service, selector: &Labels) -> Vec<Arc<Pod>> {
-        let pods = self.pods.lock();
-        let keys = label_of(service).and_then(|label| pods.by_label.get(&label));
-        let candidates = keys.into_iter().flatten().filter_map(|key| pods.index.get(key));
-        candidates.filter(|pod| core::selects(selector, pod.metadata.labels.as_ref())).cloned().collect()
+        let mut pods = self.pods.lock().candidates(&service.metadata, Some(selector));
+        pods.retain(|pod| core::selects(selector, pod.metadata.labels.as_ref()));
+        pods
     }
 
     async fn carry_out(&self, plan: Plan) -> Result<(), Status> {
@@ -239,7 +164,7 @@ impl Reconciler for EndpointSlices {
     }
 
     fn exists(&self, key: &str) -> bool {
-        self.services.lock().index.contains(key)
+        self.services.lock().contains(key)
     }
 
     fn ready(&self) -> Option<Ready> {
@@ -250,7 +175,7 @@ impl Reconciler for EndpointSlices {
         self.synced.wait().await;
         let nodes = self.watches.nodes.informer();
         nodes.synced().await;
-        let Some(service) = self.services.lock().index.get(&key).cloned() else { return Ok(Next::Gone) };
+        let Some(service) = self.services.lock().get(&key).cloned() else { return Ok(Next::Gone) };
         let Some(selector) = core::selector(&service).filter(|_| service.metadata.deletion_timestamp.is_none()) else {
             // Its endpoints are managed externally.
             return Ok(Next::Settled);
