@@ -88,6 +88,11 @@ fn families(service: &Service) -> Vec<Family> {
     found
 }
 
+/// Whether a pod can affect a plan. One that is only created or bound cannot.
+pub(super) fn counts(pod: &Pod) -> bool {
+    is_ready(pod) || [Family::IPv4, Family::IPv6].into_iter().any(|family| address(pod, family).is_some())
+}
+
 /// The parts of a pod that appear in endpoints. While they are unchanged, no Service needs reconciling.
 pub fn shown(pod: &Pod) -> impl PartialEq + use<> {
     let spec = pod.spec.as_ref();

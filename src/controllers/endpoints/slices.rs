@@ -76,6 +76,9 @@ impl EndpointSlices {
                     return;
                 }
                 drop(pods);
+                if !core::counts(new) && old.as_ref().is_none_or(|old| !core::counts(old)) {
+                    return;
+                }
                 self.concerned(new, keys);
                 if let Some(old) = old.filter(|old| old.metadata.labels != new.metadata.labels) {
                     self.concerned(&old, keys);
