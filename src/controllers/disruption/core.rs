@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use serde_json::{Map, Value};
 
-use crate::ownership::{is_empty, selects};
+use crate::ownership::{Labels, is_empty, selects};
 use crate::pods;
 use phalanx_api::disruption::{self, EVICTION_WAIT, Member};
 use phalanx_api::{Object, meta};
@@ -34,6 +34,11 @@ pub struct Plan {
 pub fn is_for(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let Some(selector) = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else { return false };
     is_empty(selector) || selects(selector, pod.metadata.labels.as_ref())
+}
+
+/// Labels that all pods of a budget have.
+pub(super) fn required(budget: &PodDisruptionBudget) -> Option<&Labels> {
+    budget.spec.as_ref()?.selector.as_ref()?.match_labels.as_ref()
 }
 
 /// Whether a change of a pod can affect the status of its budgets.

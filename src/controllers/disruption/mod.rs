@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 pub use self::stale_conditions::SparedPods;
 use super::index::Index;
+use super::labels::{LabelledPods, Selectors};
 use super::ownership::{controller_of, key_of};
 use super::pods::is_finished;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
@@ -29,22 +30,29 @@ pub struct Budgets {
     writer: Writer,
     watches: Watches,
     budgets: Mutex<Index<PodDisruptionBudget>>,
-    pods: Mutex<Index<Pod>>,
+    selectors: Mutex<Selectors>,
+    pods: Mutex<LabelledPods>,
     synced: Synced,
 }
 
 impl Budgets {
     pub fn new(writer: Writer, watches: Watches) -> Budgets {
-        Budgets { writer, watches, budgets: Mutex::default(), pods: Mutex::default(), synced: Synced::of(2) }
+        let (budgets, selectors, pods) = (Mutex::default(), Mutex::default(), Mutex::default());
+        Budgets { writer, watches, budgets, selectors, pods, synced: Synced::of(2) }
     }
 
     fn on_budget(&self, event: &InformerEvent<PodDisruptionBudget>, keys: &mut Vec<Key>) {
         if matches!(event, InformerEvent::Resynced) {
             self.synced.mark(0);
         }
-        if let Some(budget) = self.budgets.lock().shown(event) {
-            keys.push(key_of(&budget.metadata).into());
+        let mut budgets = self.budgets.lock();
+        let Some(budget) = budgets.shown(event) else { return };
+        let key = key_of(&budget.metadata);
+        match budgets.get(&key) {
+            Some(budget) => self.selectors.lock().insert(&budget.metadata, core::required(budget)),
+            None => self.selectors.lock().remove(&key),
         }
+        keys.push(key.into());
     }
 
     fn on_pod(&self, event: &InformerEvent<Pod>, keys: &mut Vec<Key>) {
@@ -65,9 +73,9 @@ impl Budgets {
     }
 
     fn concerned(&self, pod: &Pod, keys: &mut Vec<Key>) {
-        let budgets = self.budgets.lock().in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default());
-        let own = budgets.iter().filter(|budget| core::is_for(budget, pod));
-        keys.extend(own.map(|budget| Key::from(key_of(&budget.metadata))));
+        let candidates = self.selectors.lock().candidates(&pod.metadata);
+        let budgets = self.budgets.lock();
+        keys.extend(candidates.into_iter().filter(|key| budgets.get(key).is_some_and(|of| core::is_for(of, pod))));
     }
 
     /// The expected number of pods, if the budget depends on it.
@@ -111,7 +119,7 @@ impl Reconciler for Budgets {
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
         let Some(budget) = self.budgets.lock().get(&key).cloned() else { return Ok(Next::Gone) };
-        let mut pods = self.pods.lock().in_namespace(budget.metadata.namespace.as_deref().unwrap_or_default());
+        let mut pods = self.pods.lock().candidates(&budget.metadata, core::required(&budget));
         pods.retain(|pod| core::is_for(&budget, pod));
         let now = Timestamp::now();
         let scale = match self.scale(&budget, &pods).await {
