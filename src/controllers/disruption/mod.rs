@@ -9,10 +9,12 @@ mod stale_conditions;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures::{FutureExt, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 pub use self::stale_conditions::SparedPods;
 use super::index::Index;
@@ -32,13 +34,26 @@ pub struct Budgets {
     budgets: Mutex<Index<PodDisruptionBudget>>,
     selectors: Mutex<Selectors>,
     pods: Mutex<LabelledPods>,
+    /// Notified when there is a budget.
+    begun: Notify,
     synced: Synced,
 }
 
 impl Budgets {
     pub fn new(writer: Writer, watches: Watches) -> Budgets {
         let (budgets, selectors, pods) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Budgets { writer, watches, budgets, selectors, pods, synced: Synced::of(2) }
+        Budgets { writer, watches, budgets, selectors, pods, begun: Notify::new(), synced: Synced::of(2) }
+    }
+
+    /// The feed of pods, which starts with the first budget.
+    fn of_pods(self: &Arc<Self>) -> Feed {
+        let this = Arc::clone(self);
+        let begin = async move {
+            this.begun.notified().await;
+            let pods = this.watches.pods.subscribe();
+            feed(pods, move |event, keys| this.on_pod(event, keys))
+        };
+        begin.flatten_stream().boxed_local()
     }
 
     fn on_budget(&self, event: &InformerEvent<PodDisruptionBudget>, keys: &mut Vec<Key>) {
@@ -47,6 +62,7 @@ impl Budgets {
         }
         let mut budgets = self.budgets.lock();
         let Some(budget) = budgets.shown(event) else { return };
+        self.begun.notify_one();
         let key = key_of(&budget.metadata);
         match budgets.get(&key) {
             Some(budget) => self.selectors.lock().insert(&budget.metadata, core::required(budget)),
@@ -105,11 +121,8 @@ impl Reconciler for Budgets {
     const NAME: &'static str = "disruptionbudgets";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let (budgets, pods) = (Arc::clone(self), Arc::clone(self));
-        vec![
-            feed(self.watches.budgets.subscribe(), move |event, keys| budgets.on_budget(event, keys)),
-            feed(self.watches.pods.subscribe(), move |event, keys| pods.on_pod(event, keys)),
-        ]
+        let budgets = Arc::clone(self);
+        vec![feed(self.watches.budgets.subscribe(), move |event, keys| budgets.on_budget(event, keys)), self.of_pods()]
     }
 
     fn exists(&self, key: &str) -> bool {
