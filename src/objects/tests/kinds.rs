@@ -551,3 +551,24 @@ async fn a_pod_is_resized_within_its_qos_class() {
     assert!(refused.message.contains("only cpu and memory resources are mutable"), "{refused}");
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn emptying_a_namespace_respects_finalizers_and_other_namespaces_and_skips_corrupt_objects() {
+    let cluster = Cluster::start().await;
+    // Its name begins with that of the emptied one.
+    cluster.create(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default2"}})).await.unwrap();
+    for metadata in [
+        json!({"name": "plain", "namespace": "default"}),
+        json!({"name": "held", "namespace": "default", "finalizers": ["example.org/hold"]}),
+        json!({"name": "plain", "namespace": "default2"}),
+    ] {
+        cluster.create(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})).await.unwrap();
+    }
+    let kind = cluster.kind("cm");
+    cluster.registry.store().txn(Txn::put(kind.storage_key("default", "corrupt"), "{")).await.unwrap();
+    cluster.registry.delete_all_in(&kind, "default", &DeleteOptions::default()).await.unwrap();
+    assert_eq!(code(cluster.get("cm", "plain").await), 404);
+    assert!(meta::is_terminating(&cluster.get("cm", "held").await.unwrap()));
+    assert!(!meta::is_terminating(&cluster.registry.get(&kind, Some("default2"), "plain").await.unwrap()));
+    cluster.end().await;
+}
