@@ -112,6 +112,8 @@ const SETTLE_MS: Millis = 2_000;
 const TICK_MS: Millis = 15;
 /// How many peers are asked to probe a suspect node.
 pub const PROBERS_MAX: usize = 3;
+/// Up to this many members are all connected to each other. In a larger cluster, only voters are connected to all.
+pub const MESH_NODES_MAX: usize = 64;
 /// When more than one in this many nodes lapses together, the leader asks for confirmation first.
 const DOUBT_ONE_IN: usize = 3;
 /// Fewer nodes than this are never "many": in a cluster of three, one dead node is one in three.
@@ -271,6 +273,8 @@ pub struct LeaseTable {
     confirmed_until: Millis,
     /// How many servers and witnesses may make promises.
     voters: usize,
+    /// The nodes that are connected to all others, however large the cluster is.
+    hubs: Vec<String>,
 }
 
 impl LeaseTable {
@@ -280,12 +284,23 @@ impl LeaseTable {
         for (name, incarnation) in nodes {
             granted.insert(name, Lease::granted(incarnation, now));
         }
-        Self { times, me: me.into(), nodes: granted, last_tick: now, confirming: None, confirmed_until: 0, voters: 0 }
+        let (me, hubs) = (me.into(), Vec::new());
+        Self { times, me, nodes: granted, last_tick: now, confirming: None, confirmed_until: 0, voters: 0, hubs }
     }
 
     /// Sets how many servers and witnesses may make promises. Until this is called, the table ignores promises.
     pub fn set_voters(&mut self, voters: usize) {
         self.voters = voters;
+    }
+
+    /// Sets the nodes that probe suspects in a cluster of more than [`MESH_NODES_MAX`].
+    pub(crate) fn set_hubs(&mut self, hubs: Vec<String>) {
+        self.hubs = hubs;
+    }
+
+    /// Whether the cluster has more than [`MESH_NODES_MAX`] nodes.
+    pub(crate) fn is_large(&self) -> bool {
+        self.nodes.len() > MESH_NODES_MAX
     }
 
     /// Sets the measured round trip to a node, and the configured range of its timeout.
@@ -420,13 +435,13 @@ impl LeaseTable {
     }
 
     fn suspect(&mut self, node: &str, now: Millis, out: &mut Vec<LeaseAction>) {
-        let via: Vec<String> = self
-            .nodes
-            .iter()
-            .filter(|(name, lease)| *name != node && **name != self.me && lease.state == LeaseState::Held)
-            .map(|(name, _)| name.clone())
-            .take(PROBERS_MAX)
-            .collect();
+        let may_probe = |name: &&String| {
+            *name != node && **name != self.me && self.nodes.get(*name).is_some_and(|it| it.state == LeaseState::Held)
+        };
+        let via: Vec<String> = match self.is_large() {
+            true => self.hubs.iter().filter(may_probe).take(PROBERS_MAX).cloned().collect(),
+            false => self.nodes.keys().filter(may_probe).take(PROBERS_MAX).cloned().collect(),
+        };
         let me = self.me.clone();
         let Some(lease) = self.nodes.get_mut(node) else { return };
         if lease.state != LeaseState::Held {

@@ -17,9 +17,10 @@ impl Shared {
             }
             state.next_tune = now + TUNE_EVERY_MS;
         }
-        let (peers, voters) = (self.transport.peers(), self.servers.borrow().len());
+        let (peers, voters) = (self.transport.peers(), self.servers.borrow().clone());
         let State { leading: Some(leading), ranges: (cluster, own), .. } = &mut *self.state.lock() else { return };
-        leading.table.set_voters(voters);
+        leading.table.set_voters(voters.len());
+        leading.table.set_hubs(voters);
         let peers = peers.iter().map(|peer| (&peer.node, peer.rtt_ms.map(|ms| ms as Millis)));
         for (node, round_trip_ms) in peers.chain([(self.transport.node(), None)]) {
             leading.table.tune(node, round_trip_ms, own.get(&**node).copied().or(*cluster));

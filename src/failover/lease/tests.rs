@@ -42,6 +42,16 @@ fn run(table: &mut LeaseTable, n: u64, dead: &[&str], from: Millis, to: Millis) 
 }
 
 #[test]
+fn in_a_large_cluster_only_voters_probe() {
+    for (nodes, via) in [(MESH_NODES_MAX, vec!["n10", "n11", "n12"]), (MESH_NODES_MAX + 1, vec!["n2", "n3"])] {
+        let mut t = table(nodes as u64, 0);
+        t.set_hubs(["n1", "n2", "n3"].map(String::from).into());
+        let probe = LeaseAction::Probe { node: "n7".into(), via: via.into_iter().map(String::from).collect() };
+        assert_eq!(t.on_event(LeaseEvent::LinkClosed { node: "n7".into() }, 0), [probe]);
+    }
+}
+
+#[test]
 fn a_dead_node_is_lost_at_its_time_to_live_and_only_once() {
     let mut t = table(5, 0);
     let seen = run(&mut t, 5, &["n4"], 0, 3_000);
