@@ -461,7 +461,8 @@ impl Leadership {
 
     fn publish_apis(&self, members: &[MemberRecord]) {
         let Some(term) = &self.term else { return };
-        let held = |member: &&MemberRecord| term.standings.is(&member.name) == Standing::Held;
+        let held =
+            |member: &&MemberRecord| member.server_id.is_some() && term.standings.is(&member.name) == Standing::Held;
         let stays = |member: &&MemberRecord| held(member) && !term.leaving.contains(&member.name);
         let mut apis = api_addresses(members.iter().filter(stays));
         if apis.is_empty() {
@@ -657,6 +658,8 @@ impl Actor for Leadership {
                 let Ok(mut watch) = store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0) else { return };
                 roster.learn(present(&membership).await);
                 while let Some(Ok(_)) = watch.next().await {
+                    // One read covers every change so far, and costs as much as the cluster has members.
+                    while let Some(Ok(_)) = watch.try_next() {}
                     roster.learn(present(&membership).await);
                     if me.send(Learned).await.is_err() {
                         return;

@@ -61,7 +61,9 @@ impl Shared {
                     LeaseAction::Back { node, incarnation } => {
                         tracing::info!(node, incarnation, "node renews its lease");
                         // Stop waiting for the node, unless it has announced a shutdown.
-                        leaving.retain(|name, (boot, _)| *boot > 0 || *name != node);
+                        if leaving.get(&node).is_some_and(|(boot, _)| *boot == 0) {
+                            leaving.remove(&node);
+                        }
                         // A new leader sees every node as back, including one that is shutting down.
                         let ends = leaving.get(&node).is_some_and(|(boot, until)| *boot == incarnation && *until > now);
                         leading.emit(NodeEvent::Back { node: node.clone(), incarnation });

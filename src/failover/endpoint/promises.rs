@@ -129,6 +129,9 @@ impl Shared {
 
     pub(super) fn expired(&self, server: &str, node: String, round: Millis, expired_ms: Millis) {
         self.lease(LeaseEvent::PromiseExpired { node, by: server.to_owned(), round, expired_ms });
-        self.lease(LeaseEvent::Tick);
+        // A tick visits every lease. In a large cluster the next one, at most 15 ms away, covers all answers at once.
+        if self.state.lock().leading.as_ref().is_some_and(|leading| !leading.table.is_large()) {
+            self.lease(LeaseEvent::Tick);
+        }
     }
 }
