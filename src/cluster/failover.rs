@@ -91,8 +91,13 @@ impl Detector {
 
     async fn follow_proofs(self, own: NodeDir) {
         loop {
-            tokio::time::sleep(PROOF_POLL).await;
-            for lease in self.leases.leases().into_iter().filter(|lease| lease.state != LeaseState::Held) {
+            let mut silent = self.leases.leases();
+            silent.retain(|lease| lease.state != LeaseState::Held);
+            if silent.is_empty() {
+                self.leases.node_fell_silent().await;
+                continue;
+            }
+            for lease in silent {
                 let proof = NodeDir(own.0.with_file_name(&lease.node)).killed_file();
                 let node = self.watches.nodes.informer().get(&lease.node);
                 if node.is_some_and(|node| is_out_of_service(&node)) || !proof.exists() {
@@ -103,6 +108,7 @@ impl Detector {
                     tracing::debug!(node = lease.node, %status, "cannot record that a node is dead");
                 }
             }
+            tokio::time::sleep(PROOF_POLL).await;
         }
     }
 }

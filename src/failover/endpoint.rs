@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_transport::{Peer, PeerEvent, Transport};
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{Notify, broadcast, mpsc, watch};
 use tokio::time::Instant;
 
 use super::lease::{LeaseEvent, LeaseState, LeaseTable, LeaseTimes, Millis, next_tick_ms};
@@ -133,6 +133,8 @@ struct Shared {
     sleep: Sleep,
     status: watch::Sender<LeaseStatus>,
     keeper: Mutex<Option<Keeper>>,
+    /// See [`LeaseEndpoint::node_fell_silent`].
+    fell_silent: Notify,
     /// Closed when the renewal task has ended.
     renewing: watch::Receiver<()>,
     state: Mutex<State>,
@@ -218,6 +220,7 @@ impl LeaseEndpoint {
             sleep: Sleep::begin(),
             status: watch::Sender::default(),
             keeper: Mutex::default(),
+            fell_silent: Notify::new(),
             renewing,
             state: Mutex::new(State {
                 renewal: Renewal::new(times, 0),
@@ -370,6 +373,7 @@ impl LeaseEndpoint {
             state.led = Some(term);
             state.leading = Some(Leading { term, table, events, losses: 0, followers: Vec::new() });
         }
+        self.0.fell_silent.notify_one();
         // Announce the new leader now, instead of waiting for each node's next renewal.
         for peer in self.0.transport.peers() {
             self.0.send(&peer.node, &LeaseDatagram::Leader { leader: me.clone(), term });

@@ -2,9 +2,17 @@
 
 use tokio::sync::mpsc;
 
-use super::{Leading, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS};
+use super::{Leading, LeaseEndpoint, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS};
 use crate::lease::{LeaseAction, LeaseEvent, Millis};
 use crate::wire::LeaseDatagram;
+
+impl LeaseEndpoint {
+    /// Resolves when [`LeaseEndpoint::leases`] may show another node as suspect or lost, also if that happened since
+    /// the last call. For one caller at a time.
+    pub async fn node_fell_silent(&self) {
+        self.0.fell_silent.notified().await;
+    }
+}
 
 impl Shared {
     /// Updates the leader's table with the current round-trip times, timeouts and number of voters.
@@ -53,6 +61,7 @@ impl Shared {
                     LeaseAction::Away { node } => {
                         tracing::warn!(node, "node suspect");
                         leading.emit(NodeEvent::Away { node });
+                        self.fell_silent.notify_one();
                     }
                     LeaseAction::Inquire { node, round } => {
                         let inquiry = LeaseDatagram::Inquire { node, round };
