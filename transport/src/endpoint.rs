@@ -40,6 +40,7 @@ use crate::{
     hello::{Me, Origin},
     inbox::{Bounds, Inboxes},
     link::{CloseCode, Link, ReadFrameError, read_frame},
+    network::OnPeers,
     peer::{PeerSlot, SlotState},
     random::Random,
     registry::{Failure, MessageHandler, Registry},
@@ -98,6 +99,7 @@ pub(crate) struct Node {
     peers: RwLock<HashMap<NodeName, Arc<PeerSlot>>>,
     /// Changes when a peer is added.
     pub(crate) peers_known: watch::Sender<()>,
+    on_peers: OnPeers,
     handshakes: Handshakes,
     next_dial: AtomicU64,
     refusals_logged: Mutex<(Instant, u32)>,
@@ -122,6 +124,7 @@ pub(crate) struct Parts {
     pub(crate) faults: Arc<FaultTable>,
     pub(crate) random: Arc<Random>,
     pub(crate) events: broadcast::Sender<PeerEvent>,
+    pub(crate) on_peers: OnPeers,
 }
 
 impl Node {
@@ -145,6 +148,7 @@ impl Node {
             own_inboxes: inboxes,
             peers: RwLock::default(),
             peers_known: watch::Sender::new(()),
+            on_peers: parts.on_peers,
             handshakes: Handshakes::new(parts.limits.handshakes, parts.limits.handshakes_per_address),
             next_dial: AtomicU64::new(1),
             refusals_logged: Mutex::new((Instant::now(), 0)),
@@ -209,6 +213,7 @@ impl Node {
             let inboxes = inboxes(&self.handlers, &self.limits, &self.timings);
             let slot = Arc::new(PeerSlot::new(name.clone(), inboxes));
             peers.insert(name, slot.clone());
+            (self.on_peers)(peers.len());
             slot
         };
         self.peers_known.send_replace(());

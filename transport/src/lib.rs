@@ -140,7 +140,7 @@ pub use fault::{Direction, Faults, Target};
 pub use frame::{MAX_FRAME_BYTES, PROTOCOL_VERSION};
 pub use monitor::{Down, Monitor};
 pub use named::RemoteNamed;
-pub use network::{Network, UdpNetwork};
+pub use network::{Network, OnPeers, UdpNetwork};
 pub use packed::Packed;
 pub use refs::{RemoteAddress, RemoteRef};
 pub use remote::Remote;

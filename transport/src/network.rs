@@ -22,10 +22,18 @@ use crate::driven::Driven;
 /// How long to wait for a machine to report that a port is closed.
 const REFUSAL_MAX: Duration = Duration::from_millis(50);
 
+/// Receives the number of a transport's peers whenever it grows. See [`Network::bind_for_peers`].
+pub type OnPeers = Box<dyn Fn(usize) + Send + Sync>;
+
 /// Creates the socket that a transport sends and receives packets on.
 pub trait Network: std::fmt::Debug + Send + Sync + 'static {
     /// Binds `addr`; called once, inside the runtime that the transport runs on.
     fn bind(&self, addr: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
+
+    /// Like [`Network::bind`], for a socket whose buffers grow with the number of peers.
+    fn bind_for_peers(&self, addr: SocketAddr) -> io::Result<(Arc<dyn AsyncUdpSocket>, OnPeers)> {
+        Ok((self.bind(addr)?, Box::new(|_| {})))
+    }
 
     /// Returns whether the machine at `addr` reports that the port is closed. See
     /// [`Transport::is_refused`](crate::Transport::is_refused).
@@ -44,6 +52,19 @@ impl Network for UdpNetwork {
         return Ok(Arc::new(crate::socket::UdpSocket::bind(addr)?));
         #[cfg(not(unix))]
         TokioRuntime.wrap_udp_socket(std::net::UdpSocket::bind(addr)?)
+    }
+
+    #[cfg(unix)]
+    fn bind_for_peers(&self, addr: SocketAddr) -> io::Result<(Arc<dyn AsyncUdpSocket>, OnPeers)> {
+        let socket = Arc::new(crate::socket::UdpSocket::bind(addr)?);
+        // Weak, so that a closed transport releases its port.
+        let weak = Arc::downgrade(&socket);
+        let grow = move |peers| {
+            if let Some(socket) = weak.upgrade() {
+                socket.make_room(peers);
+            }
+        };
+        Ok((socket, Box::new(grow)))
     }
 
     fn is_refused(&self, addr: SocketAddr) -> BoxFuture<'static, bool> {

@@ -19,7 +19,7 @@ use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit, UdpSocketState},
 };
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     runtime::Handle,
@@ -30,6 +30,9 @@ use tokio::{
 /// The usual 208 KiB holds a hundred packets, so the tail of a burst is lost whenever the transport thread waits for a
 /// CPU, and QUIC takes 25 ms to notice. With a megabyte, bulk data queues ahead of urgent messages.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 18;
+/// The requested size for each peer, if that is more in total. It holds about four small packets, so that all peers can
+/// answer at once, as they do to a new leader.
+const PEER_BUFFER_BYTES: usize = 2 << 10;
 
 #[derive(Debug)]
 pub(crate) struct UdpSocket {
@@ -53,6 +56,20 @@ impl UdpSocket {
         let state = UdpSocketState::new((&socket).into())?;
         let io = registered(socket, Interest::READABLE)?;
         Ok(Self { io, state, full: AtomicBool::new(false), runtime: Handle::current() })
+    }
+
+    /// Grows the receive buffer for this many peers.
+    pub(crate) fn make_room(&self, peers: usize) {
+        let (socket, bytes) = (self.io.get_ref(), peers.saturating_mul(PEER_BUFFER_BYTES));
+        if bytes <= RECEIVE_BUFFER_BYTES {
+            return;
+        }
+        // With `CAP_NET_ADMIN`, this ignores `net.core.rmem_max`.
+        #[cfg(target_os = "linux")]
+        if rustix::net::sockopt::set_socket_recv_buffer_size_force(socket, bytes).is_ok() {
+            return;
+        }
+        let _ = SockRef::from(socket).set_recv_buffer_size(bytes);
     }
 }
 

@@ -112,9 +112,9 @@ impl Transport {
         }
         let quic = Arc::new(quic_config(&config.limits, &config.timings));
         let bind_error = |source| StartError::Bind { addr: config.bind, source };
-        let (endpoint, local_addr) = {
+        let (endpoint, local_addr, on_peers) = {
             let _entered = driver.enter();
-            let socket = config.network.bind(config.bind).map_err(bind_error)?;
+            let (socket, on_peers) = config.network.bind_for_peers(config.bind).map_err(bind_error)?;
             let local_addr = socket.local_addr().map_err(bind_error)?;
             let socket = Arc::new(FaultSocket::new(socket, faults.clone(), random.clone(), &driver));
             let endpoint = Endpoint::new_with_abstract_socket(
@@ -124,7 +124,7 @@ impl Transport {
                 Arc::new(DriverRuntime { handle: driver.clone(), shared: own_runtime.is_some() }),
             )
             .map_err(bind_error)?;
-            (endpoint, local_addr)
+            (endpoint, local_addr, on_peers)
         };
         let node = Arc::new(Node::new(Parts {
             me: Me {
@@ -143,6 +143,7 @@ impl Transport {
             faults,
             random,
             events: broadcast::Sender::new(EVENTS_MAX),
+            on_peers,
         }));
         let (stop, stopping) = watch::channel(false);
         let (stopped_sender, stopped) = oneshot::channel();
