@@ -228,7 +228,7 @@ impl Shared {
             "lacksKey": server.map_or(Value::Null, |server| encryption::lacks_key(&server.store)),
             "replacingAuthority": self.is_replacing_authority(),
             "leases": leases,
-            "links": links(self.name(), &members, &self.transport.peers()),
+            "links": links(self.name(), &self.roster.linked(), &self.transport.peers()),
             "cutOff": cut_off,
             "diskFilled": server.is_some_and(|server| server.faults.disk_low()),
             "delayMs": u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),

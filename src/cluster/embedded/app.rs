@@ -212,6 +212,8 @@ impl App {
                 registrations.singleton(name.clone(), make);
             }
         }
+        // Any member may call any other.
+        member.roster.connect_all();
         let mut config = HostConfig::new(member.transport.clone(), leader, registrations, actors);
         config.lease = lease;
         Host::start(config).await.map(Arc::new).map_err(|error| NodeError::Actors(error.into()))

@@ -12,7 +12,6 @@ use phalanx_network::paths::{self, Control, Member, Report};
 use phalanx_network::pods::{NodeRoute, Overlay, PodInterfaces};
 use phalanx_node::Agent;
 use phalanx_security::join::MemberRecord;
-use phalanx_transport::Transport;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
@@ -141,7 +140,7 @@ pub(crate) async fn maintain(member: &Shared, agent: &Agent, interfaces: &PodInt
             latest.send_replace(nodes(&records.borrow_and_update()));
         }
     };
-    let control = Datagrams(&member.transport);
+    let control = Datagrams(member);
     tokio::select! {
         () = follow => {}
         () = paths::maintain(interfaces, members, &control, inbox, &publish) => {}
@@ -154,16 +153,20 @@ fn node(member: &MemberRecord) -> Option<Member> {
     member.agent.then(|| Member { name: member.name.clone(), route })
 }
 
-struct Datagrams<'a>(&'a Transport);
+struct Datagrams<'a>(&'a Shared);
 
 impl Control for Datagrams<'_> {
     fn send(&self, node: &str, message: Bytes) {
         // Without a connection the message is lost, which the protocol expects.
-        let _ = self.0.datagram(node, PATH, message);
+        let _ = self.0.transport.datagram(node, PATH, message);
     }
 
     fn source_of(&self, node: &str) -> Option<IpAddr> {
-        self.0.connected_at(node).map(|address| address.ip())
+        self.0.transport.connected_at(node).map(|address| address.ip())
+    }
+
+    fn adapted(&self, nodes: &[String]) {
+        self.0.roster.note_adapted_paths(nodes);
     }
 }
 

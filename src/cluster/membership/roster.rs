@@ -1,10 +1,17 @@
 //! A member's local view of the cluster: the last known members, their roles and their addresses.
 //!
 //! The roster is only a cache of the records in `membership`. The actors in `member::roles` update it.
+//!
+//! The roster also decides which members this one stays connected to. In a small cluster, that is all of them. Beyond
+//! [`MESH_NODES_MAX`], the connections and their keep-alives would grow with the square of the members. So an agent then
+//! dials only the voters and a sample of the other agents, and more when it needs them. It drops no connection.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Remote, Transport};
 use serde::{Deserialize, Serialize};
@@ -17,6 +24,10 @@ use phalanx_security::join::MemberRecord;
 
 /// The transport path of [`Hello`] and the other membership messages.
 pub const MEMBERSHIP_PATH: &str = "membership";
+/// The number of other agents that an agent of a large cluster dials at first. Even.
+const SAMPLE: usize = 16;
+/// An agent dials all members once the pod paths to this many of its sample have needed a change.
+const ADAPTED_MIN: usize = SAMPLE / 4;
 
 /// The last known members of the cluster.
 pub struct Roster {
@@ -28,6 +39,17 @@ pub struct Roster {
     servers: watch::Sender<Vec<String>>,
     voters: watch::Sender<Vec<String>>,
     leaders: watch::Sender<Vec<String>>,
+    /// Lock this before `members`.
+    dialed: Mutex<Dialed>,
+}
+
+/// The members that this one stays connected to.
+#[derive(Default)]
+struct Dialed {
+    /// Whether it needs all of them, however many they are.
+    wants_all: bool,
+    /// Their addresses, by name.
+    addresses: HashMap<String, String>,
 }
 
 /// Reports a member's addresses to a server, and requests the member list.
@@ -75,9 +97,9 @@ impl Roster {
         let leaders = watch::Sender::new(voters.clone());
         let (servers, voters) = (watch::Sender::new(servers), watch::Sender::new(voters));
         let (me, dir, transport) = (me.name.clone(), dir.clone(), transport.clone());
-        let roster = Self { me, dir, transport, members: watch::Sender::default(), servers, voters, leaders };
-        roster.set_peers(&members);
-        roster.members.send_replace(members);
+        let (members, dialed) = (watch::Sender::new(members), Mutex::default());
+        let roster = Self { me, dir, transport, members, servers, voters, leaders, dialed };
+        roster.dial(&mut roster.dialed.lock(), &roster.members.borrow());
         Ok(roster)
     }
 
@@ -105,10 +127,11 @@ impl Roster {
 
     /// Replaces the member list.
     pub fn learn(&self, members: Vec<MemberRecord>) {
+        let mut dialed = self.dialed.lock();
         if *self.members.borrow() == members {
             return;
         }
-        self.set_peers(&members);
+        self.dial(&mut dialed, &members);
         let leaders = leader_names(&self.leaders.borrow(), &self.members.borrow(), &members);
         let names =
             [(&self.servers, server_names(&members)), (&self.voters, voter_names(&members)), (&self.leaders, leaders)];
@@ -147,15 +170,77 @@ impl Roster {
         }
     }
 
-    /// Passes the other members' addresses to the transport.
-    fn set_peers(&self, members: &[MemberRecord]) {
-        for member in members.iter().filter(|member| member.name != self.me) {
-            // The address is empty until the member has reported it.
-            if let Ok(addr) = member.transport.parse::<SocketAddr>() {
-                self.transport.set_peer(&member.name, addr);
-            }
+    /// Keeps this member connected to `name` from now on.
+    pub(crate) fn connect(&self, name: &str) {
+        let mut dialed = self.dialed.lock();
+        if !dialed.addresses.contains_key(name) {
+            dialed.addresses.insert(name.to_owned(), String::new());
+            self.dial(&mut dialed, &self.members.borrow());
         }
     }
+
+    /// Keeps this member connected to all others from now on.
+    pub(crate) fn connect_all(&self) {
+        let mut dialed = self.dialed.lock();
+        if !std::mem::replace(&mut dialed.wants_all, true) {
+            self.dial(&mut dialed, &self.members.borrow());
+        }
+    }
+
+    /// Takes the members to which the default pod path does not work. If much of the sample is among them, the paths to
+    /// the others need probing too, which takes a connection. Only the sample counts, or one faulty node that connects
+    /// to all would make all do the same.
+    pub(crate) fn note_adapted_paths(&self, names: &[String]) {
+        let adapted = sample(&self.me, &self.members.borrow()).iter().filter(|one| names.contains(&one.name)).count();
+        if adapted >= ADAPTED_MIN {
+            self.connect_all();
+        }
+    }
+
+    /// The members that this one dials or is connected to.
+    pub(crate) fn linked(&self) -> Vec<MemberRecord> {
+        let dialed = self.dialed.lock();
+        let is_linked =
+            |one: &&MemberRecord| dialed.addresses.contains_key(&one.name) || self.transport.is_connected(&one.name);
+        self.members.borrow().iter().filter(is_linked).cloned().collect()
+    }
+
+    /// Passes to the transport the addresses of the members that this one stays connected to.
+    fn dial(&self, dialed: &mut Dialed, members: &[MemberRecord]) {
+        let is_small = members.len() <= MESH_NODES_MAX;
+        let votes = members.iter().any(|one| one.name == self.me && one.raft_id().is_some());
+        let wants_all = is_small || votes || dialed.wants_all;
+        let sample = if wants_all { Vec::new() } else { sample(&self.me, members) };
+        let mut before = std::mem::take(&mut dialed.addresses);
+        for member in members.iter().filter(|member| member.name != self.me) {
+            let (known, is_voter) = (before.remove(&member.name), member.raft_id().is_some());
+            if !(wants_all || is_voter || known.is_some() || sample.contains(&member)) {
+                continue;
+            }
+            // Setting an address again ends the pause between dials, which is too much work for thousands of peers. The
+            // address is empty until the member has reported it.
+            if (is_small || is_voter || known.as_ref() != Some(&member.transport))
+                && let Ok(addr) = member.transport.parse::<SocketAddr>()
+            {
+                self.transport.set_peer(&member.name, addr);
+            }
+            dialed.addresses.insert(member.name.clone(), member.transport.clone());
+        }
+    }
+}
+
+/// Returns the [`SAMPLE`] agents next to `me` on a ring. Two agents choose each other, and a join affects only the
+/// samples next to it. Fibonacci hashing scatters the machines that joined together, which tend to share a network.
+fn sample<'a>(me: &str, members: &'a [MemberRecord]) -> Vec<&'a MemberRecord> {
+    let mut ring: Vec<&MemberRecord> = members.iter().filter(|one| one.raft_id().is_none()).collect();
+    ring.sort_by_key(|one| one.index.wrapping_mul(0x9E37_79B9));
+    let Some(at) = ring.iter().position(|one| one.name == me) else { return Vec::new() };
+    ring.rotate_left(at);
+    ring.remove(0);
+    if ring.len() > SAMPLE {
+        ring.drain(SAMPLE / 2..ring.len() - SAMPLE / 2);
+    }
+    ring
 }
 
 /// Answers [`Hello`]. Called on servers.
@@ -258,6 +343,45 @@ mod tests {
             ["n2"],
             "n3 was removed, and n1 is another machine"
         );
+    }
+
+    #[test]
+    fn agents_sample_each_other_from_the_whole_cluster() {
+        let all: Vec<_> = (1..=200).map(|n| member(&format!("n{n}"), n, (n <= 3).then_some(n.into()))).collect();
+        for me in &all[3..] {
+            let chosen = sample(&me.name, &all);
+            assert_eq!(chosen.len(), SAMPLE);
+            assert!(chosen.iter().all(|other| *other != me && sample(&other.name, &all).contains(&me)));
+            let early = chosen.iter().filter(|other| other.index <= 100).count();
+            assert!((ADAPTED_MIN..=SAMPLE - ADAPTED_MIN).contains(&early), "{early} of one half");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_agent_of_a_large_cluster_dials_only_the_members_that_it_needs() {
+        let world = World::new();
+        let n1 = world.found("n1").await;
+        let dir = tempfile::tempdir().expect("a directory");
+        // They have no addresses, so nothing is sent.
+        let all: Vec<_> = (1..=200).map(|n| member(&format!("m{n}"), n, (n <= 3).then_some(n.into()))).collect();
+        let open = |me: usize| {
+            let dir = NodeDir(dir.path().join(me.to_string()));
+            let roster = Roster::open(&dir, &all[me], &n1.shared().transport).expect("a roster");
+            roster.learn(all.clone());
+            roster
+        };
+        assert_eq!(open(0).linked().len(), 199, "a server");
+        let agent = open(9);
+        assert_eq!(agent.linked().len(), 3 + SAMPLE);
+        let (near, far): (Vec<_>, Vec<_>) = all[10..].iter().partition(|one| agent.linked().contains(one));
+        let names = |of: &[&MemberRecord]| of.iter().map(|one| one.name.clone()).collect::<Vec<_>>();
+        agent.connect(&far[0].name);
+        agent.note_adapted_paths(&names(&far));
+        agent.note_adapted_paths(&names(&near[..ADAPTED_MIN - 1]));
+        assert_eq!(agent.linked().len(), 3 + SAMPLE + 1);
+        agent.note_adapted_paths(&names(&near[..ADAPTED_MIN]));
+        assert_eq!(agent.linked().len(), 199);
+        n1.stop(true).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

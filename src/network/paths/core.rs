@@ -175,6 +175,16 @@ impl Paths {
         self.peers.values().any(|peer| peer.ceiling.is_some())
     }
 
+    /// The peers whose paths differ from what this node would use without probing.
+    pub fn adapted(&self) -> Vec<String> {
+        let differs = |peer: &&Peer| {
+            let is_set_otherwise = peer.has_worked && peer.theirs.overlay != peer.overlay;
+            let has_moved = peer.tunnel != (peer.overlay == Overlay::Vxlan);
+            is_set_otherwise || has_moved || peer.mtu.limit.is_some() || peer.is_blocked()
+        };
+        self.peers.values().filter(differs).map(|peer| peer.member.name.clone()).collect()
+    }
+
     pub fn routing(&self) -> Routing {
         let path = |peer: &Peer| Path { tunnel: peer.tunnel, probe_tunnel: peer.probes_tunnel(), mtu: peer.mtu.limit };
         let paths = self.peers.iter().map(|(number, peer)| (*number, path(peer))).collect();

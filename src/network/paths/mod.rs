@@ -44,6 +44,10 @@ pub trait Control: Send + Sync {
 
     /// The address that the node's packets come from.
     fn source_of(&self, node: &str) -> Option<IpAddr>;
+
+    /// Receives the nodes to which the default path does not work, whenever they change. Only paths to connected nodes
+    /// are verified, so this is the reason to connect to more.
+    fn adapted(&self, nodes: &[String]);
 }
 
 /// A node's findings about its pod paths.
@@ -76,7 +80,7 @@ pub async fn maintain(
     let mut driver = Driver { interfaces, control, paths, socket: None, applied: None, failure: None };
     driver.paths.set_members(members.borrow_and_update().clone());
     let (mut report, mut ticked_at) = (Report::default(), Instant::now());
-    let mut wake_at = Some(ticked_at);
+    let (mut wake_at, mut adapted) = (Some(ticked_at), Vec::new());
     loop {
         let tick = async {
             match wake_at {
@@ -107,6 +111,11 @@ pub async fn maintain(
                 if latest != report {
                     report = latest;
                     publish(&report);
+                }
+                let latest = driver.paths.adapted();
+                if latest != adapted {
+                    adapted = latest;
+                    control.adapted(&adapted);
                 }
                 continue;
             }

@@ -271,6 +271,7 @@ impl Peers for Link {
             let is_public = |held: &Option<Held>| held.as_ref().is_some_and(|held| held.public);
             return self.first(self.servers(), &resolve, ASK_TIMEOUT, is_public).await?.1;
         };
+        self.roster.connect(node);
         let mut held = self.first(vec![node.to_owned()], &resolve, ASK_TIMEOUT, Option::is_some).await?.1?;
         // A public image may run without its registry, so an agent could choose what other nodes run.
         held.public &= is_among(&self.roster.servers(), node);
