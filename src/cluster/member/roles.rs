@@ -23,13 +23,14 @@ use super::metrics::{note, note_leader};
 use super::server::Server;
 use crate::failover::Detector;
 use crate::layout::NodeDir;
-use crate::membership::list::Known;
+use crate::membership::list::{ChangesSince, Known, patched};
 use crate::membership::roster::{Hello, MEMBERSHIP_PATH, Roster, Whereabouts, is_among};
 use crate::membership::{MEMBERS_PREFIX, Membership, MembershipError};
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_controllers::watches::{self, Watches};
 use phalanx_controllers::{ControlDeps, Profile, control_children};
 use phalanx_failover::endpoint::{LeaseEndpoint, NodeEvent};
+use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_failover::lost_nodes::Marks;
 use phalanx_objects::{ReadAhead, Recorder};
 use phalanx_security::join::MemberRecord;
@@ -63,6 +64,31 @@ impl Refresh {
     pub fn new(me: MemberRecord, roster: Arc<Roster>, transport: Transport, leases: LeaseEndpoint) -> Self {
         let known = Known::new(roster.members());
         Self { me, roster, transport, leases, next: 0, known }
+    }
+
+    /// In a large cluster that knows this member's addresses, asks the leader only for changes. That also spares the
+    /// leader the linearizable read of a [`Hello`].
+    fn poll(&mut self, ctx: &mut Ctx<Self>) {
+        let is_me = |one: &MemberRecord| {
+            one.name == self.me.name && one.transport == self.me.transport && one.api == self.me.api
+        };
+        let members = self.roster.members();
+        let is_enough = self.next == 0 && members.borrow().len() > MESH_NODES_MAX && members.borrow().iter().any(is_me);
+        let leader = self.leases.status().borrow().leader.clone();
+        let Some((leader, _)) = leader.filter(|(name, _)| is_enough && self.transport.is_connected(name)) else {
+            return self.hello(ctx);
+        };
+        let known = self.known.checksum();
+        let answer = self.transport.ask(&leader, MEMBERSHIP_PATH, &ChangesSince(known.clone()), HELLO_DEADLINE);
+        ctx.pipe(answer, move |this, answer, ctx| {
+            let Ok(Some(difference)) = answer else { return this.hello(ctx) };
+            // A server's list also follows its own store.
+            if !difference.is_empty() && this.known.checksum() == known {
+                let members = patched(&members.borrow(), difference);
+                this.roster.learn(members);
+            }
+            ctx.send_after(HELLO_EVERY, Again);
+        });
     }
 
     fn hello(&mut self, ctx: &mut Ctx<Self>) {
@@ -137,7 +163,7 @@ impl Actor for Refresh {
 
 impl Handler<Again> for Refresh {
     fn handle(&mut self, _: Again, ctx: &mut Ctx<Self>) -> Reply<()> {
-        self.hello(ctx);
+        self.poll(ctx);
         ().into()
     }
 }

@@ -3,16 +3,23 @@
 //! Every member polls every two seconds. A server therefore caches the list until the store changes it, and sends it
 //! only to members whose checksum differs. The checksum covers the contents instead of using a store revision, because
 //! servers may lag and a restored cluster has a different history.
+//!
+//! In a large cluster, sending the list to every member after each join would cost the square of the members. There
+//! they ask only for the records that have changed.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 
-use parking_lot::Mutex;
 use phalanx_security::fingerprint;
 use phalanx_security::join::MemberRecord;
 use phalanx_store::{Consistency, Watch, prefix_end};
-use tokio::sync::watch;
+use phalanx_transport::Remote;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::{MEMBERS_PREFIX, Membership, MembershipError, encoded};
+
+/// The number of earlier lists that a server remembers. A member with an older one gets the whole list.
+const HISTORY_MAX: usize = 1_024;
 
 /// Returns the checksum of a list. Versions with different record fields compute different checksums, so the list is
 /// then always sent.
@@ -42,54 +49,108 @@ impl Known {
     }
 }
 
+/// The records that differ between two lists, by name. `None` stands for a removed member.
+pub type Difference = BTreeMap<String, Option<MemberRecord>>;
+
+/// Asks a server how its list differs from the one with this checksum. Older versions do not know this request.
+#[derive(Serialize, Deserialize)]
+pub struct ChangesSince(pub String);
+
+impl Remote for ChangesSince {
+    const NAME: &'static str = "ChangesSince";
+    /// `None` if the server does not remember that list, or the sender is not a member.
+    type Reply = Option<Difference>;
+}
+
+/// Returns `members` with a difference applied, sorted by name.
+pub fn patched(members: &[MemberRecord], difference: Difference) -> Vec<MemberRecord> {
+    let kept = members.iter().filter(|member| !difference.contains_key(&member.name));
+    let mut members: Vec<MemberRecord> = kept.cloned().collect();
+    members.extend(difference.into_values().flatten());
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    members
+}
+
 /// A server's cached member list.
 pub struct MemberList {
     membership: Membership,
-    /// The cached list, and the watch that invalidates it.
-    latest: Mutex<Option<(Watch, Arc<Summed>)>>,
+    /// Locked during a read, so that a change causes only one, however many members poll.
+    cached: Mutex<Cached>,
 }
 
-struct Summed {
+#[derive(Default)]
+struct Cached {
+    /// The watch that invalidates the list. `None` while the list is invalid.
+    changes: Option<Watch>,
+    /// Sorted by name.
     members: Vec<MemberRecord>,
     checksum: String,
+    /// The checksums of earlier lists, oldest first, each with the names that changed next.
+    history: VecDeque<(String, Vec<String>)>,
 }
 
 impl MemberList {
     /// Creates an empty cache.
     pub fn new(membership: Membership) -> Self {
-        Self { membership, latest: Mutex::default() }
+        Self { membership, cached: Mutex::default() }
     }
 
     /// Returns the current list, or `None` if its checksum is `known`.
     pub async fn news(&self, known: Option<&str>) -> Result<Option<Vec<MemberRecord>>, MembershipError> {
-        let list = match self.latest() {
-            Some(list) => list,
-            None => self.read().await?,
-        };
+        let list = self.current().await?;
         Ok((known != Some(&*list.checksum)).then(|| list.members.clone()))
     }
 
-    fn latest(&self) -> Option<Arc<Summed>> {
-        let mut latest = self.latest.lock();
-        if latest.as_mut().is_some_and(|(changes, _)| changes.try_next().is_some()) {
-            // The event is consumed, so drop the cache before releasing the lock.
-            *latest = None;
-        }
-        latest.as_ref().map(|(_, list)| list.clone())
+    /// Answers [`ChangesSince`] for the member `asker`.
+    pub async fn changes(&self, asker: &str, known: &str) -> Result<Option<Difference>, MembershipError> {
+        let list = self.current().await?;
+        Ok(find(&list.members, asker).and_then(|_| list.since(known)))
     }
 
-    async fn read(&self) -> Result<Arc<Summed>, MembershipError> {
-        // Start the watch first, so that a change during the read is not missed.
-        let changes = self.membership.store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0)?;
-        let members = self.membership.members(Consistency::Local).await?;
-        let list = Arc::new(Summed { checksum: checksum(&members), members });
-        *self.latest.lock() = Some((changes, list.clone()));
-        Ok(list)
+    async fn current(&self) -> Result<MutexGuard<'_, Cached>, MembershipError> {
+        let mut cached = self.cached.lock().await;
+        cached.changes.take_if(|changes| changes.try_next().is_some());
+        if cached.changes.is_none() {
+            // Start the watch first, so that a change during the read is not missed.
+            let changes = self.membership.store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0)?;
+            let members = self.membership.members(Consistency::Local).await?;
+            cached.replace(members);
+            cached.changes = Some(changes);
+        }
+        Ok(cached)
     }
+}
+
+impl Cached {
+    fn replace(&mut self, members: Vec<MemberRecord>) {
+        let changed = members.iter().filter(|member| find(&self.members, &member.name) != Some(*member));
+        let removed = self.members.iter().filter(|member| find(&members, &member.name).is_none());
+        let names = changed.chain(removed).map(|member| member.name.clone()).collect();
+        if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
+        }
+        self.history.push_back((std::mem::replace(&mut self.checksum, checksum(&members)), names));
+        self.members = members;
+    }
+
+    fn since(&self, known: &str) -> Option<Difference> {
+        if known == self.checksum {
+            return Some(Difference::new());
+        }
+        let from = self.history.iter().rposition(|(checksum, _)| checksum == known)?;
+        let names = self.history.range(from..).flat_map(|(_, names)| names);
+        Some(names.map(|name| (name.clone(), find(&self.members, name).cloned())).collect())
+    }
+}
+
+fn find<'a>(sorted: &'a [MemberRecord], name: &str) -> Option<&'a MemberRecord> {
+    sorted.get(sorted.binary_search_by(|member| member.name.as_str().cmp(name)).ok()?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use phalanx_store::{Txn, store_of_one};
 
     use super::super::member_key;
@@ -128,7 +189,7 @@ mod tests {
         let membership = Membership::new(Arc::new(store));
         let list = MemberList::new(membership.clone());
         let put = |member: MemberRecord| Txn::put(member_key(&member.name), encoded(&member));
-        let mut known: Option<String> = None;
+        let (mut known, mut earlier): (Option<String>, Vec<Vec<MemberRecord>>) = (None, Vec::new());
         for change in [
             put(member("n1", "192.0.2.1:1")),
             put(member("n2", "")),
@@ -139,6 +200,14 @@ mod tests {
             let news = list.news(known.as_deref()).await.expect("read").expect("it is another one");
             assert_eq!(news, membership.members(Consistency::Local).await.expect("read"));
             known = Some(checksum(&news));
+            earlier.push(news.clone());
+            for old in &earlier {
+                let difference = list.changes("n1", &checksum(old)).await.expect("read").expect("remembered");
+                assert!(difference.len() <= 1, "{difference:?}");
+                assert_eq!(patched(old, difference), news);
+                assert_eq!(list.changes("stranger", &checksum(old)).await.expect("read"), None);
+            }
+            assert_eq!(list.changes("n1", "unknown").await.expect("read"), None);
             assert_eq!(list.news(known.as_deref()).await.expect("read"), None);
             assert_eq!(list.news(None).await.expect("read"), Some(news), "earlier versions do not say what they have");
         }

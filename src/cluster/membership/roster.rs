@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Membership;
-use super::list::MemberList;
+use super::list::{ChangesSince, MemberList};
 use crate::layout::{LayoutError, NodeDir};
 use phalanx_security::join::MemberRecord;
 
@@ -243,9 +243,14 @@ fn sample<'a>(me: &str, members: &'a [MemberRecord]) -> Vec<&'a MemberRecord> {
     ring
 }
 
-/// Answers [`Hello`]. Called on servers.
+/// Answers [`Hello`] and [`ChangesSince`]. Called on servers.
 pub(crate) fn serve(transport: &Transport, membership: &Membership) {
     let (membership, list) = (membership.clone(), Arc::new(MemberList::new(membership.clone())));
+    let same = list.clone();
+    transport.serve(MEMBERSHIP_PATH, move |peer, ChangesSince(known): ChangesSince| {
+        let list = same.clone();
+        async move { list.changes(&peer.node, &known).await.map_err(|error| in_one_line(&error)) }
+    });
     transport.serve(MEMBERSHIP_PATH, move |peer, hello: Hello| {
         let (membership, list) = (membership.clone(), list.clone());
         async move {
