@@ -2,9 +2,17 @@
 
 use tokio::sync::mpsc;
 
-use super::{Leading, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS};
+use super::{Leading, LeaseEndpoint, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS};
 use crate::lease::{LeaseAction, LeaseEvent, Millis};
 use crate::wire::LeaseDatagram;
+
+impl LeaseEndpoint {
+    /// Resolves when [`LeaseEndpoint::leases`] may show another node as suspect or lost, also if that happened since
+    /// the last call. For one caller at a time.
+    pub async fn node_fell_silent(&self) {
+        self.0.fell_silent.notified().await;
+    }
+}
 
 impl Shared {
     /// Updates the leader's table with the current round-trip times, timeouts and number of voters.
@@ -17,9 +25,10 @@ impl Shared {
             }
             state.next_tune = now + TUNE_EVERY_MS;
         }
-        let (peers, voters) = (self.transport.peers(), self.servers.borrow().len());
+        let (peers, voters) = (self.transport.peers(), self.servers.borrow().clone());
         let State { leading: Some(leading), ranges: (cluster, own), .. } = &mut *self.state.lock() else { return };
-        leading.table.set_voters(voters);
+        leading.table.set_voters(voters.len());
+        leading.table.set_hubs(voters);
         let peers = peers.iter().map(|peer| (&peer.node, peer.rtt_ms.map(|ms| ms as Millis)));
         for (node, round_trip_ms) in peers.chain([(self.transport.node(), None)]) {
             leading.table.tune(node, round_trip_ms, own.get(&**node).copied().or(*cluster));
@@ -52,6 +61,7 @@ impl Shared {
                     LeaseAction::Away { node } => {
                         tracing::warn!(node, "node suspect");
                         leading.emit(NodeEvent::Away { node });
+                        self.fell_silent.notify_one();
                     }
                     LeaseAction::Inquire { node, round } => {
                         let inquiry = LeaseDatagram::Inquire { node, round };
@@ -60,7 +70,9 @@ impl Shared {
                     LeaseAction::Back { node, incarnation } => {
                         tracing::info!(node, incarnation, "node renews its lease");
                         // Stop waiting for the node, unless it has announced a shutdown.
-                        leaving.retain(|name, (boot, _)| *boot > 0 || *name != node);
+                        if leaving.get(&node).is_some_and(|(boot, _)| *boot == 0) {
+                            leaving.remove(&node);
+                        }
                         // A new leader sees every node as back, including one that is shutting down.
                         let ends = leaving.get(&node).is_some_and(|(boot, until)| *boot == incarnation && *until > now);
                         leading.emit(NodeEvent::Back { node: node.clone(), incarnation });
