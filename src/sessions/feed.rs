@@ -11,6 +11,7 @@
 //!
 //! Objects are sent as JSON, reduced to the fields that nodes use.
 
+use bytes::Bytes;
 use phalanx_transport::Remote;
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,13 @@ pub(super) enum Frame<O> {
         /// The server has a leader. Without one, its data may be stale.
         led: bool,
     },
+}
+
+impl<O: Serialize> Frame<O> {
+    pub fn encode(&self) -> Bytes {
+        // Strings and JSON values always encode.
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
 }
 
 /// Asks a server which of its subscribers have applied a revision. It answers when all have, or on timeout.

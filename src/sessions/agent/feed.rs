@@ -24,7 +24,7 @@ use phalanx_network::objects::{Change, Object, ObjectKey};
 const OPEN_MS: u64 = 1_000;
 /// How long a server may lack a leader that other servers have, in milliseconds. Longer than any election.
 const LEADERLESS_MS: u64 = 1_000;
-/// The capacity of the agent's event queue. When it is full, the server waits and eventually closes the stream.
+/// The capacity of the agent's event queue. When it is full, the server waits, and later sends only the latest versions.
 const QUEUE_EVENTS: usize = 256;
 /// The network latency allowed on top of a request's own timeout, in milliseconds.
 const LATENCY_MS: u64 = 200;

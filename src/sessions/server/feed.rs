@@ -134,31 +134,27 @@ fn deadline(within_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(within_ms.min(QUESTION_MS_MAX))
 }
 
-async fn stream(mut to: Subscription, send: SendStream, mut recv: RecvStream) -> std::io::Result<()> {
+async fn stream(to: Subscription, send: SendStream, mut recv: RecvStream) -> std::io::Result<()> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
     let mut frames: FramedWrite<_, LengthDelimitedCodec> = FramedWrite::new(send, codec);
-    // A partly read revision must not be lost when another branch completes first.
-    let (acks, mut applied) = watch::channel(0_u64);
-    let reading = async move {
+    let reading = async {
         loop {
-            acks.send_replace(recv.read_u64().await?);
+            to.applied(recv.read_u64().await?);
         }
     };
-    tokio::pin!(reading);
-    loop {
-        tokio::select! {
-            ended = &mut reading => return ended,
-            _ = applied.changed() => to.applied(*applied.borrow_and_update()),
-            batch = to.batches.recv() => {
-                // Do not finish the stream: the agent must see an abnormal end, and reconnect.
-                let Some(batch) = batch else { return Ok(()) };
-                for frame in batch.iter() {
-                    frames.feed(frame.clone()).await?;
-                }
-                if to.batches.is_empty() {
-                    SinkExt::<Bytes>::flush(&mut frames).await?;
-                }
+    let writing = async {
+        while let Some(batch) = to.next().await {
+            for frame in batch.frames {
+                frames.feed(frame).await?;
             }
+            SinkExt::<Bytes>::flush(&mut frames).await?;
+            tokio::time::sleep(batch.pause).await;
         }
+        // Do not finish the stream: the agent must see an abnormal end, and reconnect.
+        Ok::<(), std::io::Error>(())
+    };
+    tokio::select! {
+        ended = reading => ended,
+        ended = writing => ended,
     }
 }

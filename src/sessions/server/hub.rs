@@ -1,9 +1,9 @@
 //! A server's cache of the objects in the feed, encoded once for all nodes, and the revision that each node has
 //! applied.
 //!
-//! Must never wait for an agent: one that falls behind loses its stream, and starts a new one with a snapshot. All
-//! agents do so if the store has compacted the history that the hub needs. Used by `feed`.
-use std::collections::{BTreeMap, HashMap};
+//! Must never wait for an agent: each takes what it lacks from the `journal`, at its own pace. All streams end if the
+//! store has compacted the history that the hub needs. Used by `feed`.
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,25 +12,34 @@ use futures::FutureExt;
 use futures::future::select_all;
 use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::journal::Journal;
 use crate::feed::Frame;
 use phalanx_api::{Kind, Status, meta};
 use phalanx_network::objects::{FOLLOWED, Followed, ObjectKey};
 use phalanx_objects::{ObjectEvent, ObjectWatch, Registry, WatchOptions};
 use phalanx_store::Leadership;
 
-/// The capacity of one agent's queue. An agent that falls further behind loses its stream.
-const FOLLOWER_BATCHES_MAX: usize = 1_024;
+/// The pause between two batches to one agent, for each agent that the server has. Changes grow with the cluster, and
+/// each goes to all agents. This bounds the batches of a server to 10,000 per second, until [`PAUSE_MAX`] is reached.
+const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(100);
+/// Well below the second for which a terminating pod waits for acknowledgments.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The delay before a failed watch is restarted, in milliseconds.
 const RETRY_MS: u64 = 50;
 /// How often the store is polled while a caller waits for a revision, in milliseconds.
 const POLL_MS: u64 = 5;
 
-/// Frames that belong together; the last is a [`Frame::Upto`].
-pub type Batch = Arc<Vec<Bytes>>;
+/// Frames that belong together.
+pub struct Batch {
+    /// The last is a [`Frame::Upto`].
+    pub frames: Vec<Bytes>,
+    /// How long to wait before asking for the next batch.
+    pub pause: Duration,
+}
 
 /// The cache. Stops when the last clone is dropped.
 #[derive(Clone)]
@@ -45,14 +54,19 @@ struct Shared {
     poll: Notify,
     /// Something in `state` has changed.
     moved: watch::Sender<u64>,
+    /// There is something to send, or the subscriptions have ended.
+    published: watch::Sender<()>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Everything up to this revision is in `frames`; 0 while it is not complete.
+    /// Everything up to this revision is in `journal`; 0 until it has been loaded.
     revision: u64,
     led: bool,
-    frames: BTreeMap<ObjectKey, Bytes>,
+    journal: Journal,
+    /// Whether the journal may be sent. It may not while a kind is loading, so that no node applies policies without
+    /// their pods.
+    is_complete: bool,
     /// The UIDs of the pods that each slice lists as ready endpoints.
     ready_of: HashMap<ObjectKey, Vec<String>>,
     /// In how many slices a pod is ready.
@@ -63,7 +77,10 @@ struct State {
 
 struct Follower {
     node: String,
-    batches: mpsc::Sender<Batch>,
+    /// Its position in the journal; `None` if it needs a snapshot.
+    position: Option<u64>,
+    /// Whether the last batch reported a leader; `None` before the first.
+    led: Option<bool>,
     /// The last revision that was sent.
     sent: u64,
     /// The last revision that the agent has applied.
@@ -74,10 +91,26 @@ struct Follower {
 pub struct Subscription {
     id: u64,
     hub: Hub,
-    pub batches: mpsc::Receiver<Batch>,
 }
 
 impl Subscription {
+    /// Waits for what the agent does not have yet. Returns `None` if the hub has lost its watch.
+    pub async fn next(&self) -> Option<Batch> {
+        let mut published = self.hub.shared.published.subscribe();
+        loop {
+            {
+                let mut state = self.hub.shared.state.lock();
+                if !state.followers.contains_key(&self.id) {
+                    return None;
+                }
+                if let Some(batch) = state.batch(self.id) {
+                    return Some(batch);
+                }
+            }
+            published.changed().await.ok()?;
+        }
+    }
+
     /// Records that the agent has applied everything up to this revision.
     pub fn applied(&self, revision: u64) {
         if let Some(follower) = self.hub.shared.state.lock().followers.get_mut(&self.id) {
@@ -104,7 +137,8 @@ impl Hub {
 
     /// Creates a hub that stays empty until [`Hub::run`] is polled.
     pub(super) fn idle() -> Self {
-        let shared = Arc::new(Shared { state: Mutex::default(), poll: Notify::new(), moved: watch::Sender::new(0) });
+        let (moved, published) = (watch::Sender::new(0), watch::Sender::new(()));
+        let shared = Arc::new(Shared { state: Mutex::default(), poll: Notify::new(), moved, published });
         Self { shared, _task: None }
     }
 
@@ -122,18 +156,12 @@ impl Hub {
 
     /// Opens a stream for an agent: a snapshot, then each change.
     pub fn subscribe(&self, node: &str) -> Subscription {
-        let (sender, batches) = mpsc::channel(FOLLOWER_BATCHES_MAX);
         let mut state = self.shared.state.lock();
-        let mut all = vec![frame(&Frame::<()>::Snapshot)];
-        all.extend(state.frames.values().cloned());
-        all.push(state.upto());
-        // A new channel has capacity for one batch.
-        let _ = sender.try_send(Arc::new(all));
         state.followers_ever += 1;
         let id = state.followers_ever;
-        let follower = Follower { node: node.to_owned(), batches: sender, sent: state.revision, applied: 0 };
+        let follower = Follower { node: node.to_owned(), position: None, led: None, sent: 0, applied: 0 };
         state.followers.insert(id, follower);
-        Subscription { id, hub: self.clone(), batches }
+        Subscription { id, hub: self.clone() }
     }
 
     /// Waits until the cache is synced and has reached a revision. Returns false on timeout.
@@ -188,20 +216,26 @@ impl Shared {
 impl State {
     /// A subscriber that has applied the last batch is up to date, whatever else was written since.
     fn applied(&self, follower: &Follower) -> u64 {
-        if follower.applied >= follower.sent { self.revision } else { follower.applied }
+        let has_all = follower.led.is_some() && follower.position == Some(self.journal.position());
+        if has_all && follower.applied >= follower.sent { self.revision } else { follower.applied }
     }
 
-    fn has(&self, kind: &str) -> bool {
-        let first = ObjectKey { kind: kind.to_owned(), namespace: String::new(), name: String::new() };
-        self.frames.range(first..).next().is_some_and(|(key, _)| key.kind == kind)
+    /// Takes the next batch of a subscriber, if there is anything to send.
+    fn batch(&mut self, id: u64) -> Option<Batch> {
+        let pause = PAUSE_PER_FOLLOWER.saturating_mul(self.followers.len() as u32).min(PAUSE_MAX);
+        let follower = self.followers.get_mut(&id)?;
+        let now = (Some(self.journal.position()), Some(self.led));
+        if !self.is_complete || (follower.position, follower.led) == now {
+            return None;
+        }
+        let mut frames = self.journal.since(follower.position);
+        frames.push(Frame::<()>::Upto { revision: self.revision, led: self.led }.encode());
+        (follower.position, follower.led) = now;
+        follower.sent = self.revision;
+        Some(Batch { frames, pause })
     }
 
-    fn upto(&self) -> Bytes {
-        frame(&Frame::<()>::Upto { revision: self.revision, led: self.led })
-    }
-
-    /// Applies an event, and adds a frame to `batch` if nodes need the change.
-    fn take(&mut self, row: &Followed, event: ObjectEvent, batch: &mut Vec<Bytes>) -> Result<(), Status> {
+    fn take(&mut self, row: &Followed, event: ObjectEvent) -> Result<(), Status> {
         let (object, there) = match event {
             ObjectEvent::Added(object) | ObjectEvent::Modified(object) => (object, true),
             ObjectEvent::Deleted(object) => (object, false),
@@ -212,15 +246,8 @@ impl State {
         if row.kind == "EndpointSlice" {
             self.count_ready(&key, if there { ready_pods(&object) } else { Vec::new() });
         }
-        if there {
-            let encoded = frame(&Frame::Applied { kind: row.kind.to_owned(), object: row.reduce(&object) });
-            if self.frames.get(&key) != Some(&encoded) {
-                self.frames.insert(key, encoded.clone());
-                batch.push(encoded);
-            }
-        } else if self.frames.remove(&key).is_some() {
-            batch.push(frame(&Frame::<()>::Removed(key)));
-        }
+        let frame = there.then(|| Frame::Applied { kind: row.kind.to_owned(), object: row.reduce(&object) }.encode());
+        self.journal.set(key, frame);
         Ok(())
     }
 
@@ -239,15 +266,6 @@ impl State {
             }
         }
     }
-
-    fn publish(&mut self, mut batch: Vec<Bytes>) {
-        batch.push(self.upto());
-        let (batch, revision) = (Arc::new(batch), self.revision);
-        self.followers.retain(|_, follower| {
-            follower.sent = revision;
-            follower.batches.try_send(batch.clone()).is_ok()
-        });
-    }
 }
 
 /// The pods that nodes must stop routing to before those pods are terminated. Excludes pods of a Service with
@@ -261,11 +279,6 @@ fn ready_pods(slice: &Value) -> Vec<String> {
     ready.filter_map(|endpoint| endpoint["targetRef"]["uid"].as_str().map(str::to_owned)).collect()
 }
 
-fn frame(frame: &Frame<impl serde::Serialize>) -> Bytes {
-    // Strings and JSON values always encode.
-    serde_json::to_vec(frame).unwrap_or_default().into()
-}
-
 /// Empties the cache when its watch ends, also by a panic or an abort. That closes the agents' streams, and they
 /// reconnect for a full snapshot.
 struct Reset<'a>(&'a Shared);
@@ -275,6 +288,7 @@ impl Drop for Reset<'_> {
         let mut state = self.0.state.lock();
         *state = State { followers_ever: state.followers_ever, ..State::default() };
         drop(state);
+        self.0.published.send_replace(());
         self.0.moved();
     }
 }
@@ -287,47 +301,53 @@ struct Watched {
 async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::Infallible, Status> {
     let mut leadership = registry.store().leadership();
     let mut watched: Vec<Watched> = Vec::new();
-    // Applied to the cache, but not sent yet.
-    let mut batch = Vec::new();
+    // The event that ended the last wait.
+    let mut first: Option<(&'static Followed, ObjectEvent)> = None;
+    // The journal's position and `led`, as last announced to the subscribers.
+    let mut published = None;
     loop {
-        // New objects may require more watches. Send the result together, so that no node applies policies without
-        // their pods.
-        loop {
-            {
+        // New objects may require more watches.
+        let now = loop {
+            let (row, kind) = {
                 let mut state = shared.state.lock();
+                state.is_complete = false;
+                if let Some((row, event)) = first.take() {
+                    state.take(row, event)?;
+                }
                 for of in &mut watched {
                     while let Some(event) = of.watch.try_next() {
-                        state.take(of.row, event, &mut batch)?;
+                        state.take(of.row, event)?;
                     }
                 }
-            }
-            let Some((row, kind)) = due(registry, &shared.state.lock(), &watched) else { break };
+                let Some(missing) = due(registry, &state, &watched) else {
+                    // The revision that every watch has delivered; later events count for none.
+                    let progressed = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
+                    state.revision = progressed.unwrap_or_default().max(state.revision);
+                    (state.led, state.is_complete) = (is_led(&leadership.borrow_and_update()), true);
+                    break (state.journal.position(), state.led);
+                };
+                missing
+            };
+            // A subscriber may find the journal incomplete in the meantime, and must then be woken again.
+            published = None;
             // From this server's memory, so that no leader is needed.
             let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
             let mut watch = registry.watch(kind, None, &options).await?;
             // There may be very many objects, and a reader of the state blocks its thread. So lock it for one object at
             // a time, after decoding.
             while let Some(event) = watch.try_next() {
-                shared.state.lock().take(row, event, &mut batch)?;
+                shared.state.lock().take(row, event)?;
             }
             watched.push(Watched { row, watch });
-        }
-        let led = is_led(&leadership.borrow_and_update());
-        {
-            let mut state = shared.state.lock();
-            // The revision that every watch has delivered; later events count for none.
-            let progressed = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
-            let (first, changed) = (state.revision == 0, !batch.is_empty() || state.led != led);
-            (state.revision, state.led) = (progressed.unwrap_or_default().max(state.revision), led);
-            if first || changed {
-                state.publish(std::mem::take(&mut batch));
-            }
+        };
+        if published.replace(now) != Some(now) {
+            shared.published.send_replace(());
         }
         shared.moved();
         let next = watched.iter_mut().map(|of| async { (of.row, of.watch.next().await) }.boxed());
         tokio::select! {
             ((row, event), _, _) = select_all(next) => match event {
-                Some(event) => shared.state.lock().take(row, event, &mut batch)?,
+                Some(event) => first = Some((row, event)),
                 None => return Err(Status::service_unavailable("the store is closed", 0)),
             },
             changed = leadership.changed() => if changed.is_err() {
@@ -340,8 +360,9 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
 
 /// A kind that must be watched and is not yet. A kind that this cluster does not serve has no objects.
 fn due<'r>(registry: &'r Registry, state: &State, watched: &[Watched]) -> Option<(&'static Followed, &'r Kind)> {
-    let wanted =
-        |row: &&Followed| row.only_with.is_none_or(|kind| state.has(kind)) && !watched.iter().any(|of| of.row == *row);
+    let wanted = |row: &&Followed| {
+        row.only_with.is_none_or(|kind| state.journal.has(kind)) && !watched.iter().any(|of| of.row == *row)
+    };
     let served = |row: &'static Followed| registry.kinds().by_kind(row.group, row.version, row.kind);
     FOLLOWED.iter().filter(wanted).find_map(|row| Some((row, &**served(row)?)))
 }

@@ -5,7 +5,7 @@
 //! session       serves agents, with `assignments`, `certificates`, `devices`, `labels`, `volumes` and `storage`
 //! relay         forwards the sessions of agents that cannot reach the leader; on each server
 //! pod_history   the events that record why pods restarted or left; on the leader
-//! feed, hub     the objects that every node's networking needs; on each server
+//! feed, hub     the objects that every node's networking needs, with `journal`; on each server
 //! restriction   what a node may write, in its session and over HTTPS; on each server
 //! ```
 //! Must never share state with `agent`: the two communicate only over the network.
@@ -15,6 +15,7 @@ mod certificates;
 mod devices;
 pub mod feed;
 mod hub;
+mod journal;
 mod labels;
 pub mod node;
 mod pod_history;
