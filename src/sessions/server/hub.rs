@@ -305,9 +305,10 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
     let mut first: Option<(&'static Followed, ObjectEvent)> = None;
     // The journal's position and `led`, as last announced to the subscribers.
     let mut published = None;
+    let mut reached = 0;
     loop {
         // New objects may require more watches.
-        let now = loop {
+        let (now, revision) = loop {
             let (row, kind) = {
                 let mut state = shared.state.lock();
                 state.is_complete = false;
@@ -324,7 +325,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
                     let progressed = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
                     state.revision = progressed.unwrap_or_default().max(state.revision);
                     (state.led, state.is_complete) = (is_led(&leadership.borrow_and_update()), true);
-                    break (state.journal.position(), state.led);
+                    break ((state.journal.position(), state.led), state.revision);
                 };
                 missing
             };
@@ -340,10 +341,14 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
             }
             watched.push(Watched { row, watch });
         };
-        if published.replace(now) != Some(now) {
+        let is_news = published.replace(now) != Some(now);
+        if is_news {
             shared.published.send_replace(());
         }
-        shared.moved();
+        // A waiter requests a poll whenever it wakes, so waking it after an empty poll would be a busy loop.
+        if std::mem::replace(&mut reached, revision) != revision || is_news {
+            shared.moved();
+        }
         let next = watched.iter_mut().map(|of| async { (of.row, of.watch.next().await) }.boxed());
         tokio::select! {
             ((row, event), _, _) = select_all(next) => match event {
