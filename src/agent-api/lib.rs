@@ -122,8 +122,8 @@ pub struct EventRecord {
 /// An update of the objects that a node's networking needs.
 #[derive(Clone, Debug)]
 pub enum FeedEvent {
-    /// All objects at this store revision. The first event of every feed; objects that are not listed have been
-    /// deleted.
+    /// All objects at this store revision. Objects that are not listed have been deleted. It is the first event of a
+    /// feed, unless that continues exactly where the previous one ended.
     Snapshot { objects: Vec<(ObjectKey, Object)>, revision: u64 },
     /// All changes up to this revision, to be applied together.
     Changed { changes: Vec<Change>, revision: u64 },

@@ -29,6 +29,10 @@ pub(super) const FRAME_BYTES_MAX: usize = 4 << 20;
 pub(super) struct Hello {
     /// The revision that the agent already has. A server that is behind it does not serve the stream.
     pub revision: u64,
+    /// The checksum of the agent's objects, from its last [`Frame::Upto`]. A server that knows this state sends only
+    /// the changes since. Older versions omit and ignore it.
+    #[serde(default)]
+    pub checksum: Option<u64>,
 }
 
 /// One frame to the agent. The agent sends back the revisions that it has applied, as big-endian `u64`s.
@@ -47,6 +51,9 @@ pub(super) enum Frame<O> {
         revision: u64,
         /// The server has a leader. Without one, its data may be stale.
         led: bool,
+        /// Identifies the resulting state, see [`Hello::checksum`]. Older versions omit and ignore it.
+        #[serde(default)]
+        checksum: Option<u64>,
     },
 }
 

@@ -4,10 +4,12 @@
 //! has no leader while the cluster has one, because another server is then more up to date. Must never call back into
 //! the agent. Used by `agent::session`.
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
+use parking_lot::Mutex;
 use phalanx_transport::{RecvStream, SendStream, Transport};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
@@ -35,6 +37,15 @@ pub struct FeedClient {
     lease: watch::Receiver<LeaseStatus>,
     servers: watch::Receiver<Vec<String>>,
     tries: AtomicUsize,
+    /// Where the last stream ended, if the agent has received all of its events.
+    ended_at: Arc<Mutex<Option<Position>>>,
+}
+
+/// A state from which a stream can be resumed.
+#[derive(Clone, Copy)]
+struct Position {
+    revision: u64,
+    checksum: u64,
 }
 
 impl FeedClient {
@@ -44,7 +55,7 @@ impl FeedClient {
         lease: watch::Receiver<LeaseStatus>,
         servers: watch::Receiver<Vec<String>>,
     ) -> Self {
-        Self { transport, lease, servers, tries: AtomicUsize::new(0) }
+        Self { transport, lease, servers, tries: AtomicUsize::new(0), ended_at: Arc::default() }
     }
 
     /// Opens a stream from the next server. See [`phalanx_agent_api::ControlPlane::feed`].
@@ -55,7 +66,9 @@ impl FeedClient {
         let candidates = if connected.is_empty() { servers.iter().collect() } else { connected };
         let turn = self.tries.fetch_add(1, Ordering::Relaxed);
         let server = candidates.get(turn % candidates.len().max(1)).ok_or_else(|| failed(&"no server is known"))?;
-        let hello = serde_json::to_vec(&Hello { revision: known }).map_err(|e| failed(&e))?;
+        let mut position = (*self.ended_at.lock()).filter(|position| position.revision == known);
+        let hello = Hello { revision: known, checksum: position.map(|position| position.checksum) };
+        let hello = serde_json::to_vec(&hello).map_err(|e| failed(&e))?;
         let opened = self.transport.open_stream(server, FEED_PATH, hello.into());
         let (send, recv) = match timeout(Duration::from_millis(OPEN_MS), opened).await {
             Ok(opened) => opened.map_err(|e| failed(&e))?,
@@ -64,9 +77,15 @@ impl FeedClient {
         let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
         let applied = watch::Sender::new(0);
         let (acks, lease, server) = (applied.subscribe(), self.lease.clone(), (*server).clone());
+        let ended_at = self.ended_at.clone();
+        *ended_at.lock() = None;
         tokio::spawn(async move {
-            let ended = follow(&server, send, recv, events, acks, lease).await;
+            let ended = follow(&server, (send, recv), &events, acks, lease, &mut position).await;
             tracing::debug!(server, error = ?ended.err(), "the feed ended");
+            // Waits until the queue is empty. Fails if the agent has dropped it, perhaps with events in it.
+            if events.reserve_many(QUEUE_EVENTS).await.is_ok() {
+                *ended_at.lock() = position;
+            }
         });
         Ok(Feed { events: receiver, applied })
     }
@@ -107,11 +126,11 @@ enum Gathering {
 
 async fn follow(
     server: &str,
-    mut send: SendStream,
-    recv: RecvStream,
-    events: mpsc::Sender<FeedEvent>,
+    (mut send, recv): (SendStream, RecvStream),
+    events: &mpsc::Sender<FeedEvent>,
     mut acks: watch::Receiver<u64>,
     lease: watch::Receiver<LeaseStatus>,
+    position: &mut Option<Position>,
 ) -> std::io::Result<()> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
     let mut frames = FramedRead::new(recv, codec);
@@ -172,7 +191,8 @@ async fn follow(
                     changes.push(Change::Removed(key));
                 }
             }
-            Frame::Upto { revision, led } => {
+            Frame::Upto { revision, led, checksum } => {
+                *position = checksum.map(|checksum| Position { revision, checksum });
                 unled = if led { None } else { unled.or_else(|| Some(Instant::now())) };
                 let event = match std::mem::replace(&mut gathering, Gathering::Changes(Vec::new())) {
                     Gathering::Snapshot(objects) => FeedEvent::Snapshot { objects, revision },

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use crate::agent::feed::FeedClient;
 use crate::agent::session::{RemoteControlPlane, SOURCES_ASKED_MAX};
 use crate::endpoint::LeaseStatus;
+use crate::feed::{Frame, Hello};
 use crate::server::feed::FeedServer;
 use crate::session::{SESSION_PATH, SessionCall};
 use phalanx_agent_api::{ControlPlane, Feed, FeedEvent};
@@ -265,9 +266,12 @@ async fn broken_feed_is_detected_and_restarted() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client(1);
     let (mut feed, mut catalog) = (client.open(0).await.unwrap(), Catalog::default());
-    let known = until(&mut feed, &mut catalog, |catalog| !catalog.namespaces.is_empty()).await;
+    let mut known = until(&mut feed, &mut catalog, |catalog| !catalog.namespaces.is_empty()).await;
     cluster.transports[1].faults().cut(Target::All, Direction::Both);
-    assert!(timeout(WITHIN, async { while feed.events.recv().await.is_some() {} }).await.is_ok(), "it ends");
+    while let Some(event) = timeout(WITHIN, feed.events.recv()).await.expect("it ends") {
+        let (FeedEvent::Snapshot { revision, .. } | FeedEvent::Changed { revision, .. }) = event;
+        known = revision;
+    }
     cluster.apply(namespace("meanwhile", "x")).await;
     cluster.transports[1].faults().heal(Target::All);
     let again = async {
@@ -279,8 +283,22 @@ async fn broken_feed_is_detected_and_restarted() {
         }
     };
     let mut feed = timeout(WITHIN, again).await.expect("healed");
-    until(&mut feed, &mut catalog, |catalog| catalog.namespaces.contains_key("meanwhile")).await;
+    while !catalog.namespaces.contains_key("meanwhile") {
+        let FeedEvent::Changed { changes, revision } = next(&mut feed).await else { panic!("it was not resumed") };
+        catalog.apply(changes);
+        known = revision;
+    }
+    // An agent that drops its feed may have missed events.
+    drop(feed);
+    assert!(matches!(next(&mut client.open(known).await.unwrap()).await, FeedEvent::Snapshot { .. }));
     cluster.end().await;
+}
+
+#[test]
+fn messages_of_older_versions_have_no_checksum() {
+    assert!(matches!(serde_json::from_str(r#"{"revision":7}"#), Ok(Hello { revision: 7, checksum: None })));
+    let upto = serde_json::from_str::<Frame<Value>>(r#"{"upto":{"revision":7,"led":true}}"#);
+    assert!(matches!(upto, Ok(Frame::Upto { revision: 7, led: true, checksum: None })));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -70,11 +70,11 @@ impl FeedServer {
         transport.serve_stream(FEED_PATH, move |peer, header, send, recv| {
             let hub = hub.clone();
             async move {
-                let Ok(Hello { revision }) = serde_json::from_slice(&header) else { return };
+                let Ok(Hello { revision, checksum }) = serde_json::from_slice(&header) else { return };
                 if !hub.reached(revision, Instant::now() + Duration::from_millis(CATCH_UP_MS)).await {
                     return tracing::debug!(node = %peer.node, revision, "an agent is ahead of this server");
                 }
-                let ended = stream(hub.subscribe(&peer.node), send, recv).await;
+                let ended = stream(hub.subscribe(&peer.node, checksum), send, recv).await;
                 tracing::debug!(node = %peer.node, error = ?ended.err(), "a feed ended");
             }
         });

@@ -154,12 +154,13 @@ impl Hub {
         }
     }
 
-    /// Opens a stream for an agent: a snapshot, then each change.
-    pub fn subscribe(&self, node: &str) -> Subscription {
+    /// Opens a stream for an agent: a snapshot unless the journal knows the agent's `checksum`, then the changes.
+    pub fn subscribe(&self, node: &str, checksum: Option<u64>) -> Subscription {
         let mut state = self.shared.state.lock();
         state.followers_ever += 1;
         let id = state.followers_ever;
-        let follower = Follower { node: node.to_owned(), position: None, led: None, sent: 0, applied: 0 };
+        let position = checksum.and_then(|checksum| state.journal.find(checksum));
+        let follower = Follower { node: node.to_owned(), position, led: None, sent: 0, applied: 0 };
         state.followers.insert(id, follower);
         Subscription { id, hub: self.clone() }
     }
@@ -229,7 +230,8 @@ impl State {
             return None;
         }
         let mut frames = self.journal.since(follower.position);
-        frames.push(Frame::<()>::Upto { revision: self.revision, led: self.led }.encode());
+        let checksum = Some(self.journal.checksum());
+        frames.push(Frame::<()>::Upto { revision: self.revision, led: self.led, checksum }.encode());
         (follower.position, follower.led) = now;
         follower.sent = self.revision;
         Some(Batch { frames, pause })
@@ -280,7 +282,7 @@ fn ready_pods(slice: &Value) -> Vec<String> {
 }
 
 /// Empties the cache when its watch ends, also by a panic or an abort. That closes the agents' streams, and they
-/// reconnect for a full snapshot.
+/// reconnect.
 struct Reset<'a>(&'a Shared);
 
 impl Drop for Reset<'_> {

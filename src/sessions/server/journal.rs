@@ -1,8 +1,13 @@
 //! The encoded objects of the feed, and which of them have changed recently. Does no I/O.
 //!
 //! A subscriber is only a position in the journal. It gets the current version of each object that has changed since,
-//! so a slow one skips versions and needs no queue. Used by `hub`.
+//! so a slow one skips versions and needs no queue.
+//!
+//! Servers pass through the same states, but number them differently. An agent that changes its server therefore names
+//! its state by a checksum of the frames. Unlike a revision, that also differs if the servers watch different kinds or
+//! send different fields. Used by `hub`.
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
 
 use bytes::Bytes;
 
@@ -15,10 +20,12 @@ const CHANGES_MAX: usize = 16_384;
 #[derive(Default)]
 pub(super) struct Journal {
     frames: BTreeMap<ObjectKey, Bytes>,
-    /// The latest changes, oldest first.
-    changes: VecDeque<ObjectKey>,
+    /// The latest changes, oldest first, each with the checksum before it.
+    changes: VecDeque<(ObjectKey, u64)>,
     /// The number of changes ever.
     position: u64,
+    /// The sum of the frames' hashes.
+    checksum: u64,
 }
 
 impl Journal {
@@ -34,12 +41,24 @@ impl Journal {
         if self.changes.len() == CHANGES_MAX {
             self.changes.pop_front();
         }
-        self.changes.push_back(key);
+        self.changes.push_back((key, self.checksum));
+        self.checksum = self.checksum.wrapping_add(hash(frame)).wrapping_sub(hash(before));
         self.position += 1;
     }
 
     pub fn position(&self) -> u64 {
         self.position
+    }
+
+    pub fn checksum(&self) -> u64 {
+        self.checksum
+    }
+
+    /// The position at which the journal had this checksum. It is the earliest, so that a later collision cannot hide
+    /// changes.
+    pub fn find(&self, checksum: u64) -> Option<u64> {
+        let mut checksums = self.changes.iter().map(|(_, before)| *before).chain([self.checksum]);
+        checksums.position(|then| then == checksum).map(|index| self.oldest() + index as u64)
     }
 
     pub fn has(&self, kind: &str) -> bool {
@@ -52,7 +71,7 @@ impl Journal {
         let Some(skipped) = position.and_then(|position| position.checked_sub(self.oldest())) else {
             return std::iter::once(Frame::<()>::Snapshot.encode()).chain(self.frames.values().cloned()).collect();
         };
-        let changed: BTreeSet<&ObjectKey> = self.changes.range(skipped as usize..).collect();
+        let changed: BTreeSet<&ObjectKey> = self.changes.range(skipped as usize..).map(|(key, _)| key).collect();
         let current = |key: &ObjectKey| match self.frames.get(key) {
             Some(frame) => frame.clone(),
             None => Frame::<()>::Removed(key.clone()).encode(),
@@ -64,6 +83,15 @@ impl Journal {
     fn oldest(&self) -> u64 {
         self.position - self.changes.len() as u64
     }
+}
+
+/// Builds of different Rust versions may hash differently, which only costs a snapshot.
+fn hash(frame: Option<Bytes>) -> u64 {
+    frame.map_or(0, |frame| {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&frame);
+        hasher.finish()
+    })
 }
 
 #[cfg(test)]
@@ -90,6 +118,18 @@ mod tests {
         assert!(journal.since(position).is_empty(), "nothing has changed");
         write(&mut journal, &[("a", "a2"), ("b", ""), ("a", "a3")]);
         assert_eq!(journal.since(position), [Bytes::from("a3"), Frame::<()>::Removed(key("b")).encode()]);
+    }
+
+    #[test]
+    fn a_state_is_found_on_another_server_only_if_that_had_the_same_objects() {
+        let (mut one, mut other) = (Journal::default(), Journal::default());
+        write(&mut one, &[("a", "a1"), ("c", "c1"), ("b", "b1"), ("a", "a2"), ("c", "")]);
+        write(&mut other, &[("b", "b1"), ("a", "a2")]);
+        assert_eq!(other.find(one.checksum()), Some(other.position()));
+        write(&mut other, &[("b", "b2")]);
+        assert_eq!(other.since(other.find(one.checksum())), [Bytes::from("b2")]);
+        write(&mut one, &[("d", "d1")]);
+        assert_eq!(other.find(one.checksum()), None);
     }
 
     #[test]
