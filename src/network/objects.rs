@@ -104,6 +104,12 @@ impl Followed {
         if let Some(Value::Array(conditions)) = reduced.get_mut("status").and_then(|of| of.get_mut("conditions")) {
             conditions.retain(|of| of["type"].as_str().is_some_and(|name| name.starts_with("phalanx.dev/")));
         }
+        // Every node gets every endpoint, and uses only the UID of its pod.
+        for endpoint in reduced.get_mut("endpoints").and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(Value::Object(target)) = endpoint.get_mut("targetRef") {
+                target.retain(|field, _| field == "uid");
+            }
+        }
         reduced
     }
 }
@@ -220,5 +226,13 @@ mod tests {
         );
         assert!(matches!(Object::parse("Pod", reduced), Ok(Some(Object::Pod(_)))));
         assert_eq!(Object::parse("Gadget", json!({})).unwrap(), None);
+    }
+
+    #[test]
+    fn an_endpoint_refers_to_its_pod_only_by_uid() {
+        let slices = FOLLOWED.iter().find(|row| row.kind == "EndpointSlice").unwrap();
+        let target = json!({"kind": "Pod", "name": "web", "namespace": "default", "uid": "u"});
+        let reduced = slices.reduce(&json!({"endpoints": [{"nodeName": "n1", "targetRef": target}, {}]}));
+        assert_eq!(reduced["endpoints"], json!([{"nodeName": "n1", "targetRef": {"uid": "u"}}, {}]));
     }
 }
