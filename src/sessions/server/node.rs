@@ -59,7 +59,6 @@ pub struct Standings(Arc<StandingsInner>);
 #[derive(Default)]
 struct StandingsInner {
     nodes: Mutex<BTreeMap<String, Stand>>,
-    written: watch::Sender<()>,
     /// The number of losses that have been received from the lease table.
     losses: watch::Sender<u64>,
 }
@@ -70,6 +69,8 @@ struct Stand {
     written: Option<Standing>,
     /// The lease table has reported on the node in this term.
     is_heard: bool,
+    /// Notified of each write. One per node, because all nodes wait for theirs at the start of a term.
+    writes: watch::Sender<()>,
 }
 
 impl Standings {
@@ -98,7 +99,7 @@ impl Standings {
 
     /// Whether the lease table has not reported on the node in this term.
     fn is_unheard(&self, node: &str) -> bool {
-        self.0.nodes.lock().get(node).is_some_and(|stand| !stand.is_heard)
+        self.0.nodes.lock().get(node).is_some_and(|stand| stand.is.is_some() && !stand.is_heard)
     }
 
     /// Adopts an earlier leader's record that the node is away, unless the lease table has reported since.
@@ -119,29 +120,29 @@ impl Standings {
     pub async fn held(&self, node: &str, losses: u64) {
         // The sender lives as long as we do.
         let _ = self.0.losses.subscribe().wait_for(|heard| *heard >= losses).await;
-        let mut written = self.0.written.subscribe();
         loop {
-            let held = self
-                .0
-                .nodes
-                .lock()
-                .get(node)
-                .is_some_and(|stand| stand.is == Some(Standing::Held) && stand.written == Some(Standing::Held));
-            // The sender lives as long as we do.
-            if held || written.changed().await.is_err() {
-                return;
-            }
+            let mut writes = {
+                let mut nodes = self.0.nodes.lock();
+                let stand = nodes.entry(node.to_owned()).or_default();
+                if stand.is == Some(Standing::Held) && stand.written == Some(Standing::Held) {
+                    return;
+                }
+                stand.writes.subscribe()
+            };
+            // An error means that the node was removed. It may join again.
+            let _ = writes.changed().await;
         }
     }
 
     fn wrote(&self, node: &str, standing: Standing) {
-        {
+        let writes = {
             let mut nodes = self.0.nodes.lock();
             let stand = nodes.entry(node.to_owned()).or_default();
             // A change during the write has not been written, even if it changes back.
             stand.written = (stand.is == Some(standing)).then_some(standing);
-        }
-        self.0.written.send_replace(());
+            stand.writes.clone()
+        };
+        writes.send_replace(());
     }
 
     fn is_written(&self, node: &str) -> bool {
@@ -437,7 +438,7 @@ mod tests {
     }
 
     async fn written(standings: &Standings, standing: Standing) {
-        let mut changes = standings.0.written.subscribe();
+        let mut changes = standings.0.nodes.lock()["n1"].writes.subscribe();
         let written = changes.wait_for(|_| standings.0.nodes.lock()["n1"].written == Some(standing));
         tokio::time::timeout(Duration::from_secs(60), written).await.expect("in time").expect("it is written");
     }
