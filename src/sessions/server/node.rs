@@ -9,6 +9,7 @@
 //! crash loses nothing. Runs as a child of `control/nodes`.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ use phalanx_pods::{is_finished, is_given_up};
 const LEASE_DURATION_S: i32 = 40;
 /// kubelet renews after a quarter of that.
 const LEASE_RENEWAL: Duration = Duration::from_secs(10);
+/// The average time between the first renewals of two nodes in a term.
+const RENEWAL_SPACING: Duration = Duration::from_millis(10);
 /// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// Kubernetes' namespace of the nodes' Lease objects.
@@ -143,6 +146,15 @@ impl Standings {
             stand.writes.clone()
         };
         writes.send_replace(());
+    }
+
+    /// The delay of a node's periodic work. A new leader starts all actors at once, which would otherwise write in one
+    /// burst during its takeover, and again in every period.
+    fn offset(&self, node: &str) -> Duration {
+        let spread = RENEWAL_SPACING.saturating_mul(self.0.nodes.lock().len() as u32).min(LEASE_RENEWAL);
+        let mut hasher = DefaultHasher::new();
+        node.hash(&mut hasher);
+        spread.mul_f64(hasher.finish() as f64 / u64::MAX as f64)
     }
 
     fn is_written(&self, node: &str) -> bool {
@@ -318,12 +330,14 @@ impl NodeActor {
 impl Actor for NodeActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         self.reconcile(ctx);
-        self.renew(ctx);
-        ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
+        ctx.pipe(tokio::time::sleep(self.deps.standings.offset(&self.name)), |this, (), ctx| {
             this.renew(ctx);
-            // Correct whatever another writer, such as an earlier leader, has overwritten.
-            this.written = None;
-            this.reconcile(ctx);
+            ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
+                this.renew(ctx);
+                // Correct whatever another writer, such as an earlier leader, has overwritten.
+                this.written = None;
+                this.reconcile(ctx);
+            });
         });
         Ok(())
     }
