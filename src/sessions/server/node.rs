@@ -9,6 +9,7 @@
 //! crash loses nothing. Runs as a child of `control/nodes`.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ use phalanx_pods::{is_finished, is_given_up};
 const LEASE_DURATION_S: i32 = 40;
 /// kubelet renews after a quarter of that.
 const LEASE_RENEWAL: Duration = Duration::from_secs(10);
+/// The average time between the first renewals of two nodes in a term.
+const RENEWAL_SPACING: Duration = Duration::from_millis(10);
 /// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// Kubernetes' namespace of the nodes' Lease objects.
@@ -59,7 +62,6 @@ pub struct Standings(Arc<StandingsInner>);
 #[derive(Default)]
 struct StandingsInner {
     nodes: Mutex<BTreeMap<String, Stand>>,
-    written: watch::Sender<()>,
     /// The number of losses that have been received from the lease table.
     losses: watch::Sender<u64>,
 }
@@ -70,6 +72,8 @@ struct Stand {
     written: Option<Standing>,
     /// The lease table has reported on the node in this term.
     is_heard: bool,
+    /// Notified of each write. One per node, because all nodes wait for theirs at the start of a term.
+    writes: watch::Sender<()>,
 }
 
 impl Standings {
@@ -98,7 +102,7 @@ impl Standings {
 
     /// Whether the lease table has not reported on the node in this term.
     fn is_unheard(&self, node: &str) -> bool {
-        self.0.nodes.lock().get(node).is_some_and(|stand| !stand.is_heard)
+        self.0.nodes.lock().get(node).is_some_and(|stand| stand.is.is_some() && !stand.is_heard)
     }
 
     /// Adopts an earlier leader's record that the node is away, unless the lease table has reported since.
@@ -119,29 +123,38 @@ impl Standings {
     pub async fn held(&self, node: &str, losses: u64) {
         // The sender lives as long as we do.
         let _ = self.0.losses.subscribe().wait_for(|heard| *heard >= losses).await;
-        let mut written = self.0.written.subscribe();
         loop {
-            let held = self
-                .0
-                .nodes
-                .lock()
-                .get(node)
-                .is_some_and(|stand| stand.is == Some(Standing::Held) && stand.written == Some(Standing::Held));
-            // The sender lives as long as we do.
-            if held || written.changed().await.is_err() {
-                return;
-            }
+            let mut writes = {
+                let mut nodes = self.0.nodes.lock();
+                let stand = nodes.entry(node.to_owned()).or_default();
+                if stand.is == Some(Standing::Held) && stand.written == Some(Standing::Held) {
+                    return;
+                }
+                stand.writes.subscribe()
+            };
+            // An error means that the node was removed. It may join again.
+            let _ = writes.changed().await;
         }
     }
 
     fn wrote(&self, node: &str, standing: Standing) {
-        {
+        let writes = {
             let mut nodes = self.0.nodes.lock();
             let stand = nodes.entry(node.to_owned()).or_default();
             // A change during the write has not been written, even if it changes back.
             stand.written = (stand.is == Some(standing)).then_some(standing);
-        }
-        self.0.written.send_replace(());
+            stand.writes.clone()
+        };
+        writes.send_replace(());
+    }
+
+    /// The delay of a node's periodic work. A new leader starts all actors at once, which would otherwise write in one
+    /// burst during its takeover, and again in every period.
+    fn offset(&self, node: &str) -> Duration {
+        let spread = RENEWAL_SPACING.saturating_mul(self.0.nodes.lock().len() as u32).min(LEASE_RENEWAL);
+        let mut hasher = DefaultHasher::new();
+        node.hash(&mut hasher);
+        spread.mul_f64(hasher.finish() as f64 / u64::MAX as f64)
     }
 
     fn is_written(&self, node: &str) -> bool {
@@ -317,12 +330,14 @@ impl NodeActor {
 impl Actor for NodeActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         self.reconcile(ctx);
-        self.renew(ctx);
-        ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
+        ctx.pipe(tokio::time::sleep(self.deps.standings.offset(&self.name)), |this, (), ctx| {
             this.renew(ctx);
-            // Correct whatever another writer, such as an earlier leader, has overwritten.
-            this.written = None;
-            this.reconcile(ctx);
+            ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
+                this.renew(ctx);
+                // Correct whatever another writer, such as an earlier leader, has overwritten.
+                this.written = None;
+                this.reconcile(ctx);
+            });
         });
         Ok(())
     }
@@ -437,7 +452,7 @@ mod tests {
     }
 
     async fn written(standings: &Standings, standing: Standing) {
-        let mut changes = standings.0.written.subscribe();
+        let mut changes = standings.0.nodes.lock()["n1"].writes.subscribe();
         let written = changes.wait_for(|_| standings.0.nodes.lock()["n1"].written == Some(standing));
         tokio::time::timeout(Duration::from_secs(60), written).await.expect("in time").expect("it is written");
     }
