@@ -1,11 +1,14 @@
 //! Decodes text files: UTF-8 or UTF-16, with or without a byte order mark, with any line endings.
 
 use std::borrow::Cow;
+use std::io::Read;
 use std::path::Path;
 use std::{fmt, io};
 
 /// Windows programs start every file with one, so it also occurs in the middle of concatenated files.
 const BYTE_ORDER_MARK: char = '\u{feff}';
+/// The largest file that is read. A path may also name a device that never ends.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The input is neither valid UTF-8 nor valid UTF-16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,9 +28,13 @@ impl std::error::Error for NotText {}
 /// Reads and decodes a configuration file or a manifest.
 ///
 /// # Errors
-/// The file cannot be read or decoded.
+/// The file cannot be read or decoded, or is larger than 64 MiB.
 pub fn file(path: &Path) -> io::Result<String> {
-    let bytes = std::fs::read(path)?;
+    let mut bytes = Vec::new();
+    if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        let why = format!("larger than the limit of {} MiB", FILE_BYTES_MAX >> 20);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
     text(&bytes).map(Cow::into_owned).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 

@@ -248,4 +248,9 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
         }
         assert_eq!(of_value::<Vec<Choice>>(json!(["name"])).expect("a list"), [Choice::Name]);
     }
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        assert_eq!(file("/dev/zero".as_ref()).unwrap_err().to_string(), "larger than the limit of 64 MiB");
+    }
 }
