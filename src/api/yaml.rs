@@ -8,7 +8,7 @@
 use std::panic::resume_unwind;
 
 pub use phalanx_yaml::{NotText, text};
-use phalanx_yaml::{REPEATED, plain};
+use phalanx_yaml::{REPEATED, memory, plain};
 use serde::de::Error as _;
 use serde_json::{Number, Value};
 use serde_saphyr::budget::BudgetBreach;
@@ -16,8 +16,12 @@ use serde_saphyr::{Error, Options};
 
 use super::{Object, json};
 
-/// The maximum size of one document after its aliases (`*name`) are expanded.
-const TEXT_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The maximum text that aliases (`*name`) may repeat in one document.
+const REPEATED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The maximum memory that aliases may add to all documents of a manifest.
+const EXPANDED_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// The memory that a byte of text may take without counting as expansion.
+const BYTES_PER_TEXT_BYTE: usize = 16;
 /// The maximum nesting depth of lists and maps, the same as for JSON ([`json::parse`]).
 const DEPTH_MAX: usize = 128;
 /// From this number of opening brackets, or this indentation, a text may be deep enough to need [its own
@@ -29,6 +33,8 @@ const STACK_BYTES: usize = 32 * 1024 * 1024;
 const REPEATED_MAX: usize = 100_000;
 /// The maximum number of strings in one document that look like numbers too large to represent.
 const TOO_LARGE_NUMBERS_MAX: usize = 100;
+/// The start of the message for a document whose aliases exceed a limit.
+const ALIASES_REPEAT: &str = "its aliases (*name) repeat more than";
 
 /// A YAML parse error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,10 +72,11 @@ pub fn documents(text: &str) -> Result<Vec<(Object, usize)>, YamlError> {
     documents_each(text).into_iter().collect()
 }
 
-/// As [`documents`], but one result for each document: a bad one does not hide the others.
+/// As [`documents`], but one result for each document: a bad one does not hide the others, unless the aliases of
+/// all documents together expand too much.
 pub fn documents_each(text: &str) -> Vec<Result<(Object, usize), YamlError>> {
     let text = plain(text);
-    let mut results = Vec::new();
+    let (mut results, mut expanded) = (Vec::new(), 0);
     for chunk in chunks(&text) {
         let Some(first) = first_content_line(chunk.text) else {
             continue;
@@ -86,6 +93,19 @@ pub fn documents_each(text: &str) -> Vec<Result<(Object, usize), YamlError>> {
             document,
             ..error
         });
+        if may_have_aliases(chunk.text) {
+            expanded += match &result {
+                Ok((value, _)) => memory(value).saturating_sub(BYTES_PER_TEXT_BYTE * chunk.text.len()),
+                Err(error) if error.message.starts_with(ALIASES_REPEAT) => REPEATED_BYTES_MAX,
+                Err(_) => 0,
+            };
+        }
+        if expanded > EXPANDED_BYTES_MAX {
+            let most = EXPANDED_BYTES_MAX >> 20;
+            let message = format!("the aliases (*name) up to here expand to more than {most} MiB; split the file");
+            results.push(Err(YamlError { line: chunk.lines_before + first, column: 1, document, message }));
+            break;
+        }
         // An explicit `null` is an empty document too.
         if !matches!(result, Ok((Value::Null, _))) {
             results.push(result);
@@ -117,20 +137,22 @@ pub fn value(text: &str) -> Result<Object, YamlError> {
     })
 }
 
-fn options() -> Options {
+fn options(text: &str) -> Options {
+    // An escape sequence may be shorter than its character.
+    let scalar_bytes = 2 * text.len() + REPEATED_BYTES_MAX;
     serde_saphyr::options! {
         legacy_octal_numbers: true,
         with_snippet: false,
         emit_comments: false,
-        // The text is already in memory, so limit only its size and the expansion of its aliases.
+        // The text is already in memory, so limit only the expansion of its aliases.
         budget: serde_saphyr::budget! {
             max_nodes: usize::MAX,
             max_events: usize::MAX,
             max_aliases: REPEATED_MAX,
             max_anchors: usize::MAX,
-            max_recorded_anchor_bytes: TEXT_BYTES_MAX,
+            max_recorded_anchor_bytes: scalar_bytes,
             max_merge_keys: REPEATED_MAX,
-            max_total_scalar_bytes: TEXT_BYTES_MAX,
+            max_total_scalar_bytes: scalar_bytes,
             max_depth: DEPTH_MAX,
             enforce_alias_anchor_ratio: false,
         },
@@ -139,7 +161,7 @@ fn options() -> Options {
 }
 
 fn parse(text: &str) -> Result<Value, Error> {
-    let read = || phalanx_yaml::read_with(text, options());
+    let read = || phalanx_yaml::read_with(text, options(text));
     if !may_be_deep(text) {
         return read();
     }
@@ -153,9 +175,13 @@ fn parse(text: &str) -> Result<Value, Error> {
 /// Whether the text could be deeply nested. Each level needs a bracket or a column of indentation, and aliases can nest
 /// levels within levels.
 fn may_be_deep(text: &str) -> bool {
-    (text.contains('&') && text.contains('*'))
+    may_have_aliases(text)
         || text.bytes().filter(|byte| matches!(byte, b'[' | b'{')).nth(SHALLOW_MAX).is_some()
         || text.lines().any(|line| line.bytes().take_while(|byte| b" \t-?:".contains(byte)).nth(SHALLOW_MAX).is_some())
+}
+
+fn may_have_aliases(text: &str) -> bool {
+    text.contains('&') && text.contains('*')
 }
 
 /// Quotes a number that is too large to represent, such as the commit hash `12e4567`, which Go reads as a string.
@@ -231,10 +257,10 @@ fn describe_error(error: &Error, text: &str) -> String {
             format!("lists and maps are nested deeper than {DEPTH_MAX}")
         }
         Error::Budget { breach: BudgetBreach::ScalarBytes { .. }, .. } => {
-            format!("more than {} MiB of text in one document; split it", TEXT_BYTES_MAX >> 20)
+            format!("{ALIASES_REPEAT} {} MiB of text; use fewer aliases", REPEATED_BYTES_MAX >> 20)
         }
         Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => {
-            format!("its aliases (*name) repeat more than {REPEATED_MAX} values; use fewer aliases")
+            format!("{ALIASES_REPEAT} {REPEATED_MAX} values; use fewer aliases")
         }
         error => phalanx_yaml::describe(error, text),
     }
@@ -435,5 +461,19 @@ mod tests {
             documents.iter().map(|(value, _)| value.clone()).collect::<Vec<_>>(),
             [json!({"a": {"b": "c"}}), json!({"a": "d"})]
         );
+    }
+
+    #[test]
+    fn aliases_of_long_strings_are_limited_in_a_document_and_in_a_manifest() {
+        let text = |copies: usize| {
+            let (long, ten, tens) = ("x".repeat(10_000), "*a,".repeat(10), "*b,".repeat(copies / 10));
+            format!("---\na: &a {long}\nb: &b [{ten}]\nc: [{tens}]\n")
+        };
+        let refused = value(&text(2_000)).expect_err("20 MB");
+        assert!(refused.message.contains("more than 16 MiB of text"), "{refused}");
+        let results = documents_each(&text(1_500).repeat(100));
+        let (last, before) = results.split_last().expect("some");
+        assert!(before.len() < 10 && before.iter().all(Result::is_ok));
+        assert!(last.as_ref().is_err_and(|error| error.message.contains("more than 128 MiB")));
     }
 }

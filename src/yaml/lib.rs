@@ -43,6 +43,19 @@ pub fn of_value<T: DeserializeOwned>(value: Value) -> serde_json::Result<T> {
     T::deserialize(NullAsEmpty(value))
 }
 
+/// Estimates the bytes of memory that a value takes, for limits on expansion.
+pub fn memory(value: &Value) -> usize {
+    /// Even a map with one key allocates a whole node of its tree.
+    const MAP_BYTES: usize = 512;
+    let owned = match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(memory).sum(),
+        Value::Object(map) => MAP_BYTES + map.iter().map(|(key, value)| key.len() + memory(value)).sum::<usize>(),
+        _ => 0,
+    };
+    size_of::<Value>() + owned
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
