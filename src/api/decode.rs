@@ -14,6 +14,11 @@ use super::{Kind, Kinds, Object, Status, json, meta, protobuf, yaml};
 /// Media types of bodies that carry an object.
 pub const MEDIA_TYPES: &[&str] = &["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
 
+/// The maximum number of maps in all lists of an object. Each takes three bytes in a request (`{},`), but kilobytes of
+/// memory once it has its defaults and its errors. Kubernetes stores 1.5 MiB at most, which is about this many maps
+/// with one field.
+const LISTED_MAPS_MAX: usize = 200_000;
+
 /// What to do about unknown and duplicate fields: the `fieldValidation` parameter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FieldValidation {
@@ -261,6 +266,9 @@ fn typed(
     target: &Target<'_>,
     validation: FieldValidation,
 ) -> Result<Decoded, String> {
+    if listed_maps(&value) > LISTED_MAPS_MAX {
+        return Err(format!("its lists have more than {LISTED_MAPS_MAX} entries; split it into several objects"));
+    }
     let unknown = match target.custom {
         Some(custom) => custom.conform(&mut value)?,
         None => conform(target.schema, &mut value)?,
@@ -273,6 +281,14 @@ fn typed(
         }
         FieldValidation::Warn => Ok(Decoded { object: value, warnings: problems }),
         _ => Ok(Decoded { object: value, warnings: Vec::new() }),
+    }
+}
+
+fn listed_maps(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(|item| usize::from(item.is_object()) + listed_maps(item)).sum(),
+        Value::Object(map) => map.values().map(listed_maps).sum(),
+        _ => 0,
     }
 }
 

@@ -159,3 +159,13 @@ fn options_and_subresources_decode_by_name() {
     assert_eq!(scale.object["spec"], json!({"replicas": 3}));
     assert!(decode_as("", "v1", "Nope", None, b"{}", FieldValidation::Strict).is_err_and(|s| s.code == 404));
 }
+
+#[test]
+fn an_object_with_too_many_list_entries_is_refused_before_it_gets_defaults() {
+    let containers = vec![Value::Object(serde_json::Map::new()); LISTED_MAPS_MAX + 1];
+    let mut pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod"});
+    pod["spec"]["containers"] = containers.into();
+    let kinds = Kinds::builtin();
+    let refused = conform_object(kinds.of(&pod).expect("a kind"), pod, FieldValidation::Warn).expect_err("too wide");
+    assert!(refused.message.contains("more than 200000 entries"), "{}", refused.message);
+}
