@@ -42,6 +42,8 @@ enum Test {
 /// recursively, and each descent multiplies the number of results.
 const FILTERS_MAX: usize = 16;
 const BELOW_MAX: usize = 2;
+/// The maximum product of the sizes of a path's unions, each of which may repeat every result.
+const BRANCHES_MAX: usize = 256;
 
 const TESTS: [(&str, Test); 6] = [
     ("==", Test::Equal),
@@ -89,10 +91,14 @@ impl JsonPath {
                 letter => return Err(unrecognized(letter)),
             };
         }
-        if steps.iter().filter(|step| **step == Step::Below).count() > BELOW_MAX {
+        let path = JsonPath(steps);
+        if path.descents() > BELOW_MAX {
             return Err(format!("more than {BELOW_MAX} recursive descents"));
         }
-        Ok(JsonPath(steps))
+        if path.branches() > BRANCHES_MAX {
+            return Err(format!("its unions have more than {BRANCHES_MAX} combinations"));
+        }
+        Ok(path)
     }
 
     /// The values at this path, in order. Missing fields and items produce no values.
@@ -108,6 +114,24 @@ impl JsonPath {
         let mut fault = None;
         let found = self.follow(&[object], &mut fault);
         fault.map_or(Ok(found), Err)
+    }
+
+    /// The number of recursive descents that can be in progress at once. Those of a filter run within the others.
+    fn descents(&self) -> usize {
+        let in_filters = self.0.iter().filter_map(|step| match step {
+            Step::Where { path, .. } => Some(path.descents()),
+            _ => None,
+        });
+        self.0.iter().filter(|step| **step == Step::Below).count() + in_filters.max().unwrap_or(0)
+    }
+
+    fn branches(&self) -> usize {
+        let of_step = |step: &Step| match step {
+            Step::Several(paths) => paths.iter().map(JsonPath::branches).sum(),
+            Step::Where { path, .. } => path.branches(),
+            _ => 1,
+        };
+        self.0.iter().map(of_step).fold(1, usize::saturating_mul)
     }
 
     fn follow<'a>(&self, from: &[&'a Value], fault: &mut Option<String>) -> Vec<&'a Value> {
@@ -397,5 +421,13 @@ mod tests {
         }
         let nested = format!(".a{}@.b{}", "[?(@".repeat(20_000), ")]".repeat(20_000));
         assert!(JsonPath::parse(&nested).is_err(), "a filter within a filter, without end");
+    }
+
+    #[test]
+    fn paths_whose_results_multiply_are_rejected() {
+        assert!(JsonPath::parse(&"['@','@']".repeat(8)).is_ok());
+        assert!(JsonPath::parse(&"['@','@']".repeat(80)).is_err_and(|why| why.contains("256 combinations")));
+        assert!(JsonPath::parse("..a[?(@..b)][?(@..c)]").is_ok());
+        assert!(JsonPath::parse("..a[?(@..b[?(@..c)])]").is_err_and(|why| why.contains("recursive descents")));
     }
 }
