@@ -9,7 +9,7 @@ use functions::{call, is_true};
 use parse::{Command, Conditional, Defined, Node, Pipe, Term};
 use serde_json::Value;
 
-use super::{DEPTH_MAX, go_text};
+use super::{Budget, DEPTH_MAX, go_text};
 
 /// Maximum number of template calls per object, to stop exponential recursion.
 const CALLS_MAX: usize = 100_000;
@@ -18,7 +18,8 @@ const CALLS_MAX: usize = 100_000;
 pub fn render(template: &str, object: &Value) -> Result<String, String> {
     let (nodes, defined) = parse::template(template)?;
     let variables = vec![(String::new(), object.clone())];
-    let mut run = Run { defined: &defined, variables, depth: 0, calls: 0, out: String::new() };
+    let budget = Budget::new(template, object);
+    let mut run = Run { defined: &defined, variables, depth: 0, calls: 0, budget, out: String::new() };
     run.whole(&nodes, object)?;
     Ok(run.out)
 }
@@ -30,6 +31,7 @@ struct Run<'a> {
     /// Nesting depth of template calls.
     depth: usize,
     calls: usize,
+    budget: Budget,
     out: String,
 }
 
@@ -54,6 +56,7 @@ impl Run<'_> {
     }
 
     fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<Flow, String> {
+        self.budget.spend(0)?;
         let known = self.variables.len();
         let mut flow = Flow::On;
         for node in nodes {
@@ -68,13 +71,13 @@ impl Run<'_> {
 
     fn node(&mut self, node: &Node, dot: &Value) -> Result<Flow, String> {
         match node {
-            Node::Text(text) => self.out.push_str(text),
+            Node::Text(text) => self.print(text)?,
             Node::Print(pipe) => {
                 let shown = match self.pipe(pipe, dot)? {
                     Value::Null => "<no value>".to_owned(),
                     value => go_text(&value),
                 };
-                self.out.push_str(&shown);
+                self.print(&shown)?;
             }
             Node::Template(name, with) => {
                 let dot = with.as_ref().map_or(Ok(Value::Null), |pipe| self.pipe(pipe, dot))?;
@@ -136,6 +139,12 @@ impl Run<'_> {
         Ok(Flow::On)
     }
 
+    fn print(&mut self, text: &str) -> Result<(), String> {
+        self.budget.spend(text.len())?;
+        self.out.push_str(text);
+        Ok(())
+    }
+
     /// Executes a defined template. It sees only its own dot, and none of the caller's variables.
     fn template(&mut self, name: &str, dot: &Value) -> Result<(), String> {
         let nodes = self.defined.get(name).ok_or_else(|| format!("template {name:?} not defined"))?;
@@ -154,7 +163,7 @@ impl Run<'_> {
     fn pipe(&self, pipe: &Pipe, dot: &Value) -> Result<Value, String> {
         let mut last = None;
         for command in &pipe.0 {
-            last = Some(self.command(command, last, dot)?);
+            last = Some(self.counted(self.command(command, last, dot)?)?);
         }
         last.ok_or_else(|| "missing value for command".to_owned())
     }
@@ -163,7 +172,7 @@ impl Run<'_> {
     fn command(&self, command: &Command, piped: Option<Value>, dot: &Value) -> Result<Value, String> {
         let mut arguments = Vec::with_capacity(command.terms.len() + 1);
         for term in &command.terms {
-            arguments.push(self.term(term, dot)?);
+            arguments.push(self.counted(self.term(term, dot)?)?);
         }
         match &command.function {
             Some(name) => {
@@ -173,6 +182,12 @@ impl Run<'_> {
             None if arguments.len() == 1 && piped.is_none() => Ok(arguments.remove(0)),
             None => Err("can't give argument to non-function".to_owned()),
         }
+    }
+
+    /// Accounts for a value. Only strings can grow.
+    fn counted(&self, value: Value) -> Result<Value, String> {
+        self.budget.spend(value.as_str().map_or(0, str::len))?;
+        Ok(value)
     }
 
     fn term(&self, term: &Term, dot: &Value) -> Result<Value, String> {

@@ -3,7 +3,7 @@
 use phalanx_api::custom::JsonPath;
 use serde_json::Value;
 
-use super::{DEPTH_MAX, text, unquoted};
+use super::{Budget, DEPTH_MAX, text, unquoted};
 
 enum Piece {
     Text(String),
@@ -36,7 +36,7 @@ pub fn render(template: &str, object: &Value, as_json: bool) -> Result<String, S
     let pieces = pieces(template).map_err(|why| format!("error parsing jsonpath {template}, {why}"))?;
     let mut out = String::new();
     let shown: fn(&[&Value]) -> String = if as_json { listed } else { joined };
-    match run(&pieces, object, object, 0, shown, &mut out) {
+    match run(&pieces, object, object, 0, shown, &Budget::new(template, object), &mut out) {
         Ok(_) => Ok(out),
         Err(why) => Err(format!("error executing jsonpath {template:?}: Error executing template: {why}")),
     }
@@ -49,11 +49,13 @@ fn run<'p>(
     here: &Value,
     depth: usize,
     shown: fn(&[&Value]) -> String,
+    budget: &Budget,
     out: &mut String,
 ) -> Result<&'p [Piece], String> {
     let mut rest = pieces;
     while let Some((piece, behind)) = rest.split_first() {
         rest = behind;
+        let before = out.len();
         match piece {
             Piece::Text(text) => out.push_str(text),
             Piece::Find(path) => out.push_str(&shown(&path.find(root, here)?)),
@@ -62,13 +64,16 @@ fn run<'p>(
             }
             Piece::Range(path) => {
                 for value in path.find(root, here)? {
-                    run(behind, root, value, depth + 1, shown, out)?;
+                    budget.spend(0)?;
+                    run(behind, root, value, depth + 1, shown, budget, out)?;
                 }
                 rest = skip(behind)?;
+                continue;
             }
             Piece::End if depth == 0 => return Err("not in range, nothing to end".to_owned()),
             Piece::End => return Ok(rest),
         }
+        budget.spend(out.len() - before)?;
     }
     if depth == 0 { Ok(rest) } else { Err("unterminated range: there is no {end}".to_owned()) }
 }

@@ -1,13 +1,14 @@
 //! The output templates of `-o`: `jsonpath=`, `custom-columns=` and `go-template=`, and their `-file=` variants. The
 //! output matches kubectl's.
 //!
-//! Templates are arbitrary user input, so nesting is limited and unsupported constructs are reported by name.
+//! Templates are arbitrary user input, so nesting and work are limited, and unsupported constructs are reported by name.
 
 mod columns;
 mod go;
 mod json_path;
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
 pub use columns::parse as field_path;
 use serde_json::Value;
@@ -16,6 +17,28 @@ use crate::{CliError, input, text};
 
 /// Maximum nesting depth. Parsing and execution are recursive.
 const DEPTH_MAX: usize = 32;
+/// The work that any template may do, in bytes of text, and what it may do for each byte of the template and of the
+/// object's memory. That allows two nested ranges over a list, but not exponential growth.
+const WORK_BYTES_MIN: usize = 1 << 20;
+const WORK_PER_INPUT_BYTE: usize = 32;
+/// The cost of a step that produces no text.
+const STEP_BYTES: usize = 8;
+
+/// The work that a template may still do.
+struct Budget(Cell<usize>);
+
+impl Budget {
+    fn new(template: &str, object: &Value) -> Self {
+        Self(Cell::new(WORK_BYTES_MIN + WORK_PER_INPUT_BYTE * (template.len() + phalanx_yaml::memory(object))))
+    }
+
+    /// Accounts for one step that produces `bytes` of text.
+    fn spend(&self, bytes: usize) -> Result<(), String> {
+        let left = self.0.get().checked_sub(STEP_BYTES + bytes);
+        self.0.set(left.ok_or("it takes too many steps or produces too much text; nest fewer ranges")?);
+        Ok(())
+    }
+}
 
 /// Which language a template is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,5 +187,18 @@ mod tests {
     #[test]
     fn values_are_formatted_as_in_go() {
         assert_eq!(go_text(&json!({"b": [1, "x"], "a": null})), "map[a:<nil> b:[1 x]]");
+    }
+
+    #[test]
+    fn exponential_templates_are_stopped() {
+        let object = serde_json::json!({"a": 1, "b": 2});
+        let nested = |range: &str, end: &str| range.repeat(30) + &end.repeat(30);
+        for rendered in [
+            json_path::render(&nested("{range $.*}", "{end}"), &object, false),
+            go::render(&nested("{{range $}}", "{{end}}"), &object),
+            go::render(&format!("{{{{$a := 1}}}}{}", "{{$a = print $a $a}}".repeat(60)), &object),
+        ] {
+            assert!(rendered.is_err_and(|why| why.contains("too many steps")));
+        }
     }
 }
