@@ -2,9 +2,10 @@
 //!
 //! Numbers and booleans may be strings, because interpolation produces only strings.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -13,16 +14,31 @@ use crate::Error;
 const SECONDS: [(&str, f64); 7] =
     [("", 1.0), ("ns", 1e-9), ("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
 
-/// The warnings of a conversion, and the paths that it has read.
+/// The most memory that a conversion may fill with what it reads and copies. Variables, `include` and `extends` can
+/// each multiply a few lines beyond any machine's memory.
+const EXPANDED_BYTES_MAX: usize = 128 << 20;
+/// The least that reading a file counts, which allows some thousand reads.
+const FILE_BYTES_MIN: usize = 32 << 10;
+
+/// The warnings of a conversion, the paths that it has read, and how much it has expanded.
 pub(crate) struct Report {
     files: String,
     read: RefCell<BTreeSet<String>>,
     warnings: RefCell<Vec<String>>,
+    /// The same warnings, for finding duplicates.
+    warned: RefCell<BTreeSet<String>>,
+    expanded_bytes: Cell<usize>,
 }
 
 impl Report {
     pub fn new(files: String) -> Self {
-        Self { files, read: RefCell::default(), warnings: RefCell::default() }
+        Self {
+            files,
+            read: RefCell::default(),
+            warnings: RefCell::default(),
+            warned: RefCell::default(),
+            expanded_bytes: Cell::new(0),
+        }
     }
 
     pub fn root<'a>(&'a self, value: &'a Value) -> Key<'a> {
@@ -30,10 +46,28 @@ impl Report {
     }
 
     pub fn warn(&self, warning: String) {
-        let mut warnings = self.warnings.borrow_mut();
-        if !warnings.contains(&warning) {
-            warnings.push(warning);
+        if self.warned.borrow_mut().insert(warning.clone()) {
+            self.warnings.borrow_mut().push(warning);
         }
+    }
+
+    /// Counts bytes against [`EXPANDED_BYTES_MAX`].
+    pub fn expand(&self, bytes: usize) -> Result<(), String> {
+        self.expanded_bytes.set(self.expanded_bytes.get() + bytes);
+        if self.expanded_bytes.get() > EXPANDED_BYTES_MAX {
+            let most = EXPANDED_BYTES_MAX >> 20;
+            return Err(format!(
+                "the project expands to more than {most} MiB; check for variables, includes and files that are repeated"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Reads a text file, and counts it as expansion.
+    pub fn file(&self, path: &Path) -> Result<String, String> {
+        let text = phalanx_yaml::file(path).map_err(|error| error.to_string())?;
+        self.expand(text.len().max(FILE_BYTES_MIN))?;
+        Ok(text)
     }
 
     pub fn into_warnings(self) -> Vec<String> {

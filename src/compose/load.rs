@@ -1,8 +1,10 @@
 //! Turns the files of a project into one document: parses and interpolates each, resolves `include` and `extends`,
 //! and merges them.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use phalanx_yaml::memory;
 use serde_json::{Map, Value, json};
 
 use crate::key::Report;
@@ -115,9 +117,11 @@ impl Loader<'_> {
             if depth == CHAIN_MAX {
                 return Err(failed("the files include each other"));
             }
+            let inherited = self.variables.iter().map(|(name, value)| variables::memory(name, value)).sum();
+            self.report.expand(inherited).map_err(|why| failed(&why))?;
             let variables = with_files(self.variables, paths(&include["env_file"]), &own, self.report)?;
             for path in files {
-                let text = phalanx_yaml::file(&path).map_err(|e| failed(&format!("{}: {e}", path.display())))?;
+                let text = self.report.file(&path).map_err(|e| failed(&format!("{}: {e}", path.display())))?;
                 let loader = Loader { variables: &variables, report: self.report };
                 let mut part = loader.file(&path.display().to_string(), &text, &own, depth + 1)?;
                 members(&mut part, "services").for_each(|(_, service)| rebase_service(service, &own));
@@ -141,6 +145,7 @@ impl Loader<'_> {
         if !document.is_object() {
             return Err(Error::new(file, "not a Compose file: expected a map with `services`"));
         }
+        self.report.expand(memory(&document)).map_err(|why| Error::new(file, why))?;
         // `${PWD}/conf` is meant like `./conf`. After interpolation, it would look like a path on the node.
         for source in members(&mut document, "services").flat_map(|(_, service)| mount_sources(service)) {
             if ["${PWD}", "$PWD/", "$PWD:"].into_iter().any(|start| source.starts_with(start)) {
@@ -180,6 +185,7 @@ impl Loader<'_> {
     fn extended(&self, file: &str, of: &Value, name: &str, directory: &Path, depth: usize) -> Result<Value, Error> {
         let failed = |why: &str| Error::new(format!("{file}: services.{name}.extends"), why);
         let mut service = of["services"][name].clone();
+        self.report.expand(memory(&service)).map_err(|why| Error::new(format!("{file}: services.{name}"), why))?;
         let Some(extends) = service.as_object_mut().and_then(|keys| keys.remove("extends")) else { return Ok(service) };
         let parent = extends.get("service").unwrap_or(&extends).as_str().ok_or_else(|| failed("no service"))?;
         if depth == CHAIN_MAX {
@@ -193,7 +199,7 @@ impl Loader<'_> {
             None => resolve(file, of, directory)?,
             Some(path) => {
                 let (other, own) = (path.display().to_string(), path.parent().unwrap_or(directory));
-                let text = phalanx_yaml::file(&path).map_err(|error| failed(&format!("{other}: {error}")))?;
+                let text = self.report.file(&path).map_err(|error| failed(&format!("{other}: {error}")))?;
                 let mut base = resolve(&other, &self.document(&other, &text)?, own)?;
                 rebase_service(&mut base, own);
                 base
@@ -285,7 +291,8 @@ fn merge(base: &mut Value, over: Value, key: &str) {
             }
         }
         (Value::Array(base), Value::Array(over)) if !["command", "entrypoint", "test"].contains(&key) => {
-            base.retain(|item| !over.contains(item));
+            let repeated: HashSet<&Value> = over.iter().collect();
+            base.retain(|item| !repeated.contains(item));
             base.extend(over);
         }
         (_, Value::Null) if !["command", "entrypoint"].contains(&key) => {}

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use phalanx_yaml::memory;
 use serde_json::{Value, json};
 
 use crate::key::Key;
@@ -12,6 +13,8 @@ use crate::{Error, PROJECT, SERVICE, Variables, network, workload};
 
 /// The longest name. A label has 63 characters, and controllers append up to 11 to a workload's name.
 const NAME_MAX: usize = 52;
+/// The most services that a project may run. Several checks compare each with every other.
+const SERVICES_MAX: usize = 1000;
 
 pub(crate) struct Project<'a> {
     pub name: String,
@@ -67,16 +70,25 @@ pub(crate) fn objects<'a>(root: &Key<'a>, loaded: &'a Loaded, directory: &'a Pat
     }
     let mut mounts = Vec::new();
     for service in &project.services {
-        mounts.push(Mounts::of(&project, service)?);
+        let own = Mounts::of(&project, service)?;
+        count(service, own.copies.values())?;
+        mounts.push(own);
     }
     let claims: BTreeMap<&String, &Value> = mounts.iter().flat_map(|of| &of.claims).collect();
     let mut objects: Vec<Value> = claims.into_values().filter(|claim| !claim.is_null()).cloned().collect();
     objects.extend(network::services(&project)?);
     let groups = groups(&mounts);
     for ((service, mounts), group) in project.services.iter().zip(mounts).zip(groups) {
-        objects.extend(workload::objects(&project, service, mounts, group)?);
+        let own = workload::objects(&project, service, mounts, group)?;
+        count(service, own.iter())?;
+        objects.extend(own);
     }
     Ok(objects)
+}
+
+/// Counts a service's objects as expansion, because every service may copy the same files and variables.
+fn count<'a>(service: &Service, objects: impl Iterator<Item = &'a Value>) -> Result<(), Error> {
+    service.key.report().expand(objects.map(memory).sum()).map_err(|why| service.key.error(why))
 }
 
 /// For each service, the name of the group with which it must share a node. A volume stays on the node of its first
@@ -108,6 +120,9 @@ fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>
             key.skip();
             continue;
         }
+        if waiting.len() == SERVICES_MAX {
+            return Err(all.error(format!("more than {SERVICES_MAX} services; split the project")));
+        }
         let name = name(written);
         if let Some(other) = waiting.iter().find(|other| other.name == name) {
             return Err(key.error(format!("this and {} would both be named {name}; rename one", other.written)));
@@ -127,7 +142,8 @@ fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>
     }
     let mut ordered: Vec<Service> = Vec::new();
     while !waiting.is_empty() {
-        let is_placed = |on: &Dependency| ordered.iter().any(|service| service.written == on.service);
+        let placed: BTreeSet<&str> = ordered.iter().map(|service| service.written).collect();
+        let is_placed = |on: &Dependency| placed.contains(on.service.as_str());
         let (next, rest): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|of| of.dependencies.iter().all(is_placed));
         if next.is_empty() {
             let names: Vec<&str> = rest.iter().map(|service| service.written).collect();

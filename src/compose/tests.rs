@@ -269,3 +269,22 @@ fn a_dependency_is_judged_by_the_pods_of_its_current_template() {
     assert_eq!(completed.progress(&job, &[], 0), Progress::Met);
     assert!(!live::must_rerun(&job, converted.object("Job", "init")));
 }
+
+#[test]
+fn projects_that_multiply_a_few_lines_are_refused() {
+    let refused = |files: &[(&str, &str)], why: &str| {
+        let error = project(files).map(drop).unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    };
+    let (one, too_large) = ("services: {a: {image: a}}", "expands to more than 128 MiB");
+    refused(&[("compose.yaml", one), (".env", &format!("A=x\n{}", "A=$A$A\n".repeat(60)))], too_large);
+
+    let include = |file: &str| format!("include: [{}]", [file; 100].join(","));
+    refused(&[("compose.yaml", &include("a")), ("a", &include("b")), ("b", "{}")], too_large);
+
+    let services = |count: usize, keys: &str| (0..count).map(|n| format!("  s{n}: {keys}\n")).collect::<String>();
+    let base = format!("services:\n  base: {{image: a, command: [$A]}}\n{}", services(200, "{extends: base}"));
+    refused(&[("compose.yaml", &base), (".env", &format!("A=x\n{}", "A=$A$A\n".repeat(20)))], too_large);
+
+    refused(&[("compose.yaml", &format!("services:\n{}", services(1001, "{}")))], "more than 1000 services");
+}

@@ -7,14 +7,20 @@ use crate::{Error, Variables};
 
 /// The deepest nesting of `${A:-${B}}`. Deeper nesting is an error.
 const NESTING_MAX: usize = 32;
+/// The memory of a variable, apart from its name and value.
+const VARIABLE_BYTES: usize = 128;
 
 /// Returns a variable's value.
 pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Replaces the variables in a text. An unset one without a default is empty, with a warning.
 pub(crate) fn interpolate(mut text: &str, lookup: Lookup, report: &Report) -> Result<String, String> {
-    let plain = |name: &str| {
-        lookup(name).unwrap_or_else(|| {
+    let counted = |name: &str| {
+        let value = lookup(name);
+        report.expand(value.as_ref().map_or(0, String::len)).map(|()| value)
+    };
+    let plain = |name: &str, value: Option<String>| {
+        value.unwrap_or_else(|| {
             report.warn(format!("the variable {name} is not set, so it is empty; set it in the environment or .env"));
             String::new()
         })
@@ -24,18 +30,18 @@ pub(crate) fn interpolate(mut text: &str, lookup: Lookup, report: &Report) -> Re
         result += before;
         let Some(braced) = rest.strip_prefix('{') else {
             let (name, after) = split_name(rest);
-            result += &if name.is_empty() { "$".to_owned() } else { plain(name) };
+            result += &if name.is_empty() { "$".to_owned() } else { plain(name, counted(name)?) };
             text = if name.is_empty() { rest.strip_prefix('$').unwrap_or(rest) } else { after };
             continue;
         };
         let invalid = || "invalid ${...}: write ${NAME} or ${NAME:-default}, or $$ for a dollar sign".to_owned();
         let end = closing_brace(braced).ok_or_else(invalid)?;
         let (name, modifier) = split_name(&braced[..end]);
-        let value = lookup(name).filter(|value| !(modifier.starts_with(':') && value.is_empty()));
+        let value = counted(name)?.filter(|value| !(modifier.starts_with(':') && value.is_empty()));
         let inner = |text: &str| interpolate(text, lookup, report);
         result += &match (modifier.strip_prefix(':').unwrap_or(modifier).split_at_checked(1), value) {
             _ if name.is_empty() => return Err(invalid()),
-            _ if modifier.is_empty() => plain(name),
+            (_, value) if modifier.is_empty() => plain(name, value),
             (Some(("-" | "?", _)), Some(value)) => value,
             (Some(("-", word)), None) | (Some(("+", word)), Some(_)) => inner(word)?,
             (Some(("+", _)), None) => String::new(),
@@ -76,7 +82,7 @@ pub(crate) fn read(
     found: &mut Variables,
     report: &Report,
 ) -> Result<(), Error> {
-    let text = phalanx_yaml::file(path).map_err(|error| Error::new(path.display(), error))?;
+    let text = report.file(path).map_err(|error| Error::new(path.display(), error))?;
     let text = phalanx_yaml::plain(&text).replace("\r\n", "\n");
     let mut rest = text.trim_start();
     while !rest.is_empty() {
@@ -104,11 +110,17 @@ pub(crate) fn read(
                 }
                 Some((value, _)) => Some(expand(value.trim_start().split(" #").next().unwrap_or_default().trim())?),
             };
+            report.expand(memory(name, value.as_deref().unwrap_or_default())).map_err(|why| failed(&why))?;
             found.extend(value.map(|value| (name.to_owned(), value)));
         }
         rest = next.trim_start();
     }
     Ok(())
+}
+
+/// Estimates the memory of a variable.
+pub(crate) fn memory(name: &str, value: &str) -> usize {
+    VARIABLE_BYTES + name.len() + value.len()
 }
 
 /// Splits a text that starts with a quote into the quoted value, which may span lines, and the rest.
