@@ -2,18 +2,20 @@
 //!
 //! The `tar` crate parses the header fields. Extended headers are parsed here, because layers are untrusted: their size
 //! must be limited so that they cannot exhaust memory, and their values (such as file capabilities) may contain any
-//! byte. This module never accesses files. Called by `unpack`.
+//! byte. This module never accesses files. Called by `unpack` and `load`.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
 
 use tar::{EntryType, Header};
 
 use super::sparse::{Map, Records};
 
 /// The tar block size.
-const BLOCK_BYTES: u64 = 512;
+pub(super) const BLOCK_BYTES: u64 = 512;
 /// The maximum size of one extended header, as in Go's reader. Real names and attributes are shorter.
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
+/// The maximum size of all extended headers of one entry, whose attributes add up.
+const EXTENSIONS_BYTES_MAX: u64 = 4 * EXTENSION_BYTES_MAX;
 
 /// The metadata of one entry.
 #[derive(Debug)]
@@ -56,6 +58,8 @@ struct Extended {
     mtime: Option<(i64, u32)>,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     sparse: Records,
+    /// The size of the headers so far.
+    read_bytes: u64,
 }
 
 pub(super) fn invalid(why: impl Into<String>) -> io::Error {
@@ -89,9 +93,12 @@ impl<R: Read> Entries<R> {
             self.content = bytes;
             self.padding = (BLOCK_BYTES - bytes % BLOCK_BYTES) % BLOCK_BYTES;
             match kind {
-                EntryType::XHeader => extended.read_pax(&self.extension()?)?,
-                EntryType::GNULongName => extended.path = Some(c_string(self.extension()?)),
-                EntryType::GNULongLink => extended.link = Some(c_string(self.extension()?)),
+                EntryType::XHeader => {
+                    let records = self.extension(&mut extended.read_bytes)?;
+                    extended.read_pax(&records)?;
+                }
+                EntryType::GNULongName => extended.path = Some(c_string(self.extension(&mut extended.read_bytes)?)),
+                EntryType::GNULongLink => extended.link = Some(c_string(self.extension(&mut extended.read_bytes)?)),
                 // Metadata about the whole archive, such as the commit that it was created from.
                 EntryType::XGlobalHeader => {}
                 _ => {
@@ -140,15 +147,33 @@ impl<R: Read> Entries<R> {
         }
     }
 
-    fn extension(&mut self) -> io::Result<Vec<u8>> {
+    fn extension(&mut self, read_bytes: &mut u64) -> io::Result<Vec<u8>> {
         if self.content > EXTENSION_BYTES_MAX {
             let bytes = self.content;
             return Err(invalid(format!("an extended header of {bytes} bytes, more than {EXTENSION_BYTES_MAX}")));
+        }
+        *read_bytes += self.content;
+        if *read_bytes > EXTENSIONS_BYTES_MAX {
+            return Err(invalid(format!("an entry has more than {EXTENSIONS_BYTES_MAX} bytes of extended headers")));
         }
         let mut all = vec![];
         self.content().read_to_end(&mut all)?;
         Ok(all)
     }
+}
+
+impl<R: Read + Seek> Entries<R> {
+    /// Skips the content of the current entry without reading it, and returns its offset and length.
+    pub(super) fn locate(&mut self) -> io::Result<(u64, u64)> {
+        let (offset, bytes) = (self.from.stream_position()?, std::mem::take(&mut self.content));
+        self.from.seek(SeekFrom::Start(offset.saturating_add(bytes)))?;
+        Ok((offset, bytes))
+    }
+}
+
+/// Whether these bytes start with a tar header.
+pub(super) fn is_archive(begin: impl Read) -> bool {
+    matches!(Entries::new(begin).header(), Ok(Some(_)))
 }
 
 /// See [`Entries::content`].
@@ -352,5 +377,13 @@ mod tests {
         refused(&whole[..100], "ends within a header");
         whole[0] ^= 1;
         refused(&whole, "checksum");
+    }
+
+    #[test]
+    fn extended_headers_of_one_entry_are_limited_together() {
+        let records = pax(&[("SCHILY.xattr.user.a", &[b'a'; 1_000_000])]);
+        let tar = archive(&[(EntryType::XHeader, "x", &records[..]); 5]);
+        let error = Entries::new(&tar[..]).next().expect_err("5 MB");
+        assert!(error.to_string().contains("bytes of extended headers"), "{error}");
     }
 }

@@ -5,14 +5,18 @@
 //! incomplete image gets no name, and its imported blobs are removed again. Called by the `phalanx image` command.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::{Descriptor, Digest, ImageIndex, ImageManifest, ImageManifestBuilder, MediaType, OciLayout};
 use phalanx_sys::errors::Cause;
 use serde::Deserialize;
+use tar::EntryType;
 
+use super::archive::{self, BLOCK_BYTES, Entries};
 use super::peers::Held;
 use super::platform::{self, is_index};
 use super::store::{Locked, PIECE_BYTES};
@@ -20,6 +24,9 @@ use super::{DOCUMENT_BYTES_MAX, Hash, ImageError, ImageStore, Use, digest_of, fu
 
 /// The maximum number of links to follow to an archive entry.
 const LINKS_MAX: usize = 8;
+/// The maximum number of files in an archive, and the maximum length of their names. Both are kept in memory.
+const FILES_MAX: usize = 1 << 18;
+const NAMES_BYTES_MAX: usize = 64 << 20;
 
 /// An image that has been loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,9 +145,14 @@ impl Source {
         if !metadata.is_file() || type_of(&mut file).map_err(ImageError::io(path))? != MediaType::ImageLayer {
             // Use a plain temporary file, because entries are read in random order.
             let mut plain = tempfile::tempfile_in(store.incoming()).map_err(ImageError::io(path))?;
-            packing::unpacked(file)
-                .and_then(|mut packed| io::copy(&mut packed, &mut plain))
-                .map_err(|e| ImageError::damaged(path.display(), e))?;
+            let damaged = |error: io::Error| ImageError::damaged(path.display(), error);
+            let (mut content, mut begin) = (packing::unpacked(file).map_err(damaged)?, vec![]);
+            content.by_ref().take(BLOCK_BYTES).read_to_end(&mut begin).map_err(damaged)?;
+            // Do not fill the disk with something else, which may be endless.
+            if !archive::is_archive(&begin[..]) {
+                return Err(ImageError::Unknown(path.to_owned()));
+            }
+            io::copy(&mut begin.as_slice().chain(content), &mut plain).map_err(damaged)?;
             plain.rewind().map_err(ImageError::io(path))?;
             file = plain;
         }
@@ -256,15 +268,21 @@ impl Source {
         }
         // An image with several names has one entry per name, and a name may have one entry per platform.
         let mut named: Vec<(&Descriptor, Vec<String>)> = vec![];
-        for (manifest, name) in listed.iter().cloned() {
-            let best = platform::best(listed.iter().filter(|other| other.1 == name).map(|other| other.0));
-            if manifest.platform().is_some() && best.is_some_and(|best| best.platform() != manifest.platform()) {
+        let mut best: HashMap<&Option<String>, Option<&Descriptor>> = HashMap::new();
+        for (manifest, name) in &listed {
+            let so_far = best.entry(name).or_default();
+            *so_far = platform::best(so_far.take().into_iter().chain([*manifest]));
+        }
+        let mut places: HashMap<&Digest, usize> = HashMap::new();
+        for &(manifest, ref name) in &listed {
+            if manifest.platform().is_some() && best[&name].is_some_and(|best| best.platform() != manifest.platform()) {
                 continue;
             }
-            match named.iter_mut().find(|(known, _)| known.digest() == manifest.digest()) {
-                Some((_, names)) => names.extend(name),
-                None => named.push((manifest, name.into_iter().collect())),
+            let place = *places.entry(manifest.digest()).or_insert(named.len());
+            if place == named.len() {
+                named.push((manifest, vec![]));
             }
+            named[place].1.extend(name.clone());
         }
         if let Some(name) = name {
             let count = named.len();
@@ -464,36 +482,31 @@ fn joined(path: &Path) -> String {
 
 /// Indexes the files of an archive. As in tar itself, the last entry with a given name wins.
 fn entries(file: &File) -> io::Result<HashMap<String, Entry>> {
-    let mut archive = tar::Archive::new(BufReader::new(file));
-    let mut entries = HashMap::new();
-    for entry in archive.entries_with_seek()? {
-        let entry = entry?;
-        let path = entry.path()?.into_owned();
-        let kind = entry.header().entry_type();
-        let found = if kind.is_file() || kind.is_contiguous() {
-            Entry::File { offset: entry.raw_file_position(), bytes: entry.size() }
-        } else if let Some(to) = entry.link_name()?
-            && (kind.is_symlink() || kind.is_hard_link())
-        {
+    let mut archive = Entries::new(BufReader::new(file));
+    let (mut entries, mut names_bytes) = (HashMap::new(), 0);
+    while let Some(entry) = archive.next()? {
+        names_bytes += entry.path.len() + entry.link.len();
+        if entries.len() == FILES_MAX || names_bytes > NAMES_BYTES_MAX {
+            let most = NAMES_BYTES_MAX >> 20;
+            return Err(archive::invalid(format!("it has more than {FILES_MAX} files, or {most} MiB of file names")));
+        }
+        let [path, to] = [&entry.path, &entry.link].map(|bytes| Path::new(OsStr::from_bytes(bytes)));
+        let (offset, bytes) = archive.locate()?;
+        let found = match entry.kind {
+            EntryType::Regular | EntryType::Continuous if entry.sparse.is_none() => Entry::File { offset, bytes },
+            EntryType::Link => Entry::Link(joined(to)),
             // A symbolic link is relative to its own directory.
-            let from = path.parent().filter(|_| kind.is_symlink()).unwrap_or(Path::new(""));
-            Entry::Link(joined(&from.join(to)))
-        } else {
-            continue;
+            EntryType::Symlink => Entry::Link(joined(&path.parent().unwrap_or(Path::new("")).join(to))),
+            _ => continue,
         };
-        entries.insert(joined(&path), found);
+        entries.insert(joined(path), found);
     }
     Ok(entries)
 }
 
 /// Whether a file starts like a tar archive.
 fn is_archive(mut file: &File) -> bool {
-    if file.rewind().is_err() {
-        return false;
-    }
-    let mut archive = tar::Archive::new(file);
-    let first = archive.entries().map(|mut entries| entries.next().is_some_and(|entry| entry.is_ok()));
-    first.unwrap_or(false)
+    file.rewind().is_ok() && archive::is_archive(file)
 }
 
 #[cfg(test)]

@@ -331,3 +331,15 @@ fn entry_names_are_normalized() {
         assert_eq!(joined(Path::new(name)), called);
     }
 }
+
+#[test]
+fn endless_input_and_oversized_names_are_refused_without_reading_them() {
+    let fixture = Fixture::new();
+    fixture.refuses("/dev/zero", "is neither an OCI layout nor a `docker save` archive");
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(EntryType::GNULongName);
+    header.set_size(1 << 30);
+    header.set_cksum();
+    fs::write(fixture.path("long.tar"), header.as_bytes()).expect("writable");
+    fixture.refuses("long.tar", "an extended header of 1073741824 bytes");
+}
