@@ -14,6 +14,9 @@ use super::ImageError;
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+/// The most that a zstd frame may make the decoder keep in memory. The format allows terabytes, and the decoder does
+/// not check a stream's first frame. `zstd --long` uses 128 MiB.
+const WINDOW_BYTES_MAX: u64 = 512 << 20;
 
 /// Rejects media types that are not readable layers. Docker's types are accepted, and so are non-distributable layers,
 /// which registries usually serve like any other.
@@ -75,7 +78,14 @@ impl<R: BufRead> Read for Zstd<R> {
                 if self.from.fill_buf()?.is_empty() {
                     return Ok(0);
                 }
-                match self.frame.reset(&mut self.from) {
+                // No frame is shorter.
+                let mut head = [0; 6];
+                self.from.read_exact(&mut head)?;
+                match self.frame.reset(head.as_slice().chain(&mut self.from)) {
+                    Ok(()) if window_bytes(head, self.frame.content_size()) > WINDOW_BYTES_MAX => {
+                        let why = format!("its zstd window is larger than {} MiB", WINDOW_BYTES_MAX >> 20);
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+                    }
                     Ok(()) => self.within = true,
                     Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
                         length, ..
@@ -100,6 +110,13 @@ impl<R: BufRead> Read for Zstd<R> {
             }
         }
     }
+}
+
+/// The window size of a frame that starts with these bytes (RFC 8878, 3.1.1.1.2).
+fn window_bytes([.., flags, window]: [u8; 6], content_bytes: u64) -> u64 {
+    const SINGLE_SEGMENT: u8 = 0x20;
+    let base = 1_u64 << (10 + (window >> 3));
+    if flags & SINGLE_SEGMENT == 0 { base + base / 8 * u64::from(window & 7) } else { content_bytes }
 }
 
 #[cfg(test)]
@@ -136,5 +153,13 @@ mod tests {
         assert!(read(zstd.clone()).is_err());
         zstd.truncate(zstd.len() / 2);
         assert!(read(zstd).is_err());
+    }
+
+    #[test]
+    fn a_zstd_frame_with_a_huge_window_is_refused() {
+        // The last block, which repeats `a` twice.
+        let frame = |window_log: u8| [&ZSTD[..], &[0, (window_log - 10) << 3], &[0x13, 0, 0, b'a']].concat();
+        assert_eq!(read(frame(27)).expect("as from `zstd --long`"), b"aa");
+        assert!(read(frame(34)).is_err_and(|error| error.to_string().contains("larger than 512 MiB")));
     }
 }
