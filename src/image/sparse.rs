@@ -135,12 +135,13 @@ impl Map {
 
     /// Writes each segment at its offset and returns the number of bytes written.
     pub(super) fn write(&self, content: &mut impl Read, file: &mut File) -> io::Result<u64> {
+        // First, so that an impossible size is reported as such, and not as a failed seek.
+        file.set_len(self.bytes)?;
         let mut written = 0;
         for (from, bytes) in &self.pieces {
             file.seek(SeekFrom::Start(*from))?;
             written += io::copy(&mut content.take(*bytes), file)?;
         }
-        file.set_len(self.bytes)?;
         Ok(written)
     }
 }

@@ -36,6 +36,8 @@ const LINKS_MAX: usize = 40;
 /// The maximum number of omitted directories to record. Any further ones keep the default owner and mode.
 const IMPLIED_MAX: usize = 16_384;
 const IMPLIED_PATH_BYTES_MAX: usize = 1_024;
+/// The maximum length of the paths of all directories, which stay in memory until the layer is complete.
+const DIRECTORY_PATHS_BYTES_MAX: usize = 256 << 20;
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
@@ -116,6 +118,8 @@ struct Tree<'a> {
     /// The parent directory of the previous entry, cached because most entries share it.
     last: Option<(PathBuf, OwnedFd)>,
     directories: BTreeMap<PathBuf, Finish>,
+    /// How many more bytes of paths `directories` may take.
+    room_bytes: usize,
     implied: BTreeSet<PathBuf>,
 }
 
@@ -123,7 +127,16 @@ impl<'a> Tree<'a> {
     fn new(at: &'a Path) -> io::Result<Self> {
         let root = fs::open(at, DIRECTORY, Mode::empty())?;
         let owners = nix::unistd::geteuid().is_root() && phalanx_sys::ids() > 1;
-        Ok(Self { root, at, owners, bytes: 0, last: None, directories: BTreeMap::new(), implied: BTreeSet::new() })
+        Ok(Self {
+            root,
+            at,
+            owners,
+            bytes: 0,
+            last: None,
+            directories: BTreeMap::new(),
+            room_bytes: DIRECTORY_PATHS_BYTES_MAX,
+            implied: BTreeSet::new(),
+        })
     }
 
     fn fill(&mut self, entries: &mut Entries<impl Read>) -> io::Result<()> {
@@ -319,6 +332,8 @@ impl<'a> Tree<'a> {
         }
         set_xattrs(&dir, entry)?;
         let mode = Mode::from_raw_mode(entry.mode & 0o7777);
+        let too_long = || refused(format!("its directories' paths exceed {} MiB", DIRECTORY_PATHS_BYTES_MAX >> 20));
+        self.room_bytes = self.room_bytes.checked_sub(path.as_os_str().len()).ok_or_else(too_long)?;
         self.implied.remove(path);
         self.directories.insert(path.to_owned(), Finish { mode, times: times(entry) });
         Ok(())

@@ -474,3 +474,12 @@ fn sparse_files_stay_sparse() {
         assert!(files::metadata(&path).expect(name).blocks() * 512 < 1 << 20, "{name} has no holes");
     }
 }
+
+#[test]
+fn the_paths_of_directories_are_limited_together() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let layer = Layer::new().dir("first").dir("second").0.into_inner().expect("memory");
+    let mut tree = Tree { room_bytes: 10, ..Tree::new(dir.path()).expect("opens") };
+    let error = tree.fill(&mut Entries::new(&layer[..])).expect_err("11 bytes");
+    assert!(error.to_string().contains("paths exceed"), "{error}");
+}
