@@ -16,6 +16,8 @@ use crate::ImageError;
 
 /// The maximum size of a package list.
 const LIST_BYTES_MAX: u64 = 256 << 20;
+/// The maximum size of `os-release`, from which every package gets a copy of its distribution's name.
+const RELEASE_BYTES_MAX: u64 = 16 << 10;
 
 /// The packages found in an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,42 +56,27 @@ pub fn read(layers: &[PathBuf]) -> Result<Contents, ImageError> {
                 return Ok(());
             }
             "os-release" if parent == Path::new("etc") || (parent == Path::new("usr/lib") && release.is_empty()) => {
-                release = text(&bytes(path)?);
+                release = text(&bytes(path, RELEASE_BYTES_MAX)?);
                 return Ok(());
             }
             _ => return Ok(()),
         };
-        lists.push((list, at.to_owned(), bytes(path)?));
+        lists.push((list, at.display().to_string(), path.to_owned()));
         Ok(())
     })?;
     let distribution = ecosystem(&release);
     let mut packages = vec![];
-    for (list, at, bytes) in lists {
-        let at = at.display().to_string();
-        match list {
-            List::Dpkg => packages.extend(dpkg(&text(&bytes), &distribution, &at)),
-            List::Apk => packages.extend(apk(&text(&bytes), &distribution, &at)),
-            List::Cargo => packages.extend(cargo(&text(&bytes), &at)),
-            List::Npm => packages.extend(npm(&text(&bytes), &at)?),
-            List::Rpm => {
-                let installed = rpm::installed(&bytes).map_err(|why| ImageError::damaged(&at, why))?;
-                packages.extend(installed.into_iter().map(|one| Package {
-                    kind: Kind::Rpm,
-                    name: one.name,
-                    version: one.version,
-                    source: one.source,
-                    ecosystem: distribution.clone(),
-                    path: at.clone(),
-                }));
-            }
-        }
+    // One list at a time is in memory, because a layer can hold any number of links to a large one.
+    for (list, at, path) in lists {
+        packages.extend(list.packages(&bytes(&path, LIST_BYTES_MAX)?, &distribution, &at)?);
     }
     packages.sort();
     packages.dedup();
     Ok(Contents { packages, unread })
 }
 
-enum List {
+/// The format of a package list.
+pub(super) enum List {
     Dpkg,
     Apk,
     Cargo,
@@ -97,22 +84,45 @@ enum List {
     Rpm,
 }
 
+impl List {
+    pub(super) fn packages(&self, bytes: &[u8], distribution: &str, at: &str) -> Result<Vec<Package>, ImageError> {
+        Ok(match self {
+            List::Dpkg => dpkg(&text(bytes), distribution, at),
+            List::Apk => apk(&text(bytes), distribution, at),
+            List::Cargo => cargo(&text(bytes), at),
+            List::Npm => npm(&text(bytes), at)?,
+            List::Rpm => {
+                let installed = rpm::installed(bytes).map_err(|why| ImageError::damaged(at, why))?;
+                let package = |one: rpm::Installed| Package {
+                    kind: Kind::Rpm,
+                    name: one.name,
+                    version: one.version,
+                    source: one.source,
+                    ecosystem: distribution.to_owned(),
+                    path: at.to_owned(),
+                };
+                installed.into_iter().map(package).collect()
+            }
+        })
+    }
+}
+
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn bytes(path: &Path) -> Result<Vec<u8>, ImageError> {
+fn bytes(path: &Path, most: u64) -> Result<Vec<u8>, ImageError> {
     let mut bytes = vec![];
     let file = File::open(path).map_err(ImageError::io(path))?;
-    file.take(LIST_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(ImageError::io(path))?;
-    match bytes.len() as u64 > LIST_BYTES_MAX {
-        true => Err(ImageError::damaged(path.display(), format!("more than {LIST_BYTES_MAX} bytes"))),
+    file.take(most + 1).read_to_end(&mut bytes).map_err(ImageError::io(path))?;
+    match bytes.len() as u64 > most {
+        true => Err(ImageError::damaged(path.display(), format!("more than {most} bytes"))),
         false => Ok(bytes),
     }
 }
 
 /// Returns the OSV ecosystem for an `os-release` file, or an empty string if OSV does not know the distribution.
-fn ecosystem(release: &str) -> String {
+pub(super) fn ecosystem(release: &str) -> String {
     let field = |name: &str| {
         let line = release.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         line.unwrap_or_default().trim().trim_matches(['"', '\'']).to_owned()
@@ -397,5 +407,12 @@ Package: bash\nStatus: hold ok installed\nVersion: 5.2\nDescription: a shell\n m
         }
         let release = "NAME=\"openEuler\"\nVERSION=\"24.03 (LTS-SP1)\"\nID=\"openEuler\"\nVERSION_ID=\"24.03\"\n";
         assert_eq!(ecosystem(release), "openEuler:24.03-LTS-SP1");
+    }
+
+    #[test]
+    fn an_oversized_os_release_is_refused() {
+        let dir = tempfile::tempdir().expect("a directory");
+        write(dir.path(), "etc/os-release", &format!("ID=ubuntu\nVERSION_ID={}", "1".repeat(20_000)));
+        assert!(read(&[dir.path().to_owned()]).is_err_and(|error| error.to_string().contains("more than 16384 bytes")));
     }
 }

@@ -103,7 +103,7 @@ pub(super) fn with_epoch(epoch: u64, version: &str) -> String {
     if epoch == 0 { version.to_owned() } else { format!("{epoch}:{version}") }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Header {
     name: String,
     epoch: u64,
@@ -124,29 +124,23 @@ impl Header {
         let size = usize::try_from(entries).ok().and_then(|entries| entries.checked_mul(ENTRY_BYTES));
         let index = size.and_then(|size| blob.get(HEADER_BYTES..)?.split_at_checked(size));
         let (index, content) = index.ok_or("a package's header is truncated")?;
-        let (mut header, mut version, mut release) = (Self::default(), String::new(), String::new());
-        for entry in index.chunks_exact(ENTRY_BYTES) {
-            let at = usize::try_from(number(entry, 8, 4, true)?)?;
-            let text = || {
-                let text = content.get(at..).ok_or("a package's header is truncated")?;
-                let end =
-                    text.iter().position(|byte| *byte == 0).ok_or("a package's header has an unterminated string")?;
-                Ok::<_, Cause>(String::from_utf8_lossy(&text[..end]).into_owned())
-            };
-            match number(entry, 0, 4, true)? {
-                NAME => header.name = text()?,
-                VERSION => version = text()?,
-                RELEASE => release = text()?,
-                EPOCH => header.epoch = number(content, at, 4, true)?,
-                SOURCE_RPM => header.source_rpm = text()?,
-                _ => {}
-            }
-        }
-        if header.name.is_empty() || version.is_empty() {
+        // Only the last entry with a tag is read, because any number of them may point to one long string.
+        let offset = |tag: u64| {
+            let entry = index.chunks_exact(ENTRY_BYTES).rfind(|entry| number(entry, 0, 4, true).ok() == Some(tag));
+            entry.map(|entry| Ok::<_, Cause>(usize::try_from(number(entry, 8, 4, true)?)?)).transpose()
+        };
+        let text = |tag: u64| {
+            let Some(at) = offset(tag)? else { return Ok(String::new()) };
+            let text = content.get(at..).ok_or("a package's header is truncated")?;
+            let end = text.iter().position(|byte| *byte == 0).ok_or("a package's header has an unterminated string")?;
+            Ok::<_, Cause>(String::from_utf8_lossy(&text[..end]).into_owned())
+        };
+        let (name, version) = (text(NAME)?, text(VERSION)?);
+        if name.is_empty() || version.is_empty() {
             return Err("a package has no name or no version".into());
         }
-        header.version = format!("{version}-{release}");
-        Ok(header)
+        let epoch = offset(EPOCH)?.map_or(Ok(0), |at| number(content, at, 4, true))?;
+        Ok(Self { name, epoch, version: format!("{version}-{}", text(RELEASE)?), source_rpm: text(SOURCE_RPM)? })
     }
 }
 
@@ -272,6 +266,22 @@ mod tests {
             assert!(installed(&database[..database.len() / 2]).is_err());
         }
         assert!(installed(b"").is_err_and(|why| why.to_string().contains("not an SQLite, ndb or Berkeley DB")));
+    }
+
+    #[test]
+    fn a_string_is_read_once_however_many_entries_point_to_it() {
+        let entry = |tag: u64| [tag as u32, 6, 0, 1].map(u32::to_be_bytes).concat();
+        let sizes = [50_001_u32, 0].map(u32::to_be_bytes).concat();
+        let blob = [sizes, entry(NAME).repeat(50_000), entry(VERSION), vec![b'a'; 1_000_000], vec![0]].concat();
+        assert_eq!(Header::parse(&blob).expect("a header").name.len(), 1_000_000);
+    }
+
+    #[test]
+    fn a_page_that_is_its_own_child_is_a_cycle() {
+        let mut database = [sqlite::MAGIC, &[2, 0], &[0; 494]].concat();
+        // An interior page, whose last child and whose two cells are page 1.
+        database[100..116].copy_from_slice(&[5, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 1, 0, 108, 0, 108]);
+        assert!(installed(&database).is_err_and(|why| why.to_string().contains("cycle")));
     }
 
     proptest! {

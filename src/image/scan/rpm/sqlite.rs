@@ -62,6 +62,9 @@ fn rows(bytes: &mut Bytes<'_>, size: (usize, usize), root: u64, see: &mut Visit<
                 _ => see(&content(bytes, size, page, from)?)?,
             }
         }
+        if ahead.len() > bytes.all.len() / size.0 {
+            return Err("it is truncated or contains a cycle".into());
+        }
     }
     Ok(())
 }
