@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use phalanx_api::validate::is_extended_resource;
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -132,9 +132,15 @@ const PADDED: u8 = 8;
 /// The default `SETTINGS_MAX_FRAME_SIZE`.
 const FRAME_BYTES_MAX: usize = 16_384;
 const HEADER_BYTES_MAX: usize = 0x7f + 0x7f;
+/// The most that a client may send, even if it ignores flow control. Then it is disconnected.
+const CONNECTION_BYTES_MAX: usize = 1 << 20;
 
 /// Serves a client until it disconnects. No `WINDOW_UPDATE` is sent, so a client may send at most 64 KiB.
-async fn answer(mut client: UnixStream, dir: &Path, registered: &mpsc::Sender<Registered>) -> io::Result<()> {
+pub(crate) async fn answer(
+    mut client: impl AsyncRead + AsyncWrite + Unpin,
+    dir: &Path,
+    registered: &mpsc::Sender<Registered>,
+) -> io::Result<()> {
     let mut preface = [0; 24];
     client.read_exact(&mut preface).await?;
     if preface != *PREFACE {
@@ -142,12 +148,14 @@ async fn answer(mut client: UnixStream, dir: &Path, registered: &mpsc::Sender<Re
     }
     client.write_all(&frame(SETTINGS, 0, 0, &[])).await?;
     let mut messages: HashMap<u32, Vec<u8>> = HashMap::new();
+    let mut received = 0;
     loop {
         let mut head = [0; 9];
         client.read_exact(&mut head).await?;
         let [high, middle, low, kind, flags, stream @ ..] = head;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        if length > FRAME_BYTES_MAX {
+        received += head.len() + length;
+        if length > FRAME_BYTES_MAX || received > CONNECTION_BYTES_MAX {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let mut body = vec![0; length];
@@ -290,5 +298,12 @@ pub(super) mod tests {
             _ = other_user => {}
             () = serve(dir.path(), user + 1, &listener, &sender, round) => panic!("the socket is there"),
         }
+    }
+
+    #[tokio::test]
+    async fn a_client_that_ignores_flow_control_is_disconnected() {
+        let sent = [PREFACE.to_vec(), frame(DATA, 0, 1, &[0; FRAME_BYTES_MAX]).repeat(100)].concat();
+        let (client, (sender, _registered)) = (tokio::io::join(&sent[..], tokio::io::sink()), mpsc::channel(1));
+        assert_eq!(answer(client, Path::new("/"), &sender).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 }
