@@ -16,8 +16,8 @@ use phalanx_store::{Consistency, KeyValue};
 const INSERTED_BYTES_MAX: usize = 48;
 
 impl Registry {
-    /// Whether a kind's objects are served as stored, apart from their `resourceVersion`. Custom resources are not,
-    /// because they may have been written in another version or under another schema.
+    /// Whether all objects of a kind are served as stored, apart from their `resourceVersion`. Custom resources are
+    /// checked one by one, because they may have been written in another version or under another schema.
     pub fn shows_as_stored(kind: &Kind) -> bool {
         kind.is_served_as_stored() && !Self::is_view(kind)
     }

@@ -66,6 +66,7 @@ pub struct KeyValue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
     /// Sees every write acknowledged before the read began, on whichever server (Raft's ReadIndex, Raft thesis 6.4).
+    /// A cluster's only server needs no round trip for that.
     Linearizable,
     /// Reads what this server has applied, without contacting others. May be stale.
     Local,

@@ -25,7 +25,8 @@ impl Inner {
 
     /// Whether this server is the only member, and has applied everything from earlier terms and memberships.
     ///
-    /// Raft's metrics may lag, but never by a voter: `members` promotes a learner only after they have shown it.
+    /// Raft's metrics may lag, but never by a voter: `members` promotes a learner only after they have shown it. A
+    /// restarted server is in office only in a new term (`enable_leader_restore`), so it has applied its whole log.
     fn leads_alone(&self) -> bool {
         let is_alone = {
             let metrics = self.raft.metrics();
