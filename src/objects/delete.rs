@@ -21,7 +21,7 @@ const IMMORTAL_NAMESPACES: &[&str] = &["default", "kube-system", "kube-public"];
 /// The page size of a deletecollection.
 const COLLECTION_PAGE: usize = 500;
 /// The number of concurrent deletions in a deletecollection.
-const COLLECTION_CONCURRENCY: usize = 64;
+pub(super) const COLLECTION_CONCURRENCY: usize = 64;
 /// Kubernetes' warning for a Job that is deleted without a propagation policy.
 const PODS_PRESERVED: &str = "child pods are preserved by default when jobs are deleted; set \
     propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";

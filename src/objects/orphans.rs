@@ -7,12 +7,13 @@ use std::collections::{BTreeSet, HashSet};
 
 use futures::StreamExt;
 
+use super::delete::COLLECTION_CONCURRENCY;
 use super::write::NamespaceState;
 use super::{DeleteOptions, ListOptions, Registry, codec};
 use phalanx_api::{Kind, Status, meta};
 use phalanx_store::{Consistency, RangeRequest};
 
-/// The number of concurrent deletions in a namespace. The store commits them together.
+/// The number of concurrent deletions in a namespace, unless they call a webhook. The store commits them together.
 const DELETIONS: usize = 256;
 
 impl Registry {
@@ -20,7 +21,7 @@ impl Registry {
     /// [`Registry::delete_collection`], it does not return them, so it need not decode a list.
     ///
     /// # Errors
-    /// The first error of a deletion. Objects that are already gone, or that a list would skip, are not errors.
+    /// The first error in order of names. Objects that are already gone, or that a list would skip, are not errors.
     pub async fn delete_all_in(&self, kind: &Kind, namespace: &str, options: &DeleteOptions) -> Result<(), Status> {
         let prefix = kind.storage_key(namespace, "");
         let stored = self.store.range(RangeRequest::prefix(&prefix), Consistency::Linearizable).await;
@@ -30,7 +31,11 @@ impl Registry {
             let deleted = self.delete(kind, Some(namespace), &kv.key[name_at..], options).await;
             deleted.err().filter(|status| status.http_code() != 404 && codec::legible(kind, &kv).is_some())
         });
-        let mut deletions = deletions.buffer_unordered(DELETIONS);
+        // Calls to a webhook are limited, and those of other requests would time out behind these.
+        let converts = kind.custom.as_ref().is_some_and(|custom| custom.conversion.is_some());
+        let calls_webhooks = converts || self.has_webhooks(kind).unwrap_or(true);
+        // In order, so that a quick rejection does not cancel the deletions before it.
+        let mut deletions = deletions.buffered(if calls_webhooks { COLLECTION_CONCURRENCY } else { DELETIONS });
         while let Some(refusal) = deletions.next().await {
             if let Some(status) = refusal {
                 return Err(status);

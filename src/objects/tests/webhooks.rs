@@ -1,14 +1,16 @@
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{Cluster, code, config_map, pod};
+use crate::delete::COLLECTION_CONCURRENCY;
 use crate::*;
 use phalanx_api::webhook::{Client, Target};
 use phalanx_api::{Kind, Patch, Status};
@@ -406,5 +408,44 @@ async fn field_managers_are_checked_in_the_version_they_applied() {
     let gone = apply(&v1, "one", Value::Null, false).await.unwrap().object;
     assert_eq!(gone["metadata"].get("managedFields"), None, "{gone}");
     assert!(gone["spec"]["size"].is_null(), "{gone}");
+    cluster.end().await;
+}
+
+/// A mock caller that counts concurrent calls. It fails at once for the object `last`, and allows others later.
+#[derive(Default)]
+struct Busy {
+    calls: AtomicUsize,
+    calls_max: AtomicUsize,
+}
+
+impl Caller for Busy {
+    fn call<'a>(&'a self, _: &'a Client, review: Bytes, _: Duration) -> BoxFuture<'a, Result<Bytes, String>> {
+        Box::pin(async move {
+            let request = serde_json::from_slice::<Value>(&review).unwrap()["request"].take();
+            if request["name"] == "last" {
+                return Err("connection refused".to_owned());
+            }
+            self.calls_max.fetch_max(self.calls.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            tokio::task::yield_now().await;
+            self.calls.fetch_sub(1, Ordering::SeqCst);
+            let response = json!({"allowed": true, "uid": request["uid"]});
+            let review = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
+            Ok(Bytes::from(review.to_string()))
+        })
+    }
+}
+
+#[tokio::test]
+async fn emptying_a_namespace_limits_webhook_calls_and_deletes_everything_before_a_rejection() {
+    let (mut cluster, busy) = (Cluster::start().await, Arc::new(Busy::default()));
+    cluster.registry = cluster.registry.clone().with_webhooks(Webhooks::new(busy.clone()));
+    let names = (0..2 * COLLECTION_CONCURRENCY).map(|number| format!("a{number}")).chain(["last".to_owned()]);
+    try_join_all(names.map(|name| cluster.create(config_map(&name, json!({}))))).await.unwrap();
+    hook(&cluster, VALIDATING, "busy", json!({})).await;
+    let kind = cluster.kind("configmap");
+    cluster.registry.delete_all_in(&kind, "default", &DeleteOptions::default()).await.unwrap_err();
+    assert!(busy.calls_max.load(Ordering::SeqCst) <= COLLECTION_CONCURRENCY);
+    let left = cluster.registry.list(&kind, Some("default"), &ListOptions::default()).await.unwrap().items;
+    assert_eq!(left.first().map(phalanx_api::meta::name), Some("last"));
     cluster.end().await;
 }
