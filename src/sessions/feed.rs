@@ -11,6 +11,7 @@
 //!
 //! Objects are sent as JSON, reduced to the fields that nodes use.
 
+use bytes::Bytes;
 use phalanx_transport::Remote;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,10 @@ pub(super) const FRAME_BYTES_MAX: usize = 4 << 20;
 pub(super) struct Hello {
     /// The revision that the agent already has. A server that is behind it does not serve the stream.
     pub revision: u64,
+    /// The checksum of the agent's objects, from its last [`Frame::Upto`]. A server that knows this state sends only
+    /// the changes since. Older versions omit and ignore it.
+    #[serde(default)]
+    pub checksum: Option<u64>,
 }
 
 /// One frame to the agent. The agent sends back the revisions that it has applied, as big-endian `u64`s.
@@ -46,7 +51,17 @@ pub(super) enum Frame<O> {
         revision: u64,
         /// The server has a leader. Without one, its data may be stale.
         led: bool,
+        /// Identifies the resulting state, see [`Hello::checksum`]. Older versions omit and ignore it.
+        #[serde(default)]
+        checksum: Option<u64>,
     },
+}
+
+impl<O: Serialize> Frame<O> {
+    pub fn encode(&self) -> Bytes {
+        // Strings and JSON values always encode.
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
 }
 
 /// Asks a server which of its subscribers have applied a revision. It answers when all have, or on timeout.
