@@ -72,7 +72,7 @@ struct Stand {
     written: Option<Standing>,
     /// The lease table has reported on the node in this term.
     is_heard: bool,
-    /// Notified of each write. One per node, because all nodes wait for theirs at the start of a term.
+    /// Notified of each write and report. One per node, because all nodes wait for theirs at the start of a term.
     writes: watch::Sender<()>,
 }
 
@@ -85,7 +85,7 @@ impl Standings {
 
     /// Records a report of the lease table. Call it exactly once for each loss.
     pub fn set(&self, node: &str, standing: Standing) {
-        {
+        let writes = {
             let mut nodes = self.0.nodes.lock();
             let stand = nodes.entry(node.to_owned()).or_default();
             (stand.is, stand.is_heard) = (Some(standing), true);
@@ -93,7 +93,10 @@ impl Standings {
                 // An earlier write must not admit a session, however short the loss was.
                 stand.written = None;
             }
-        }
+            stand.writes.clone()
+        };
+        // A node that is back before its absence was written needs no write, so its session must not wait for one.
+        writes.send_replace(());
         if standing == Standing::Lost {
             // Last, so that a waiter for this loss sees it.
             self.0.losses.send_modify(|losses| *losses += 1);
@@ -449,6 +452,19 @@ mod tests {
         let nodes = SupervisorSpec::new(nth, Strategy::OneForOne).child(node_child("n1", &deps));
         system.start(nodes).await.unwrap();
         standings
+    }
+
+    #[test]
+    fn a_session_opens_if_its_node_is_back_before_its_absence_was_written() {
+        use futures::FutureExt;
+
+        let standings = Standings::new([("n1".to_owned(), Standing::Held)]);
+        standings.wrote("n1", Standing::Held);
+        standings.set("n1", Standing::Away);
+        let mut held = Box::pin(standings.held("n1", 0));
+        assert!(held.as_mut().now_or_never().is_none());
+        standings.set("n1", Standing::Held);
+        assert!(held.now_or_never().is_some());
     }
 
     async fn written(standings: &Standings, standing: Standing) {
