@@ -185,6 +185,13 @@ impl Paths {
         self.peers.values().filter(differs).map(|peer| peer.member.name.clone()).collect()
     }
 
+    /// Probes the peers that have never answered at the initial rate again, because they may get a connection now.
+    pub fn retry_unheard(&mut self) {
+        for peer in self.peers.values_mut().filter(|peer| !peer.has_worked && peer.failures == 0) {
+            peer.unanswered = 0;
+        }
+    }
+
     pub fn routing(&self) -> Routing {
         let path = |peer: &Peer| Path { tunnel: peer.tunnel, probe_tunnel: peer.probes_tunnel(), mtu: peer.mtu.limit };
         let paths = self.peers.iter().map(|(number, peer)| (*number, path(peer))).collect();

@@ -116,6 +116,8 @@ pub async fn maintain(
                 if latest != adapted {
                     adapted = latest;
                     control.adapted(&adapted);
+                    driver.paths.retry_unheard();
+                    wake_at = Some(ticked_at + TICK);
                 }
                 continue;
             }

@@ -224,3 +224,15 @@ fn the_cost_is_bounded_in_a_large_cluster() {
     rounds_in(100..500);
     assert_eq!(rounds_in(500..2_500), 200 * 5);
 }
+
+#[test]
+fn peers_that_had_no_connection_are_probed_quickly_again() {
+    let (mut paths, mut now) = (node(0, 2, Overlay::Auto, BTreeMap::new()), Instant::now());
+    for _ in 0..UNANSWERED_MAX {
+        now += FAST;
+        assert_eq!(paths.rounds(now, &|_| None).len(), 1);
+    }
+    assert_eq!(paths.next_round(now), Some(now + SLOW));
+    paths.retry_unheard();
+    assert_eq!(paths.next_round(now), Some(now + FAST));
+}
