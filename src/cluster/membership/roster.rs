@@ -24,10 +24,10 @@ use phalanx_security::join::MemberRecord;
 
 /// The transport path of [`Hello`] and the other membership messages.
 pub const MEMBERSHIP_PATH: &str = "membership";
-/// The number of other agents that an agent of a large cluster dials at first. Even.
+/// The number of agents from the whole cluster that an agent of a large cluster dials at first. Even.
 const SAMPLE: usize = 16;
-/// An agent dials all members once the pod paths to this many of its sample have needed a change.
-const ADAPTED_MIN: usize = SAMPLE / 4;
+/// The number of agents with the nearest addresses that it also dials. Even.
+const SAMPLE_NEARBY: usize = 4;
 
 /// The last known members of the cluster.
 pub struct Roster {
@@ -187,12 +187,12 @@ impl Roster {
         }
     }
 
-    /// Takes the members to which the default pod path does not work. If much of the sample is among them, the paths to
+    /// Takes the members to which the default pod path does not work. If one of the sample is among them, the paths to
     /// the others need probing too, which takes a connection. Only the sample counts, or one faulty node that connects
     /// to all would make all do the same.
     pub(crate) fn note_adapted_paths(&self, names: &[String]) {
-        let adapted = sample(&self.me, &self.members.borrow()).iter().filter(|one| names.contains(&one.name)).count();
-        if adapted >= ADAPTED_MIN {
+        let is_sampled = sample(&self.me, &self.members.borrow()).iter().any(|one| names.contains(&one.name));
+        if is_sampled {
             self.connect_all();
         }
     }
@@ -229,16 +229,26 @@ impl Roster {
     }
 }
 
-/// Returns the [`SAMPLE`] agents next to `me` on a ring. Two agents choose each other, and a join affects only the
-/// samples next to it. Fibonacci hashing scatters the machines that joined together, which tend to share a network.
+/// Returns the agents that `me` dials at first, perhaps some twice. Two agents choose each other, and a join affects
+/// only a few samples.
 fn sample<'a>(me: &str, members: &'a [MemberRecord]) -> Vec<&'a MemberRecord> {
-    let mut ring: Vec<&MemberRecord> = members.iter().filter(|one| one.raft_id().is_none()).collect();
-    ring.sort_by_key(|one| one.index.wrapping_mul(0x9E37_79B9));
+    let mut scattered: Vec<&MemberRecord> = members.iter().filter(|one| one.raft_id().is_none()).collect();
+    // Pod traffic within a subnet takes another path than all the rest, so the sample must cover the agent's own.
+    let mut by_address = scattered.clone();
+    by_address.retain(|one| !one.transport.is_empty());
+    by_address.sort_by_cached_key(|one| one.transport.parse::<SocketAddr>().ok());
+    // Fibonacci hashing separates the machines that joined together, which tend to share a network.
+    scattered.sort_by_key(|one| one.index.wrapping_mul(0x9E37_79B9));
+    [around(me, scattered, SAMPLE), around(me, by_address, SAMPLE_NEARBY)].concat()
+}
+
+/// Returns the `count` members next to `me` on a ring.
+fn around<'a>(me: &str, mut ring: Vec<&'a MemberRecord>, count: usize) -> Vec<&'a MemberRecord> {
     let Some(at) = ring.iter().position(|one| one.name == me) else { return Vec::new() };
     ring.rotate_left(at);
     ring.remove(0);
-    if ring.len() > SAMPLE {
-        ring.drain(SAMPLE / 2..ring.len() - SAMPLE / 2);
+    if ring.len() > count {
+        ring.drain(count / 2..ring.len() - count / 2);
     }
     ring
 }
@@ -358,7 +368,19 @@ mod tests {
             assert_eq!(chosen.len(), SAMPLE);
             assert!(chosen.iter().all(|other| *other != me && sample(&other.name, &all).contains(&me)));
             let early = chosen.iter().filter(|other| other.index <= 100).count();
-            assert!((ADAPTED_MIN..=SAMPLE - ADAPTED_MIN).contains(&early), "{early} of one half");
+            assert!((SAMPLE / 4..=SAMPLE * 3 / 4).contains(&early), "{early} of one half");
+        }
+    }
+
+    #[test]
+    fn an_agent_samples_its_own_subnet_however_small_that_is() {
+        let placed = |n: u32| MemberRecord {
+            transport: format!("10.0.{}.{}:7443", n % 100, n / 100 + 1),
+            ..member(&format!("n{n}"), n, None)
+        };
+        let all: Vec<_> = (1..=200).map(placed).collect();
+        for me in &all {
+            assert!(sample(&me.name, &all).iter().any(|other| other.index % 100 == me.index % 100), "{}", me.name);
         }
     }
 
@@ -382,9 +404,8 @@ mod tests {
         let names = |of: &[&MemberRecord]| of.iter().map(|one| one.name.clone()).collect::<Vec<_>>();
         agent.connect(&far[0].name);
         agent.note_adapted_paths(&names(&far));
-        agent.note_adapted_paths(&names(&near[..ADAPTED_MIN - 1]));
         assert_eq!(agent.linked().len(), 3 + SAMPLE + 1);
-        agent.note_adapted_paths(&names(&near[..ADAPTED_MIN]));
+        agent.note_adapted_paths(&names(&near[..1]));
         assert_eq!(agent.linked().len(), 199);
         n1.stop(true).await;
     }
