@@ -26,10 +26,12 @@ use phalanx_network::objects::{Change, Object, ObjectKey};
 const OPEN_MS: u64 = 1_000;
 /// How long a server may lack a leader that other servers have, in milliseconds. Longer than any election.
 const LEADERLESS_MS: u64 = 1_000;
-/// The capacity of the agent's event queue. When it is full, the server waits, and later sends only the latest versions.
+/// The capacity of the agent's event queue. When it is full, the server waits, and then sends only the last versions.
 const QUEUE_EVENTS: usize = 256;
 /// The network latency allowed on top of a request's own timeout, in milliseconds.
 const LATENCY_MS: u64 = 200;
+/// How an encoded [`Frame::Applied`] begins.
+const APPLIED_PREFIX: &[u8] = br#"{"applied":"#;
 
 /// Opens feeds.
 pub struct FeedClient {
@@ -39,6 +41,7 @@ pub struct FeedClient {
     tries: AtomicUsize,
     /// Where the last stream ended, if the agent has received all of its events.
     ended_at: Arc<Mutex<Option<Position>>>,
+    skips_objects: bool,
 }
 
 /// A state from which a stream can be resumed.
@@ -55,7 +58,13 @@ impl FeedClient {
         lease: watch::Receiver<LeaseStatus>,
         servers: watch::Receiver<Vec<String>>,
     ) -> Self {
-        Self { transport, lease, servers, tries: AtomicUsize::new(0), ended_at: Arc::default() }
+        Self { transport, lease, servers, tries: AtomicUsize::new(0), ended_at: Arc::default(), skips_objects: false }
+    }
+
+    /// Receives objects, but neither decodes nor delivers them. For simulating thousands of agents in one process.
+    #[must_use]
+    pub fn skipping_objects(self) -> Self {
+        Self { skips_objects: true, ..self }
     }
 
     /// Opens a stream from the next server. See [`phalanx_agent_api::ControlPlane::feed`].
@@ -77,10 +86,10 @@ impl FeedClient {
         let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
         let applied = watch::Sender::new(0);
         let (acks, lease, server) = (applied.subscribe(), self.lease.clone(), (*server).clone());
-        let ended_at = self.ended_at.clone();
+        let (ended_at, skips_objects) = (self.ended_at.clone(), self.skips_objects);
         *ended_at.lock() = None;
         tokio::spawn(async move {
-            let ended = follow(&server, (send, recv), &events, acks, lease, &mut position).await;
+            let ended = follow(&server, (send, recv), &events, acks, lease, &mut position, skips_objects).await;
             tracing::debug!(server, error = ?ended.err(), "the feed ended");
             // Waits until the queue is empty. Fails if the agent has dropped it, perhaps with events in it.
             if events.reserve_many(QUEUE_EVENTS).await.is_ok() {
@@ -131,6 +140,7 @@ async fn follow(
     mut acks: watch::Receiver<u64>,
     lease: watch::Receiver<LeaseStatus>,
     position: &mut Option<Position>,
+    skips_objects: bool,
 ) -> std::io::Result<()> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
     let mut frames = FramedRead::new(recv, codec);
@@ -145,6 +155,7 @@ async fn follow(
         };
         let frame = tokio::select! {
             frame = frames.next() => match frame {
+                Some(Ok(frame)) if skips_objects && frame.starts_with(APPLIED_PREFIX) => continue,
                 Some(frame) => serde_json::from_slice::<Frame<Value>>(&frame?)?,
                 None => return Ok(()),
             },
@@ -209,6 +220,11 @@ async fn follow(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn object_frames_are_recognized_without_decoding() {
+        assert!(Frame::Applied { kind: "Service".to_owned(), object: 1 }.encode().starts_with(APPLIED_PREFIX));
+    }
 
     #[test]
     fn server_prefers_itself_and_agents_spread_over_servers() {
