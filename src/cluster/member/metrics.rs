@@ -66,7 +66,7 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
     member.figures.text() + &process_metrics()
 }
 
-/// Counts a node that the leader has declared lost or back.
+/// Counts a node that the leader has declared suspect, lost or back.
 pub(crate) fn note(metrics: &Metrics, event: &NodeEvent) {
     metrics.record(|| match event {
         NodeEvent::Lost { silent_ms, .. } => {
@@ -77,7 +77,10 @@ pub(crate) fn note(metrics: &Metrics, event: &NodeEvent) {
         NodeEvent::Back { .. } => {
             counter!(description: "Nodes that joined or returned", "phalanx_nodes_back_total").increment(1);
         }
-        NodeEvent::Leaving { .. } | NodeEvent::Away { .. } => {}
+        NodeEvent::Away { .. } => {
+            counter!(description: "Nodes that this server suspected", "phalanx_nodes_suspected_total").increment(1);
+        }
+        NodeEvent::Leaving { .. } => {}
     });
 }
 
