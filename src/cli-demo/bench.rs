@@ -1,4 +1,4 @@
-//! `phalanx bench`: the failover benchmark, and the dispatch to `api`, `schedule` and `takeover`.
+//! `phalanx bench`: the failover benchmark, and the dispatch to `api`, `scale`, `schedule` and `takeover`.
 //!
 //! `bench failover` runs three kinds of rounds in turn, each on a fully recovered cluster:
 //! - **node**: SIGKILL to a non-leader node and its containers, until all replicas are Ready elsewhere.
@@ -8,6 +8,7 @@
 
 pub mod api;
 mod results;
+pub mod scale;
 pub mod schedule;
 pub mod takeover;
 
@@ -75,6 +76,11 @@ pub enum BenchCommand {
   phalanx bench takeover --objects 20000 -o json
   TMPDIR=/mnt/disk phalanx bench takeover    Put the store on another disk")]
     Takeover(takeover::TakeoverArgs),
+    /// Start servers and thousands of light agents, and measure the leader's idle cost and failovers
+    #[command(after_help = "Examples:
+  phalanx bench scale
+  phalanx bench scale --nodes 1000 --pods 100000 --services 1000 -o json")]
+    Scale(scale::ScaleArgs),
 }
 
 /// Arguments of `phalanx bench failover`.
@@ -139,6 +145,7 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
         BenchCommand::Api(args) => return api::run(args, global).await,
         BenchCommand::Schedule(args) => return schedule::run(args, global).await,
         BenchCommand::Takeover(args) => return takeover::run(args, global).await,
+        BenchCommand::Scale(args) => return scale::run(args, global).await,
     };
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let dir = directory()?;

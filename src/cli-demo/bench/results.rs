@@ -14,20 +14,27 @@ pub struct Used {
 impl Used {
     /// Parses Prometheus' text format.
     pub fn parse(text: &str) -> Option<Used> {
-        let value = |name: &str| {
-            let mut values = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            values.next()?.split_whitespace().next()?.parse::<f64>().ok()
-        };
+        let value = |name: &str| metric(text, name);
         let (cpu_s, memory_bytes) = (value("process_cpu_seconds_total")?, value("process_resident_memory_bytes")?);
         Some(Used { cpu_s, memory_bytes })
     }
 
     /// Returns the usage of this process.
     pub fn here() -> Used {
-        let pid = std::process::id().cast_signed();
+        Used::of(std::process::id().cast_signed())
+    }
+
+    /// Returns the usage of a process on this machine.
+    pub fn of(pid: i32) -> Used {
         let cpu_ns = proc::stat(pid).map_or(0, |stat| stat.cpu_ticks * proc::NS_PER_TICK);
         Used { cpu_s: cpu_ns as f64 / 1e9, memory_bytes: proc::resident_bytes(pid) as f64 }
     }
+}
+
+/// Returns the value of a metric without labels from Prometheus' text format.
+pub fn metric(text: &str, name: &str) -> Option<f64> {
+    let mut values = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    values.next()?.split_whitespace().next()?.parse().ok()
 }
 
 pub fn per_second(count: usize, took: Duration) -> f64 {

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Membership;
-use super::list::{ChangesSince, MemberList};
+use super::list::MemberList;
+pub use super::list::{ChangesSince, checksum, patched};
 use crate::layout::{LayoutError, NodeDir};
 use phalanx_security::join::MemberRecord;
 
@@ -309,7 +310,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::membership::list::checksum;
     use crate::pki::renewal::tests::{World, eventually, token};
     use phalanx_security::TokenRole;
     use phalanx_store::Consistency;

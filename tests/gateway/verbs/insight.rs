@@ -49,6 +49,18 @@ async fn takeover_benchmark_runs_with_and_without_warm_cache() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
+#[tokio::test]
+async fn scale_benchmark_runs_all_steps_with_light_agents() {
+    let dir = tempfile::tempdir().unwrap();
+    let report = bench("scale --nodes 3 --pods 7 --services 2 --idle 1s --timeout 20s", dir.path()).await;
+    let steps = report["steps"].as_object().unwrap();
+    assert!(steps.len() == 7 && steps.values().all(|step| step["complete"] == true), "{report}");
+    for figure in ["bytes_per_s", "memory_mib"] {
+        assert!(steps["idle"]["leader"][figure].as_f64().is_some_and(|value| value > 0.0), "{report}");
+    }
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
 /// Runs `phalanx bench` with its files in `dir`, and returns the results.
 async fn bench(line: &str, dir: &std::path::Path) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));

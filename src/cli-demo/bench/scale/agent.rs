@@ -1,0 +1,384 @@
+//! A light agent: a real member as far as the servers can tell, without a runtime, a disk or a data plane.
+//!
+//! It joins with a token, and uses the product's transport, lease endpoint, session client and feed client. It reports
+//! each pod as Ready at once, and acknowledges the feed without decoding its objects. To fit thousands into a process,
+//! agents share its runtime and one copy of the member list, and connect only to the servers.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use parking_lot::Mutex;
+use phalanx_actors::Backoff;
+use phalanx_agent_api::{AssignmentEvent, ControlPlane, FeedEvent, PodReport, ReportOutcome, SourceKind};
+use phalanx_api::typed_of;
+use phalanx_cli_base::CliError;
+use phalanx_cli_ui::failover::NAMESPACE;
+use phalanx_cluster::membership::roster::{ChangesSince, Hello, MEMBERSHIP_PATH, checksum, patched};
+use phalanx_controllers::serviceaccounts::ROOT_CERTIFICATE;
+use phalanx_failover::endpoint::{LeaseEndpoint, LeaseStatus};
+use phalanx_failover::lease::{LeaseTimes, MESH_NODES_MAX};
+use phalanx_security::join::{JoinRequest, MemberRecord, join};
+use phalanx_security::{IssuedCertificate, JoinToken, NodeRequest, TokenRole, certificates};
+use phalanx_sessions::agent::feed::FeedClient;
+use phalanx_sessions::agent::session::RemoteControlPlane;
+use phalanx_transport::{Identity, Transport, TransportConfig};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::traffic::Traffic;
+use super::workload;
+
+// These times are those of a real agent.
+const HELLO_EVERY: Duration = Duration::from_secs(2);
+const HELLO_RETRY: Duration = Duration::from_millis(100);
+const VOLUMES_EVERY: Duration = Duration::from_secs(10);
+const STATUS_EVERY: Duration = Duration::from_secs(300);
+const WITHDRAWAL_MAX: Duration = Duration::from_secs(1);
+const RECONNECT: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(5));
+/// The maximum number of assignments that are handled together.
+const BATCH_EVENTS: usize = 64;
+
+/// What all agents share.
+pub struct Fleet {
+    pub traffic: Traffic,
+    servers: Vec<(String, SocketAddr)>,
+    server_names: watch::Sender<Vec<String>>,
+    /// The capacity of each node.
+    pods_max: usize,
+    /// For each application, the pods on live agents whose Ready status the leader has stored.
+    ready: Vec<AtomicUsize>,
+    /// The number of pod addresses handed out.
+    addresses: AtomicU32,
+    /// The member list that any agent has received last.
+    members: Mutex<Arc<Members>>,
+}
+
+#[derive(Default)]
+struct Members {
+    records: Vec<MemberRecord>,
+    checksum: String,
+}
+
+impl Fleet {
+    pub fn new(servers: Vec<(String, SocketAddr)>, apps: usize, pods_max: usize) -> Self {
+        Self {
+            traffic: Traffic::new(servers.iter().map(|(_, address)| *address)),
+            server_names: watch::Sender::new(servers.iter().map(|(name, _)| name.clone()).collect()),
+            servers,
+            pods_max,
+            ready: (0..apps).map(|_| AtomicUsize::new(0)).collect(),
+            addresses: AtomicU32::new(0),
+            members: Mutex::default(),
+        }
+    }
+
+    /// The number of Ready pods, without those beyond each application's `replicas`.
+    pub fn ready(&self, replicas: &[usize]) -> usize {
+        self.ready.iter().zip(replicas).map(|(ready, wanted)| ready.load(Relaxed).min(*wanted)).sum()
+    }
+
+    fn members(&self) -> Arc<Members> {
+        self.members.lock().clone()
+    }
+
+    fn learn(&self, records: Vec<MemberRecord>) {
+        *self.members.lock() = Arc::new(Members { checksum: checksum(&records), records });
+    }
+}
+
+/// A running agent. Dropping it stops it.
+pub struct Agent {
+    parts: Arc<Parts>,
+    task: AbortOnDropHandle<()>,
+}
+
+struct Parts {
+    fleet: Arc<Fleet>,
+    transport: Transport,
+    _leases: LeaseEndpoint,
+    lease: watch::Receiver<LeaseStatus>,
+    control: Arc<RemoteControlPlane>,
+    /// The term of the open session; 0 without one.
+    session_term: AtomicU64,
+    has_feed: AtomicBool,
+    pods: AtomicUsize,
+}
+
+impl Agent {
+    /// Joins the cluster and starts the agent. A failed join can be repeated with the same key.
+    pub async fn join(fleet: &Arc<Fleet>, token: &JoinToken, name: &str, key_pem: &str) -> Result<Self, CliError> {
+        let key = NodeRequest::with_key(key_pem).map_err(CliError::new)?;
+        let request = JoinRequest {
+            token_id: token.id.clone(),
+            token_secret: token.secret.clone(),
+            node: name.to_owned(),
+            role: TokenRole::Agent,
+            csr_pem: key.csr_pem().map_err(CliError::new)?,
+            addresses: Vec::new(),
+            clock_s: Timestamp::now().as_second(),
+        };
+        let joined = join(token, &request).await.map_err(CliError::new)?;
+        let own = key.accept(IssuedCertificate { chain_pem: joined.chain_pem });
+        let identity =
+            Identity { cert_chain: own.chain().map_err(CliError::new)?, key: own.key().map_err(CliError::new)? };
+        let trust = certificates(&joined.ca_pem).map_err(CliError::new)?;
+        let mut config =
+            TransportConfig::new(joined.cluster, name, 1, (Ipv4Addr::LOCALHOST, 0).into(), identity, trust);
+        config.driver = Some(Handle::current());
+        config.network = Arc::new(fleet.traffic.clone());
+        let transport = Transport::start(config).map_err(CliError::new)?;
+        for (server, address) in &fleet.servers {
+            transport.set_peer(server, *address);
+        }
+        let servers = fleet.server_names.subscribe();
+        let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), servers.clone(), None);
+        let parts = Arc::new(Parts {
+            fleet: fleet.clone(),
+            control: RemoteControlPlane::new(transport.clone(), leases.status(), servers),
+            transport,
+            lease: leases.status(),
+            _leases: leases,
+            session_term: AtomicU64::new(0),
+            has_feed: AtomicBool::new(false),
+            pods: AtomicUsize::new(0),
+        });
+        let task = AbortOnDropHandle::new(tokio::spawn(parts.clone().run(joined.member.index)));
+        Ok(Self { parts, task })
+    }
+
+    pub fn lease(&self) -> LeaseStatus {
+        self.parts.lease.borrow().clone()
+    }
+
+    /// Whether it holds its lease, and has a session with the leader of `term` or a later one.
+    pub fn has_session(&self, term: u64) -> bool {
+        self.parts.session_term.load(Relaxed) >= term.max(1) && !self.parts.lease.borrow().fenced
+    }
+
+    /// Whether it holds its lease, and has a session and the feed.
+    pub fn is_connected(&self) -> bool {
+        self.has_session(0) && self.parts.has_feed.load(Relaxed)
+    }
+
+    pub fn pods(&self) -> usize {
+        self.parts.pods.load(Relaxed)
+    }
+
+    pub fn control(&self) -> Arc<RemoteControlPlane> {
+        self.parts.control.clone()
+    }
+
+    /// Stops without sending another packet. Its pods no longer count as Ready when this returns.
+    pub async fn kill(mut self) {
+        self.parts.transport.abort();
+        self.task.abort();
+        let _ = (&mut self.task).await;
+    }
+}
+
+impl Parts {
+    async fn run(self: Arc<Self>, index: u32) {
+        tokio::select! {
+            never = self.greet(index) => match never {},
+            never = self.keep_session() => match never {},
+            never = self.follow_feed() => match never {},
+            never = self.poll_volumes() => match never {},
+            never = self.report_status() => match never {},
+        }
+    }
+
+    /// Reports its address to the leader, and polls the member list.
+    async fn greet(&self, index: u32) -> Infallible {
+        let mut is_answered = false;
+        loop {
+            let leader = self.lease.borrow().leader.clone();
+            is_answered = match leader {
+                Some((leader, _)) => {
+                    (is_answered && self.poll_changes(&leader).await) || self.hello(&leader, index).await
+                }
+                None => false,
+            };
+            sleep(if is_answered { HELLO_EVERY } else { HELLO_RETRY }).await;
+        }
+    }
+
+    /// In a large cluster, asks only for changes of the member list. Returns whether the leader has answered.
+    async fn poll_changes(&self, leader: &str) -> bool {
+        let known = self.fleet.members();
+        if known.records.len() <= MESH_NODES_MAX {
+            return false;
+        }
+        let question = ChangesSince(known.checksum.clone());
+        let answer = self.transport.ask(leader, MEMBERSHIP_PATH, &question, HELLO_EVERY).await;
+        let Ok(Some(difference)) = answer else { return false };
+        // Another agent may have applied it already.
+        if !difference.is_empty() && Arc::ptr_eq(&known, &self.fleet.members()) {
+            self.fleet.learn(patched(&known.records, difference));
+        }
+        true
+    }
+
+    /// Returns whether the leader has answered.
+    async fn hello(&self, leader: &str, index: u32) -> bool {
+        let (transport, knows) = (self.transport.local_addr().to_string(), Some(self.fleet.members().checksum.clone()));
+        let hello = Hello { transport, api: None, index: Some(index), knows };
+        let Ok(news) = self.transport.ask(leader, MEMBERSHIP_PATH, &hello, HELLO_EVERY).await else { return false };
+        if let Some(records) = news {
+            self.fleet.learn(records);
+        }
+        true
+    }
+
+    async fn keep_session(&self) -> Infallible {
+        let (mut running, mut failures) = (HashMap::new(), 0);
+        loop {
+            if let Err(error) = self.session(&mut running).await {
+                tracing::debug!(node = %self.transport.node(), %error, "a session failed");
+            }
+            failures = if self.session_term.swap(0, Relaxed) > 0 { 0 } else { failures + 1 };
+            sleep(RECONNECT.delay(failures, 0.0)).await;
+        }
+    }
+
+    /// Runs one session. `running` has the Ready pods by UID.
+    async fn session(&self, running: &mut HashMap<String, Running>) -> Result<(), CliError> {
+        self.control.register(self.node()?).await.map_err(CliError::new)?;
+        let term = self.lease.borrow().leader.as_ref().map_or(0, |(_, term)| *term);
+        let mut assignments = self.control.assignments().await.map_err(CliError::new)?;
+        let mut events = Vec::new();
+        while assignments.recv_many(&mut events, BATCH_EVENTS).await > 0 {
+            let mut changed: HashMap<String, Arc<Pod>> = HashMap::new();
+            let by_uid = |pod: Arc<Pod>| (pod.metadata.uid.clone().unwrap_or_default(), pod);
+            for event in events.drain(..) {
+                match event {
+                    AssignmentEvent::Snapshot(pods) => {
+                        changed = pods.into_iter().map(by_uid).collect();
+                        running.retain(|uid, _| changed.contains_key(uid));
+                        self.session_term.store(term, Relaxed);
+                    }
+                    AssignmentEvent::Applied(pod) => changed.extend([by_uid(pod)]),
+                    AssignmentEvent::Removed { uid, .. } => {
+                        changed.remove(&uid);
+                        running.remove(&uid);
+                    }
+                }
+            }
+            let (deleted, mut new): (Vec<_>, Vec<_>) =
+                changed.into_iter().partition(|(_, pod)| pod.metadata.deletion_timestamp.is_some());
+            // A pod that the leader has marked as not Ready, after a false suspicion, is reported again.
+            for (uid, _) in deleted.iter().chain(new.iter().filter(|(_, pod)| workload::is_unready(pod))) {
+                running.remove(uid);
+            }
+            new.retain(|(uid, _)| !running.contains_key(uid));
+            self.start(new, running).await?;
+            let terminations: Vec<_> = deleted.iter().map(|(uid, pod)| self.terminate(uid, pod)).collect();
+            try_join_all(terminations).await?;
+        }
+        Ok(())
+    }
+
+    async fn start(
+        &self,
+        pods: Vec<(String, Arc<Pod>)>,
+        running: &mut HashMap<String, Running>,
+    ) -> Result<(), CliError> {
+        if pods.is_empty() {
+            return Ok(());
+        }
+        let (now, mut reports) = (Timestamp::now().to_string(), Vec::new());
+        for (uid, pod) in &pods {
+            reports.push(PodReport {
+                namespace: NAMESPACE.to_owned(),
+                name: pod.metadata.name.clone().unwrap_or_default(),
+                uid: uid.clone(),
+                status: typed_of(&workload::ready(self.fleet.addresses.fetch_add(1, Relaxed), &now))?,
+                memory_peaks: Default::default(),
+            });
+        }
+        let outcomes = self.control.report(reports).await.map_err(CliError::new)?;
+        for ((uid, pod), outcome) in pods.into_iter().zip(outcomes) {
+            if let Some(app) = workload::app_of(&pod).filter(|_| outcome == ReportOutcome::Ok) {
+                running.insert(uid, Running::new(self.fleet.clone(), app));
+            }
+        }
+        self.pods.store(running.len(), Relaxed);
+        Ok(())
+    }
+
+    async fn terminate(&self, uid: &str, pod: &Pod) -> Result<(), CliError> {
+        // A pod is stopped even if some node has not acknowledged in time.
+        let _ = self.control.withdrawn(uid, WITHDRAWAL_MAX).await;
+        let name = pod.metadata.name.as_deref().unwrap_or_default();
+        self.control.pod_terminated(NAMESPACE, name, uid).await.map_err(CliError::new)
+    }
+
+    async fn follow_feed(&self) -> Infallible {
+        let servers = self.fleet.server_names.subscribe();
+        let client = FeedClient::new(self.transport.clone(), self.lease.clone(), servers).skipping_objects();
+        let (mut known, mut failures) = (0, 0);
+        loop {
+            if let Ok(mut feed) = client.open(known).await {
+                while let Some(event) = feed.events.recv().await {
+                    let (FeedEvent::Snapshot { revision, .. } | FeedEvent::Changed { revision, .. }) = event;
+                    known = revision;
+                    feed.applied.send_replace(revision);
+                    self.has_feed.store(true, Relaxed);
+                }
+            }
+            failures = if self.has_feed.swap(false, Relaxed) { 0 } else { failures + 1 };
+            sleep(RECONNECT.delay(failures, 0.0)).await;
+        }
+    }
+
+    /// Polls the version of the CA certificate, which every pod mounts with its token.
+    async fn poll_volumes(&self) -> Infallible {
+        let mounted = [(SourceKind::ConfigMap, NAMESPACE.to_owned(), ROOT_CERTIFICATE.to_owned())];
+        loop {
+            sleep(VOLUMES_EVERY).await;
+            if self.pods.load(Relaxed) > 0 {
+                let _ = self.control.versions_and_tokens(&mounted).await;
+            }
+        }
+    }
+
+    async fn report_status(&self) -> Infallible {
+        loop {
+            sleep(STATUS_EVERY).await;
+            if let Some(status) = self.node().ok().and_then(|node| node.status) {
+                let _ = self.control.node_status(self.transport.node(), status).await;
+            }
+        }
+    }
+
+    fn node(&self) -> Result<Node, CliError> {
+        Ok(typed_of(&workload::node(self.transport.node(), self.fleet.pods_max, &Timestamp::now().to_string()))?)
+    }
+}
+
+/// Counts a pod as Ready until it is dropped.
+struct Running {
+    fleet: Arc<Fleet>,
+    app: usize,
+}
+
+impl Running {
+    fn new(fleet: Arc<Fleet>, app: usize) -> Self {
+        fleet.ready[app].fetch_add(1, Relaxed);
+        Self { fleet, app }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.fleet.ready[self.app].fetch_sub(1, Relaxed);
+    }
+}
