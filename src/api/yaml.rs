@@ -9,7 +9,7 @@ use std::panic::resume_unwind;
 
 pub use phalanx_yaml::{NotText, text};
 use phalanx_yaml::{REPEATED, memory, plain};
-use serde::de::Error as _;
+use serde::de::{Error as _, IgnoredAny};
 use serde_json::{Number, Value};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Options};
@@ -93,7 +93,8 @@ pub fn documents_each(text: &str) -> Vec<Result<(Object, usize), YamlError>> {
             document,
             ..error
         });
-        if may_have_aliases(chunk.text) {
+        // JSON has no aliases, but may be dense enough to look expanded.
+        if may_have_aliases(chunk.text) && serde_json::from_str::<IgnoredAny>(chunk.text).is_err() {
             expanded += match &result {
                 Ok((value, _)) => memory(value).saturating_sub(BYTES_PER_TEXT_BYTE * chunk.text.len()),
                 Err(error) if error.message.starts_with(ALIASES_REPEAT) => REPEATED_BYTES_MAX,
