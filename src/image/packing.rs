@@ -14,8 +14,8 @@ use super::ImageError;
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// The most that a zstd frame may make the decoder keep in memory. The format allows terabytes, and the decoder does
-/// not check a stream's first frame. `zstd --long` uses 128 MiB.
+/// The most that a zstd frame may make the decoder keep in memory. The format allows terabytes, and a new decoder
+/// has no limit. `zstd --long` uses 128 MiB.
 const WINDOW_BYTES_MAX: u64 = 512 << 20;
 
 /// Rejects media types that are not readable layers. Docker's types are accepted, and so are non-distributable layers,
@@ -81,6 +81,8 @@ impl<R: BufRead> Read for Zstd<R> {
                 // No frame is shorter.
                 let mut head = [0; 6];
                 self.from.read_exact(&mut head)?;
+                // A decoder that is used again has a lower limit, which refuses `zstd --long`.
+                self.frame = FrameDecoder::new();
                 match self.frame.reset(head.as_slice().chain(&mut self.from)) {
                     Ok(()) if window_bytes(head, self.frame.content_size()) > WINDOW_BYTES_MAX => {
                         let why = format!("its zstd window is larger than {} MiB", WINDOW_BYTES_MAX >> 20);
@@ -159,7 +161,7 @@ mod tests {
     fn a_zstd_frame_with_a_huge_window_is_refused() {
         // The last block, which repeats `a` twice.
         let frame = |window_log: u8| [&ZSTD[..], &[0, (window_log - 10) << 3], &[0x13, 0, 0, b'a']].concat();
-        assert_eq!(read(frame(27)).expect("as from `zstd --long`"), b"aa");
+        assert_eq!(read(frame(27).repeat(2)).expect("as from `zstd --long`"), b"aaaa");
         assert!(read(frame(34)).is_err_and(|error| error.to_string().contains("larger than 512 MiB")));
     }
 }
