@@ -1,8 +1,10 @@
 //! Turns the files of a project into one document: parses and interpolates each, resolves `include` and `extends`,
 //! and merges them.
 
-use std::collections::HashSet;
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use phalanx_yaml::memory;
 use serde_json::{Map, Value, json};
@@ -66,7 +68,7 @@ pub(crate) fn project(
     let mut name = None;
     for (file, text) in files {
         let mut own = parse(file, text)?.get("name").cloned().unwrap_or_default();
-        Loader { variables: &variables, report }.interpolate(&mut own, file, "name")?;
+        Loader::new(&variables, report).interpolate(&mut own, file, "name")?;
         name = own.as_str().filter(|own| !own.is_empty()).map(str::to_owned).or(name);
     }
     let name = variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()).cloned().or(name);
@@ -75,7 +77,7 @@ pub(crate) fn project(
     variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.to_lowercase());
     let mut document = json!({});
     for (file, text) in files {
-        merge(&mut document, Loader { variables: &variables, report }.file(file, text, directory, 0)?, "");
+        merge(&mut document, Loader::new(&variables, report).file(file, text, directory, 0)?, "");
     }
     Ok(Loaded { name, is_named, document, variables })
 }
@@ -94,9 +96,15 @@ fn with_files(set: &Variables, named: Vec<PathBuf>, directory: &Path, report: &R
 struct Loader<'a> {
     variables: &'a Variables,
     report: &'a Report,
+    /// The files that `extends` has named. Each counts as expansion once, however many services use it.
+    bases: RefCell<HashMap<PathBuf, Rc<Value>>>,
 }
 
-impl Loader<'_> {
+impl<'a> Loader<'a> {
+    fn new(variables: &'a Variables, report: &'a Report) -> Self {
+        Self { variables, report, bases: RefCell::default() }
+    }
+
     /// Loads a file with what it includes and extends.
     fn file(&self, file: &str, text: &str, directory: &Path, depth: usize) -> Result<Value, Error> {
         let mut document = self.document(file, text)?;
@@ -122,7 +130,7 @@ impl Loader<'_> {
             let variables = with_files(self.variables, paths(&include["env_file"]), &own, self.report)?;
             for path in files {
                 let text = self.report.file(&path).map_err(|e| failed(&format!("{}: {e}", path.display())))?;
-                let loader = Loader { variables: &variables, report: self.report };
+                let loader = Loader::new(&variables, self.report);
                 let mut part = loader.file(&path.display().to_string(), &text, &own, depth + 1)?;
                 members(&mut part, "services").for_each(|(_, service)| rebase_service(service, &own));
                 for kind in ["secrets", "configs"] {
@@ -199,8 +207,13 @@ impl Loader<'_> {
             None => resolve(file, of, directory)?,
             Some(path) => {
                 let (other, own) = (path.display().to_string(), path.parent().unwrap_or(directory));
-                let text = self.report.file(&path).map_err(|error| failed(&format!("{other}: {error}")))?;
-                let mut base = resolve(&other, &self.document(&other, &text)?, own)?;
+                if !self.bases.borrow().contains_key(&path) {
+                    let text = self.report.file(&path).map_err(|error| failed(&format!("{other}: {error}")))?;
+                    let document = self.document(&other, &text)?;
+                    self.bases.borrow_mut().insert(path.clone(), Rc::new(document));
+                }
+                let document = Rc::clone(&self.bases.borrow()[&path]);
+                let mut base = resolve(&other, &document, own)?;
                 rebase_service(&mut base, own);
                 base
             }

@@ -288,3 +288,10 @@ fn projects_that_multiply_a_few_lines_are_refused() {
 
     refused(&[("compose.yaml", &format!("services:\n{}", services(1001, "{}")))], "more than 1000 services");
 }
+
+#[test]
+fn a_large_file_that_many_services_extend_counts_once() {
+    let common = format!("services: {{base: {{image: a}}}}\nx-large: [{}]", "{},".repeat(5_000));
+    let services: Vec<_> = (0..60).map(|n| format!("s{n}: {{extends: {{file: common, service: base}}}}")).collect();
+    project(&[("compose.yaml", &format!("services: {{{}}}", services.join(", "))), ("common", &common)]).unwrap();
+}
