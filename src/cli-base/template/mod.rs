@@ -1,7 +1,8 @@
 //! The output templates of `-o`: `jsonpath=`, `custom-columns=` and `go-template=`, and their `-file=` variants. The
 //! output matches kubectl's.
 //!
-//! Templates are arbitrary user input, so nesting and work are limited, and unsupported constructs are reported by name.
+//! Templates are arbitrary user input, so nesting and work are limited, and unsupported constructs are reported by
+//! name.
 
 mod columns;
 mod go;
@@ -18,8 +19,9 @@ use crate::{CliError, input, text};
 /// Maximum nesting depth. Parsing and execution are recursive.
 const DEPTH_MAX: usize = 32;
 /// The work that any template may do, in bytes of text, and what it may do for each byte of the template and of the
-/// object's memory. That allows two nested ranges over a list, but not exponential growth.
-const WORK_BYTES_MIN: usize = 1 << 20;
+/// object's memory. That allows two nested ranges over a thousand small objects, but not exponential growth. Tests
+/// reach the limit sooner.
+const WORK_BYTES_MIN: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 const WORK_PER_INPUT_BYTE: usize = 32;
 /// The cost of a step that produces no text.
 const STEP_BYTES: usize = 8;
