@@ -6,16 +6,20 @@
 use std::sync::{Arc, LazyLock};
 
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use phalanx_cel::{Budget, Declared, Input, Program, Type as CelType};
 use serde_json::{Map, Value, json};
 
+use crate::custom::JsonPath;
+use crate::kinds::{Schedule, go_duration};
 use crate::managed::{self, Author, Intent, Views};
 use crate::patch::{APPLY_PATCH, JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH};
+use crate::quantity::Quantity;
 use crate::schema::{Form, Shape, TypeId};
 use crate::{
     FieldSelector, FieldValidation, Kind, Kinds, LabelSelector, NewObject, Object, Patch, apply_patch, conform_object,
-    decode, meta, parse_patch, prepare_create, prepare_update, set_defaults, validate_create, validate_update,
-    validate_user, warnings,
+    decode, decode_time, meta, parse_patch, prepare_create, prepare_update, set_defaults, validate_create,
+    validate_update, validate_user, warnings, yaml,
 };
 
 /// Built once, because each of millions of inputs needs them.
@@ -336,6 +340,22 @@ pub fn expressions(data: &[u8]) {
     }
 }
 
+/// Parses a manifest, and the small languages in its fields: JSONPath, quantities, times, durations and cron schedules.
+pub fn manifests(data: &[u8]) {
+    let Ok(text) = yaml::text(data) else { return };
+    let _ = (yaml::documents_each(&text), decode_time::time(&text), decode_time::micro_time(&text), go_duration(&text));
+    if let Ok(path) = JsonPath::parse(&text) {
+        let _ = path.find_strictly(&POD);
+    }
+    if let Ok(quantity) = Quantity::parse(&text) {
+        assert!(Quantity::parse(&quantity.to_string()).is_ok(), "{text}");
+    }
+    if let Ok(schedule) = Schedule::parse(&text) {
+        let next = schedule.next(Timestamp::UNIX_EPOCH, &TimeZone::UTC);
+        assert!(next.is_none_or(|next| next > Timestamp::UNIX_EPOCH), "{text}");
+    }
+}
+
 /// Maps each byte to a token. Such input gets further into a parser than random characters.
 fn words(data: &[u8], all: &[&str]) -> String {
     data.iter().map(|byte| all[usize::from(*byte) % all.len()]).collect()
@@ -380,5 +400,14 @@ mod tests {
     #[test]
     fn arbitrary_expressions_never_panic_and_stay_within_budget() {
         hold(super::expressions, 800, 24);
+    }
+
+    #[test]
+    fn the_seeds_of_manifests_pass() {
+        for seed in
+            std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/manifests")).expect("seeds")
+        {
+            super::manifests(&std::fs::read(seed.expect("a seed").path()).expect("readable"));
+        }
     }
 }

@@ -7,6 +7,9 @@
 pub mod client;
 pub mod columns;
 pub mod error;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod global;
 pub mod input;
 pub mod interrupts;

@@ -11,6 +11,9 @@
 #![forbid(unsafe_code)]
 
 mod container;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod key;
 pub mod live;
 mod load;

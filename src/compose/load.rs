@@ -39,7 +39,7 @@ pub fn is_compose(text: &str) -> bool {
 }
 
 /// Parses YAML 1.2, in which `no` is a string. The parser drops tags, so Compose's two become part of their key.
-fn parse(file: &str, text: &str) -> Result<Value, Error> {
+pub(crate) fn parse(file: &str, text: &str) -> Result<Value, Error> {
     let untag = |line: &str| {
         let tagged = line.split_once(": ").and_then(|(key, value)| {
             let is_key = key.trim_start().chars().all(|c| c.is_alphanumeric() || "_.-".contains(c));

@@ -1,12 +1,16 @@
-//! The body of the fuzz target `requests` in `fuzz/`, also run by the test below. No request may cause a panic while it
-//! is parsed.
+//! The bodies of the fuzz targets `requests` and `tokens` in `fuzz/`, also run by the tests below. No request may cause
+//! a panic while it is parsed.
 
 use std::sync::{Arc, LazyLock};
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hyper::header::{CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method};
 use phalanx_api::{Kinds, decode, parse_patch};
 
+use super::oidc::config;
+use super::oidc::token::{KeySet, Token, Verification};
 use super::request::{Query, Target, list_options, target, write_options};
 
 /// Built once and shared by all inputs.
@@ -34,6 +38,20 @@ pub fn requests(data: &[u8]) {
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let _ = decode(&KINDS, media_type, body, Some(&asked.kind), options.field_validation);
     let _ = parse_patch(media_type.unwrap_or_default(), body);
+}
+
+/// A JSON Web Token's header and claims, and an issuer's key set, each on a line. The signature is made up, so no token
+/// may be accepted. The whole text is also read as an encoded token and as an AuthenticationConfiguration.
+pub fn tokens(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    let _ = (Token::read(&text), config::parse(&text));
+    let [header, claims, keys] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else { return };
+    let encoded = [header.as_bytes(), claims.as_bytes(), &[1; 64]].map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
+    if let Ok(token) = Token::read(&encoded)
+        && let Ok(keys) = KeySet::of(&serde_json::from_str(keys).unwrap_or_default())
+    {
+        assert_ne!(keys.verify_token(&token), Verification::Good, "a forged token was accepted");
+    }
 }
 
 #[cfg(test)]
@@ -102,6 +120,13 @@ mod tests {
             for begin in ["", "GET /api/v1/namespaces/a/pods", "PATCH /apis/apps/v1/namespaces/a/deployments/b"] {
                 super::requests(format!("{begin}{words}").as_bytes());
             }
+        }
+    }
+
+    #[test]
+    fn the_seeds_of_tokens_pass() {
+        for seed in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/tokens")).expect("seeds") {
+            super::tokens(&std::fs::read(seed.expect("a seed").path()).expect("readable"));
         }
     }
 }

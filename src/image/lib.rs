@@ -26,6 +26,9 @@ mod external_policy;
 mod failure;
 #[cfg(test)]
 mod fixture;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod implied;
 mod layers;
 pub mod layout;

@@ -34,6 +34,9 @@ mod disk;
 pub mod env;
 mod env_files;
 pub mod eviction;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod grpc;
 mod halt;
 mod housekeeping;

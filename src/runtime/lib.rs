@@ -23,6 +23,9 @@ pub mod container_log;
 pub mod env_text;
 #[cfg(target_os = "linux")]
 mod exec_output;
+#[cfg(all(unix, any(test, feature = "fuzzing")))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod isolation;
 #[cfg(target_os = "linux")]
 mod mount_source;

@@ -4,9 +4,9 @@
 //! Templates are arbitrary user input, so nesting and work are limited, and unsupported constructs are reported by
 //! name.
 
-mod columns;
-mod go;
-mod json_path;
+pub(crate) mod columns;
+pub(crate) mod go;
+pub(crate) mod json_path;
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -21,7 +21,7 @@ const DEPTH_MAX: usize = 32;
 /// The work that any template may do, in bytes of text, and what it may do for each byte of the template and of the
 /// object's memory. That allows two nested ranges over a thousand small objects, but not exponential growth. Tests
 /// reach the limit sooner.
-const WORK_BYTES_MIN: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
+const WORK_BYTES_MIN: usize = if cfg!(any(test, feature = "fuzzing")) { 1 << 20 } else { 256 << 20 };
 const WORK_PER_INPUT_BYTE: usize = 32;
 /// The cost of a step that produces no text.
 const STEP_BYTES: usize = 8;

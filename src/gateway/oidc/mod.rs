@@ -12,10 +12,10 @@
 //! the URLs that they return or sign. Called by `bearer`.
 
 mod claims;
-mod config;
+pub(crate) mod config;
 mod groups;
 mod keys;
-mod token;
+pub(crate) mod token;
 
 #[cfg(test)]
 mod tests;

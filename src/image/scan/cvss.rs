@@ -4,7 +4,7 @@
 use super::Severity;
 
 /// Returns the severity of a vector, a score or a word. Databases put any of these in the same field.
-pub(super) fn severity(written: &str) -> Severity {
+pub(crate) fn severity(written: &str) -> Severity {
     let written = written.trim();
     let metrics = |vector: &str| vector.split('/').filter_map(|one| one.split_once(':')).map(own).collect::<Vec<_>>();
     let score = if let Some(vector) = written.strip_prefix("CVSS:3.") {

@@ -8,14 +8,14 @@
 //! The scanner never runs anything from an image and never follows its links. Whatever it cannot analyze is reported,
 //! not silently skipped. Called by the `phalanx image` command and, for the gate, by `service`.
 
-mod cvss;
+pub(crate) mod cvss;
 pub mod gate;
 pub mod osv;
 pub mod packages;
 pub mod report;
 mod rpm;
 mod tree;
-mod versions;
+pub(crate) mod versions;
 
 use std::fmt;
 

@@ -76,7 +76,7 @@ pub fn read(layers: &[PathBuf]) -> Result<Contents, ImageError> {
 }
 
 /// The format of a package list.
-pub(super) enum List {
+pub(crate) enum List {
     Dpkg,
     Apk,
     Cargo,
@@ -85,7 +85,7 @@ pub(super) enum List {
 }
 
 impl List {
-    pub(super) fn packages(&self, bytes: &[u8], distribution: &str, at: &str) -> Result<Vec<Package>, ImageError> {
+    pub(crate) fn packages(&self, bytes: &[u8], distribution: &str, at: &str) -> Result<Vec<Package>, ImageError> {
         Ok(match self {
             List::Dpkg => dpkg(&text(bytes), distribution, at),
             List::Apk => apk(&text(bytes), distribution, at),
@@ -122,7 +122,7 @@ fn bytes(path: &Path, most: u64) -> Result<Vec<u8>, ImageError> {
 }
 
 /// Returns the OSV ecosystem for an `os-release` file, or an empty string if OSV does not know the distribution.
-pub(super) fn ecosystem(release: &str) -> String {
+pub(crate) fn ecosystem(release: &str) -> String {
     let field = |name: &str| {
         let line = release.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         line.unwrap_or_default().trim().trim_matches(['"', '\'']).to_owned()

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use super::Kind;
 
 /// Compares two versions. Malformed versions are compared as text, so there is always an order.
-pub(super) fn compare(kind: Kind, a: &str, b: &str) -> Ordering {
+pub(crate) fn compare(kind: Kind, a: &str, b: &str) -> Ordering {
     match kind {
         Kind::Deb => deb(a, b),
         Kind::Apk => apk(a, b),

@@ -15,7 +15,7 @@ pub(super) mod driver;
 mod plugin;
 mod plugins;
 mod pool;
-mod registration;
+pub(crate) mod registration;
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem;
