@@ -13,9 +13,9 @@ from comparison import intended, reference
 from comparison.client import Client
 from comparison.pair import Servers
 from comparison.tally import Tally
-from harness import Conda, Debian, Machine
+from harness import Debian, Machine
 
-KUBERNETES = Conda("kubernetes-server=1.34", "etcd", "openssl")
+KUBERNETES = reference.PACKAGES
 YAML = Debian("python3-yaml")
 NEEDS = [KUBERNETES, YAML]
 
@@ -33,7 +33,7 @@ def check(machine: Machine) -> str:
     listed = intended.read(PAGE)
     extra = [each for name in setting("MANIFESTS", ":") for each in manifests.read(START / name)]
     details = os.environ.get("COMPARE_DETAILS")
-    kubernetes = reference.start(machine, KUBERNETES, SERVICE_CIDR)
+    kubernetes = reference.start(machine, SERVICE_CIDR)
     phalanx = Client.from_kubeconfig(machine.cluster(f"--service-cidr={SERVICE_CIDR}").kubeconfig)
     with (START / details).open("w") if details else nullcontext() as file:
         tally = Tally(listed, file)

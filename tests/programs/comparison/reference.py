@@ -1,15 +1,21 @@
-"""Starts the reference: kube-apiserver and etcd on loopback, without controllers or nodes."""
+"""Starts the reference: kube-apiserver and etcd on loopback, without controllers or nodes.
 
-import ssl
+benches/kubernetes builds its control plane from the same parts.
+"""
+
+import base64
+import json
 from pathlib import Path
 
 from harness import Conda, Machine, run
 
 from .client import Client
 
+PACKAGES = Conda("kubernetes-server=1.34", "etcd", "openssl")
+
 # Every check has its own network namespace, so fixed ports are free.
-PORT = 16443
-ETCD_CLIENTS, ETCD_PEERS = "http://127.0.0.1:12379", "http://127.0.0.1:12380"
+PORT, ETCD_PORT = 16443, 12379
+ETCD_CLIENTS, ETCD_PEERS = f"http://127.0.0.1:{ETCD_PORT}", "http://127.0.0.1:12380"
 
 # Features that 1.34 has switched off, and whose fields Phalanx serves.
 FEATURE_GATES = """
@@ -20,20 +26,55 @@ FEATURE_GATES = """
 """.split()
 
 
-def start(machine: Machine, packages: Conda, service_cidr: str) -> Client:
+def start(machine: Machine, service_cidr: str) -> Client:
     directory = machine.work / "reference"
-    directory.mkdir()
-    _make_certificates(packages.bin("openssl"), directory)
+    kubeconfig = prepare(directory)
+    machine.start(PACKAGES.bin("etcd"), *etcd_flags(directory), "--unsafe-no-fsync")
     machine.start(
-        packages.bin("etcd"),
+        PACKAGES.bin("kube-apiserver"),
+        *api_server_flags(directory, service_cidr),
+        # Phalanx has a cluster setting instead of default tolerations.
+        "--disable-admission-plugins=DefaultTolerationSeconds",
+        "--feature-gates=" + ",".join(f"{gate}=true" for gate in FEATURE_GATES),
+    )
+    client = Client.from_kubeconfig(kubeconfig)
+    client.wait("/readyz", lambda answer: answer.accepted)
+    return client
+
+
+def prepare(directory: Path) -> Path:
+    """Creates `directory` with certificates, and returns the path of an administrator's kubeconfig."""
+
+    def data(name: str) -> str:
+        return base64.b64encode((directory / name).read_bytes()).decode()
+
+    directory.mkdir()
+    _make_certificates(PACKAGES.bin("openssl"), directory)
+    cluster = {"server": f"https://127.0.0.1:{PORT}", "certificate-authority-data": data("ca.crt")}
+    user = {"client-certificate-data": data("admin.crt"), "client-key-data": data("admin.key")}
+    config = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": "reference",
+        "clusters": [{"name": "reference", "cluster": cluster}],
+        "users": [{"name": "admin", "user": user}],
+        "contexts": [{"name": "reference", "context": {"cluster": "reference", "user": "admin"}}],
+    }
+    (directory / "kubeconfig").write_text(json.dumps(config))
+    return directory / "kubeconfig"
+
+
+def etcd_flags(directory: Path) -> list[str]:
+    return [
         f"--data-dir={directory}/etcd",
-        "--unsafe-no-fsync",
         f"--listen-client-urls={ETCD_CLIENTS}",
         f"--advertise-client-urls={ETCD_CLIENTS}",
         f"--listen-peer-urls={ETCD_PEERS}",
-    )
-    machine.start(
-        packages.bin("kube-apiserver"),
+    ]
+
+
+def api_server_flags(directory: Path, service_cidr: str) -> list[str]:
+    return [
         f"--etcd-servers={ETCD_CLIENTS}",
         "--bind-address=127.0.0.1",
         "--advertise-address=127.0.0.1",
@@ -45,18 +86,10 @@ def start(machine: Machine, packages: Conda, service_cidr: str) -> Client:
         f"--client-ca-file={directory}/ca.crt",
         "--authorization-mode=Node,RBAC",
         "--allow-privileged",
-        # Phalanx has a cluster setting instead of default tolerations.
-        "--disable-admission-plugins=DefaultTolerationSeconds",
         "--service-account-issuer=https://kubernetes.default.svc",
         f"--service-account-key-file={directory}/ca.crt",
         f"--service-account-signing-key-file={directory}/ca.key",
-        "--feature-gates=" + ",".join(f"{gate}=true" for gate in FEATURE_GATES),
-    )
-    tls = ssl.create_default_context(cafile=directory / "ca.crt")
-    tls.load_cert_chain(directory / "admin.crt", directory / "admin.key")
-    client = Client(f"https://127.0.0.1:{PORT}", tls)
-    client.wait("/readyz", lambda answer: answer.accepted)
-    return client
+    ]
 
 
 def _make_certificates(openssl: Path, directory: Path) -> None:

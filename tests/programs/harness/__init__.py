@@ -1,7 +1,20 @@
 """What the checks share: packages, images, an isolated machine with a cluster, and waiting."""
 
 from .commands import Skip, http, run, wait
-from .machine import ADDRESS, BASE, Cluster, Machine
+from .machine import ADDRESS, BASE, ISOLATED, Cluster, Machine
 from .packages import Conda, Debian, Package
 
-__all__ = ["ADDRESS", "BASE", "Cluster", "Conda", "Debian", "Machine", "Package", "Skip", "http", "run", "wait"]
+__all__ = [
+    "ADDRESS",
+    "BASE",
+    "ISOLATED",
+    "Cluster",
+    "Conda",
+    "Debian",
+    "Machine",
+    "Package",
+    "Skip",
+    "http",
+    "run",
+    "wait",
+]

@@ -16,13 +16,16 @@ from .packages import Conda, Package
 ADDRESS = "192.0.2.1"
 KUBECTL = Conda("kubernetes-client")
 BASE = [BUSYBOX, KUBECTL]
+# The PID namespace ends every process of a check. The shell is its init process, which reaps orphans.
+ISOLATED = ["unshare", "--net", "--mount", "--uts", "--pid", "--mount-proc", "--kill-child"]
+ISOLATED += ["sh", "-c", 'trap : INT; "$@"; exit $?', "init"]
 
 
 class Machine:
     """Sets up the new namespaces of this process. `work` is removed after the check."""
 
     def __init__(self, phalanx: Path, work: Path) -> None:
-        assert os.getppid() == 1 and os.getpid() < 10, "a check must be started by tests/programs/run"
+        assert os.getppid() == 1 and os.getpid() < 10, "this process must be started with ISOLATED"
         self.phalanx, self.work = phalanx, work
         self.clusters: list[Cluster] = []
         self.nodes: list[subprocess.Popen[bytes]] = []
