@@ -13,6 +13,7 @@
 //! ```
 //! No command fails because one server dies, and a retry never applies a write twice.
 
+mod connection;
 mod contexts;
 mod once;
 mod plugin;
@@ -48,6 +49,7 @@ use serde_json::Value;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
+pub use self::connection::Connection;
 pub use self::contexts::KnownContext;
 use self::plugin::Login;
 pub(crate) use self::plugin::Logins;
@@ -93,6 +95,8 @@ pub struct ApiClient {
     root: String,
     /// Set if only one server was configured.
     alone: Option<Arc<Alone>>,
+    /// For a [`Connection`]. Unset if the credentials come from a plugin.
+    config: Option<Arc<kube::Config>>,
     /// The value of `--request-timeout`.
     timeout: Option<Duration>,
     /// The server warnings printed so far. `None` suppresses warnings.
@@ -231,7 +235,8 @@ impl ApiClient {
         let all = clients.iter().map(|client| (client.server.clone(), client.kube())).collect();
         let servers = Servers::several(all, notifier).await;
         let namespace = clients.into_iter().next().map_or_else(|| "default".to_owned(), |client| client.namespace);
-        Ok(Self { alone, ..Self::new(servers, namespace) })
+        let config = login.is_none().then(|| Arc::new(config.clone()));
+        Ok(Self { alone, config, ..Self::new(servers, namespace) })
     }
 
     fn new(servers: Servers, namespace: String) -> Self {
@@ -243,6 +248,7 @@ impl ApiClient {
             certificate_ends_s: None,
             root: String::new(),
             alone: None,
+            config: None,
             timeout: None,
             warnings: Some(Warnings::default()),
         }

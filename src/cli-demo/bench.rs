@@ -60,6 +60,7 @@ pub enum BenchCommand {
     /// Measure the request rate, latency and server cost of a running cluster's API, in a temporary namespace
     #[command(after_help = "Examples:
   phalanx bench api
+  phalanx bench api --kind pods
   phalanx bench api --objects 100000 --watchers 1000 -o json")]
     Api(api::ApiArgs),
     /// Measure scheduler throughput, with an on-disk store and simulated nodes

@@ -1,4 +1,4 @@
-//! The output of `why`, `bench schedule` and `bench takeover`.
+//! The output of `why`, `bench api`, `bench schedule` and `bench takeover`.
 
 use super::*;
 
@@ -25,6 +25,37 @@ async fn why_reports_what_blocks_an_object() {
     phalanx.says("why deploy/web", full).await;
     phalanx.fails("why nope", "pods \"nope\" not found").await;
     phalanx.fails("why deploy/", "has no name").await;
+    server.end().await;
+}
+
+/// Accepts the names of the benchmark's CRD once it exists, as the CRD controller would.
+async fn establish(server: &Server) {
+    let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/databases.bench.phalanx.dev";
+    let mut admin = server.client().await;
+    while admin.get(path).await.code == 404 {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    let names = admin.get(path).await.json()["spec"]["names"].clone();
+    let status = json!({"acceptedNames": names, "conditions": [{"type": "Established", "status": "True"}]});
+    let accepted = admin.patch(&format!("{path}/status"), &json!({"status": status})).await;
+    assert_eq!(accepted.code, 200, "{}", accepted.text);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn api_benchmark_measures_other_kinds_one_request_at_a_time() {
+    let server = Server::start().await;
+    let phalanx = Phalanx::of(&server);
+    phalanx.fails("bench api --keep", "name a namespace with -n").await;
+    let bench = "bench api --keep -n default --objects 3 --watchers 1 -o json";
+    phalanx.fails(&format!("{bench} --only get"), "not found").await;
+    let (pods, custom) = (format!("{bench} --kind pods"), format!("{bench} --kind custom"));
+    let (pods, custom, ()) = tokio::join!(phalanx.json(&pods), phalanx.json(&custom), establish(&server));
+    for rows in [pods, custom] {
+        assert_eq!((&rows["patch"]["count"], &rows["event"]["count"]), (&json!(3), &json!(20)), "{rows}");
+    }
+    // A timeout needs the ordinary client instead of a direct connection.
+    let rows = phalanx.json(&format!("{bench} --kind pods --only get --repeat 2 --request-timeout 1m")).await;
+    assert_eq!((&rows["get"]["count"], &rows["create"]), (&json!(6), &Value::Null), "{rows}");
     server.end().await;
 }
 
