@@ -72,6 +72,8 @@ const HANGING: Duration = Duration::from_secs(3);
 /// A write that takes longer is slow. After this many consecutive slow writes, the disk counts as slow.
 const SLOW_WRITE: Duration = Duration::from_millis(250);
 const SLOW_WRITES: u32 = 8;
+/// After persisting a vote, a server waits this many times as long for the election's result, up to [`HANGING`].
+const ELECTION_WRITES: u32 = 3;
 /// The interval between checks for free space.
 const ROOM_PAUSE: Duration = Duration::from_millis(50);
 /// Attempts for a read. A write to a full disk makes redb unusable until the writer reopens the file.
@@ -112,6 +114,8 @@ struct Shared {
     elected: Mutex<Option<Vec<u8>>>,
     /// See [`LogStore::before_vote`].
     expected: Mutex<Option<(Vote, OnVote)>>,
+    /// See [`LogStore::awaits_election`].
+    election_ends: Mutex<Option<tokio::time::Instant>>,
     killed: AtomicBool,
     /// Once true, another process may own the directory. Locked while this server changes the identity file.
     ended: Mutex<bool>,
@@ -177,6 +181,7 @@ impl LogStore {
             committed: Mutex::new(None),
             elected: Mutex::new(None),
             expected: Mutex::new(None),
+            election_ends: Mutex::new(None),
             killed: AtomicBool::new(false),
             ended: Mutex::new(false),
             hurried: AtomicBool::new(false),
@@ -271,6 +276,13 @@ impl LogStore {
     /// replaces any earlier callback.
     pub fn before_vote(&self, vote: Vote, on_vote: impl FnOnce(Option<LogId>) + Send + 'static) {
         *self.shared.expected.lock() = Some((vote, Box::new(on_vote)));
+    }
+
+    /// Whether the election in which this server has voted may still be waiting for disks. It then neither sends nor
+    /// grants pre-votes. Otherwise each election would interrupt the previous one once a write takes about as long as
+    /// the election timeout, which is fixed at startup.
+    pub fn awaits_election(&self) -> bool {
+        self.shared.election_ends.lock().is_some_and(|end| tokio::time::Instant::now() < end)
     }
 
     /// Makes the log read-only, because another file of the store could not be written.
@@ -569,12 +581,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let is_won = saved.is_some_and(|saved| !saved.committed && vote.committed && saved.leader_id == vote.leader_id);
         // This replaces any earlier deferred vote.
         *self.shared.elected.lock() = is_won.then(|| encoded.clone());
+        let begun = tokio::time::Instant::now();
+        *self.shared.election_ends.lock() = (!vote.committed).then(|| begun + HANGING);
         if !is_won {
             let expected = self.shared.expected.lock().take_if(|(expected, _)| expected == vote);
             if let Some((_, on_vote)) = expected {
                 on_vote(last);
             }
             self.write(|done| Job::Vote(encoded, done)).await?;
+        }
+        if let Some(end) = &mut *self.shared.election_ends.lock() {
+            *end = tokio::time::Instant::now() + HANGING.min(begun.elapsed() * ELECTION_WRITES);
         }
         self.shared.tail.lock().vote = Some(*vote);
         Ok(())

@@ -580,6 +580,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.log.awaits_election() {
+            return Err(RPCError::Network(NetworkError::from_string(ELECTION_RUNNING)));
+        }
         match self.ask_with_long_timeout(&Request::PreVote(rpc), &option).await? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(self.unexpected()),
@@ -624,6 +627,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         Some(Backoff::new(std::iter::repeat(Duration::from_millis(self.backoff_ms))))
     }
 }
+
+/// Why a pre-vote is neither sent nor granted; see [`LogStore::awaits_election`].
+pub const ELECTION_RUNNING: &str = "the previous election is still waiting for slow disks";
 
 /// How often a heartbeat is sent, one interval apart, before it counts as lost. A later response would be older than
 /// the leader's lease.

@@ -1,8 +1,8 @@
 //! Derives election timings from the latency of disks and of the network.
 //!
-//! A vote is persisted before it is sent. If that takes longer than the candidate's election timeout, no leader is ever
-//! elected. Must never return shorter timings than [`ElectionTimings::default`], because other servers' leases rely on
-//! them. Used when a server starts.
+//! A vote is persisted before it is sent, so the election timeout must exceed the time of a write. Must never return
+//! shorter timings than [`ElectionTimings::default`], because other servers' leases rely on them. Used when a server
+//! starts; `LogStore::awaits_election` covers disks that slow down later.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -96,7 +96,7 @@ pub(super) struct Inner {
     pub raft: Raft,
     pub replica: Arc<Replica>,
     pub snapshots: super::snapshot::SnapshotDir,
-    log: LogStore,
+    pub log: LogStore,
     pub log_keys: Arc<LogKeys>,
     /// Where the store's own tasks run.
     runtime: Handle,

@@ -9,7 +9,8 @@ use phalanx_sys::errors::in_one_line;
 use tokio::time::{Instant, timeout};
 
 use super::network::{
-    Answer, HAS_ALL, KEPT_TIMEOUT, Proposed, RaftService, Request, SnapshotBody, SnapshotHeader, decode, encode,
+    Answer, ELECTION_RUNNING, HAS_ALL, KEPT_TIMEOUT, Proposed, RaftService, Request, SnapshotBody, SnapshotHeader,
+    decode, encode,
 };
 use super::raft::Inner;
 use super::snapshot::SnapshotFile;
@@ -73,6 +74,10 @@ impl RaftService for Service {
             Request::PreVote(rpc) => {
                 let has = rpc.last_log_id;
                 let answer = inner.raft.pre_vote(rpc).await.map_err(|e| in_one_line(&e))?;
+                // Checked afterward, because Raft may have cast a vote while this request was queued.
+                if answer.vote_granted && inner.log.awaits_election() {
+                    return Err(ELECTION_RUNNING.to_owned());
+                }
                 inner.heed(has, &answer);
                 Answer::Vote(answer)
             }

@@ -217,6 +217,31 @@ async fn leader_stays_under_writes_when_disks_are_slower_than_election_timeout()
 }
 
 #[tokio::test(start_paused = true)]
+async fn leader_is_elected_when_disks_have_become_slower_than_election_timeout() {
+    // Each case lists the write times of the two surviving servers.
+    for writes_ms in [[100, 100], [900, 900], [0, 300], [300, 0]] {
+        let (dir, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+        let disks: [StoreFaults; 3] = Default::default();
+        let stores = on_disks(&disks, &network, dir.path()).await;
+        stores[0].txn(Txn::put("a", "1")).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(ElectionTimings::default().heartbeat_ms)).await;
+        network.delay(Duration::from_millis(1));
+        let writes = writes_ms.map(Duration::from_millis);
+        disks[1..].iter().zip(writes).for_each(|(disk, write)| disk.slow_disk(write));
+        stores[0].abort().await;
+        // Two votes and the new leader's first entry are written in sequence.
+        let deadline = tokio::time::Instant::now() + 3 * writes[0].max(writes[1]) + Duration::from_millis(500);
+        while !stores[1..].iter().any(ReplicatedStore::is_heard) {
+            assert!(tokio::time::Instant::now() < deadline, "{writes:?}: nobody is elected");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        for store in stores {
+            store.abort().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_is_elected_and_stable_despite_late_responses() {
     let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
     let stores = three(&network, dir.path(), &disk).await;
