@@ -116,6 +116,8 @@ pub(super) struct Inner {
     seeks_heir: AtomicBool,
     /// A leadership transfer is in progress, so this server performs no leader duties.
     handing_over: AtomicBool,
+    /// A planned transfer is waiting for its successor to catch up. New writes wait for the next leader.
+    writes_paused: AtomicBool,
     /// The term of the last transfer. Whatever its outcome, Raft writes nothing more here in that term, and the others
     /// may hold an election without waiting for a timeout.
     given_away_in: AtomicU64,
@@ -241,6 +243,7 @@ impl ReplicatedStore {
             space_query: tokio::sync::Mutex::default(),
             seeks_heir: AtomicBool::new(false),
             handing_over: AtomicBool::new(false),
+            writes_paused: AtomicBool::new(false),
             given_away_in: AtomicU64::new(u64::MAX),
             before_handover: OnceLock::new(),
             called: Mutex::default(),
@@ -435,6 +438,9 @@ impl Inner {
     pub async fn propose_here(&self, command: Command, term: Option<u64>) -> Result<Proposed, Refusal> {
         if self.refusal().is_some() {
             // This server is no longer the leader, even if others still think so. One of them will take over.
+            return Err(Refusal::NotLeader { leader: None });
+        }
+        if self.writes_paused.load(Ordering::SeqCst) {
             return Err(Refusal::NotLeader { leader: None });
         }
         let room = *self.room.lock();

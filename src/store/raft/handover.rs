@@ -5,14 +5,14 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use openraft::{Instant as _, RaftMetrics};
 
-use super::upkeep::HandingOver;
 use super::{HANDOVER_DEADLINE, Inner, RETRY_PAUSE, ReplicatedStore};
 use crate::network::{self, Refusal, Request};
 use crate::types::{LogId, TypeConfig, Vote};
@@ -20,6 +20,24 @@ use crate::{ServerId, Store, StoreError, is_witness};
 
 /// How many entries a successor may lag. They replicate in a moment.
 const TRANSFER_LAG_MAX: u64 = 1_000;
+/// How long a planned transfer pauses writes for its successor to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Keeps a flag set until it is dropped.
+struct FlagGuard<'a>(&'a AtomicBool);
+
+impl<'a> FlagGuard<'a> {
+    fn set(flag: &'a AtomicBool) -> Self {
+        flag.store(true, Ordering::SeqCst);
+        Self(flag)
+    }
+}
+
+impl Drop for FlagGuard<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::SeqCst);
+    }
+}
 
 impl ReplicatedStore {
     /// Registers `callback` to be called before each leadership transfer, before another server can take over. It must
@@ -33,7 +51,7 @@ impl ReplicatedStore {
     pub async fn hand_over(&self) {
         if self.leadership().borrow().is_self {
             // If this fails, the others hold an election a little later.
-            let _ = tokio::time::timeout(HANDOVER_DEADLINE, self.inner.hand_on()).await;
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT + HANDOVER_DEADLINE, self.inner.hand_on()).await;
         }
     }
 }
@@ -47,7 +65,7 @@ impl Inner {
             tokio::select! {
                 biased;
                 () = self.ended(to) => gone.push(to),
-                _ = self.transfer(to) => return,
+                _ = self.planned_transfer(to) => return,
             }
         }
     }
@@ -58,6 +76,31 @@ impl Inner {
         while !self.transport.is_gone(&peer).await {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// Transfers leadership from a healthy leader, once the successor has persisted the whole log. A successor that
+    /// needs longer than the minimum election timeout for that declines the transfer, which forces an election. This
+    /// server still serves reads and renews leases while it waits.
+    pub(super) async fn planned_transfer(&self, to: ServerId) -> Result<(), Refusal> {
+        if !self.has_caught_up(to) {
+            // This reports why.
+            return self.transfer(to).await;
+        }
+        let _writes_paused = FlagGuard::set(&self.writes_paused);
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.replicate_to(to)).await;
+        self.transfer(to).await
+    }
+
+    /// Waits until a server has persisted every submitted write, or stops responding.
+    async fn replicate_to(&self, id: ServerId) {
+        // Unlike the metrics, this includes the writes that are still in Raft's queue.
+        let Ok(last) = self.raft.with_raft_state(|state| state.log_ids.last().copied()).await else { return };
+        let mut metrics = self.raft.metrics();
+        let has_all = |now: &RaftMetrics<TypeConfig>| {
+            now.replication.as_ref().is_none_or(|all| all.get(&id).is_none_or(|matched| *matched >= last))
+        };
+        // If Raft has stopped, the transfer reports it.
+        let _ = metrics.wait_until(|now| has_all(now) || !self.has_answered(now, id)).await;
     }
 
     pub(super) async fn transfer(&self, to: ServerId) -> Result<(), Refusal> {
@@ -78,7 +121,8 @@ impl Inner {
             }
             metrics.current_term
         };
-        let _handing_over = HandingOver::begin(&self.handing_over);
+        // The successor may take over before this server notices.
+        let _handing_over = FlagGuard::set(&self.handing_over);
         self.given_away_in.store(term, Ordering::SeqCst);
         if let Some(callback) = self.before_handover.get() {
             callback();
@@ -171,13 +215,11 @@ fn behind(metrics: &RaftMetrics<TypeConfig>, id: ServerId) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::time::{Instant, sleep};
 
     use super::*;
     use crate::tests::simulation::{several, three};
-    use crate::{ElectionTimings, MemoryNetwork, StoreConfig, StoreFaults, Txn, WITNESS_IDS};
+    use crate::{Consistency, ElectionTimings, MemoryNetwork, StoreConfig, StoreFaults, Txn, WITNESS_IDS};
 
     #[tokio::test(start_paused = true)]
     async fn successor_and_voters_persist_votes_concurrently() {
@@ -193,6 +235,51 @@ mod tests {
         assert!(begun.elapsed() < 2 * write, "{:?}", begun.elapsed());
         for store in stores {
             store.abort().await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn handover_under_writes_needs_no_election_when_disks_are_slow() {
+        for write_ms in [30, 100, 300] {
+            let (dir, network, disk) = (tempfile::tempdir().unwrap(), MemoryNetwork::new(), StoreFaults::default());
+            let stores = three(&network, dir.path(), &disk).await;
+            stores[0].txn(Txn::put("a", "1")).await.unwrap();
+            let (term, write) = (stores[0].status().term, Duration::from_millis(write_ms));
+            network.delay(Duration::from_millis(1));
+            disk.slow_disk(write);
+            let writes = join_all((0..8).map(|client| {
+                let store = &stores[1];
+                async move {
+                    sleep(write * client / 8).await;
+                    for _ in 0..4 {
+                        store.txn(Txn::put("a", "2")).await.unwrap();
+                    }
+                }
+            }));
+            let handover = async {
+                sleep(2 * write).await;
+                stores[0].hand_over().await;
+                stores[0].abort().await;
+            };
+            let mut longest_read = Duration::ZERO;
+            let reads = async {
+                loop {
+                    let begun = Instant::now();
+                    stores[2].get("a", Consistency::Linearizable).await.unwrap();
+                    longest_read = longest_read.max(begun.elapsed());
+                    sleep(Duration::from_millis(5)).await;
+                }
+            };
+            tokio::select! {
+                _ = async { tokio::join!(writes, handover) } => {}
+                () = reads => {}
+            }
+            assert_eq!(stores[1].status().term, term + 1, "{write:?}");
+            // The votes, and then the new leader's first entry.
+            assert!(longest_read < 2 * write + RETRY_PAUSE, "{write:?}: reads waited for {longest_read:?}");
+            for store in stores {
+                store.abort().await;
+            }
         }
     }
 

@@ -123,7 +123,7 @@ impl Inner {
                 Ok(())
             }
             Admin::TransferLeadership(to) if to == self.me.id => Ok(()),
-            Admin::TransferLeadership(to) => self.transfer(to).await,
+            Admin::TransferLeadership(to) => self.planned_transfer(to).await,
         }
     }
 

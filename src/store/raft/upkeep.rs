@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -156,21 +156,4 @@ fn is_sending_snapshot(inner: &Inner) -> bool {
 fn is_snapshot_due(inner: &Inner, grown: u64, freed: bool) -> bool {
     let threshold = interval::log_bytes(inner.replica.state().bytes(), inner.free_bytes.load(Ordering::Relaxed));
     grown >= threshold || (freed && threshold == LOG_BYTES_MIN)
-}
-
-/// While this guard lives, the server performs no leader duties, because its successor may take over before this
-/// server notices.
-pub struct HandingOver<'a>(&'a AtomicBool);
-
-impl HandingOver<'_> {
-    pub fn begin(flag: &AtomicBool) -> HandingOver<'_> {
-        flag.store(true, Ordering::SeqCst);
-        HandingOver(flag)
-    }
-}
-
-impl Drop for HandingOver<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::SeqCst);
-    }
 }
