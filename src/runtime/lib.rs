@@ -26,6 +26,8 @@ mod exec_output;
 #[cfg(all(unix, any(test, feature = "fuzzing")))]
 #[doc(hidden)]
 pub mod fuzzing;
+#[cfg(target_os = "linux")]
+mod huge_pages;
 mod isolation;
 #[cfg(target_os = "linux")]
 mod mount_source;

@@ -147,6 +147,8 @@ async fn defaults_are_containerd_capabilities_and_enforced_seccomp_filter() {
         assert_eq!([set("CapInh"), set("CapAmb")], ["0000000000000000"; 2]);
         assert_eq!((set("Seccomp"), set("NoNewPrivs")), ("2", if escalation { "0" } else { "1" }));
         assert!(said.contains("mount: permission denied") && said.contains("unshare"), "{said}");
+        let own = std::fs::read_to_string("/proc/self/status").unwrap();
+        assert_eq!(set("THP_enabled"), field(&own, "THP_enabled"), "the shim's allocator disables huge pages");
     }
     // A non-root user ends up with no capabilities, although installing the filter required privileges.
     let (_, said) = node

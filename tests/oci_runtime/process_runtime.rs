@@ -153,6 +153,10 @@ async fn output_environment_and_working_directory_are_the_containers_own() {
     // The container does not inherit the shim's signal mask.
     node.start("d", "exec grep SigBlk /proc/self/status").await.wait().await;
     assert_eq!(node.log("d", "stdout"), "SigBlk:\t0000000000000000\n");
+    // Nor its allocator's ban on huge pages.
+    node.start("e", "exec grep THP_enabled /proc/self/status").await.wait().await;
+    let own = std::fs::read_to_string("/proc/self/status").unwrap();
+    assert_eq!(node.log("e", "stdout").lines().next(), own.lines().find(|line| line.starts_with("THP_enabled")));
 }
 
 #[tokio::test]

@@ -157,6 +157,9 @@ pub(crate) fn run_if_invoked(role: &OsString, args: impl Iterator<Item = OsStrin
     if role != Role::Shim {
         umask(Mode::from_bits_truncate(CONTAINER_UMASK));
     }
+    if matches!(role, Role::Launch | Role::Exec | Role::Join) {
+        crate::huge_pages::allow();
+    }
     let path = |n: usize| Path::new(args.get(n).map_or("", String::as_str));
     let text = |n: usize| args.get(n).map_or("", String::as_str);
     // Helpers die with the shim. If the shim died before this call, they detect that themselves.

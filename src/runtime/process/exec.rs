@@ -63,6 +63,7 @@ pub fn exec_main(args: impl Iterator<Item = std::ffi::OsString>) -> i32 {
             eprintln!("phalanx {EXEC_COMMAND}: cannot open the terminal: {error}");
         }
     }
+    crate::huge_pages::allow();
     let error = std::process::Command::new(&program).args(words).env_remove(open_files::POD_LIMIT_ENV).exec();
     eprintln!("exec: {program:?}: {error}");
     CANNOT_RUN

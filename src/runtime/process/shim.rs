@@ -36,7 +36,7 @@ use crate::shim::bound::Bound;
 #[doc(hidden)]
 pub use crate::shim::run_shim_if_invoked;
 use crate::shim::{report_startup, signals};
-use crate::{ContainerSpec, ExitStatus, START_ERROR_EXIT_CODE, proc, signal, terminal};
+use crate::{ContainerSpec, ExitStatus, START_ERROR_EXIT_CODE, huge_pages, proc, signal, terminal};
 
 /// The subcommand that makes this binary a shim.
 pub const SHIM_COMMAND: &str = "shim";
@@ -195,7 +195,7 @@ fn start(spec: &ContainerSpec) -> io::Result<(i32, Streams)> {
         return Ok((command.spawn()?.id() as i32, streams));
     }
     command.stdin(if spec.stdin { Stdio::piped() } else { Stdio::null() });
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = huge_pages::allow_for(|| command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn())?;
     let stdin = child.stdin.take().map(|stdin| File::from(OwnedFd::from(stdin)));
     if let Some(stdin) = &stdin {
         terminal::set_nonblocking(stdin)?;
