@@ -83,6 +83,7 @@ pub fn ready(number: u32, now: &str) -> Value {
         .map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}));
     json!({
         "phase": "Running", "startTime": now, "podIP": address, "podIPs": [{"ip": address}], "conditions": conditions,
+        "qosClass": "Burstable",
         "containerStatuses": [{
             "name": "web", "image": "none", "imageID": "", "restartCount": 0, "ready": true, "started": true,
             "state": {"running": {"startedAt": now}},
