@@ -125,7 +125,9 @@ pub async fn run(args: ApiArgs, global: &Global) -> Result<(), CliError> {
         measured = bench.measure(&progress) => measured,
         code = interrupts.next_exit_code() => Err(CliError::interrupted(code)),
     };
-    progress.set(format!("Removing the namespace {namespace}"));
+    if !args.keep {
+        progress.set(format!("Removing the namespace {namespace}"));
+    }
     let removed = tokio::select! {
         removed = bench.clean_up() => removed,
         code = interrupts.next_exit_code() => {
