@@ -125,10 +125,13 @@ class Phalanx(Contestant):
         self.version = run(binary, "--version").split(maxsplit=1)[1].strip()
 
     def start(self, plane: ControlPlane) -> None:
-        # The server is also a node, which must not run the pods.
-        flags = [f"--service-cidr={SERVICE_CIDR}", "--node-taint=bench:NoSchedule"]
-        plane.start(self.binary, "--dir", plane.directory, "server", *flags)
+        plane.start(self.binary, "--dir", plane.directory, "server", f"--service-cidr={SERVICE_CIDR}")
         plane.write_first()
+        # The server is also a node, which must not run the pods. Release 766813f2 has no --node-taint.
+        client = plane.client()
+        client.wait("/api/v1/nodes", lambda answer: answer.body.get("items"))
+        node = client.require("GET", "/api/v1/nodes")["items"][0]["metadata"]["name"]
+        run(self.binary, "taint", "node", node, "bench:NoSchedule", f"--kubeconfig={plane.kubeconfig}")
 
     def clean_up(self, plane: ControlPlane) -> None:
         run(self.binary, "--dir", plane.directory, "down", "--now", check=False)

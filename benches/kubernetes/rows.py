@@ -59,5 +59,6 @@ def table(sizes: Sizes) -> list[Row]:
         Row("namespace", f"Namespace with {sizes.deleted_objects:,} ConfigMaps, until it is deleted", "s"),
         Row("startup", "Start, until the first write is accepted", "s"),
         Row("idle.memory", "Idle memory (RSS)", "MB"),
+        Row("idle.anonymous", "The same without mapped files", "MB"),
         Row("idle.load", "Idle CPU, of one core", "%"),
     ]

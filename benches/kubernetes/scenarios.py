@@ -60,7 +60,8 @@ class Turn:
         started, before = time.monotonic(), usage.cpu_seconds()
         time.sleep(self.sizes.idle_seconds)
         load = (usage.cpu_seconds() - before) / (time.monotonic() - started)
-        return {"idle.load": load * 100, "idle.memory": usage.resident_bytes() / 1e6}
+        resident, anonymous = (usage.memory_bytes(field) / 1e6 for field in ("VmRSS", "RssAnon"))
+        return {"idle.load": load * 100, "idle.memory": resident, "idle.anonymous": anonymous}
 
     def requests(self, kind: str, plane: ControlPlane) -> Results:
         count = self.sizes.objects[kind]

@@ -16,8 +16,9 @@ def cpu_seconds() -> float:
     return _total(lambda pid: time.clock_gettime(~pid << 3 | 2))
 
 
-def resident_bytes() -> float:
-    return _total(lambda pid: int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE"))
+def memory_bytes(field: str) -> float:
+    """Sums a field of /proc/PID/status, such as `VmRSS`."""
+    return _total(lambda pid: int(Path(f"/proc/{pid}/status").read_text().split(f"\n{field}:")[1].split()[0]) * 1024)
 
 
 def settle() -> float:
@@ -34,6 +35,6 @@ def settle() -> float:
 def _total(read: Callable[[int], float]) -> float:
     total = 0.0
     for pid in {int(name) for name in os.listdir("/proc") if name.isdigit()} - {1, os.getpid()}:
-        with suppress(OSError):  # The process has just exited.
+        with suppress(OSError, IndexError):  # The process has just exited.
             total += read(pid)
     return total
