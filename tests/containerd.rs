@@ -352,13 +352,20 @@ fn attached(world: &World) {
         let mut command = world.machines[0].command(world::PHALANX);
         command.args(["attach", "-i", "web", "-c", "talks"]).env("PHALANX_DIR", world.node_dir(0));
         let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run");
-        writeln!(client.stdin.as_mut().expect("piped"), "{word}").expect("written");
+        let mut input = client.stdin.take().expect("piped");
         let mut said = BufReader::new(client.stdout.take().expect("piped")).lines().map_while(Result::ok);
-        assert!(said.any(|line| line == format!("got {word}")));
+        let answer = std::thread::spawn(move || said.any(|line| line == format!("got {word} again")));
+        writeln!(input, "{word}").expect("written");
+        // containerd connects the input before the output, so the first answers may reach only the log.
+        world.wait_for("an answer", |_| answer.is_finished() || writeln!(input, "{word} again").is_err());
+        assert!(answer.join().expect("no panic"));
         let _ = client.kill();
         let _ = client.wait();
     }
-    let logged = |world: &World| world.run(0, &["logs", "web", "-c", "talks"]).stdout == b"got this\ngot that\n";
+    let logged = |world: &World| {
+        let log = world.phalanx(0, &["logs", "web", "-c", "talks"]);
+        log.lines().filter(|line| !line.ends_with(" again")).eq(["got this", "got that"])
+    };
     world.wait_for("all of it in its log", logged);
 }
 
