@@ -35,7 +35,7 @@ use async_trait::async_trait;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::ClientWriteResponse;
-use openraft::{Config, Instant as _, ReadPolicy, ServerState, SnapshotPolicy};
+use openraft::{Config, Instant as _, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -594,37 +594,6 @@ impl Inner {
         // The applied index is also 0 before any entry is applied.
         let last = log_index(meta.last_log_id).filter(|last| *last > 0);
         last.is_some_and(|last| last <= *self.applied.borrow())
-    }
-
-    /// The log position that a linearizable read must have applied, as the leader (Raft thesis 6.4).
-    pub async fn read_index_here(&self) -> Result<u64, Refusal> {
-        if self.keeps_quiet.load(Ordering::Relaxed) {
-            // Raft would send heartbeats, which would keep the others from electing a new leader.
-            return Err(Refusal::NotLeader { leader: None });
-        }
-        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => Ok(linearizer.read_log_id().index()),
-            // If Raft has stopped, another leader will be elected soon. A local caller gets the reason from
-            // `refusal_of`.
-            Err(error) => Err(Refusal::NotLeader { leader: error.forward_to_leader().and_then(|to| to.leader_id) }),
-        }
-    }
-
-    /// Waits until this server has applied everything that was acknowledged before the call.
-    async fn linearize(&self) -> Result<(), StoreError> {
-        let time_limit = match self.log.failure() {
-            Some(_) => self.request_deadline.min(STUCK_READ_DEADLINE),
-            None => self.request_deadline,
-        };
-        let deadline = Instant::now() + time_limit;
-        let read = |answer| match answer {
-            Answer::ReadIndex(index) => Some(index),
-            _ => None,
-        };
-        let (tries, request) = (Tries::of_repeatable(), Request::ReadIndex);
-        let index = self.by_leader(deadline, tries, &request, || self.read_index_here(), read).await?;
-        let applied = tokio::time::timeout_at(deadline, self.wait_applied(index)).await;
-        applied.unwrap_or_else(|_| Err(StoreError::Unavailable { reason: "this server is far behind".to_owned() }))
     }
 
     fn leadership_now(&self) -> Leadership {

@@ -1,13 +1,19 @@
-//! Decides whether a read must ask Raft first.
+//! Makes reads linearizable.
 //!
 //! A linearizable read normally confirms the leadership, and waits until the leader's commit position is applied here.
 //! A cluster's only server needs neither: no other leader can exist, and it applies each write before it acknowledges
 //! it. That argument uses no clock.
 
+use std::sync::atomic::Ordering;
+
+use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use tokio::task::coop::consume_budget;
+use tokio::time::Instant;
 
-use super::Inner;
+use super::{Inner, STUCK_READ_DEADLINE};
+use crate::network::{Answer, Refusal, Request};
+use crate::retry::Tries;
 use crate::types::log_index;
 use crate::{Consistency, StoreError};
 
@@ -21,6 +27,37 @@ impl Inner {
             Consistency::Linearizable => Box::pin(self.linearize()).await?,
         }
         Ok(())
+    }
+
+    /// The log position that a linearizable read must have applied, as the leader (Raft thesis 6.4).
+    pub async fn read_index_here(&self) -> Result<u64, Refusal> {
+        if self.keeps_quiet.load(Ordering::Relaxed) {
+            // Raft would send heartbeats, which would keep the others from electing a new leader.
+            return Err(Refusal::NotLeader { leader: None });
+        }
+        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            Ok(linearizer) => Ok(linearizer.read_log_id().index()),
+            // If Raft has stopped, another leader will be elected soon. A local caller gets the reason from
+            // `refusal_of`.
+            Err(error) => Err(Refusal::NotLeader { leader: error.forward_to_leader().and_then(|to| to.leader_id) }),
+        }
+    }
+
+    /// Waits until this server has applied everything that was acknowledged before the call.
+    pub(super) async fn linearize(&self) -> Result<(), StoreError> {
+        let time_limit = match self.log.failure() {
+            Some(_) => self.request_deadline.min(STUCK_READ_DEADLINE),
+            None => self.request_deadline,
+        };
+        let deadline = Instant::now() + time_limit;
+        let read = |answer| match answer {
+            Answer::ReadIndex(index) => Some(index),
+            _ => None,
+        };
+        let (tries, request) = (Tries::of_repeatable(), Request::ReadIndex);
+        let index = self.by_leader(deadline, tries, &request, || self.read_index_here(), read).await?;
+        let applied = tokio::time::timeout_at(deadline, self.wait_applied(index)).await;
+        applied.unwrap_or_else(|_| Err(StoreError::Unavailable { reason: "this server is far behind".to_owned() }))
     }
 
     /// Whether this server is the only member, and has applied everything from earlier terms and memberships.
