@@ -24,6 +24,8 @@ const AHEAD_MAX: Duration = Duration::from_secs(5);
 /// The same while the informer has not reached the write's revision. It is lagging then, and a forgotten object would
 /// be created twice.
 const BEHIND_MAX: Duration = Duration::from_secs(60);
+/// The pause between two searches for expired writes, for each thousand writes that the informer has not reported.
+const EXPIRY_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub struct Index<K> {
@@ -39,6 +41,7 @@ pub struct Index<K> {
     ahead: HashMap<Key, Instant>,
     /// The UIDs of own deletions that the informer has not reported yet.
     removed: HashMap<String, Instant>,
+    next_expiry: Option<Instant>,
 }
 
 impl<K> Default for Index<K> {
@@ -51,6 +54,7 @@ impl<K> Default for Index<K> {
             seen: 0,
             ahead: HashMap::new(),
             removed: HashMap::new(),
+            next_expiry: None,
         }
     }
 }
@@ -140,6 +144,12 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
 
     /// Forgets own writes that the informer should have reported long ago.
     pub fn expire(&mut self, now: Instant) {
+        // Every pass calls this. Searching a long backlog each time would take the CPU from the lagging informer.
+        if self.next_expiry.is_some_and(|next| now < next) {
+            return;
+        }
+        let thousands = u32::try_from((self.ahead.len() + self.removed.len()) / 1_000).unwrap_or(u32::MAX);
+        self.next_expiry = (thousands > 0).then(|| now + EXPIRY_PAUSE * thousands);
         self.removed.retain(|_, until| *until > now);
         let is_stale = |key: &Key, until: Instant| {
             let is_passed = self.objects.get(key).is_none_or(|object| revision_of(object.metadata()) <= self.seen);
@@ -346,6 +356,18 @@ mod tests {
         index.wrote(pod("c", "3", 7, Some("rs")), now);
         index.expire(now + BEHIND_MAX);
         assert!(index.owned_by("rs").is_empty() && !index.is_ahead());
+    }
+
+    #[test]
+    fn a_long_backlog_is_not_searched_in_every_pass() {
+        let (mut index, now) = (Index::default(), Instant::now());
+        (1..=2_000).for_each(|n| index.wrote(pod(&format!("p{n}"), &n.to_string(), n, Some("rs")), now));
+        let searched = now + BEHIND_MAX - EXPIRY_PAUSE;
+        index.expire(searched);
+        index.expire(searched + EXPIRY_PAUSE);
+        assert_eq!(index.owned_by("rs").len(), 2_000);
+        index.expire(searched + 2 * EXPIRY_PAUSE);
+        assert!(!index.is_ahead());
     }
 
     #[test]
