@@ -88,6 +88,7 @@ impl CriContainer {
                     }
                     tokio::select! {
                         changed = running.changed() => if changed.is_err() { return },
+                        () = exit_tx.closed() => return,
                         _ = memory_poll.tick() => {}
                         _ = log_poll.tick() => {
                             if LogFile::open(&log, Rotation::default()).rotate_if_full() {

@@ -383,6 +383,20 @@ pub trait Container: Send + Sync {
     fn runtime(&self) -> &'static str;
 }
 
+/// Starts a container's watcher task, which publishes the result of `exited`. The task ends with its last receiver, so
+/// that a restarted actor leaves no connection behind: a shim accepts only a limited number.
+#[cfg(target_os = "linux")]
+fn watch_exit(exited: impl Future<Output = ExitStatus> + Send + 'static) -> watch::Receiver<Option<ExitStatus>> {
+    let (sender, receiver) = watch::channel(None);
+    tokio::spawn(async move {
+        tokio::select! {
+            status = exited => drop(sender.send(Some(status))),
+            () = sender.closed() => {}
+        }
+    });
+    receiver
+}
+
 /// Resolves when the container's watcher task has published an exit status.
 #[cfg(target_os = "linux")]
 #[doc(hidden)]

@@ -223,6 +223,18 @@ async fn a_new_agent_adopts_the_same_process_and_sees_its_end() {
     assert!(node.runtime.adopt(&node.state_dir("c")).await.unwrap().is_none());
 }
 
+/// Each restart of a pod's actor adopts its containers again. This adopts more often than the shim accepts connections.
+#[tokio::test]
+async fn dropped_process_handles_release_their_connections() {
+    let node = Node::new();
+    let mut container = node.start("c", "exec sleep 1000").await;
+    for _ in 0..300 {
+        container = node.runtime.adopt(&node.state_dir("c")).await.unwrap().expect("it runs");
+    }
+    container.signal(15).await.unwrap();
+    assert_eq!(container.wait().await.code, 143);
+}
+
 #[tokio::test]
 async fn exit_is_reported_when_exit_file_cannot_be_written() {
     let node = Node::new();

@@ -57,6 +57,19 @@ async fn new_agent_adopts_running_and_exited_containers() {
     assert_eq!((found.wait().await.code, again.wait().await.code), (137, 137));
 }
 
+/// Each restart of a pod's actor adopts its containers again. This adopts more often than the shim accepts connections.
+#[tokio::test]
+async fn dropped_oci_handles_release_their_connections() {
+    let Some(node) = node() else { return };
+    node.runtime.create_sandbox(node.pod("p")).await.unwrap();
+    let spec = node.spec("p", "runs", "sleep 1000");
+    let mut container = node.start(spec.clone()).await;
+    for _ in 0..300 {
+        container = node.runtime.adopt(&spec.dir).await.unwrap().expect("it runs");
+    }
+    assert_eq!(container.exec(&["true".into()], Duration::from_secs(60)).await.unwrap().code, 0);
+}
+
 #[tokio::test]
 async fn pod_survives_shim_write_failures() {
     let Some(node) = node() else { return };

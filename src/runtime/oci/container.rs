@@ -29,7 +29,7 @@ use crate::shim::KILL_TIMEOUT;
 use crate::signal::SIGTERM;
 use crate::{
     Container, ContainerSpec, ExecRequest, ExecResult, ExitStatus, Output, ProcessUser, Resources, RuntimeError,
-    SHIM_KILLED, SandboxSpec, Session, Stats, exec_output, proc, seen_end,
+    SHIM_KILLED, SandboxSpec, Session, Stats, exec_output, proc, seen_end, watch_exit,
 };
 
 /// The timeout for an answer from a running shim.
@@ -57,19 +57,11 @@ fn group(spec: &ContainerSpec, sandbox: &Path) -> Cgroup {
 impl OciContainer {
     /// Returns a handle to a running container.
     pub fn watch(spec: ContainerSpec, sandbox: PathBuf, main: Main) -> Arc<dyn Container> {
-        let (exit_tx, exit) = watch::channel(None);
-        let container = Self {
-            group: group(&spec, &sandbox),
-            main: Some(main),
-            exit,
-            spec: spec.clone(),
-            sandbox: sandbox.clone(),
-        };
-        tokio::spawn(async move {
-            let status = follow(&spec, &sandbox).await;
-            let _ = exit_tx.send(Some(status));
+        let exit = watch_exit({
+            let (spec, sandbox) = (spec.clone(), sandbox.clone());
+            async move { follow(&spec, &sandbox).await }
         });
-        Arc::new(container)
+        Arc::new(Self { group: group(&spec, &sandbox), main: Some(main), exit, spec, sandbox })
     }
 
     /// Returns a handle to an exited container.

@@ -50,7 +50,7 @@ use self::survivors::{CONTAINER_DIR_ENV, kill_strays, kill_survivors};
 use super::signal::SIGTERM;
 use super::{
     Container, ContainerSpec, ExecRequest, ExecResult, ExitStatus, Runtime, RuntimeError, SHIM_KILLED,
-    SIGKILL_EXIT_CODE, Session, Stats, attach, env_text, exec_output, proc, seen_end,
+    SIGKILL_EXIT_CODE, Session, Stats, attach, env_text, exec_output, proc, seen_end, watch_exit,
 };
 use crate::shim::{KILL_TIMEOUT, connect, prepare, start_shim};
 
@@ -270,13 +270,11 @@ struct ProcessContainer {
 
 impl ProcessContainer {
     fn watch(spec: ContainerSpec, state: State, stream: Option<UnixStream>) -> Arc<dyn Container> {
-        let (exit_tx, exit) = watch::channel(None);
-        let container = Self { started_at: state.started_at, state: Some(state.clone()), spec: spec.clone(), exit };
-        tokio::spawn(async move {
-            let status = watch_shim(&spec, &state, stream).await;
-            let _ = exit_tx.send(Some(status));
+        let exit = watch_exit({
+            let (spec, state) = (spec.clone(), state.clone());
+            async move { watch_shim(&spec, &state, stream).await }
         });
-        Arc::new(container)
+        Arc::new(Self { started_at: state.started_at, state: Some(state), spec, exit })
     }
 
     fn ended(spec: ContainerSpec, state: Option<State>, exit: ExitStatus) -> Arc<dyn Container> {
