@@ -4,6 +4,8 @@
 //! Does no I/O. A document without vulnerability data is never mistaken for a clean scan. Called by `gate` and the
 //! `phalanx image` command.
 
+use std::collections::HashMap;
+
 use jiff::Timestamp;
 use phalanx_sys::percent;
 use serde_json::{Value, json};
@@ -28,7 +30,10 @@ pub fn parse(text: &[u8]) -> Result<Report, String> {
     let document: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     if document["bomFormat"] == "CycloneDX" {
         return Ok(match document["vulnerabilities"].as_array() {
-            Some(all) => Report::Findings(all.iter().map(|one| cyclonedx(&document, one)).collect()),
+            Some(all) => {
+                let components = by_id(list(&document["components"]), "bom-ref");
+                Report::Findings(all.iter().map(|one| cyclonedx(&components, one)).collect())
+            }
             None => Report::Packages(packages(list(&document["components"]), |component| component["purl"].as_str())),
         });
     }
@@ -52,18 +57,23 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// The start of a string's first line. It reads no further, because many findings may refer to one long string.
 fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().lines().next().unwrap_or_default().chars().take(200).collect()
+    value.as_str().unwrap_or_default().chars().take_while(|c| !matches!(c, '\r' | '\n')).take(200).collect()
 }
 
-fn cyclonedx(document: &Value, one: &Value) -> Finding {
+/// Indexes a list by one of its items' fields, so that a large report is read in linear time. The first item wins.
+fn by_id<'a>(items: &'a [Value], field: &str) -> HashMap<&'a str, &'a Value> {
+    items.iter().rev().filter_map(|item| Some((item[field].as_str().filter(|id| !id.is_empty())?, item))).collect()
+}
+
+fn cyclonedx(components: &HashMap<&str, &Value>, one: &Value) -> Finding {
     let ratings = list(&one["ratings"]).iter().map(|rating| match rating["severity"].as_str() {
         Some(word) => Severity::of_word(word),
         None => Severity::of_score(rating["score"].as_f64().unwrap_or_default()),
     });
     let component = list(&one["affects"]).first().and_then(|affects| affects["ref"].as_str()).unwrap_or_default();
-    let components = list(&document["components"]);
-    let package = components.iter().find(|one| one["bom-ref"] == component && !component.is_empty());
+    let package = components.get(component);
     Finding {
         id: text(&one["id"]),
         severity: ratings.max().unwrap_or_default(),
@@ -78,12 +88,13 @@ fn cyclonedx(document: &Value, one: &Value) -> Finding {
 /// Parses a SARIF run. Scanners put a CVSS score in the rule's `security-severity` property.
 fn sarif(run: &Value) -> Vec<Finding> {
     let rules = list(&run["tool"]["driver"]["rules"]);
+    let rules_by_id = by_id(rules, "id");
     let finding = |result: &Value| {
         let id = result["ruleId"].as_str().unwrap_or_default();
         let by_index = result["ruleIndex"].as_u64().and_then(|n| rules.get(usize::try_from(n).ok()?));
-        let rule = by_index.or_else(|| rules.iter().find(|rule| rule["id"] == id)).unwrap_or(&Value::Null);
+        let rule = by_index.or_else(|| rules_by_id.get(id).copied()).unwrap_or(&Value::Null);
         let score = &rule["properties"]["security-severity"];
-        let score = score.as_f64().or_else(|| score.as_str()?.parse().ok());
+        let score = score.as_f64().or_else(|| text(score).parse().ok());
         let level = result["level"].as_str().or(rule["defaultConfiguration"]["level"].as_str()).unwrap_or("warning");
         Finding {
             id: if id.is_empty() { text(&rule["id"]) } else { id.to_owned() },
@@ -236,6 +247,25 @@ mod tests {
         let empty = json!({"bomFormat": "CycloneDX", "vulnerabilities": []});
         assert_eq!(parse(empty.to_string().as_bytes()), Ok(Report::Findings(vec![])));
         assert!(parse(b"{}").is_err_and(|why| why.contains("neither CycloneDX")));
+    }
+
+    /// A search for each finding's component or rule would take many minutes.
+    #[test]
+    fn a_large_report_is_read_in_linear_time() {
+        const COUNT: usize = 50_000;
+        let others = r#"{"bom-ref":"other","id":"other"},"#.repeat(COUNT);
+        let long = "x".repeat(1 << 20);
+        let wanted = json!({"bom-ref": "a", "id": "a", "name": long, "properties": {"security-severity": "9.8"}});
+        let findings = vec![r#"{"affects":[{"ref":"a"}],"ruleId":"a"}"#; COUNT].join(",");
+        let last = |document: String| match parse(document.as_bytes()) {
+            Ok(Report::Findings(mut findings)) if findings.len() == COUNT => findings.remove(COUNT - 1),
+            _ => panic!("findings are missing"),
+        };
+        let cyclonedx =
+            format!(r#"{{"bomFormat":"CycloneDX","components":[{others}{wanted}],"vulnerabilities":[{findings}]}}"#);
+        assert_eq!(last(cyclonedx).package.trim_end(), &long[..200]);
+        let run = format!(r#"{{"tool":{{"driver":{{"rules":[{others}{wanted}]}}}},"results":[{findings}]}}"#);
+        assert_eq!(last(format!(r#"{{"version":"2.1.0","runs":[{run}]}}"#)).severity, Severity::Critical);
     }
 
     #[test]
