@@ -1,7 +1,8 @@
 //! Returns freed memory to the operating system.
 //!
 //! glibc keeps the free space between live allocations, in many per-thread arenas, so after a busy hour most of a
-//! process's memory may be unused. This module calls libc directly, and must contain no other unsafe code.
+//! process's memory may be unused. The `phalanx` binary allocates with mimalloc, so this matters only for other
+//! programs that run a member. This module calls libc directly, and must contain no other unsafe code.
 #![allow(unsafe_code)]
 
 #[cfg(target_env = "gnu")]
