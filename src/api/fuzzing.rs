@@ -8,14 +8,16 @@ use std::sync::{Arc, LazyLock};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use phalanx_cel::{Budget, Declared, Input, Program, Type as CelType};
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use crate::custom::JsonPath;
+use crate::custom::{JsonPath, Schema};
 use crate::kinds::{Schedule, go_duration};
 use crate::managed::{self, Author, Intent, Views};
 use crate::patch::{APPLY_PATCH, JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH};
 use crate::quantity::Quantity;
 use crate::schema::{Form, Shape, TypeId};
+use crate::stored::{Canonical, Scan};
 use crate::{
     FieldSelector, FieldValidation, Kind, Kinds, LabelSelector, NewObject, Object, Patch, apply_patch, conform_object,
     decode, decode_time, meta, parse_patch, prepare_create, prepare_update, set_defaults, validate_create,
@@ -356,6 +358,34 @@ pub fn manifests(data: &[u8]) {
     }
 }
 
+/// Serves a stored custom resource without decoding it, which must give the same result as decoding it. The first line
+/// is the object, and the second its schema.
+pub fn stored(data: &[u8]) {
+    let Ok(text) = str::from_utf8(data) else { return };
+    let (text, schema) = text.split_once('\n').unwrap_or((text, "{}"));
+    if Scan::new(text).value() == Some(text) {
+        assert!(serde_json::from_str::<IgnoredAny>(text).is_ok(), "the scanner accepted invalid JSON");
+    }
+    let Ok(mut object) = serde_json::from_str::<Value>(text) else { return };
+    // The store holds only what serde_json wrote.
+    let text = object.to_string();
+    let Some(canonical) = Canonical::parse(text.as_bytes()) else { return };
+
+    let schema = Schema::new(&serde_json::from_str(schema).unwrap_or_default());
+    if schema.leaves_unchanged(&text) {
+        let mut read = object.clone();
+        schema.prune(&mut read, None);
+        schema.fill(&mut read);
+        assert_eq!(read, object, "the schema changes an object that would be served as it is");
+    }
+
+    let mut served = Vec::new();
+    canonical.write(7, false, &mut served);
+    object["metadata"]["resourceVersion"] = "7".into();
+    let decoded = |text: &[u8]| serde_json::from_slice::<Value>(text).ok();
+    assert_eq!(decoded(&served), decoded(object.to_string().as_bytes()));
+}
+
 /// Maps each byte to a token. Such input gets further into a parser than random characters.
 fn words(data: &[u8], all: &[&str]) -> String {
     data.iter().map(|byte| all[usize::from(*byte) % all.len()]).collect()
@@ -400,6 +430,13 @@ mod tests {
     #[test]
     fn arbitrary_expressions_never_panic_and_stay_within_budget() {
         hold(super::expressions, 800, 24);
+    }
+
+    #[test]
+    fn the_seeds_of_stored_pass() {
+        for seed in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/stored")).expect("seeds") {
+            super::stored(&std::fs::read(seed.expect("a seed").path()).expect("readable"));
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The bodies of the fuzz targets `requests` and `tokens` in `fuzz/`, also run by the tests below. No request may cause
-//! a panic while it is parsed.
+//! The bodies of the fuzz targets `requests`, `tokens` and `pages` in `fuzz/`, also run by the tests below. No input
+//! may cause a panic while it is parsed.
 
 use std::sync::{Arc, LazyLock};
 
@@ -11,6 +11,7 @@ use phalanx_api::{Kinds, decode, parse_patch};
 
 use super::oidc::config;
 use super::oidc::token::{KeySet, Token, Verification};
+use super::proxy::links::{Links, Place};
 use super::request::{Query, Target, list_options, target, write_options};
 
 /// Built once and shared by all inputs.
@@ -52,6 +53,20 @@ pub fn tokens(data: &[u8]) {
     {
         assert_ne!(keys.verify_token(&token), Verification::Good, "a forged token was accepted");
     }
+}
+
+/// Rewrites the links of a proxied HTML page. The first byte selects a chunk size, on which the result must not depend.
+pub fn pages(data: &[u8]) {
+    let Some((cut, page)) = data.split_first() else { return };
+    let rewritten = |chunk_bytes: usize| {
+        let mut links = Links::new(Place { path: "/proxy".into(), host: "api:1".into(), behind: "pod:2".into() });
+        let mut out: Vec<u8> = page.chunks(chunk_bytes).flat_map(|chunk| links.push(chunk)).collect();
+        out.extend(links.finish());
+        out
+    };
+    let whole = rewritten(usize::MAX);
+    assert_eq!(whole, rewritten(usize::from(*cut) + 1), "splitting the page changed the result");
+    assert!(whole == page || page.contains(&b'/'), "a page without absolute links was changed");
 }
 
 #[cfg(test)]
@@ -120,6 +135,13 @@ mod tests {
             for begin in ["", "GET /api/v1/namespaces/a/pods", "PATCH /apis/apps/v1/namespaces/a/deployments/b"] {
                 super::requests(format!("{begin}{words}").as_bytes());
             }
+        }
+    }
+
+    #[test]
+    fn the_seeds_of_pages_pass() {
+        for seed in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/pages")).expect("seeds") {
+            super::pages(&std::fs::read(seed.expect("a seed").path()).expect("readable"));
         }
     }
 

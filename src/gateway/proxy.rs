@@ -34,7 +34,7 @@ use phalanx_objects::ListOptions;
 
 mod body;
 pub mod exchange;
-mod links;
+pub(crate) mod links;
 mod target;
 
 pub use body::held;

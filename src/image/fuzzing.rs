@@ -4,7 +4,7 @@ use std::io::{self, Cursor, Read};
 
 use crate::archive::{BLOCK_BYTES, Entries};
 use crate::scan::packages::{List, ecosystem};
-use crate::scan::{Kind, cvss, versions};
+use crate::scan::{Kind, cvss, report, versions};
 use crate::{names, packing, signature};
 
 /// How much of a compressed layer is read, so that many inputs can be tried.
@@ -28,15 +28,17 @@ pub fn layers(data: &[u8]) {
     }
 }
 
-/// Reads a package database in every format, and the other metadata of an image: `os-release`, a signature bundle, its
-/// name, a CVSS vector, and two versions on a line each, whose order must not depend on which comes first.
+/// Reads a package database in every format, and the other metadata of an image: `os-release`, a signature bundle, an
+/// SBOM or scan report, its name, a CVSS vector, and two versions on a line each, whose order must not depend on which
+/// comes first.
 pub fn packages(data: &[u8]) {
     let _ = List::Rpm.packages(data, "", "");
     let Ok(text) = str::from_utf8(data) else { return };
     for list in [List::Dpkg, List::Apk, List::Cargo, List::Npm] {
         let _ = list.packages(data, "", "");
     }
-    let _ = (ecosystem(text), signature::Bundle::parse(data), names::read(text), cvss::severity(text));
+    let _ = (signature::Bundle::parse(data), report::parse(data));
+    let _ = (ecosystem(text), names::read(text), cvss::severity(text));
     let Some((a, b)) = text.split_once('\n') else { return };
     for kind in [Kind::Deb, Kind::Apk, Kind::Rpm, Kind::Cargo] {
         assert_eq!(versions::compare(kind, a, b), versions::compare(kind, b, a).reverse(), "{kind:?}");
