@@ -3,14 +3,15 @@
 //! A request is counted when its response starts. The duration of a watch or a connection into a pod is not recorded,
 //! because it does not reflect server latency. Called by `routes`.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use ::metrics::{Counter, Gauge, Histogram, Label};
 use axum::http::{HeaderMap, StatusCode, header};
 use hyper::Method;
 use parking_lot::RwLock;
+use phalanx_api::Kinds;
 use phalanx_sys::metrics::Metrics;
 
 use super::request::{Query, ResourceRequest, Verb};
@@ -33,6 +34,8 @@ pub struct Requests {
     series: Arc<Series>,
     reading: Gauge,
     changing: Gauge,
+    /// The last argument of [`Requests::retain_served`].
+    served: RwLock<Weak<Kinds>>,
 }
 
 impl Requests {
@@ -44,8 +47,27 @@ impl Requests {
             ::metrics::describe_histogram!(SLI_DURATION, "Request latency, as measured for service level indicators");
             ::metrics::describe_gauge!(IN_FLIGHT, "Requests in flight");
             let series = Arc::new(Series { metrics: metrics.clone(), handles: RwLock::default() });
-            Requests { series, reading: of_kind("readOnly"), changing: of_kind("mutating") }
+            Requests { series, reading: of_kind("readOnly"), changing: of_kind("mutating"), served: RwLock::default() }
         })
+    }
+
+    /// Drops the series of deleted CRDs, which would use up the limit on series. Does nothing if `kinds` is unchanged.
+    pub fn retain_served(&self, kinds: &Arc<Kinds>) {
+        if self.served.read().as_ptr() == Arc::as_ptr(kinds) {
+            return;
+        }
+        *self.served.write() = Arc::downgrade(kinds);
+        let plurals: HashSet<&str> = kinds.iter().map(|kind| kind.plural.as_str()).collect();
+        self.series.metrics.retain(|key| {
+            let label = |name: &str| key.labels().find(|label| label.key() == name).map_or("", Label::value);
+            match (key.name(), label("resource")) {
+                (_, "") => true,
+                (COUNT | DURATION, plural) => kinds.by_resource(label("group"), label("version"), plural).is_some(),
+                (SLI_DURATION, plural) => plurals.contains(plural),
+                _ => true,
+            }
+        });
+        self.series.handles.write().clear();
     }
 
     /// Starts measuring a request.
@@ -176,10 +198,38 @@ fn verb(wanted: &ResourceRequest, headers: &HeaderMap) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_api::Kinds;
+    use phalanx_api::Kind;
 
     use super::super::request::{Target, target};
     use super::*;
+
+    #[test]
+    fn series_of_deleted_resources_are_dropped() {
+        let (metrics, builtin) = (Metrics::default(), Kinds::builtin());
+        let requests = Requests::of(&metrics);
+        let list = |kinds: &Arc<Kinds>, path: &str| {
+            requests.retain_served(kinds);
+            let query = Query::parse(None);
+            let Ok(Target::Resource(wanted)) = target(kinds, &Method::GET, path, &query) else { panic!("{path}") };
+            let mut counted = requests.begin(&Method::GET);
+            counted.asks(&wanted, true, &HeaderMap::new(), &query);
+            counted.end(StatusCode::OK);
+        };
+        let count = |plural: &str| {
+            let text = metrics.text();
+            let line = text.lines().find(|line| line.starts_with(COUNT) && line.contains(plural))?;
+            line.rsplit(' ').next()?.parse::<u32>().ok()
+        };
+        let schema = builtin.by_resource("", "v1", "configmaps").expect("built in").schema;
+        let extended = Arc::new(Kinds::clone(&builtin).with(Kind::new("a.test", "v1", "Widget", "widgets", schema)));
+        for round in 1..=2 {
+            list(&extended, "/apis/a.test/v1/widgets");
+            assert_eq!(count("widgets"), Some(1));
+            list(&builtin, "/api/v1/pods");
+            assert_eq!(count("pods"), Some(round));
+            assert!(!metrics.text().contains("widgets"), "{}", metrics.text());
+        }
+    }
 
     #[test]
     fn requests_are_counted_by_verb_and_resource() {

@@ -383,6 +383,7 @@ async fn serve(
     // authorization.
     let others = gate.aggregation.now();
     let served = gate.documents.beside(gate.registry.served(), &others);
+    gate.requests.retain_served(&served.own);
     let target = || -> Result<(Target, Option<Arc<Api>>), Status> {
         Ok(match others.asked(&served.own, &head.method, path, &query)? {
             Some((api, wanted)) => (Target::Resource(wanted), Some(api)),

@@ -100,10 +100,21 @@ impl Metrics {
     /// Drops all series of a metric that this member no longer reports. Existing handles keep working, but are not
     /// rendered.
     pub fn forget(&self, name: &str) {
-        let mut known = self.write();
-        let Some(lines) = known.of_name.remove(name) else { return };
-        known.lines -= lines;
-        known.series.retain(|key, _| key.name() != name);
+        let is_known = self.read().of_name.get(name).is_some_and(|lines| *lines > 0);
+        if is_known {
+            self.retain(|key| key.name() != name);
+        }
+    }
+
+    /// Like [`Metrics::forget`], for the series that `keep` rejects.
+    pub fn retain(&self, keep: impl Fn(&Key) -> bool) {
+        let Known { series, lines, of_name, .. } = &mut *self.write();
+        for (key, dropped) in series.extract_if(|key, _| !keep(key)) {
+            *lines -= dropped.lines();
+            if let Some(lines) = of_name.get_mut(key.name()) {
+                *lines -= dropped.lines();
+            }
+        }
     }
 
     /// Whether [`Metrics::text`] has this line. For tests.
