@@ -54,6 +54,7 @@ def soak(machine: Machine, minutes: float, seed: int, out: Path, interrupted: th
     cluster = Cluster(machine, machine.work / "cluster")
     machine.clusters.append(cluster)
     cluster.phalanx("up", "--detach", "--runtime=oci", f"--nodes={len(NODES)}", f"--servers={len(SERVERS)}")
+    workload.fill_history(cluster, interrupted)
     sampler = Sampler(Api(cluster), workload.prepare(Api(cluster)))
     started, ended = time.monotonic(), threading.Event()
     faults = Faults(seed, last_election=started + minutes * 60 / 2, log=lambda text: log(started, text))

@@ -6,22 +6,28 @@ Workloads run in the namespace `default`, because deleting a namespace would rem
 import json
 import re
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
 from pathlib import Path
 
 from comparison.values import Object
-from harness import Conda, http, run, wait
+from harness import Cluster, Conda, http, run, wait
 from harness.machine import is_ready
 
 import manifests
 from api import RETRY_SECONDS, Api
 from manifests import PORT, manifest, pod_spec
-from nodes import AGENT
+from nodes import AGENT, VICTIM
 
 HELM = Conda("kubernetes-helm")
 CHART = Path(__file__).resolve().parent / "chart"
 RESIDENT = "resident"
 PODS = "/api/v1/namespaces/default/pods"
 CUSTOM_RESOURCES = 10
+# Slightly more than the history's 64 MiB, in versions of the same average size as the workload's (740 bytes).
+HISTORY_NAMESPACES, HISTORY_OBJECTS, HISTORY_DATA = 48, 2000, {"data": "x" * 300}
+HISTORY_CLIENTS = 8
 
 
 def prepare(api: Api) -> str:
@@ -32,8 +38,23 @@ def prepare(api: Api) -> str:
     return str(api.send("GET", path)["metadata"]["uid"])
 
 
+def fill_history(cluster: Cluster, interrupted: threading.Event) -> None:
+    """Deleted objects are kept up to a total size. The workload alone would need more than six hours to reach it."""
+
+    def fill(number: int) -> None:
+        api, namespace = Api(cluster), f"history-{number}"
+        with api.temporary(manifest("v1", "Namespace", namespace, None)):
+            for index in takewhile(lambda _: not interrupted.is_set(), range(HISTORY_OBJECTS)):
+                api.create(manifest("v1", "ConfigMap", f"filler-{index}", namespace, data=HISTORY_DATA))
+
+    with ThreadPoolExecutor(HISTORY_CLIENTS) as pool:
+        list(pool.map(fill, range(HISTORY_NAMESPACES)))
+
+
 def pods(api: Api, name: str) -> None:
-    """A pod with volumes, whose container is killed once."""
+    """A pod with volumes, whose container is killed once. It avoids the node that is killed, which would delete it."""
+    elsewhere = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": [VICTIM]}]}
+    affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [elsewhere]}}}
     volumes: dict[str, Object] = {
         "config": {"configMap": {"name": name}},
         "secret": {"secret": {"secretName": name}},
@@ -42,7 +63,7 @@ def pods(api: Api, name: str) -> None:
     with (
         api.temporary(manifest("v1", "ConfigMap", name, data={"name": name})),
         api.temporary(manifest("v1", "Secret", name, stringData={"name": name})),
-        api.temporary(manifest("v1", "Pod", name, spec=pod_spec(volumes=volumes))) as pod,
+        api.temporary(manifest("v1", "Pod", name, spec=pod_spec(volumes=volumes, affinity=affinity))) as pod,
     ):
         api.until(pod, is_ready)
         assert retry(api, "exec", name, "--", "cat", "/mnt/config/name", "/mnt/secret/name") == name * 2
