@@ -80,7 +80,7 @@ pub enum BenchCommand {
     /// Start servers and thousands of light agents, and measure the leader's idle cost and failovers
     #[command(after_help = "Examples:
   phalanx bench scale
-  phalanx bench scale --nodes 1000 --pods 100000 --services 1000 -o json")]
+  phalanx bench scale --nodes 250 --pods 100000 --services 1000 -o json")]
     Scale(scale::ScaleArgs),
 }
 

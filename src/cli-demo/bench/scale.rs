@@ -50,6 +50,8 @@ use super::results::{Used, metric};
 const POD_RANGE: &str = "10.128.0.0/9";
 /// The files that this process needs besides one socket per agent.
 const OTHER_FILES: u64 = 512;
+/// Fewer servers have no majority without their leader.
+const FAILOVER_SERVERS_MIN: u32 = 3;
 const TOKEN_TTL_S: u64 = 24 * 3_600;
 /// Joins are written one at a time, so more would only conflict.
 const CONCURRENT_JOINS: usize = 2;
@@ -79,8 +81,8 @@ pub struct ScaleArgs {
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     pub services: u32,
 
-    /// Number of servers (odd)
-    #[arg(long, value_name = "M", default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=7))]
+    /// Number of servers (odd); with fewer than three, the leader is not killed
+    #[arg(long, value_name = "M", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub servers: u32,
 
     /// How long to measure the idle cluster
@@ -149,7 +151,10 @@ async fn measure(dir: &Path, args: &ScaleArgs, progress: &Progress, report: &mut
     bench.step(report, Step::Services, bench.publish()).await?;
     bench.idle(report).await?;
     bench.kill_node(report).await?;
-    bench.kill_leader(report).await
+    if args.servers >= FAILOVER_SERVERS_MIN {
+        bench.kill_leader(report).await?;
+    }
+    Ok(())
 }
 
 /// A server process.

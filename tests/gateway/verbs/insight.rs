@@ -92,6 +92,14 @@ async fn scale_benchmark_runs_all_steps_with_light_agents() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
+#[tokio::test]
+async fn scale_benchmark_does_not_kill_its_only_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let report = bench("scale --servers 1 --nodes 3 --pods 7 --services 2 --idle 1s --timeout 20s", dir.path()).await;
+    let steps = report["steps"].as_object().unwrap();
+    assert!(steps.len() == 5 && steps["node_failover"]["complete"] == true, "{report}");
+}
+
 /// Runs `phalanx bench` with its files in `dir`, and returns the results.
 async fn bench(line: &str, dir: &std::path::Path) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
