@@ -110,7 +110,22 @@ impl Followed {
                 target.retain(|field, _| field == "uid");
             }
         }
+        if let Some(Value::Object(spec)) = reduced.get_mut("spec").filter(|_| self.kind == "Node") {
+            omit_unproven_loss(spec);
+        }
         reduced
+    }
+}
+
+/// Removes the [`UNREACHABLE`] taints of a node that is not proven dead, because other nodes ignore them. An overload
+/// makes many nodes unreachable, and sending each of them to every node would prolong it.
+fn omit_unproven_loss(spec: &mut Map<String, Value>) {
+    let Some(Value::Array(taints)) = spec.get_mut("taints") else { return };
+    if !taints.iter().any(|taint| taint["key"] == OUT_OF_SERVICE) {
+        taints.retain(|taint| taint["key"] != UNREACHABLE);
+    }
+    if taints.is_empty() {
+        spec.remove("taints");
     }
 }
 
@@ -226,6 +241,16 @@ mod tests {
         );
         assert!(matches!(Object::parse("Pod", reduced), Ok(Some(Object::Pod(_)))));
         assert_eq!(Object::parse("Gadget", json!({})).unwrap(), None);
+    }
+
+    #[test]
+    fn a_lost_node_changes_only_once_it_is_proven_dead() {
+        let nodes = FOLLOWED.iter().find(|row| row.kind == "Node").unwrap();
+        let taints = |keys: &[&str]| Value::from_iter(keys.iter().map(|key| json!({"key": key})));
+        let sent = |keys: &[&str]| nodes.reduce(&json!({"spec": {"taints": taints(keys)}}));
+        assert_eq!(sent(&[UNREACHABLE, UNREACHABLE]), nodes.reduce(&json!({"spec": {}})));
+        assert_eq!(sent(&["mine", UNREACHABLE])["spec"]["taints"], taints(&["mine"]));
+        assert_eq!(sent(&[UNREACHABLE, OUT_OF_SERVICE])["spec"]["taints"], taints(&[UNREACHABLE, OUT_OF_SERVICE]));
     }
 
     #[test]
