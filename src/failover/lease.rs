@@ -17,6 +17,10 @@
 //! Probing starts before the timeout, so that the result is known when the timeout expires. A node that some peer still
 //! reaches keeps its lease for [`VOUCHED_MS`], because the fault is then in the link to the leader.
 //!
+//! **Congestion.** An overloaded leader receives renewals late or not at all. Acting on that adds load: the endpoints
+//! of every node that is away change, and each change goes to all nodes. So while many nodes of a large cluster are
+//! overdue at once, none is away before `CONGESTED_MS` of silence.
+//!
 //! **Why an exclusive pod never runs twice.** A node sends a renewal at time `s` (in milliseconds). Its lease ends at
 //! `s + 440`, which its shims enforce even if its agent is frozen (`renewal`, and `shim::bound` in `phalanx-runtime`).
 //! Let `a` be the send time of the last message that the leader's quorum acknowledged. The leader grants only before `a
@@ -118,6 +122,11 @@ pub const MESH_NODES_MAX: usize = 64;
 const DOUBT_ONE_IN: usize = 3;
 /// Fewer nodes than this are never "many": in a cluster of three, one dead node is one in three.
 const DOUBT_NODES_MIN: usize = 2;
+/// A large cluster is congested when more than one in this many nodes is overdue at once.
+const CONGESTED_ONE_IN: usize = 20;
+/// The minimum timeout during congestion, and how long it applies afterwards, in milliseconds. A real failure of that
+/// many nodes is detected this late.
+const CONGESTED_MS: Millis = 2_000;
 
 /// The milliseconds until the next tick while an answer is awaited. Ticks are aligned to fixed times, so that nodes
 /// that lapse almost together are detected together and count as many.
@@ -271,6 +280,8 @@ pub struct LeaseTable {
     confirming: Option<Millis>,
     /// When the last confirmation expires.
     confirmed_until: Millis,
+    /// Until this time, timeouts are at least [`CONGESTED_MS`].
+    congested_until: Millis,
     /// How many servers and witnesses may make promises.
     voters: usize,
     /// The nodes that are connected to all others, however large the cluster is.
@@ -284,8 +295,17 @@ impl LeaseTable {
         for (name, incarnation) in nodes {
             granted.insert(name, Lease::granted(incarnation, now));
         }
-        let (me, hubs) = (me.into(), Vec::new());
-        Self { times, me, nodes: granted, last_tick: now, confirming: None, confirmed_until: 0, voters: 0, hubs }
+        Self {
+            times,
+            me: me.into(),
+            nodes: granted,
+            last_tick: now,
+            confirming: None,
+            confirmed_until: 0,
+            congested_until: 0,
+            voters: 0,
+            hubs: Vec::new(),
+        }
     }
 
     /// Sets how many servers and witnesses may make promises. Until this is called, the table ignores promises.
@@ -313,7 +333,12 @@ impl LeaseTable {
 
     /// The silence after which a node is away, and whether the node is away now.
     pub fn timeout(&self, node: &str, now: Millis) -> Option<(Millis, bool)> {
-        self.nodes.get(node).map(|lease| (lease.timeout.ms(&self.times, now), lease.is_away))
+        let Lease { timeout, is_away, .. } = self.nodes.get(node)?;
+        Some((timeout.ms(&self.times, now).max(timeout.capped(self.timeout_floor_ms(now), &self.times)), *is_away))
+    }
+
+    fn timeout_floor_ms(&self, now: Millis) -> Millis {
+        if now < self.congested_until { CONGESTED_MS } else { 0 }
     }
 
     /// Shortens by `silent_ms` the lease of the node that led in the previous term, which could not grant itself a
@@ -498,21 +523,28 @@ impl LeaseTable {
         for node in silent {
             self.suspect(&node, now, out);
         }
+        let mut overdue = 0;
         for lease in self.nodes.values_mut().filter(|lease| lease.state == LeaseState::Suspect) {
             lease.unreached |= now.saturating_sub(lease.round) >= lease.probe_ms(&self.times);
+            overdue += usize::from(!lease.is_away && lease.awaited(now).is_none());
+        }
+        if self.is_large() && overdue * CONGESTED_ONE_IN > self.nodes.len() {
+            self.congested_until = now + CONGESTED_MS;
         }
         self.declare(now, out);
     }
 
     fn declare(&mut self, now: Millis, out: &mut Vec<LeaseAction>) {
-        let mut lapsed = Vec::new();
+        let (mut lapsed, floor_ms) = (Vec::new(), self.timeout_floor_ms(now));
         for (name, lease) in &mut self.nodes {
             let silent_ms = now.saturating_sub(lease.renewed);
             if lease.state != LeaseState::Suspect || !lease.unreached {
                 continue;
             }
-            let awaited = lease.returns.filter(|(_, until)| now < *until);
+            let awaited = lease.awaited(now);
+            // The floor counts from `spoke`, because each pause of a congested leader resets `renewed`.
             let is_overdue = silent_ms >= lease.timeout.ms(&self.times, now)
+                && now.saturating_sub(lease.spoke) >= lease.timeout.capped(floor_ms, &self.times)
                 && awaited.is_none_or(|(ended, _)| ended == 0 && silent_ms >= SETTLE_MS);
             if is_overdue && !std::mem::replace(&mut lease.is_away, true) {
                 out.push(LeaseAction::Away { node: name.clone() });
@@ -566,6 +598,11 @@ impl Lease {
             inquiries: Rounds::default(),
             is_unpromised: false,
         }
+    }
+
+    /// The expected return of a node that restarts, unless its deadline has passed.
+    fn awaited(&self, now: Millis) -> Option<(u64, Millis)> {
+        self.returns.filter(|(_, until)| now < *until)
     }
 
     fn probe_ms(&self, times: &LeaseTimes) -> Millis {

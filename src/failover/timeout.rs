@@ -43,6 +43,11 @@ impl Timeout {
         measured.max(unmeasured).max(self.raised_ms(now)).min(max_ms).max(min_ms)
     }
 
+    /// Limits `ms` to the longest timeout that the node may have.
+    pub fn capped(&self, ms: Millis, times: &LeaseTimes) -> Millis {
+        ms.min(self.range(times).max_ms)
+    }
+
     /// Records a renewal. `was_suspect`: the gap before it was a false alarm.
     pub fn renewed(&mut self, times: &LeaseTimes, was_suspect: bool, now: Millis) {
         let Some(last) = self.last_renewal.replace(now) else { return };

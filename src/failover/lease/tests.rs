@@ -66,6 +66,61 @@ fn unprobed(seen: Vec<(Millis, LeaseAction)>) -> Vec<(Millis, LeaseAction)> {
     seen.into_iter().filter(|(_, action)| !matches!(action, LeaseAction::Probe { .. })).collect()
 }
 
+/// Silences `count` of `n` nodes from `from` until `to`. Returns after how long each is away.
+fn away_after(table: &mut LeaseTable, n: u64, count: u64, from: Millis, to: Millis) -> Vec<Millis> {
+    let silent: Vec<String> = (n + 1 - count..=n).map(|i| format!("n{i}")).collect();
+    let seen = run(table, n, &silent.iter().map(String::as_str).collect::<Vec<_>>(), from, to);
+    seen.iter().filter(|(_, action)| matches!(action, LeaseAction::Away { .. })).map(|(at, _)| at - from).collect()
+}
+
+/// A table whose `n` nodes have renewed on time until 3,000 ms.
+fn quiet(n: u64) -> LeaseTable {
+    let mut t = table(n, 0);
+    run(&mut t, n, &[], 0, 3_000);
+    t
+}
+
+#[test]
+fn many_silent_nodes_are_away_later_only_in_a_large_cluster() {
+    for (n, count, after_ms) in [(64, 20, 250), (100, 5, 250), (100, 6, CONGESTED_MS)] {
+        assert_eq!(away_after(&mut quiet(n), n, count, 3_000, 6_000), vec![after_ms; count as usize], "{count} of {n}");
+    }
+}
+
+#[test]
+fn congestion_that_passes_has_no_consequences() {
+    let mut t = quiet(100);
+    assert_eq!(away_after(&mut t, 100, 50, 3_000, 4_500), [0; 0]);
+    assert_eq!(t.timeout("n2", 4_500), Some((CONGESTED_MS, false)));
+    assert_eq!(unprobed(run(&mut t, 100, &[], 4_500, 7_500)), []);
+    assert_eq!(t.timeout("n2", 7_500), Some((250, false)));
+}
+
+#[test]
+fn congestion_does_not_raise_a_timeout_beyond_its_range() {
+    let mut t = quiet(100);
+    t.tune("n100", None, Some(TimeoutRange { min_ms: 250, max_ms: 500 }));
+    assert_eq!(away_after(&mut t, 100, 50, 3_000, 4_500), [500]);
+}
+
+#[test]
+fn a_congested_leader_that_pauses_often_still_detects_dead_nodes() {
+    let mut t = quiet(100);
+    let mut away = 0;
+    for from in (3_000..6_000).step_by(600) {
+        t.on_event(LeaseEvent::Resumed, from);
+        away += away_after(&mut t, 100, 10, from, from + 575).len();
+    }
+    assert_eq!(away, 10);
+}
+
+#[test]
+fn nodes_that_restart_are_not_congestion() {
+    let mut t = quiet(100);
+    (51..100).for_each(|i| t.await_return(&format!("n{i}"), 1, 3_000 + RETURN_MS));
+    assert_eq!(away_after(&mut t, 100, 50, 3_000, 4_500), [250]);
+}
+
 #[test]
 fn a_node_on_a_quiet_link_is_away_long_before_it_is_lost() {
     let mut t = table(3, 0);
