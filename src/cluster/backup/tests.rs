@@ -1,13 +1,11 @@
 //! Tests restore and recovery with complete in-process members.
 
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, Stdio};
-
 use bytes::Bytes;
 use phalanx_store::{Consistency, Store, Txn};
 
 use super::*;
 use crate::launcher::node_set::plan;
+use crate::launcher::processes::tests::FakeShim;
 use crate::member::Member;
 use crate::member::containers::DefaultRuntime;
 use crate::pki::renewal::tests::{World, eventually, token};
@@ -232,19 +230,9 @@ async fn a_single_directory_cluster_can_be_reset_after_losing_quorum() {
     let found = left(&place.0).await.expect("n1 is one of two that vote");
     assert_eq!(found.others().expect("read").len(), 2);
 
-    // The command line imitates a shim, whose arguments include its container's directory.
-    let agent = place.node("n2").agent();
-    fs::create_dir_all(&agent).expect("made");
-    let (name, held) = (place.0.join("shim"), agent.join("held"));
-    [&name, &held].into_iter().for_each(|file| fs::write(file, "").expect("written"));
-    let mut shim = Command::new("tail");
-    shim.args(["shim", "-f"]).arg(&held).current_dir(&place.0).stdout(Stdio::null());
-    let mut shim = shim.spawn().expect("it runs");
+    let mut shim = FakeShim::start(&place.node("n2"));
     let begun = found.go_on(&place.0, &world.clock()).await;
-    let died = shim.try_wait().expect("a child");
-    let _ = shim.kill();
-    let _ = shim.wait();
-    assert_eq!(died.and_then(|status| status.signal()), Some(9), "what n2 has left runs on");
+    assert!(shim.was_killed(), "the shim of n2 is still running");
     let known = place.load().expect("readable").expect("a cluster").nodes;
     assert_eq!(known.into_iter().map(|node| node.name).collect::<Vec<_>>(), [begun.expect("begun").name]);
 }

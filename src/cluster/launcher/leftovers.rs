@@ -104,12 +104,10 @@ pub(super) async fn clean_up(dir: &NodeDir, node: &NodeFile, place: &Path) -> Re
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::process::ExitStatusExt;
-    use std::process::{Command, Stdio};
-
     use phalanx_network::ClusterNetwork;
     use phalanx_security::join::MemberRecord;
 
+    use super::super::processes::tests::FakeShim;
     use super::super::{UpOptions, plan};
     use super::*;
     use crate::layout::FORMAT;
@@ -143,19 +141,11 @@ mod tests {
         assert!(Ended::find(&dir.0).is_none(), "it runs");
         std::fs::remove_file(dir.run_file()).expect("removed");
 
-        // The command line imitates a shim, whose arguments include its container's directory.
-        let (name, held) = (place.path().join("shim"), dir.agent().join("held"));
-        [&name, &held].into_iter().for_each(|file| std::fs::write(file, "").expect("written"));
-        let mut shim = Command::new("tail");
-        shim.args(["shim", "-f"]).arg(&held).current_dir(place.path()).stdout(Stdio::null());
-        let mut shim = shim.spawn().expect("it runs");
+        let mut shim = FakeShim::start(&dir);
         let ended = Ended::find(&dir.0).expect("a stopped node");
         assert_eq!(ended.name(), "w1");
         let cleared = ended.clear().await;
-        let died = shim.try_wait().expect("a child");
-        let _ = shim.kill();
-        let _ = shim.wait();
-        assert_eq!(died.and_then(|status| status.signal()), Some(9));
+        assert!(shim.was_killed());
         assert!(cleared.is_ok(), "{cleared:?}");
     }
 }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -11,8 +12,10 @@ use nix::unistd::Pid;
 use crate::layout::NodeDir;
 use phalanx_runtime::proc::{self, Stat};
 
-/// The number of scan-and-kill rounds before giving up on processes that keep forking.
-const KILL_ROUNDS_MAX: usize = 50;
+/// How long to wait for killed processes to exit. One that is blocked in the kernel may never do so.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two scans, which gives killed processes the CPU time to exit.
+const EXIT_POLL: Duration = Duration::from_millis(1);
 
 /// An entry of the process table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,36 +89,81 @@ pub(crate) fn forget_pods(agent: &Path) {
     phalanx_node::forget_pods(agent);
 }
 
-/// Sends SIGKILL to the processes that `select` finds, until none is left. Returns how many were killed.
+/// Sends SIGKILL to the processes that `select` finds, until none is left or [`EXIT_TIMEOUT`] has passed. Returns how
+/// many were killed.
 pub(crate) fn kill_all(select: impl Fn(&BTreeMap<i32, Process>) -> BTreeSet<i32>) -> usize {
+    kill_until_gone(table, select, EXIT_TIMEOUT)
+}
+
+fn kill_until_gone(
+    mut scan: impl FnMut() -> BTreeMap<i32, Process>,
+    select: impl Fn(&BTreeMap<i32, Process>) -> BTreeSet<i32>,
+    timeout: Duration,
+) -> usize {
+    let deadline = Instant::now() + timeout;
     let mut killed = BTreeSet::new();
     // Descendants are found through their parents, so an orphan would be missed in later rounds. Remember every
     // process, with its start time, until it is gone.
     let mut known: BTreeMap<i32, u64> = BTreeMap::new();
-    for _ in 0..KILL_ROUNDS_MAX {
-        let now = table();
+    loop {
+        let now = scan();
         known.retain(|pid, start| now.get(pid).is_some_and(|p| p.start_ticks == *start));
         for pid in select(&now) {
             if let Some(p) = now.get(&pid) {
                 known.insert(pid, p.start_ticks);
             }
         }
-        if known.is_empty() {
-            break;
-        }
         for pid in known.keys() {
             if kill(Pid::from_raw(*pid), Signal::SIGKILL).is_ok() {
                 killed.insert(*pid);
             }
         }
-        std::thread::yield_now();
+        if known.is_empty() || Instant::now() >= deadline {
+            return killed.len();
+        }
+        std::thread::sleep(EXIT_POLL);
     }
-    killed.len()
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{Child, Command, Stdio};
+
     use super::*;
+
+    /// A process with the command line of a shim. It is killed on drop.
+    pub(crate) struct FakeShim(Child);
+
+    impl FakeShim {
+        /// Starts one for the node in `dir`, and waits until it can be found.
+        pub(crate) fn start(dir: &NodeDir) -> Self {
+            let agent = dir.agent();
+            std::fs::create_dir_all(&agent).expect("made");
+            // `sh` runs the script `shim`, which waits for input that never comes.
+            std::fs::write(agent.join("shim"), "read line").expect("written");
+            let mut command = Command::new("sh");
+            command.arg("shim").arg(agent.join("container")).current_dir(&agent).stdin(Stdio::piped());
+            let shim = Self(command.spawn().expect("it runs"));
+            // `spawn` can return before the kernel has set the new command line.
+            while process(shim.0.id().cast_signed()).expect("alive").args.get(1).is_none_or(|role| role != "shim") {
+                std::thread::sleep(EXIT_POLL);
+            }
+            shim
+        }
+
+        /// Whether it has already exited because of SIGKILL.
+        pub(crate) fn was_killed(&mut self) -> bool {
+            self.0.try_wait().expect("a child").and_then(|status| status.signal()) == Some(Signal::SIGKILL as i32)
+        }
+    }
+
+    impl Drop for FakeShim {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
 
     fn p(pid: i32, parent: i32, args: &[&str]) -> (i32, Process) {
         let args = args.iter().map(|a| a.to_string()).collect();
@@ -156,9 +204,26 @@ mod tests {
     }
 
     #[test]
+    fn killing_waits_for_a_slow_exit_but_not_past_the_timeout() {
+        const SCANS_UNTIL_EXIT: usize = 100;
+        for (timeout, expected_scans) in [(Duration::from_secs(3600), SCANS_UNTIL_EXIT), (Duration::ZERO, 1)] {
+            let dir = tempfile::tempdir().expect("tempdir");
+            // Not reaped until it is dropped, so its PID cannot be reused.
+            let _shim = FakeShim::start(&NodeDir(dir.path().to_owned()));
+            let (before, mut scans) = (table(), 0);
+            let scan = || {
+                scans += 1;
+                if scans < SCANS_UNTIL_EXIT { before.clone() } else { BTreeMap::new() }
+            };
+            assert_eq!(kill_until_gone(scan, |table| of_node(table, None, dir.path()), timeout), 1);
+            assert_eq!(scans, expected_scans);
+        }
+    }
+
+    #[test]
     fn killing_a_node_kills_its_process_tree_even_if_a_parent_dies_first() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let mut child = std::process::Command::new("sh").args(["-c", "sh -c 'sleep 300' & wait"]).spawn().expect("sh");
+        let mut child = Command::new("sh").args(["-c", "sh -c 'sleep 300' & wait"]).spawn().expect("sh");
         let pid = child.id() as i32;
         let start = process(pid).expect("alive").start_ticks;
         while of_node(&table(), Some((pid, start)), dir.path()).len() < 2 {

@@ -550,7 +550,12 @@ mod tests {
     /// Spawns a process that stands in for the container in `dir` or for its shim.
     fn sleeper(dir: &Path) -> std::process::Child {
         let mut sleeper = std::process::Command::new("sleep");
-        sleeper.arg("60").env(CONTAINER_DIR_ENV, dir).process_group(0).spawn().unwrap()
+        let sleeper = sleeper.arg("60").env(CONTAINER_DIR_ENV, dir).process_group(0).spawn().unwrap();
+        // `spawn` can return before the kernel has set the new environment, which identifies the process.
+        while !String::from_utf8_lossy(&proc::environment(sleeper.id().cast_signed())).contains(CONTAINER_DIR_ENV) {
+            std::thread::yield_now();
+        }
+        sleeper
     }
 
     fn spec(command: &[&str], env: &[(&str, &str)]) -> ContainerSpec {
