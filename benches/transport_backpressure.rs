@@ -205,13 +205,13 @@ async fn probe(from: &Transport, nanos: impl Fn() -> u64 + Copy + Send + 'static
 async fn pair() -> (Transport, Transport) {
     let mut params = CertificateParams::new(vec![]).expect("no names");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let root = params.self_signed(&key).expect("self-signed").der().clone();
     let issuer = Issuer::new(params, key);
     let start = |node: &str| {
         let mut params = CertificateParams::new(vec![server_name("bench", node)]).expect("a name");
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let cert = params.signed_by(&key, &issuer).expect("signed");
         let identity = Identity {
             cert_chain: vec![cert.der().clone()],

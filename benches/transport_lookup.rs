@@ -62,12 +62,12 @@ fn among_10_000(bencher: Bencher) {
 fn node(name: &str) -> Transport {
     let mut params = CertificateParams::new(vec![]).expect("no names");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let root = params.self_signed(&key).expect("self-signed").der().clone();
     let issuer = Issuer::new(params, key);
     let mut params = CertificateParams::new(vec![server_name("bench", name)]).expect("a name");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let cert = params.signed_by(&key, &issuer).expect("signed");
     let identity = Identity {
         cert_chain: vec![cert.der().clone()],

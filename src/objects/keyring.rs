@@ -115,7 +115,9 @@ impl Keyrings {
         if let Some(known) = newest.as_ref().filter(|known| known.revision >= kv.mod_revision) {
             return Ok(Arc::clone(known));
         }
-        let keys = AccountKeys::read(&String::from_utf8_lossy(&kv.value)).map_err(Status::internal)?;
+        let keys = AccountKeys::read(&String::from_utf8_lossy(&kv.value)).map_err(|error| {
+            Status::internal(format!("{error}; run `phalanx authority replace-token-key` on a server"))
+        })?;
         let keyring = Arc::new(Keyring { revision: kv.mod_revision, keys, read: Mutex::default() });
         *newest = Some(Arc::clone(&keyring));
         Ok(keyring)
@@ -131,13 +133,37 @@ impl Registry {
     async fn keyring_as(&self, consistency: Consistency) -> Result<Arc<Keyring>, Status> {
         let known = self.store.get(KEY, consistency).await.map_err(codec::store_status)?.0;
         if let Some(kv) = known {
-            return self.keyrings.of(&kv);
+            return match self.keyrings.of(&kv) {
+                // Boxed to keep the future small.
+                Err(_) if is_p384(&kv) => Box::pin(self.replace_p384_key(&kv)).await,
+                keyring => keyring,
+            };
         }
         let new = AccountKey::generate_pem().map_err(Status::internal)?;
         let result = self.store.txn(Txn::create(KEY, new)).await.map_err(codec::store_status)?;
         // The stored key is either ours or that of a server that won the race.
         let kv = result.first().ok_or_else(|| Status::internal("cannot read the token signing key"))?;
         self.keyrings.of(kv)
+    }
+
+    /// Replacing this key invalidates nothing, because it has never signed a token.
+    async fn replace_p384_key(&self, old: &KeyValue) -> Result<Arc<Keyring>, Status> {
+        let new = AccountKey::generate_pem().map_err(Status::internal)?;
+        let written = self.store.txn(Txn::replace(KEY, new, old.mod_revision)).await.map_err(codec::store_status)?;
+        if written.succeeded {
+            tracing::warn!("replaced the key for service account tokens, which had an unsupported algorithm");
+        }
+
+        // Another server may have won the race.
+        let (stored, _) = self.store.get(KEY, Consistency::Linearizable).await.map_err(codec::store_status)?;
+        self.keyrings.of(&stored.ok_or_else(|| Status::internal("cannot read the token signing key"))?)
+    }
+
+    /// Returns why no token can be issued until an administrator replaces the key. Reads only the local replica.
+    pub async fn token_key_problem(&self) -> Option<String> {
+        let stored = self.store.get(KEY, Consistency::Local).await.ok()?.0?;
+        let problem = self.keyrings.of(&stored).err().filter(|_| !is_p384(&stored))?;
+        Some(problem.message)
     }
 
     /// Verifies a token. If it names an unknown key, retries with a linearizable read, because the local replica may be
@@ -172,16 +198,23 @@ impl Registry {
     }
 
     /// Rotates the signing key. The previous key is accepted for `keep_s` more seconds. With 0, all earlier keys are
-    /// revoked immediately.
+    /// revoked immediately. So are keys that cannot be read.
     ///
     /// # Errors
     /// The store rejects the write, too many earlier keys are still accepted, or a concurrent rotation won.
     pub async fn replace_token_key(&self, keep_s: u32) -> Result<(), Status> {
-        let known = self.keyring_as(Consistency::Linearizable).await?;
+        let (stored, _) = self.store.get(KEY, Consistency::Linearizable).await.map_err(codec::store_status)?;
+        let Some(stored) = stored else { return self.keyring().await.map(drop) };
+
         let new = AccountKey::generate_pem().map_err(Status::internal)?;
-        let next = known.keys.followed_by(&new, Timestamp::now().as_second(), keep_s.into());
+        let next = match self.keyrings.of(&stored) {
+            Ok(known) => known.keys.followed_by(&new, Timestamp::now().as_second(), keep_s.into()),
+            Err(_) => Ok(new),
+        };
         let next = next.map_err(|error| Status::bad_request(error.to_string()))?;
-        let written = self.store.txn(Txn::replace(KEY, next, known.revision)).await.map_err(codec::store_status)?;
+
+        let written =
+            self.store.txn(Txn::replace(KEY, next, stored.mod_revision)).await.map_err(codec::store_status)?;
         match written.succeeded {
             true => Ok(()),
             false => Err(Status::service_unavailable("the key was just replaced by another request; try again", 0)),
@@ -249,6 +282,10 @@ impl Registry {
             Some(((), (watch, begin)))
         })
     }
+}
+
+fn is_p384(stored: &KeyValue) -> bool {
+    AccountKey::is_p384(&String::from_utf8_lossy(&stored.value))
 }
 
 /// Records a Secret's previous token in its annotations. That token stays valid until its key expires.

@@ -14,6 +14,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::files::{self, FileError};
 use super::join::CLOCK_SKEW_MAX_S;
+use super::keys;
 use super::renewal::{Clock, Life, now_s, system_clock};
 
 /// Lifetime of a node or client certificate, in days. Nodes renew theirs after 40% of it (see `renewal`), so a cluster
@@ -125,7 +126,7 @@ pub struct NodeRequest {
 impl NodeRequest {
     /// A fresh key (ECDSA P-256).
     pub fn generate() -> Result<Self, AuthorityError> {
-        Ok(Self { key: KeyPair::generate().map_err(sign)? })
+        Ok(Self { key: keys::generate().map_err(sign)? })
     }
 
     /// Uses an existing key, which proves that an earlier certificate was issued to this node.
@@ -184,7 +185,7 @@ impl Authority {
     /// signed then can be reissued only if the root is valid at the correct time.
     pub(super) fn create_by(name: &str, clock: Clock) -> Result<Self, AuthorityError> {
         let begins_s = now_s(&clock).saturating_sub(DAY_S).max(0);
-        Self::self_signed(name, KeyPair::generate().map_err(sign)?, clock, begins_s)
+        Self::self_signed(name, keys::generate().map_err(sign)?, clock, begins_s)
     }
 
     fn self_signed(name: &str, key: KeyPair, clock: Clock, begins_s: i64) -> Result<Self, AuthorityError> {
@@ -328,7 +329,7 @@ impl Authority {
 
     /// Issues a key and certificate for an HTTPS client: `user` is its common name, `groups` its organizations.
     pub fn issue_client(&self, user: &str, groups: &[String]) -> Result<ClientIdentity, AuthorityError> {
-        let key = KeyPair::generate().map_err(sign)?;
+        let key = keys::generate().map_err(sign)?;
         let cert = self.leaf(user, groups, &[], &[])?.signed_by(&key, &self.issuer).map_err(sign)?;
         Ok(ClientIdentity { chain_pem: format!("{}{}", cert.pem(), self.cert_pem), key_pem: key.serialize_pem() })
     }

@@ -22,6 +22,7 @@ pub mod aws;
 mod files;
 mod issued;
 pub mod join;
+mod keys;
 mod kubeconfig;
 pub mod proxy;
 pub mod renewal;

@@ -110,7 +110,7 @@ mod tests {
         if !group.is_empty() {
             params.distinguished_name.push(DnType::OrganizationName, group);
         }
-        let key = KeyPair::generate().expect("key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
         params.serialize_request(&key).and_then(|csr| csr.pem()).expect("csr")
     }
 

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::account_keys::EARLIER_KEYS_MAX;
+use super::keys;
 
 /// The issuer of tokens, and their default audience: the cluster's own API.
 pub const ISSUER: &str = "https://kubernetes.default.svc";
@@ -147,7 +148,13 @@ impl AccountKey {
     /// # Errors
     /// The system's random number generator fails.
     pub fn generate_pem() -> Result<String, AccountTokenError> {
-        KeyPair::generate().map(|key| key.serialize_pem()).map_err(|e| AccountTokenError::Key(e.into()))
+        keys::generate().map(|key| key.serialize_pem()).map_err(|e| AccountTokenError::Key(e.into()))
+    }
+
+    /// Returns whether the text is an intact P-384 key. Version 0.1.0 generates one if it is built with rcgen 0.14.12,
+    /// and can sign no token with it.
+    pub fn is_p384(pem: &str) -> bool {
+        KeyPair::from_pem(pem).is_ok_and(|key| key.is_compatible(&rcgen::PKCS_ECDSA_P384_SHA384))
     }
 
     /// Parses a private key.

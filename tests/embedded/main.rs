@@ -17,6 +17,7 @@ mod member_app;
 mod member_operations;
 mod released;
 mod tasks_api;
+mod token_key;
 mod types;
 mod why;
 

@@ -38,7 +38,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn Error>> {
-//!     let ca_key = KeyPair::generate()?;
+//!     let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
 //!     let mut params = CertificateParams::new(vec![])?;
 //!     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
 //!     let root = params.self_signed(&ca_key)?.der().clone();
@@ -48,7 +48,7 @@
 //!         let mut params = CertificateParams::new(vec![server_name("prod", node)])?;
 //!         // A node is both a TLS client and a TLS server.
 //!         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-//!         let key = KeyPair::generate()?;
+//!         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
 //!         let cert_chain = vec![params.signed_by(&key, &ca)?.der().clone()];
 //!         let identity = Identity { cert_chain, key: PrivateKeyDer::try_from(key.serialize_der())? };
 //!         let any_port = ([127, 0, 0, 1], 0).into();

@@ -151,9 +151,9 @@ mod tests {
 
     #[test]
     fn proof_without_the_key_is_invalid() {
-        let key = KeyPair::generate().expect("key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
         let (chain, _) = identity(&key, "n1");
-        let (_, other) = identity(&KeyPair::generate().expect("key"), "n1");
+        let (_, other) = identity(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key"), "n1");
         let bytes = sent(&prove(&chain, &other, &[1; BINDING_BYTES]).expect("signs"));
         let proof: Proof<'_> = rmp_serde::from_slice(&bytes).expect("readable");
         assert!(check(&proof, &[1; BINDING_BYTES]).is_err());

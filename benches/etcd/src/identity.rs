@@ -19,13 +19,13 @@ pub fn write(folder: &Path, nodes: &[String]) -> Result<(), String> {
         let mut params = CertificateParams::new(vec![])?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         std::fs::write(folder.join("ca.der"), params.self_signed(&key)?.der())?;
         let issuer = Issuer::new(params, key);
         for node in nodes {
             let mut params = CertificateParams::new(vec![server_name(CLUSTER, node)])?;
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-            let key = KeyPair::generate()?;
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
             std::fs::write(folder.join(format!("{node}.der")), params.signed_by(&key, &issuer)?.der())?;
             std::fs::write(folder.join(format!("{node}.key")), key.serialize_der())?;
         }

@@ -158,6 +158,7 @@ impl Shared {
         let membership = server.membership();
         // Only on the leader: a lagging server would mistake any cluster for an old one.
         if !self.leases.leases().is_empty() {
+            status["tokenKey"] = server.registry().token_key_problem().await.into();
             status["inheritsFencing"] = server.registry().inherits_fencing().await.unwrap_or(false).into();
         }
         status["castOut"] = json!(membership.outcasts().await.unwrap_or_default());

@@ -50,6 +50,7 @@ impl NodeAnswer {
 ///   queried, except for the leader, which the caller then passes last in `nodes` (see `led_from_elsewhere`).
 /// - `servers`: the state of the quorum, from `quorum::stand`.
 /// - `backups`: the current problem with scheduled backups, if any.
+/// - `tokenKey`: why no service account tokens can be issued, if that is so.
 /// - `encryption`: problems with encryption at rest, one line each.
 /// - `podEncryption`: the nodes that cannot encrypt pod traffic although they should, one line each.
 /// - `replacingAuthority`: whether a CA replacement is unfinished.
@@ -151,6 +152,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "elsewhere": elsewhere,
         "servers": quorum::stand(leading, nodes),
         "backups": backups,
+        "tokenKey": leading.map(|answer| &answer["tokenKey"]),
         "encryption": unencrypted(nodes),
         "podEncryption": knows.map(|answer| &answer["podEncryption"]),
         "replacingAuthority": replacing,
@@ -263,6 +265,7 @@ pub fn advice(status: &Value) -> Vec<String> {
     // Listed before backups, because a missing key also makes backups fail.
     lines.extend(status["encryption"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
     lines.extend(status["backups"].as_str().map(|why| format!("backups: {why}")));
+    lines.extend(status["tokenKey"].as_str().map(|why| format!("new pods cannot start: {why}")));
     if status["replacingAuthority"] == true {
         lines.push(REPLACING.to_owned());
     }

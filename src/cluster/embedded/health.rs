@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
 use phalanx_runtime::task::TaskRuntime;
 use tokio::sync::watch;
@@ -11,9 +12,13 @@ use tokio::sync::watch;
 use super::member::Role;
 use crate::member::roles::api_address;
 use crate::member::{Shared, tree};
+use crate::membership::roster::MEMBERSHIP_PATH;
+use crate::pki::token_key::TokenKeyProblem;
 
 /// A lapsed lease starts to count as a lost quorum after a while, without an event.
 const RECHECK_EVERY: Duration = Duration::from_millis(500);
+/// How often a member checks that it can get tokens, and the timeout of that check.
+const TOKEN_CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// The name of the leader.
 pub(super) type Leader = watch::Receiver<Option<String>>;
@@ -24,6 +29,9 @@ pub(super) type Leader = watch::Receiver<Option<String>>;
 pub enum Health {
     /// The member is in contact with a leader that has a quorum.
     Healthy,
+    /// The member has a leader, but tasks cannot start until an administrator acts. The text has the cause and the
+    /// remedy.
+    Degraded(String),
     /// The member is partitioned, or too many servers are down. It recovers by itself.
     NoQuorum,
     /// The member was removed from its cluster, and stops. It can join again only with an empty directory.
@@ -37,7 +45,7 @@ pub enum Health {
 impl Health {
     /// Returns whether the member is stopping or has stopped, so that its health no longer changes.
     pub fn is_final(&self) -> bool {
-        !matches!(self, Self::Healthy | Self::NoQuorum)
+        !matches!(self, Self::Healthy | Self::Degraded(_) | Self::NoQuorum)
     }
 }
 
@@ -61,11 +69,46 @@ pub(super) async fn publish(
     health: &watch::Sender<Health>,
     members: &watch::Sender<Vec<MemberInfo>>,
 ) -> Infallible {
-    on_change(member, || refresh(member, health, members)).await
+    // The health while there is a leader. It is not `Healthy` before the first check.
+    let with_leader = Mutex::new(Health::NoQuorum);
+    let refresh = || {
+        update(members, list(member));
+        update(health, working_leader(member).map_or(Health::NoQuorum, |_| with_leader.lock().clone()));
+    };
+    let checked = |result| {
+        *with_leader.lock() = result;
+        refresh();
+    };
+
+    tokio::select! {
+        never = on_change(member, &refresh) => never,
+        never = check_tokens(member, checked) => never,
+    }
 }
 
-pub(super) fn refresh(member: &Shared, health: &watch::Sender<Health>, members: &watch::Sender<Vec<MemberInfo>>) {
-    let leader = leader_of(member).filter(|_| !member.leases.is_cut_off());
+/// Checks periodically that the member's tasks can get tokens.
+async fn check_tokens(member: &Shared, checked: impl Fn(Health)) -> Infallible {
+    let _ = member.leases.status().wait_for(|lease| lease.leader.is_some()).await;
+
+    let mut problem = None;
+    loop {
+        let server = leader_of(member).filter(|_| member.server.is_none()).unwrap_or_else(|| member.name().into());
+        let answer = member.transport.ask(&server, MEMBERSHIP_PATH, &TokenKeyProblem, TOKEN_CHECK_EVERY).await;
+        // Without an answer, as from an older version, the last result stands.
+        if let Ok(found) = answer
+            && found != problem
+        {
+            problem = found.inspect(|why| tracing::error!("tasks cannot start: {why}"));
+        }
+
+        checked(problem.clone().map_or(Health::Healthy, Health::Degraded));
+        tokio::time::sleep(TOKEN_CHECK_EVERY).await;
+    }
+}
+
+/// Returns the members of the cluster, as this one sees them.
+pub(super) fn list(member: &Shared) -> Vec<MemberInfo> {
+    let leader = working_leader(member);
     let records = member.roster.members().borrow().clone();
     let infos = records.iter().map(|record| MemberInfo {
         name: record.name.clone(),
@@ -73,8 +116,11 @@ pub(super) fn refresh(member: &Shared, health: &watch::Sender<Health>, members: 
         connected: record.name == member.name() || member.transport.is_connected(&record.name),
         leader: leader.as_ref() == Some(&record.name),
     });
-    update(members, infos.collect());
-    update(health, if leader.is_some() { Health::Healthy } else { Health::NoQuorum });
+    infos.collect()
+}
+
+fn working_leader(member: &Shared) -> Option<String> {
+    leader_of(member).filter(|_| !member.leases.is_cut_off())
 }
 
 /// Returns the child `member/endpoints`, which keeps the API servers current for the tasks' clients, and the leader for

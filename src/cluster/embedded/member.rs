@@ -141,8 +141,8 @@ impl Member {
             stop: CancellationToken::new(),
             killed: CancellationToken::new(),
         };
-        let ((set_health, health), (set_members, members)) = (watch::channel(Health::NoQuorum), watch::channel(vec![]));
-        health::refresh(&parts.shared, &set_health, &set_members);
+        let (set_health, health) = watch::channel(Health::NoQuorum);
+        let (set_members, members) = watch::channel(health::list(&parts.shared));
         let drive = parts.clone().drive(node, set_health, set_members);
         let driver = tokio::spawn(async move {
             drive.await;

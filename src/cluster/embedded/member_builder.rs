@@ -385,7 +385,8 @@ async fn until_ready(member: &Member, voters: &[String], has_secret: bool, progr
 /// Returns the first condition of readiness that is not met.
 async fn unmet(member: &Member, voters: &[String], has_secret: bool) -> Option<String> {
     let shared = &member.parts.shared;
-    if *member.health().borrow() != Health::Healthy {
+    // A degraded member must run, so that an administrator can repair it.
+    if !matches!(*member.health().borrow(), Health::Healthy | Health::Degraded(_)) {
         return Some("a leader with a quorum".into());
     }
     let Some(server) = &shared.server else {

@@ -44,8 +44,24 @@ impl Remote for TokenKeyNews {
     type Reply = ();
 }
 
-/// Answers [`TokenKeyNews`]. Called on every member with an agent, before that agent accepts pods.
+/// Asks a server why it cannot issue tokens. Any member may ask, because its token requests return the same text.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TokenKeyProblem;
+
+impl Remote for TokenKeyProblem {
+    const NAME: &'static str = "TokenKeyProblem";
+    type Reply = Option<String>;
+}
+
+/// Answers both messages. Called on every member with an agent, before that agent accepts pods.
 pub(crate) fn serve(member: &Shared, agent: &Arc<Agent>) {
+    if let Some(registry) = member.registry() {
+        member.transport.serve(MEMBERSHIP_PATH, move |_, TokenKeyProblem| {
+            let registry = registry.clone();
+            async move { Ok(registry.token_key_problem().await) }
+        });
+    }
+
     let (servers, of, agent) = (member.roster.servers(), member.server.clone(), agent.clone());
     member.transport.serve(MEMBERSHIP_PATH, move |peer, news: TokenKeyNews| {
         let allowed = for_servers(&servers, &peer.node);

@@ -459,7 +459,7 @@ async fn private_ca_is_trusted_when_configured() {
     let fixture = Fixture::new();
     let plain = Registry::over(&fixture, "r").await;
     plain.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
-    let key = rcgen::KeyPair::generate().expect("random");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("random");
     let mut own = rcgen::CertificateParams::new(["localhost".to_owned()]).expect("a name");
     // As `openssl req -x509` makes it.
     own.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -504,7 +504,7 @@ async fn client_certificate_is_presented_when_configured() {
     let plain = Registry::over(&fixture, "r").await;
     plain.tag("1", &fixture.image("r", &[layer_with("a", "a")]));
     let [(server, key), (client, _)] = ["localhost", "node"].map(|name| {
-        let key = rcgen::KeyPair::generate().expect("random");
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("random");
         let own = rcgen::CertificateParams::new([name.to_owned()]).expect("a name").self_signed(&key).expect("whole");
         fs::write(fixture.path(&format!("{name}.pem")), own.pem()).expect("writable");
         fs::write(fixture.path(&format!("{name}.key")), key.serialize_pem()).expect("writable");

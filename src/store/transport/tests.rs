@@ -27,7 +27,7 @@ impl Authority {
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let root = params.self_signed(&key).unwrap().der().clone();
         Authority { root, issuer: Issuer::new(params, key) }
     }
@@ -35,7 +35,7 @@ impl Authority {
     fn start(&self, node: &str, incarnation: u64, bind: SocketAddr) -> Transport {
         let mut params = CertificateParams::new(vec![server_name(CLUSTER, node)]).unwrap();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cert_chain = vec![params.signed_by(&key, &self.issuer).unwrap().der().clone()];
         let identity = Identity { cert_chain, key: PrivateKeyDer::try_from(key.serialize_der()).unwrap() };
         let trust = vec![self.root.clone()];

@@ -37,7 +37,7 @@ impl Ca {
         let mut params = CertificateParams::new(vec![]).expect("no names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        let key = KeyPair::generate().expect("key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
         let root = params.self_signed(&key).expect("self-signed").der().clone();
         Self { root, issuer: Issuer::new(params, key) }
     }
@@ -45,7 +45,7 @@ impl Ca {
     pub fn issue(&self, dns_names: &[String]) -> Identity {
         let mut params = CertificateParams::new(dns_names.to_vec()).expect("valid names");
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate().expect("key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
         let cert = params.signed_by(&key, &self.issuer).expect("signed");
         Identity {
             cert_chain: vec![cert.der().clone()],
@@ -59,7 +59,7 @@ impl Ca {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.not_before = rcgen::date_time_ymd(from.0, from.1, from.2);
         params.not_after = rcgen::date_time_ymd(to.0, to.1, to.2);
-        let key = KeyPair::generate().expect("key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("key");
         let cert = params.signed_by(&key, &self.issuer).expect("signed");
         Identity {
             cert_chain: vec![cert.der().clone()],
