@@ -11,6 +11,7 @@ use phalanx::runtime::process::shim::SHIM_COMMAND;
 use phalanx::runtime::shim::files::SHIM_ERROR_FILE;
 use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 
+mod dependent;
 mod helm;
 mod member;
 mod member_app;

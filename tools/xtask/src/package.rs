@@ -2,6 +2,7 @@
 //!
 //! This finds files that are missing from a package, features that only the workspace enables, documentation warnings,
 //! and any difference between the dependencies that the tests use and those that a dependent crate gets.
+//! Last, the dependent crate is built without our lock file and run, which finds changes in new releases of dependencies.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -66,10 +67,11 @@ pub fn check() -> Result {
         return Err(format!("`phalanx` depends on {name} even without its default features").into());
     }
 
-    run(&mut in_dependent("check"))?;
     let documented = theirs.iter().map(|(name, _)| name).filter(|name| name.starts_with("phalanx"));
     run(in_dependent("doc --no-deps --lib --keep-going").args(documented.map(|name| format!("--package={name}"))))?;
-    run(&mut in_dependent("check --no-default-features"))
+
+    fs::remove_file(dependent.join("Cargo.lock"))?;
+    run(&mut in_dependent("run --no-default-features"))
 }
 
 /// Packages the published crates and unpacks them in `dir`. Returns manifest lines that use them in place of a registry.
@@ -92,12 +94,14 @@ fn write_dependent(dir: &Path, patches: &str) -> Result {
     let manifest = format!(
         "[package]\nname = \"dependent\"\nedition = \"2024\"\n\n[workspace]\n\n\
          [features]\ndefault = [\"phalanx/default\"]\n\n\
-         [dependencies]\nphalanx = {{ version = \"{VERSION}\", default-features = false }}\n\n\
+         [dependencies]\nphalanx = {{ version = \"{VERSION}\", default-features = false }}\n\
+         serde = {{ version = \"1\", features = [\"derive\"] }}\ntempfile = \"3\"\n\
+         tokio = {{ version = \"1\", features = [\"full\"] }}\n\n\
          [patch.crates-io]\n{patches}"
     );
     fs::write(dir.join("Cargo.toml"), manifest)?;
-    fs::write(dir.join("src/lib.rs"), "pub use phalanx::Cluster;\n")?;
-    // The same versions, so that a release of some dependency cannot change the result.
+    fs::copy(root().join("tests/embedded/dependent.rs"), dir.join("src/main.rs"))?;
+    // Comparing the dependencies needs the same versions.
     fs::copy(root().join("Cargo.lock"), dir.join("Cargo.lock"))?;
     Ok(())
 }
