@@ -34,6 +34,7 @@ use crate::{
     event::{LossReason, NodeName, Peer, PeerEvent, Refusal},
     fault::FaultTable,
     frame::{Ask, FRAME_VERSION, Frame, FrameError, Kind, MAX_HELLO_BYTES, Reply, Tell, encode, status},
+    gate::Gate,
     groups::Groups,
     guard::{guarded, traced},
     handshakes::Handshakes,
@@ -100,6 +101,7 @@ pub(crate) struct Node {
     /// Changes when a peer is added.
     pub(crate) peers_known: watch::Sender<()>,
     on_peers: OnPeers,
+    gate: Arc<dyn Gate>,
     handshakes: Handshakes,
     next_dial: AtomicU64,
     refusals_logged: Mutex<(Instant, u32)>,
@@ -125,6 +127,7 @@ pub(crate) struct Parts {
     pub(crate) random: Arc<Random>,
     pub(crate) events: broadcast::Sender<PeerEvent>,
     pub(crate) on_peers: OnPeers,
+    pub(crate) gate: Arc<dyn Gate>,
 }
 
 impl Node {
@@ -149,6 +152,7 @@ impl Node {
             peers: RwLock::default(),
             peers_known: watch::Sender::new(()),
             on_peers: parts.on_peers,
+            gate: parts.gate,
             handshakes: Handshakes::new(parts.limits.handshakes, parts.limits.handshakes_per_address),
             next_dial: AtomicU64::new(1),
             refusals_logged: Mutex::new((Instant::now(), 0)),

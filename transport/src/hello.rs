@@ -32,6 +32,9 @@ pub(crate) struct Hello {
     pub(crate) dial: u64,
     /// The incarnation and number of the last dial that the dialer accepted from the acceptor.
     pub(crate) accepted: (u64, u64),
+    /// See [`Gate`](crate::Gate). The endpoint fills it in, and older versions omit it.
+    #[serde(default)]
+    pub(crate) epoch: u64,
 }
 
 /// First frame of the acceptor.
@@ -41,6 +44,9 @@ pub(crate) struct Welcome {
     pub(crate) cluster: String,
     pub(crate) node: String,
     pub(crate) incarnation: u64,
+    /// See [`Gate`](crate::Gate). The endpoint fills it in, and older versions omit it.
+    #[serde(default)]
+    pub(crate) epoch: u64,
 }
 
 /// This node's identity in the hello.
@@ -95,6 +101,7 @@ impl Me {
             incarnation: self.incarnation,
             dial,
             accepted: view.accepted,
+            epoch: 0,
         }
     }
 
@@ -124,6 +131,7 @@ impl Me {
             cluster: self.cluster.clone(),
             node: self.node.to_string(),
             incarnation: self.incarnation,
+            epoch: 0,
         })
     }
 

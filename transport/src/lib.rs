@@ -99,6 +99,7 @@ mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod gate;
 mod groups;
 mod guard;
 mod handshakes;
@@ -138,6 +139,7 @@ pub use error::{AskError, AttachError, DistributeError, IdentityError, Rejected,
 pub use event::{IdentityEvent, LossReason, NodeName, Peer, PeerEvent, PeerInfo, PeerState, Refusal};
 pub use fault::{Direction, Faults, Target};
 pub use frame::{MAX_FRAME_BYTES, PROTOCOL_VERSION};
+pub use gate::Gate;
 pub use monitor::{Down, Monitor};
 pub use named::RemoteNamed;
 pub use network::{Network, OnPeers, UdpNetwork};

@@ -34,6 +34,7 @@ use crate::{
     fault_socket::FaultSocket,
     flow::Letter,
     frame::{More, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, REFERENCES_SINCE, Tell, put_tell},
+    gate::{Gate, Open},
     hello::Me,
     inbox::{Batch, Lane},
     link::{CloseCode, Link},
@@ -91,6 +92,14 @@ impl Transport {
     /// # Errors
     /// If the address cannot be bound, the identity is unusable, or a name is not a valid DNS name.
     pub fn start(config: TransportConfig) -> Result<Self, StartError> {
+        Self::start_gated(config, Arc::new(Open))
+    }
+
+    /// Like [`Transport::start`], but connects only to the peers that `gate` admits.
+    ///
+    /// # Errors
+    /// As for [`Transport::start`].
+    pub fn start_gated(config: TransportConfig, gate: Arc<dyn Gate>) -> Result<Self, StartError> {
         check_names(&config.cluster, &config.node)?;
         let tls = Tls::new(config.identity, config.trust, config.clock.clone())?;
         let handlers = match config.handlers {
@@ -144,6 +153,7 @@ impl Transport {
             random,
             events: broadcast::Sender::new(EVENTS_MAX),
             on_peers,
+            gate,
         }));
         let (stop, stopping) = watch::channel(false);
         let (stopped_sender, stopped) = oneshot::channel();

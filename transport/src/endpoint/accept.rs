@@ -7,10 +7,10 @@ use tokio::time::timeout;
 
 use super::{Node, dial::refusal_by_peer, new_link, presented, read_hello, show_newer_identity, tls_refusal};
 use crate::{
-    event::Refusal,
+    event::{Peer, Refusal},
     frame::{Kind, MAX_HELLO_BYTES, encode},
     handshakes::{Admission, Place},
-    hello::{Hello, Origin, Verdict},
+    hello::{Hello, Origin, Verdict, Welcome},
     link::{self, CloseCode},
     tls::{Side, node_of},
 };
@@ -88,6 +88,9 @@ async fn welcome(node: &Arc<Node>, conn: &Connection, identity: u64) -> Result<(
         return Err(named(Some(refusal)));
     }
     let slot = node.peer_or_new(&name).ok_or_else(|| named(Some(Refusal::TooManyPeers(node.limits.peers))))?;
+    let peer = Peer { node: slot.name.clone(), incarnation: hello.incarnation };
+    node.gate.admit(&peer, conn.remote_address(), hello.epoch).map_err(|refusal| named(Some(refusal)))?;
+    let epoch = node.gate.epoch();
     let link = {
         let mut state = slot.lock();
         if !node.is_running() {
@@ -100,7 +103,8 @@ async fn welcome(node: &Arc<Node>, conn: &Connection, identity: u64) -> Result<(
                 let origin = Origin { dialed_by_us: false, dial: hello.dial };
                 let link = new_link(node, &slot, hello.incarnation, origin, welcome.version, conn);
                 // This is the first frame on the connection, ahead of any tell.
-                let frame = encode(Kind::Welcome, &welcome, MAX_HELLO_BYTES).map_err(|_| named(None))?;
+                let frame =
+                    encode(Kind::Welcome, &Welcome { epoch, ..welcome }, MAX_HELLO_BYTES).map_err(|_| named(None))?;
                 let _ = link.control.push_unbounded(&frame);
                 show_newer_identity(node, &link, identity);
                 slot.install(&mut state, link.clone(), &node.registry, &node.events);

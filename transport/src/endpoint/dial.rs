@@ -11,9 +11,9 @@ use tokio::time::{Instant, timeout};
 
 use super::{Node, Phase, new_link, read_hello, show_newer_identity, tls_refusal};
 use crate::{
-    event::Refusal,
+    event::{Peer, Refusal},
     frame::{Kind, MAX_HELLO_BYTES, encode},
-    hello::{Origin, Welcome},
+    hello::{Hello, Origin, Welcome},
     link::{self, CloseCode},
     peer::{PeerSlot, Trouble},
     tls::{Side, server_name},
@@ -148,7 +148,7 @@ async fn send_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, di
         state.hello_sent = Some(dial);
         node.me.hello(dial, slot.view(&state))
     };
-    let hello = encode(Kind::Hello, &hello, MAX_HELLO_BYTES)
+    let hello = encode(Kind::Hello, &Hello { epoch: node.gate.epoch(), ..hello }, MAX_HELLO_BYTES)
         .map_err(|_| DialFailure::Unreachable("the hello message is too large".into()))?;
     send.write_chunk(hello.into()).await.map_err(|_| lost(&conn))?;
     let welcome: Welcome = match read_hello(&mut recv, Kind::Welcome).await {
@@ -156,6 +156,8 @@ async fn send_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, di
         Err(Some(refusal)) => return Err(DialFailure::Refused(refusal)),
         Err(None) => return Err(lost(&conn)),
     };
+    let peer = Peer { node: slot.name.clone(), incarnation: welcome.incarnation };
+    node.gate.admit(&peer, addr, welcome.epoch).map_err(|refusal| refuse(&conn, refusal))?;
     let link = {
         let mut state = slot.lock();
         let superseded = state.hello_sent != Some(dial) || state.addr != Some(addr);
@@ -164,8 +166,7 @@ async fn send_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, di
             return Err(DialFailure::Superseded);
         }
         if let Err(refusal) = node.me.check_welcome(&slot.name, &welcome, slot.view(&state)) {
-            conn.close(VarInt::from_u32(CloseCode::Refused as u32), refusal.to_string().as_bytes());
-            return Err(DialFailure::Refused(refusal));
+            return Err(refuse(&conn, refusal));
         }
         admit_acceptor(node, slot, &conn)?;
         let origin = Origin { dialed_by_us: true, dial };
@@ -179,10 +180,12 @@ async fn send_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, di
 }
 
 fn admit_acceptor(node: &Node, slot: &PeerSlot, conn: &Connection) -> Result<(), DialFailure> {
-    node.admit(slot, conn, Side::Acceptor).map_err(|refusal| {
-        conn.close(VarInt::from_u32(CloseCode::Refused as u32), refusal.to_string().as_bytes());
-        DialFailure::Refused(refusal)
-    })
+    node.admit(slot, conn, Side::Acceptor).map_err(|refusal| refuse(conn, refusal))
+}
+
+fn refuse(conn: &Connection, refusal: Refusal) -> DialFailure {
+    conn.close(VarInt::from_u32(CloseCode::Refused as u32), refusal.to_string().as_bytes());
+    DialFailure::Refused(refusal)
 }
 
 /// Returns the peer's refusal, if that is why the connection was closed.

@@ -153,10 +153,11 @@ fn the_seeds_are_what_this_build_sends() {
         incarnation: 7,
         dial: 3,
         accepted: (5, 2),
+        epoch: 0,
     };
     let newest = Hello { version_max: PROTOCOL_VERSION, ..hello.clone() };
     let newest = frame(Kind::Hello, encode(Kind::Hello, &newest, LIMIT));
-    let welcome = Welcome { version: 1, cluster: CLUSTER.into(), node: "a".into(), incarnation: 7 };
+    let welcome = Welcome { version: 1, cluster: CLUSTER.into(), node: "a".into(), incarnation: 7, epoch: 0 };
     let hello = frame(Kind::Hello, encode(Kind::Hello, &hello, LIMIT));
     let welcome = frame(Kind::Welcome, encode(Kind::Welcome, &welcome, LIMIT));
     let tell = Tell { path: "agent/pods", name: "test/Tell", version: 1, body: b"body", more: None };

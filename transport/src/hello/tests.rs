@@ -92,7 +92,8 @@ fn versions_must_overlap() {
     assert_eq!(held_back.hello(1, View::default()).version_max, 1);
     let verdict = judge(&held_back, &hello(1, 2), View::default());
     assert!(matches!(verdict, Verdict::Accept(Welcome { version: 1, .. })));
-    let welcome = Welcome { version: PROTOCOL_VERSION + 1, cluster: "c1".into(), node: "b".into(), incarnation: 5 };
+    let welcome =
+        Welcome { version: PROTOCOL_VERSION + 1, cluster: "c1".into(), node: "b".into(), incarnation: 5, epoch: 0 };
     assert!(matches!(me("a").check_welcome("b", &welcome, View::default()), Err(Refusal::Version { .. })));
 }
 
