@@ -53,6 +53,7 @@ const WITHOUT_SERVER: &[&str] = &[
     "kustomize",
     "options",
     "recover",
+    "rehearse",
     "restore",
     "server",
     "shutdown",

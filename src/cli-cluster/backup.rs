@@ -50,7 +50,8 @@ pub struct BackupArgs {
   phalanx restore /mnt/backup/cluster --passphrase-file /etc/phalanx/passphrase --dir NEW
   phalanx server --dir NEW --name NAME   Start it, as printed; agents reconnect automatically
 
-Use this when all servers are lost. Old servers that are still running are no longer members, and exit when they contact the new one. \
+Use this when all servers are lost. The restored server does not start while the old cluster has a leader; to try a backup, use \
+`phalanx rehearse`. The directory may have other files, such as keys and volumes, but no node. \
 Additional servers join as usual, with a token and an empty directory.")]
 pub struct RestoreArgs {
     /// The backup: a file or s3://BUCKET/KEY
@@ -65,7 +66,7 @@ pub struct RestoreArgs {
     /// The passphrase for decryption.
     #[command(flatten)]
     pub passphrase: PassphraseArgs,
-    /// The encryption.yaml of a cluster that uses encryption at rest; it is copied to the new server
+    /// The encryption.yaml of a cluster that uses encryption at rest; it is copied to the new server [default: the one in --dir]
     #[arg(long, value_name = "FILE")]
     pub encryption: Option<PathBuf>,
 }
@@ -84,7 +85,7 @@ pub struct RecoverArgs {
     /// Perform the recovery: remove the other servers and discard data that only they had
     #[arg(long)]
     pub yes: bool,
-    /// Recover even if another server still responds; writes that it acknowledges from now on are lost
+    /// Recover even if another server still responds; the recovered server starts only once the others have no leader
     #[arg(long, requires = "yes")]
     pub force: bool,
 }
@@ -98,7 +99,7 @@ pub struct PassphraseArgs {
 }
 
 impl PassphraseArgs {
-    fn read(&self) -> Result<Option<Vec<u8>>, CliError> {
+    pub(crate) fn read(&self) -> Result<Option<Vec<u8>>, CliError> {
         self.passphrase_file.as_deref().map(backup::passphrase).transpose().map_err(CliError::new)
     }
 }

@@ -15,6 +15,7 @@ pub mod encryption;
 pub mod image;
 pub mod kubeconfig;
 pub mod node;
+pub mod rehearse;
 pub mod server;
 pub mod shutdown;
 pub mod simulate;

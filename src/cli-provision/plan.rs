@@ -179,7 +179,7 @@ impl Planner<'_> {
     fn create(mut self) -> Result<Plan, String> {
         if self.facts.has_kubeconfig {
             return Err(format!(
-                "no host has a node, but {} shows that the cluster was created before; list one of its servers, or delete that file to create a new, empty cluster",
+                "no host has a node, but {} shows that the cluster was created before; list one of its servers, run `phalanx restore` on one if all are lost, or delete that file to create a new, empty cluster",
                 self.file.kubeconfig().display()
             ));
         }
@@ -198,7 +198,7 @@ impl Planner<'_> {
         };
         let own: Vec<(&Host, &Machine)> = self.hosts.iter().filter(is_own).copied().collect();
         if !own.iter().any(|(host, _)| host.role == Role::Server) {
-            return Err("the cluster exists, but none of its servers is listed with its name and role; keep an existing server in the file until the new ones have joined".into());
+            return Err("the cluster exists, but none of its servers is listed with its name and role; keep an existing server in the file until the new ones have joined. If all servers are lost, run `phalanx restore` on one of the new ones, and apply again".into());
         }
         for (host, machine) in own.into_iter().filter(|(host, machine)| host.role != Role::Agent && !machine.is_up) {
             let action = if can_start(machine) { Some(Action::Start) } else { self.update(host, machine, false)? };

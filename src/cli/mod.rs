@@ -116,6 +116,8 @@ pub enum Command {
     Check(check::CheckArgs),
     /// Restore a server from a backup after all servers were lost
     Restore(backup::RestoreArgs),
+    /// Try a restore without starting a server, and show what the backup contains
+    Rehearse(phalanx_cli_cluster::rehearse::RehearseArgs),
     /// Restart from one surviving server after quorum was lost permanently
     Recover(backup::RecoverArgs),
     /// Run a server or a witness; promote, demote or remove servers
@@ -457,6 +459,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Encryption(args) => encryption::run(args, global).await,
         Command::Check(args) => check::run(args, global).await,
         Command::Restore(args) => backup::restore(args, global).await,
+        Command::Rehearse(args) => phalanx_cli_cluster::rehearse::run(args, global).await,
         Command::Recover(args) => backup::recover(args, global).await,
         Command::Server(args) => server::run(args, global).await,
         Command::Agent(args) => agent::run(args, global).await,

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use phalanx_actors::{ActorInfo, ChildSpec, System};
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::{Remote, Transport};
+use phalanx_transport::{Gate, Remote, Transport};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -29,6 +29,7 @@ use super::addresses::ports;
 use super::admin::ANSWER_DEADLINE;
 use super::admin::status::{NodeAnswer, merge};
 use super::api_server::shared_address::Sockets;
+use super::backup::takeover;
 use super::failover::fencing;
 use super::member::images;
 use super::member::metrics::MetricsRequest;
@@ -113,7 +114,10 @@ impl Remote for SummaryRequest {
 /// needs it before it is known. Only servers may send [`TreeRequest`], because the tree reveals pod names.
 pub(super) fn serve_status(member: &Shared, system: &System) {
     let (of, system, servers) = (member.clone(), system.clone(), member.roster.servers());
-    member.transport.serve(MEMBERSHIP_PATH, move |_, StatusRequest| {
+    member.transport.serve(MEMBERSHIP_PATH, move |peer, StatusRequest| {
+        if peer.node.starts_with(takeover::PROBE_PREFIX) && !of.leases.is_cut_off() {
+            tracing::warn!("a restored or recovered server is trying to start; this node stays with its leader");
+        }
         let of = of.clone();
         async move { Ok(of.status_as_written().await.to_string()) }
     });
@@ -213,6 +217,7 @@ pub(super) fn open(
         cluster_view: view,
         join: Arc::new(Admission {
             own: member.me.record(),
+            first_term: member.me.takeover.epoch(),
             roster: member.roster.clone(),
             credentials: credentials.clone(),
             membership: server.membership(),
@@ -244,6 +249,8 @@ pub(super) fn open(
 struct Admission {
     /// This server's record.
     own: MemberRecord,
+    /// See [`takeover`].
+    first_term: u64,
     /// Where the others are.
     roster: Arc<Roster>,
     /// Signs the certificates of new members.
@@ -273,7 +280,8 @@ impl Admission {
         }
         for _ in 0..ROOTS_TRIES_MAX {
             let roots = RootsNow::read(&self.membership, &self.credentials).await?;
-            let answer = self.admit_with(request, returning, &roots).await?;
+            let mut answer = self.admit_with(request, returning, &roots).await?;
+            answer.network[takeover::JOIN_FIELD] = self.first_term.into();
             if RootsNow::read(&self.membership, &self.credentials).await?.as_of == roots.as_of {
                 return Ok(JoinResponse { roots_pem: roots.roots_pem, roots_as_of: roots.as_of, ..answer });
             }

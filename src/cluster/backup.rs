@@ -4,6 +4,7 @@
 //!   backup    a running server copies its store and CA to a file in its directory; the CLI moves the file away
 //!   schedule  the servers do the same periodically, to a directory or an S3 bucket
 //!   restore   creates the directory of a single server from a backup
+//!   rehearse  does the same in a temporary directory, and reports what the backup contains
 //!   recover   rebuilds the last server's store in place, and keeps the old store next to it
 //! ```
 //! A backup is a copy of the store (`phalanx_store::StoreCopy`), optionally encrypted with a passphrase
@@ -15,10 +16,13 @@
 //! This module never modifies the directory of a running member, and never deletes an existing store.
 mod disk_space;
 mod location;
+mod rehearsal;
 #[cfg(feature = "s3")]
 mod s3;
 pub(crate) mod schedule;
 mod survivors;
+pub(crate) mod takeover;
+mod target;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -35,9 +39,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use self::target::{Target, read_key_file};
 use super::encryption;
 use super::launcher::LocalCluster;
-use super::layout::{ClusterDir, FORMAT, LayoutError, NodeDir, NodeFile, make_directory};
+use super::layout::{ClusterDir, FORMAT, LayoutError, NodeDir, NodeFile};
 use super::member::identity;
 use super::member::{MemberError, Shared};
 use super::membership::sole_server::{Alone, cast_out, leave_alone, members};
@@ -45,15 +50,15 @@ use super::membership::{API_NAMES, CLUSTER_KEY, ClusterRecord, MembershipError, 
 use super::pki::credentials::{reset_roots_revision, write_trusted};
 use phalanx_gateway::FRONT_PROXY_KEY;
 use phalanx_objects::ACCOUNT_KEY;
-use phalanx_security::at_rest::EncryptionFile;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, now_s};
-use phalanx_security::{NodeRequest, Roots, sealed, write_atomic, write_secret};
+use phalanx_security::{NodeRequest, Roots, sealed, write_atomic};
 use phalanx_store::{Peer, RESERVE_BYTES, Remains, Revision, StartError, StoreCopy, free_bytes};
 
 #[cfg(feature = "s3")]
 pub use self::location::object::{Fetched, fetch};
 pub use self::location::{Place, passphrase, store_at};
+pub use self::rehearsal::{Contents, rehearse};
 #[cfg(feature = "s3")]
 pub use self::s3::{S3, S3Error};
 
@@ -215,10 +220,10 @@ fn write_sealed(from: &mut File, path: &Path, passphrase: Option<&[u8]>) -> io::
 /// Creates a server directory from a backup. Leaves nothing behind on failure.
 ///
 /// `name` defaults to the server that created the backup. `key_file` is the `encryption.yaml` of a cluster with
-/// encryption at rest; it is copied into the directory.
+/// encryption at rest; it is copied into the directory, and defaults to the one there.
 ///
 /// # Errors
-/// Fails if the directory is not empty, the file is not a valid backup, or the passphrase or key is wrong.
+/// Fails if the directory has a node, the file is not a valid backup, or the passphrase or key is wrong.
 pub async fn restore(
     file: &Path,
     passphrase: Option<Vec<u8>>,
@@ -227,44 +232,22 @@ pub async fn restore(
     name: Option<&str>,
     clock: &Clock,
 ) -> Result<Begun, MemberError> {
-    require_empty(dir)?;
-    let was_there = dir.0.exists();
-    make_directory(&dir.0)?;
+    let target = Target::prepare(dir)?;
     let restored = async {
-        let mut copy = read(file, passphrase, dir.0.join("backup.tmp")).await?;
-        open(&mut copy, key_file, dir).await?;
+        let mut copy = read(file, passphrase, dir.0.clone()).await?;
+        open(&mut copy, target.install_key_file(key_file)?.as_deref()).await?;
         fill(copy, dir, name, clock).await
     };
+
     let restored = restored.await;
     if restored.is_err() {
-        // If the cleanup fails, the next attempt reports that the directory is not empty.
-        let _ = if was_there { empty(&dir.0) } else { fs::remove_dir_all(&dir.0) };
+        target.undo();
     }
     restored
 }
 
-/// Empties a directory but keeps it, because it may be a symlink to another disk.
-fn empty(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => fs::remove_dir_all(entry.path())?,
-            false => fs::remove_file(entry.path())?,
-        }
-    }
-    Ok(())
-}
-
-/// Fails if the directory is not empty.
-fn require_empty(dir: &NodeDir) -> Result<(), MemberError> {
-    match fs::read_dir(&dir.0).is_ok_and(|mut found| found.next().is_some()) {
-        true => Err(refused(format!("{} is not empty; specify a new directory with --dir", dir.0.display()))),
-        false => Ok(()),
-    }
-}
-
-/// Reads a backup. An encrypted one is first decrypted to the private temporary file `open`.
-async fn read(file: &Path, passphrase: Option<Vec<u8>>, open: PathBuf) -> Result<StoreCopy, MemberError> {
+/// Reads a backup. An encrypted one is first decrypted to a private temporary file in `scratch`.
+async fn read(file: &Path, passphrase: Option<Vec<u8>>, scratch: PathBuf) -> Result<StoreCopy, MemberError> {
     let path = file.to_owned();
     let copy = blocking(move || {
         let mut from = File::open(&path)?;
@@ -277,11 +260,9 @@ async fn read(file: &Path, passphrase: Option<Vec<u8>>, open: PathBuf) -> Result
             (false, Some(_)) => Err(invalid("the backup has no passphrase; omit --passphrase-file")),
             (true, None) => Err(invalid("the backup is encrypted with a passphrase; specify --passphrase-file")),
             (true, Some(passphrase)) => {
-                let to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&open)?;
-                let opened = sealed::open(BufReader::new(from), BufWriter::new(to), &passphrase);
-                let copy = opened.and_then(|()| StoreCopy::read(&open));
-                fs::remove_file(&open)?;
-                copy
+                let plain = tempfile::Builder::new().prefix(TEMP_PREFIX).suffix(ENDING).tempfile_in(scratch)?;
+                sealed::open(BufReader::new(from), BufWriter::new(plain.as_file()), &passphrase)?;
+                StoreCopy::read(plain.path())
             }
         }
     });
@@ -289,16 +270,9 @@ async fn read(file: &Path, passphrase: Option<Vec<u8>>, open: PathBuf) -> Result
 }
 
 /// Decrypts the signing keys in the backup of a cluster with encryption at rest.
-async fn open(copy: &mut StoreCopy, key_file: Option<&Path>, dir: &NodeDir) -> Result<(), MemberError> {
+async fn open(copy: &mut StoreCopy, key_file: Option<&Path>) -> Result<(), MemberError> {
     let (keys, missing) = match key_file {
-        Some(path) => {
-            let file = EncryptionFile::read(path).map_err(|error| refused(error.to_string()))?;
-            let file = file.ok_or_else(|| refused(format!("{} does not exist", path.display())))?;
-            let text = fs::read(path).map_err(failed("read", path))?;
-            // Stored as a secret, because a key command may have secrets in its arguments.
-            write_secret(&dir.encryption(), &text).map_err(LayoutError::from)?;
-            encryption::keys(&file).await
-        }
+        Some(path) => encryption::keys(&read_key_file(path)?).await,
         None => (Vec::new(), None),
     };
     let was_encrypted = copy.is_encrypted();
@@ -345,7 +319,7 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
 
     let store = dir.store();
     let peer = Peer { id: me.server_id.unwrap_or_default(), name: name.clone(), addr: me.transport.clone() };
-    copy.begin(&cluster.id, peer, &store).await.map_err(failed("write", &store))?;
+    begin_store(copy, &cluster.id, peer, &store).await?;
     dir.save_members(&members)?;
     // Other members reject an incarnation lower than the last one they saw. The current time is higher.
     write_atomic(&dir.0.join("incarnation"), now_s.to_string().as_bytes()).map_err(LayoutError::from)?;
@@ -353,6 +327,12 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     let (cluster_id, network) = (cluster.id, cluster.network);
     dir.save(&NodeFile { format: FORMAT, cluster_id, cluster: cluster.name.clone(), network, member: me })?;
     Ok(Begun { cluster: cluster.name, name, transport, at_s: Some(label.at_s), revision, gone })
+}
+
+/// Creates the store of a cluster that starts again with a single server.
+async fn begin_store(copy: StoreCopy, cluster_id: &str, server: Peer, store: &Path) -> Result<(), MemberError> {
+    let (_, first_term) = copy.begin_with_term(cluster_id, server, store).await.map_err(failed("write", store))?;
+    Ok(takeover::mark_restored(store, first_term)?)
 }
 
 /// The other servers and witnesses that still respond before a recovery.
@@ -486,7 +466,7 @@ impl Left {
             _ => {}
         }
         let peer = Peer { id: me.server_id.unwrap_or_default(), name: name.clone(), addr: me.transport.clone() };
-        copy.begin(&node.cluster_id, peer, &next).await.map_err(failed("write", &next))?;
+        begin_store(copy, &node.cluster_id, peer, &next).await?;
         reset_roots_revision(&own.pki())?;
         if ClusterDir(dir.into()).load()?.is_some() {
             let mut cluster = LocalCluster::open(dir).map_err(|error| refused(in_one_line(&error)))?;

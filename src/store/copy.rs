@@ -151,6 +151,15 @@ impl StoreCopy {
         Ok(())
     }
 
+    /// Returns every key with its decrypted value, or else with its stored value and the reason.
+    pub fn decrypted(&self, keys: &[SecretKey]) -> impl Iterator<Item = (KeyValue, Result<(), StoreError>)> {
+        let keys = Keys::new(self.get(RECORD_KEY).as_ref(), keys);
+        self.image.kvs.iter().map(KeyValue::from).map(move |mut kv| {
+            let opened = keys.open(&mut kv);
+            (kv, opened)
+        })
+    }
+
     /// All keys that begin with `prefix`.
     pub fn prefix(&self, prefix: &str) -> impl Iterator<Item = KeyValue> {
         self.image.kvs.iter().filter(move |kv| kv.key().starts_with(prefix.as_bytes())).map(KeyValue::from)
@@ -174,7 +183,15 @@ impl StoreCopy {
     ///
     /// # Errors
     /// The directory is not empty, or cannot be written.
-    pub async fn begin(mut self, cluster: &str, me: Peer, dir: &Path) -> io::Result<Revision> {
+    pub async fn begin(self, cluster: &str, me: Peer, dir: &Path) -> io::Result<Revision> {
+        self.begin_with_term(cluster, me, dir).await.map(|(revision, _)| revision)
+    }
+
+    /// Like [`begin`](Self::begin), and also returns the initial Raft term.
+    ///
+    /// # Errors
+    /// The directory is not empty, or cannot be written.
+    pub async fn begin_with_term(mut self, cluster: &str, me: Peer, dir: &Path) -> io::Result<(Revision, u64)> {
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |passed| passed.as_millis());
         let now_ms = u64::try_from(now_ms).unwrap_or(0);
         self.image.revision = far_above(self.image.revision, now_ms);
@@ -202,7 +219,7 @@ impl StoreCopy {
         log.close().await;
         written?;
         write_identity(dir, &cluster, id, is_encrypted)?;
-        Ok(revision)
+        Ok((revision, term))
     }
 }
 

@@ -23,7 +23,7 @@ fn start(world: &World, machine: usize, dir: &Path, args: &[&str]) -> Child {
 }
 
 /// Stops a member as a service manager does. Its containers keep running.
-fn stop(world: &World, machine: usize, dir: &Path, mut member: Child) {
+pub fn stop(world: &World, machine: usize, dir: &Path, mut member: Child) {
     let run: Value = serde_json::from_slice(&std::fs::read(dir.join("run.json")).expect("it runs")).expect("JSON");
     world.machines[machine].must(&format!("kill {}", run["pid"]));
     assert!(member.wait().expect("it ends").success(), "{}", world.log(machine));

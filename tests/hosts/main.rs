@@ -21,6 +21,7 @@ mod outages;
 mod plugins;
 mod postgres;
 mod resize;
+mod restore;
 mod shop;
 mod shop_history;
 mod shop_probe;

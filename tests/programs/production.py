@@ -28,9 +28,7 @@ def check(machine: Machine) -> str:
     if not has_wireguard:
         page = page.replace("  encrypt-pod-traffic: true\n", "")
         page = page.replace("\nphalanx check\n", "\nphalanx check --skip encryption-in-transit\n")
-    script = "docker() { tar -C image -c .; }\n"
-    for language, text in re.findall(r"^```(\w+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
-        script += text if language == "sh" else f"cat >{text.split()[1]} <<'END'\n{text}END\n"
+    setup, _, disaster = page.partition("\n## 9. ")
     write_release(machine.phalanx)
     write_image()
     with Hosts(machine) as hosts:
@@ -39,7 +37,7 @@ def check(machine: Machine) -> str:
         Path("bin").mkdir()
         Path("bin/phalanx").symlink_to(machine.phalanx)
         variables = os.environ | {"PATH": f"{machine.work}/bin:{os.environ['PATH']}"}
-        subprocess.run(["sh", "-exc", script], env=variables, stdin=subprocess.DEVNULL, check=True)
+        subprocess.run(["sh", "-exc", script(setup)], env=variables, stdin=subprocess.DEVNULL, check=True)
 
         for host in machines[:3]:
             host.cut_power()
@@ -47,7 +45,24 @@ def check(machine: Machine) -> str:
             wait("an answer", lambda: http(f"http://{machines[3].address}/") == "answer")
             host.power_on()
             wait("all nodes", lambda: host.run("phalanx doctor"))
+
+        for host in machines[:3]:
+            host.cut_power()
+        for host, new in zip(machines, hosts.boot("new1", "new2", "new3")):
+            new.run("mkdir -p /var/disk/lost+found /var/lib/phalanx && mount --bind /var/disk /var/lib/phalanx")
+            disaster = disaster.replace(host.address, new.address)
+            Path("cluster.yaml").write_text(Path("cluster.yaml").read_text().replace(host.address, new.address))
+        subprocess.run(["sh", "-exc", script(disaster)], env=variables, stdin=subprocess.DEVNULL, check=True)
+        run("kubectl", "--kubeconfig=prod.kubeconfig", "wait", "--for=condition=Ready", "node", "s1", "s2", "s3", "a1")
+        wait("an answer", lambda: http(f"http://{new.address}/") == "answer")
     return "with WireGuard" if has_wireguard else "without WireGuard, which this kernel lacks"
+
+
+def script(page: str) -> str:
+    lines = "docker() { tar -C image -c .; }\n"
+    for language, text in re.findall(r"^```(\w+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
+        lines += text if language == "sh" else f"cat >{text.split()[1]} <<'END'\n{text}END\n"
+    return lines
 
 
 def write_release(binary: Path) -> None:
@@ -56,6 +71,8 @@ def write_release(binary: Path) -> None:
     tarball.parent.mkdir()
     with tarfile.open(tarball, "w:gz", compresslevel=0) as archive:
         archive.add(binary, f"{stem}/bin/phalanx")
+        archive.add(PAGE, f"{stem}/share/doc/phalanx/{PAGE.name}")
+    shutil.copy(PAGE.parents[1] / "tools/xtask/dist/install.sh", "dist")
     Path("dist/SHA256SUMS").write_text(f"{hashlib.sha256(tarball.read_bytes()).hexdigest()}  {tarball.name}\n")
 
 

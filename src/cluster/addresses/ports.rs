@@ -9,10 +9,12 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_transport::{StartError, Transport, TransportConfig};
 
+use crate::backup::takeover::Guard;
 use crate::layout::NodeFile;
 use crate::member::{MemberConfig, MemberError};
 use crate::membership::enroll::Entry;
@@ -224,6 +226,7 @@ pub(crate) async fn transport(
     entry: Entry,
     incarnation: u64,
     credentials: &Credentials,
+    guard: &Arc<Guard>,
 ) -> Result<Transport, MemberError> {
     let [at, _] = places(config, &node.member);
     let start = |bind| {
@@ -231,7 +234,8 @@ pub(crate) async fn transport(
         let name = node.member.name.as_str();
         let mut settings = TransportConfig::new(node.cluster.as_str(), name, incarnation, bind, quic, trust);
         settings.clock = credentials.clock.clone();
-        let started = Transport::start(settings).inspect(|transport| transport.set_renew_after(RENEW_AFTER));
+        let started =
+            Transport::start_gated(settings, guard.clone()).inspect(|transport| transport.set_renew_after(RENEW_AFTER));
         started.map_err(|error| match error {
             StartError::Bind { addr, source } => {
                 let is_foreign = source.kind() == ErrorKind::AddrNotAvailable;

@@ -1,27 +1,30 @@
-//! Probes which other servers of a cluster are still running, before a recovery continues without them.
+//! Probes which members of a cluster are still running, before a recovered or restored server continues without them.
 //!
-//! To those servers, the probe looks like a brief start of this server. A server that does not respond may still be
-//! alive, so the result is only reported and the user decides.
+//! A member that does not respond may still be alive.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use futures::future::join_all;
-use phalanx_security::certificates;
+use futures::future::{join_all, select_all};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, now_s};
-use phalanx_transport::{PeerEvent, Refusal, Transport, TransportConfig};
+use phalanx_security::{NodeRequest, certificates};
+use phalanx_transport::{Identity, PeerEvent, Refusal, Transport, TransportConfig, server_name};
 use serde_json::Value;
 
 use crate::api_server::StatusRequest;
 use crate::layout::{NodeDir, NodeFile};
 use crate::member::MemberError;
 use crate::membership::roster::MEMBERSHIP_PATH;
-use crate::pki::credentials::Credentials;
+use crate::pki::credentials::{Credentials, quic};
 
 /// Long enough to connect to a distant site despite one lost packet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a member without a leader is asked again, because an election may be in progress.
+const PROBE_AGAIN: Duration = Duration::from_millis(250);
+/// A restored server asks at most this many members, the oldest first.
+const PROBED_MAX: usize = 64;
 
 /// Probes `servers` with the identity of the stopped server in `dir`. Returns those that respond, each with its log
 /// position as in [`StoreCopy::position`](phalanx_store::StoreCopy::position), or zeros if it reports none.
@@ -34,17 +37,12 @@ pub(super) async fn living(
     servers: &[MemberRecord],
     clock: &Clock,
 ) -> Result<BTreeMap<String, (u64, u64)>, MemberError> {
-    let place = |server: &MemberRecord| Some((server.name.clone(), server.transport.parse::<SocketAddr>().ok()?));
-    let places: Vec<(String, SocketAddr)> = servers.iter().filter_map(place).collect();
-    let Some((_, first)) = places.first() else { return Ok(BTreeMap::new()) };
-    // The server's recorded address may belong to another machine.
-    let any: IpAddr = if first.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let places = addresses(servers);
+    if places.is_empty() {
+        return Ok(BTreeMap::new());
+    }
     let credentials = Credentials::open(dir, node, clock.clone())?;
-    let (quic, trust) = (credentials.quic()?, certificates(&credentials.trusted().borrow())?);
-    let (cluster, name, boot) = (node.cluster.as_str(), node.member.name.as_str(), dir.next_incarnation(now_s(clock))?);
-    let mut settings = TransportConfig::new(cluster, name, boot, SocketAddr::new(any, 0), quic, trust);
-    settings.clock = clock.clone();
-    let transport = Transport::start(settings)?;
+    let transport = start(dir, node, &credentials, (&node.member.name, credentials.quic()?), places[0].1)?;
     let mut events = transport.events();
     for (server, at) in &places {
         transport.set_peer(server, *at);
@@ -62,6 +60,79 @@ pub(super) async fn living(
     }
     transport.close().await;
     Ok(living)
+}
+
+/// Looks for a member of the old cluster that has a working leader, and describes it. Asks as `name`, because under a
+/// member's name the probe would replace that member's connections.
+///
+/// # Errors
+/// Fails if the credentials or the directory are unusable.
+pub(super) async fn working(
+    dir: &NodeDir,
+    node: &NodeFile,
+    credentials: &Credentials,
+    name: &str,
+) -> Result<Option<String>, MemberError> {
+    let mut members = dir.members()?;
+    members.sort_by_key(|member| member.index);
+    members.truncate(PROBED_MAX);
+    let places = addresses(&members);
+    let Some((_, first)) = places.first() else { return Ok(None) };
+
+    // A witness's certificate has no API permissions.
+    let key = NodeRequest::generate()?;
+    let names = [server_name(&node.cluster, name)];
+    let issued = credentials.authority()?.sign_witness_after(0, &key.csr_pem()?, name, &names)?;
+    let transport = start(dir, node, credentials, (name, quic(&key.accept(issued))?), *first)?;
+
+    let probes = places.iter().map(|(member, at)| Box::pin(until_led(&transport, member, *at)));
+    let found = tokio::time::timeout(PROBE_TIMEOUT, select_all(probes)).await.ok().map(|(found, ..)| found);
+    transport.close().await;
+    Ok(found)
+}
+
+/// Resolves with a description once a member reports a working leader.
+async fn until_led(transport: &Transport, member: &str, address: SocketAddr) -> String {
+    transport.set_peer(member, address);
+    let begun = tokio::time::Instant::now();
+
+    loop {
+        let answer = transport.ask(member, MEMBERSHIP_PATH, &StatusRequest, PROBE_TIMEOUT).await;
+        let status: Value = answer.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        let is_down = |name: &str| status["links"]["downTo"].as_array().is_some_and(|all| all.contains(&name.into()));
+
+        // The others need a moment to notice that their leader is gone.
+        if let Some(leader) = status["leader"].as_str()
+            && status["fenced"] == false
+            && (leader == member || (begun.elapsed() >= PROBE_TIMEOUT / 2 && !is_down(leader)))
+        {
+            return format!("{member} at {address} reports that {leader} is the leader");
+        }
+        tokio::time::sleep(PROBE_AGAIN).await;
+    }
+}
+
+fn addresses(members: &[MemberRecord]) -> Vec<(String, SocketAddr)> {
+    members.iter().filter_map(|member| Some((member.name.clone(), member.transport.parse().ok()?))).collect()
+}
+
+/// Starts a transport that can reach `peer`.
+fn start(
+    dir: &NodeDir,
+    node: &NodeFile,
+    credentials: &Credentials,
+    (name, identity): (&str, Identity),
+    peer: SocketAddr,
+) -> Result<Transport, MemberError> {
+    // The server's recorded address may belong to another machine.
+    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let trust = certificates(&credentials.trusted().borrow())?;
+    let incarnation = dir.next_incarnation(now_s(&credentials.clock))?;
+
+    let mut settings =
+        TransportConfig::new(node.cluster.as_str(), name, incarnation, SocketAddr::new(any, 0), identity, trust);
+    settings.clock = credentials.clock.clone();
+    Ok(Transport::start(settings)?)
 }
 
 fn last_entry(status: &str) -> (u64, u64) {

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use phalanx_transport::NodeName;
 
 use crate::addresses::AddressFile;
+use crate::backup::takeover::Guard;
 use crate::launcher::processes;
 use crate::layout::{LayoutError, NodeDir, NodeFile, RunFile};
 use crate::pki::credentials::Credentials;
@@ -32,6 +33,8 @@ pub struct NodeIdentity {
     pub(crate) addresses: AddressFile,
     /// The addresses that were set by flags.
     pub(crate) pinned: Vec<IpAddr>,
+    /// Refuses restored copies of the cluster.
+    pub(crate) takeover: Arc<Guard>,
 }
 
 impl NodeIdentity {

@@ -14,6 +14,7 @@ use super::containers::Containers;
 use super::identity::{self, NodeIdentity};
 use super::{MemberConfig, MemberError, Shared, predecessors, server};
 use crate::addresses::{self, AddressFile, Advertised, ports};
+use crate::backup::takeover::Guard;
 use crate::layout::make_directory;
 use crate::membership::check_name;
 use crate::membership::enroll::{self, Entry};
@@ -99,8 +100,9 @@ pub(super) async fn appear(
     }
     let (mut node, entry, advertised) = enroll::enter(config, advertised, domain, &clock).await?;
     let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
+    let takeover = Guard::open(&config.dir, &node, &credentials).await?;
     let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
-    let transport = ports::transport(config, &node, entry, incarnation, &credentials).await?;
+    let transport = ports::transport(config, &node, entry, incarnation, &credentials, &takeover).await?;
     if matches!(config.containers, Containers::Own(_)) {
         predecessors::stop(&config.dir, &node).await?;
     }
@@ -122,7 +124,7 @@ pub(super) async fn appear(
     node.member.transport = announced.to_string();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
     let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
-    Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned }, entry, transport))
+    Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned, takeover }, entry, transport))
 }
 
 /// Aborts the transport if a start is canceled. The transport's own handlers would otherwise keep it alive.

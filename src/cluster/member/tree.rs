@@ -5,6 +5,7 @@
 //! ├── transport, leases     monitors: these parts cannot restart in place, so the node gives up when one fails
 //! ├── store (S, W)          monitor, likewise
 //! ├── removal               notices that this node was removed from the cluster
+//! ├── takeover              tracks whether the leader works, for refusing restored copies of the cluster
 //! ├── service-feed (S)      Services and endpoints, for all agents
 //! ├── api-server (S)        listeners, the audit monitor, and `tasks`: RBAC, flow control, aggregation ...
 //! ├── fencing (P)           stops and resumes exclusive pods with the lease
@@ -67,6 +68,7 @@ pub(super) fn infra(member: &Shared, removal_watcher: &RemovalWatcher, supervisi
             async move { leases.ended().await }
         }),
         task("removal", removal_watcher.clone(), RemovalWatcher::listen),
+        task("takeover", member.clone(), backup::takeover::observe),
     ];
     if let Some(witness) = member.witness.clone() {
         children.push(supervision.monitor("store", Fatal::Store, move || {

@@ -9,6 +9,7 @@ use std::path::Path;
 use super::{API_NAMES, MembershipError, domain};
 use crate::addresses::ports::{self, reached};
 use crate::addresses::{AddressFile, Advertised};
+use crate::backup::takeover;
 use crate::encryption;
 use crate::layout::{FORMAT, LayoutError, NodeDir, NodeFile, refuse_full_disk};
 use crate::member::containers;
@@ -145,6 +146,8 @@ async fn join_cluster(config: &MemberConfig, token: &JoinToken, clock: &Clock) -
     let response = ask(config, (config.role, places), token, key, Returning::default(), clock).await?;
     domain::save(&config.dir, response.network[domain::FIELD].as_str())?;
     let mut member = response.member;
+    let first_term = response.network[takeover::JOIN_FIELD].as_u64().filter(|_| member.raft_id().is_some());
+    takeover::mark_joined(&config.dir, first_term.unwrap_or_default())?;
     let [transport, api] = ports::first_places(config, &server, &response.members);
     member.transport = transport.to_string();
     member.api = member.server_id.map(|_| api.to_string());

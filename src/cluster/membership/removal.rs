@@ -25,6 +25,7 @@ use super::departed::{Outdated, REMOVED_PREFIX, lives, may_go};
 use super::roster::MEMBERSHIP_PATH;
 use super::votes::without_vote;
 use super::{Membership, MembershipError};
+use crate::backup::takeover::Guard;
 use crate::member::Shared;
 use crate::member::identity::NodeIdentity;
 use crate::pki::credentials::Credentials;
@@ -239,7 +240,7 @@ impl Shared {
 enum Verdict {
     None,
     Welcome,
-    /// The member was removed. That is permanent, so one server's verdict is enough.
+    /// The member was removed. That is permanent.
     Removed,
 }
 
@@ -253,6 +254,7 @@ pub(crate) struct RemovalWatcher {
     me: String,
     boot: u64,
     kept_out: Arc<Mutex<Option<(NodeName, String)>>>,
+    takeover: Arc<Guard>,
 }
 
 impl RemovalWatcher {
@@ -262,12 +264,20 @@ impl RemovalWatcher {
         servers: watch::Receiver<Vec<String>>,
     ) -> Self {
         let (verdict, events) = (watch::Sender::new(Verdict::None), Arc::new(events.into()));
-        Self { verdict, events, servers, me: me.name().to_owned(), boot: me.incarnation, kept_out: me.kept_out.clone() }
+        Self {
+            verdict,
+            events,
+            servers,
+            me: me.name().to_owned(),
+            boot: me.incarnation,
+            kept_out: me.kept_out.clone(),
+            takeover: me.takeover.clone(),
+        }
     }
 
     /// Processes the transport's events. Only servers are trusted. Never returns.
     pub async fn listen(self) {
-        let Self { verdict: to, events, servers, me, boot, kept_out } = self;
+        let Self { verdict: to, events, servers, me, boot, kept_out, takeover } = self;
         let mut events = events.lock().await;
         let mut has_named_clock = false;
         loop {
@@ -283,7 +293,7 @@ impl RemovalWatcher {
                         }
                     });
                 }
-                Ok(PeerEvent::Refused { node: Some(node), reason, .. }) if is_server(&node) => {
+                Ok(PeerEvent::Refused { node: Some(node), reason, addr }) if is_server(&node) => {
                     if is_not_valid_yet(&reason) && !std::mem::replace(&mut has_named_clock, true) {
                         tracing::error!(
                             "the certificate of {node} is not valid yet by this machine's clock; set the clock on both \
@@ -291,8 +301,14 @@ impl RemovalWatcher {
                         );
                     }
                     if reason.revokes_ours(&me) {
-                        to.send_replace(Verdict::Removed);
-                        return std::future::pending().await;
+                        if takeover.believes_removal(&node, addr) {
+                            to.send_replace(Verdict::Removed);
+                            return std::future::pending().await;
+                        }
+                        tracing::warn!(
+                            "{node} at {addr} claims that {me} was removed, but may belong to a restored or recovered \
+                             cluster; ignoring it while this cluster has a leader"
+                        );
                     }
                     // Do not exit: each restart would increase the incarnation, until the others accepted the outdated
                     // store.

@@ -371,7 +371,7 @@ fn by_user(outdated: &Outdated) -> BTreeMap<String, i64> {
     outdated.iter().map(|(name, until_s)| (node_user(name), *until_s)).collect()
 }
 
-fn quic(identity: &ClientIdentity) -> Result<Identity, AuthorityError> {
+pub(crate) fn quic(identity: &ClientIdentity) -> Result<Identity, AuthorityError> {
     Ok(Identity { cert_chain: identity.chain()?, key: identity.key()? })
 }
 

@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
 use super::{Place, move_to};
-use crate::backup::{S3, failed, refused, require_empty};
+use crate::backup::target::require_no_node;
+use crate::backup::{S3, failed, refused};
 use crate::layout::{NodeDir, make_directory};
 use crate::member::MemberError;
 
@@ -16,6 +18,22 @@ pub struct Fetched {
     /// The path of the downloaded file.
     pub file: PathBuf,
     _dir: TempDir,
+}
+
+impl Fetched {
+    /// Downloads a backup to a private temporary directory in `parent`.
+    ///
+    /// # Errors
+    /// Fails if the download fails, or the disk cannot be written.
+    pub async fn download(store: &S3, parent: &Path) -> Result<Self, MemberError> {
+        let private = fs::Permissions::from_mode(0o700);
+        let dir = tempfile::Builder::new().prefix(".restore-").permissions(private).tempdir_in(parent);
+        let dir = dir.map_err(failed("write to", parent))?;
+
+        let file = dir.path().join("backup");
+        store.download(&file).await.map_err(|error| refused(error.to_string()))?;
+        Ok(Self { file, _dir: dir })
+    }
 }
 
 impl Place {
@@ -52,15 +70,14 @@ pub(super) async fn upload(made: PathBuf, store: &S3, passphrase: Option<Vec<u8>
 /// Downloads a backup that will be restored into `dir`.
 ///
 /// # Errors
-/// Fails if `dir` is not empty, the download fails, or the disk cannot be written.
+/// Fails if `dir` has a node, the download fails, or the disk cannot be written.
 pub async fn fetch(store: &S3, dir: &NodeDir) -> Result<Fetched, MemberError> {
-    require_empty(dir)?;
-    let beside = dir.0.parent().unwrap_or(Path::new("."));
-    make_directory(beside)?;
-    let place = tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed("write to", beside))?;
-    let file = place.path().join("backup");
-    store.download(&file).await.map_err(|error| refused(error.to_string()))?;
-    Ok(Fetched { file, _dir: place })
+    require_no_node(dir)?;
+
+    // An existing directory may be the only large or writable disk.
+    let parent = if dir.0.is_dir() { &dir.0 } else { dir.0.parent().unwrap_or(Path::new(".")) };
+    make_directory(parent)?;
+    Fetched::download(store, parent).await
 }
 
 #[cfg(test)]
@@ -98,7 +115,7 @@ mod tests {
         assert_eq!(fs::read(&fetched.file).expect("read"), b"all");
         drop(fetched);
         assert_eq!(fs::read_dir(dir.path().join("deep")).expect("read").count(), 0);
-        fs::create_dir_all(new.0.join("full")).expect("made");
+        fs::create_dir_all(new.0.join("store")).expect("made");
         assert!(fetch(&store, &new).await.is_err_and(|error| error.to_string().contains("is not empty")));
     }
 }
