@@ -38,6 +38,8 @@ pub mod managed;
 pub mod meta;
 pub mod openapi;
 mod openapi_v2;
+#[doc(hidden)]
+pub mod own_keys;
 pub mod patch;
 pub mod pod_security;
 pub mod policy;

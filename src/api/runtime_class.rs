@@ -42,11 +42,6 @@ pub fn admit(pod: &mut Object, class: &Object) -> Result<(), String> {
     Ok(())
 }
 
-/// Keeps a pod's original handler, regardless of the update.
-pub(super) fn keep_handler(old: &Object, new: &mut Object) {
-    set_handler(new, meta::annotation(old, HANDLER));
-}
-
 fn set_handler(pod: &mut Object, handler: Option<&str>) {
     if meta::annotation(pod, HANDLER) == handler {
         return;
@@ -119,6 +114,7 @@ fn tolerate(pod: &mut Object, more: &[Value]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::own_keys::{self, Writer};
 
     fn class(fields: Value) -> Object {
         let mut class = named_as_its_handler("kata");
@@ -174,7 +170,8 @@ mod tests {
         admit(&mut pod, &Value::Null).unwrap();
         assert_eq!(pod, json!({"metadata": {}, "spec": {}}));
         let mut changed = wished;
-        keep_handler(&pod, &mut changed);
+        let kinds = crate::Kinds::builtin();
+        own_keys::enforce(kinds.by_kind("", "v1", "Pod").unwrap(), Writer::User, &pod, &mut changed);
         assert_eq!(changed, pod);
     }
 }

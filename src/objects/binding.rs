@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use super::bulk::{BULK_TXNS_MAX, Item, Next, same_uid};
 use super::topology::{Known, Place};
 use super::{Registry, codec};
+use phalanx_api::own_keys::{self, Writer};
 use phalanx_api::{Kind, Object, Status, meta, validate_update};
 use phalanx_store::{Consistency, Txn};
 
@@ -141,6 +142,7 @@ fn bind(kind: &Kind, mut pod: Object, binding: &Binding, place: Option<&Place>, 
         let before = pod.clone();
         binding.copied_metadata().for_each(|(field, entries)| extend_metadata(&mut pod, field, entries));
         // A binding may change no more than a user's update could.
+        own_keys::enforce(kind, Writer::User, &before, &mut pod);
         let causes = validate_update(kind, "", &before, &pod);
         if !causes.is_empty() {
             return Err(Status::invalid(kind, meta::name(&pod), causes));

@@ -1,5 +1,6 @@
 mod behind;
 mod kinds;
+mod own_keys;
 mod policies;
 mod services;
 mod stored;

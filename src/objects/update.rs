@@ -515,6 +515,7 @@ fn settle(
         let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {own}");
         return Err(Status::conflict(kind, &name, &why));
     }
+    registry.protect_keys(kind, options.by_user, &current.object, &mut wanted);
     prepare_update(kind, way.part, &current.object, &mut wanted, Timestamp::now());
     meta::set_text(&mut wanted, "resourceVersion", &current.revision.to_string());
     set_defaults_on_update(kind, &current.object, &mut wanted);

@@ -14,7 +14,7 @@ use phalanx_api::lifecycle::prepare_create_by;
 use phalanx_api::managed::Author;
 use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{
-    Kind, NewObject, Object, Status, generate_name, meta, rbac, set_defaults, validate_create, validate_user,
+    Kind, NewObject, Object, Status, generate_name, meta, own_keys, rbac, set_defaults, validate_create, validate_user,
 };
 use phalanx_store::{Compare, Consistency, KeyValue, Txn};
 
@@ -129,6 +129,7 @@ impl Registry {
         let uid = options.uid.clone().unwrap_or_else(random_uid);
         let step = spans::creation(kind, namespace, &object, &uid, options.uid.is_some());
         let new = NewObject { now: Timestamp::now(), uid: &uid, namespace };
+        self.protect_keys(kind, options.by_user, &Value::Null, &mut object);
         prepare_create_by(kind, &mut object, &new, author);
         complete_defaults(kind, &mut object);
         self.set_requester(kind, &mut object);
@@ -261,6 +262,8 @@ impl Registry {
         object: &mut Object,
         options: &WriteOptions,
     ) -> Result<(), Status> {
+        // No warnings, because this also removes what `admit` has set and will set again.
+        own_keys::enforce(kind, self.writer(options.by_user), &Value::Null, object);
         prepare_create_by(kind, object, new, None);
         complete_defaults(kind, object);
         self.set_requester(kind, object);

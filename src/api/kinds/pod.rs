@@ -9,7 +9,7 @@ use crate::meta::{self, child_mut};
 use crate::quantity::age;
 use crate::table::{AGE, Column, NAME, NONE, Row};
 use crate::validate::{Causes, landlock, pod, pod_status, pod_update, resources, security};
-use crate::{Object, qos, runtime_class};
+use crate::{Object, qos};
 
 /// The termination reason of a container that was stopped with its node. It has not failed, whatever its exit code.
 pub const NODE_STOPPED: &str = "NodeStopped";
@@ -69,7 +69,6 @@ pub static KIND: KindDef = KindDef {
             }
         },
         prepare_status: |old, new| {
-            runtime_class::keep_handler(old, new);
             crate::failover::keep_default(old, new);
             replace(&mut new["metadata"], "ownerReferences", old["metadata"]["ownerReferences"].clone());
         },
@@ -220,9 +219,8 @@ fn set_scheduling_gated_condition(pod: &mut Object, now: jiff::Timestamp) {
     child_mut(pod, "status").insert("conditions".to_owned(), json!([condition]));
 }
 
-/// Keeps a pod's runtime handler, and its resolved priority if the update omits it.
+/// Keeps a pod's default fencing, and its resolved priority if the update omits it.
 fn prepare_update(old: &Object, new: &mut Object) {
-    runtime_class::keep_handler(old, new);
     crate::failover::keep_default(old, new);
     let spec = child_mut(new, "spec");
     for field in ["preemptionPolicy", "priority"] {

@@ -18,7 +18,7 @@ fn for_config_maps(operations: &[&str]) -> Value {
 }
 
 /// Creates an object as a user.
-async fn make(registry: &Registry, object: Value) -> Result<Object, Status> {
+pub(super) async fn make(registry: &Registry, object: Value) -> Result<Object, Status> {
     let kind = registry.kind_of(&object).unwrap();
     let user = WriteOptions { by_user: true, ..WriteOptions::default() };
     registry.create(&kind, kind.namespaced.then_some("default"), object, &user).await

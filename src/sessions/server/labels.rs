@@ -5,7 +5,20 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use phalanx_api::meta::{NODE_LABEL_FLAGS, STARTED_BY};
-use phalanx_api::runtime_class;
+use phalanx_api::own_keys::{self, Writer};
+use phalanx_api::{Kind, Object, meta, runtime_class};
+
+/// Removes those of Phalanx's own keys that a node may not register with. `kind` is Node.
+pub(super) fn drop_forbidden(kind: &Kind, node: &mut ObjectMeta) {
+    let mut allowed = serde_json::json!({"metadata": {"labels": node.labels, "annotations": node.annotations}});
+    own_keys::enforce(kind, Writer::Node, &Object::Null, &mut allowed);
+    if let Some(labels) = &mut node.labels {
+        labels.retain(|key, _| meta::label(&allowed, key).is_some());
+    }
+    if let Some(annotations) = &mut node.annotations {
+        annotations.retain(|key, _| meta::annotation(&allowed, key).is_some());
+    }
+}
 
 /// Updates what the agent owns from `wanted`, and keeps what others have set.
 pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
@@ -39,5 +52,15 @@ mod tests {
         let flags = "changed=2,edited=1,gone=1,new=";
         update(&mut known, &node(json!({"changed": "2", "edited": "1", "gone": "1", "new": ""}), flags));
         assert_eq!(known, node(json!({"changed": "2", "edited": "admin", "new": "", "old": "1"}), flags));
+    }
+
+    #[test]
+    fn a_node_cannot_register_with_its_own_failover_settings() {
+        let keys = ["phalanx.dev/evict-after", NODE_LABEL_FLAGS];
+        let annotations = Some(keys.map(|key| (key.to_owned(), "1h".to_owned())).into());
+        let mut node = ObjectMeta { annotations, ..ObjectMeta::default() };
+
+        drop_forbidden(phalanx_api::Kinds::builtin().by_kind("", "v1", "Node").unwrap(), &mut node);
+        assert!(node.annotations.unwrap().keys().eq([NODE_LABEL_FLAGS]));
     }
 }

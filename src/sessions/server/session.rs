@@ -284,6 +284,7 @@ impl Desk {
                 _ => !keeps_nodes_apart(label),
             });
         }
+        super::labels::drop_forbidden(self.registry.api::<Node>().kind()?, &mut wanted.metadata);
         self.registered.lock().insert(name.to_owned(), wanted.clone());
         let advertised = NodeTasks::of(&wanted);
         // A cluster that the `phalanx` binary founded has no such class.
