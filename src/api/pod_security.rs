@@ -146,6 +146,16 @@ impl Violations {
         Violations(CHECKS.iter().filter(counts).filter_map(|check| (check.run)(&pod)).collect())
     }
 
+    /// Like [`Violations::of`], for a pod that may have a [privileged](crate::runtime_class::privileged) runtime.
+    pub fn with_runtime(standard: Standard, pod: &Object, privileged: Option<&str>) -> Violations {
+        let mut found = Violations::of(standard, pod);
+        if let Some(runtime) = privileged.filter(|_| standard.level > Level::Privileged) {
+            let detail = format!("pod must not use a RuntimeClass or node that runs it with the runtime {runtime:?}");
+            found.0.push(("runtime without isolation", detail));
+        }
+        found
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -16,6 +16,24 @@ pub const HANDLER: &str = "phalanx.dev/runtime-handler";
 /// The prefix of the node labels that list a node's runtimes.
 pub const NODE_LABEL_PREFIX: &str = "runtime.phalanx.dev/";
 
+/// The node label with the runtime of pods that have no RuntimeClass.
+pub const DEFAULT_LABEL: &str = "phalanx.dev/runtime";
+/// The runtime that starts commands directly on the machine.
+pub const PROCESS: &str = "process";
+/// The runtime that calls functions of the node's own program.
+pub const TASK: &str = "task";
+
+/// Returns the runtime of a pod with this handler on a node with these labels, if Pod Security counts it as privileged.
+pub fn privileged<'a>(handler: Option<&str>, label: impl Fn(&str) -> Option<&'a str>) -> Option<&'static str> {
+    match (handler, label(DEFAULT_LABEL)) {
+        (Some(PROCESS), _) => Some(PROCESS),
+        (Some(TASK), default) if default != Some(TASK) => Some(TASK),
+        // A local cluster belongs to one user, who may have no other runtime.
+        (None, Some(PROCESS)) if label(meta::STARTED_BY) != Some("up") => Some(PROCESS),
+        _ => None,
+    }
+}
+
 /// The class for one of Phalanx's own runtimes, with the same name. Its pods stay pending until a node has that
 /// runtime.
 pub fn named_as_its_handler(runtime: &str) -> Object {

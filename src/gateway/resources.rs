@@ -338,7 +338,7 @@ async fn bind(
         };
         return Err(Status::invalid_kind("", "Binding", &wanted.name, vec![cause]));
     }
-    let binding = Binding {
+    let mut binding = Binding {
         namespace: wanted.namespace.clone().unwrap_or_default(),
         name: wanted.name.clone(),
         uid: meta::uid(&sent).to_owned(),
@@ -346,6 +346,7 @@ async fn bind(
         metadata: sent["metadata"].clone(),
     };
     connect_admission::created(registry, wanted, &sent, dry_run).await?;
+    Box::pin(registry.admit_binding(&mut binding)).await?;
     match dry_run {
         true => registry.can_bind(&binding).await?,
         false => drop(registry.bind_many(vec![binding]).await.into_iter().collect::<Result<Vec<_>, _>>()?),

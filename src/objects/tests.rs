@@ -1,6 +1,7 @@
 mod behind;
 mod kinds;
 mod own_keys;
+mod pod_security;
 mod policies;
 mod services;
 mod stored;

@@ -188,6 +188,11 @@ impl Crowd {
         }
     }
 
+    /// The labels of a namespace, if it is known.
+    pub(crate) fn namespace(&self, name: &str) -> Option<&BTreeMap<String, String>> {
+        self.namespaces.get(name)
+    }
+
     /// Sets the labels of a namespace; `None` if it was deleted. Returns whether they changed.
     pub fn set_namespace(&mut self, name: &str, labels: Option<&BTreeMap<String, String>>) -> bool {
         let changed = self.namespaces.get(name) != labels;

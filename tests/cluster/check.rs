@@ -33,6 +33,7 @@ fn check_reports_what_a_new_cluster_lacks_and_passes_nothing_that_it_may_not_rea
         "audit-log:n1",
         "backups:schedule",
         "pod-security:runtimeclass/process",
+        "pod-security:node/n1",
         "pod-security:default",
         "network-policies:default",
         "image-policy:n1",

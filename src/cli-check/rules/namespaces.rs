@@ -6,7 +6,7 @@ use phalanx_cli_base::text::{list_at, name, str_at};
 use serde_json::{Value, json};
 
 use super::Found;
-use crate::Severity::Medium;
+use crate::Severity::{High, Medium};
 use crate::facts::Facts;
 
 /// The cluster's own namespaces. Add-ons in `kube-system` need privileges, and the others run no pods.
@@ -19,19 +19,37 @@ fn of_users<'a>(facts: &'a Facts, found: &mut Found) -> Vec<&'a Value> {
 }
 
 pub fn pod_security(facts: &Facts, found: &mut Found) {
-    // The Pod Security Standards know nothing of pods that run outside a container.
-    let classes = found.read(&facts.runtime_classes).unwrap_or_default();
-    for class in classes.iter().filter(|class| class["handler"] == "process").map(name) {
-        let message = format!("at any level, a pod with runtimeClassName {class} runs on its node without isolation");
-        let fix = format!("remove that field from your workloads, then run `phalanx delete runtimeclass {class}`");
-        found.add(Medium, &format!("runtimeclass/{class}"), message, fix);
-    }
+    process_runtime(facts, found);
     for namespace in of_users(facts, found) {
         let name = name(namespace);
         if !matches!(namespace["metadata"]["labels"][ENFORCE].as_str(), Some("baseline" | "restricted")) {
             let fix = format!("`phalanx label namespace {name} {ENFORCE}=baseline --overwrite`");
             found.add(Medium, name, format!("pods in {name} may be privileged, which gives access to their node"), fix);
         }
+    }
+}
+
+/// Finds the ways to run a pod as a plain process: a class that some node serves, and a node's default.
+fn process_runtime(facts: &Facts, found: &mut Found) {
+    let classes = found.read(&facts.runtime_classes).unwrap_or_default();
+    let nodes = found.read(&facts.nodes).unwrap_or_default();
+    let labeled = |key: &'static str, value: &'static str| {
+        nodes.iter().filter(move |node| node["metadata"]["labels"][key] == value).map(name)
+    };
+
+    if let Some(node) = labeled("runtime.phalanx.dev/process", "true").next() {
+        for class in classes.iter().filter(|class| class["handler"] == "process").map(name) {
+            let message = format!("a pod with runtimeClassName {class} runs without isolation on nodes such as {node}");
+            let fix = format!(
+                "remove that field from your workloads, then start the nodes with --allow-process-runtime=false or run \
+                 `phalanx delete runtimeclass {class}`"
+            );
+            found.add(High, &format!("runtimeclass/{class}"), message, fix);
+        }
+    }
+    for node in labeled("phalanx.dev/runtime", "process") {
+        let message = format!("{node} runs all its pods as plain processes, without isolation");
+        found.add(High, &format!("node/{node}"), message, format!("start {node} with --runtime oci"));
     }
 }
 

@@ -134,7 +134,15 @@ fn a_namespace_needs_a_level_and_a_policy_that_covers_all_its_pods() {
     let new = after(|facts| facts.namespaces = Ok(vec![json!({"metadata": {"name": "new"}})]));
     assert_eq!(new, ["Medium pod-security:new", "Medium network-policies:new"]);
     let plain = json!({"metadata": {"name": "fast"}, "handler": "process"});
-    assert_eq!(after(|facts| facts.runtime_classes = Ok(vec![plain])), ["Medium pod-security:runtimeclass/fast"]);
+    let on_node = |labels: Value| {
+        after(|facts| {
+            facts.runtime_classes = Ok(vec![plain.clone()]);
+            facts.nodes.as_mut().unwrap()[0]["metadata"]["labels"] = labels;
+        })
+    };
+    assert_eq!(on_node(json!({})), [""; 0]);
+    assert_eq!(on_node(json!({"runtime.phalanx.dev/process": "true"})), ["High pod-security:runtimeclass/fast"]);
+    assert_eq!(on_node(json!({"phalanx.dev/runtime": "process"})), ["High pod-security:node/n1"]);
     for spec in [
         json!({"podSelector": {"matchLabels": {"app": "web"}}}),
         json!({"podSelector": {}, "policyTypes": ["Egress"]}),

@@ -25,6 +25,7 @@ pub(super) use policies::{Policies, Rights, Written};
 
 use super::decoded::Decoded;
 use super::{Registry, WriteOptions, codec};
+use phalanx_api::own_keys::Writer;
 use phalanx_api::pod_security::Policy;
 use phalanx_api::{Cause, Kind, Object, Status, failover, meta, warnings};
 use phalanx_store::{Consistency, RangeRequest};
@@ -61,7 +62,7 @@ impl Registry {
         let request = &Request { kind, namespace, by_user: options.by_user };
         match (kind.group.as_str(), kind.kind.as_str()) {
             // A mirror pod is already running from its node's manifest.
-            ("", "Pod") if meta::annotation(object, meta::MIRROR).is_some() => Ok(()),
+            ("", "Pod") if self.is_mirror(request, object) => Ok(()),
             ("", "Pod") => {
                 let admitted = async {
                     limit_ranger::admit(self, request, object).await?;
@@ -150,6 +151,11 @@ impl Registry {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether a node is writing a mirror pod. The annotation alone proves nothing, because anyone can set it.
+    fn is_mirror(&self, request: &Request<'_>, pod: &Object) -> bool {
+        meta::annotation(pod, meta::MIRROR).is_some() && self.writer(request.by_user) == Writer::Node
     }
 
     /// Reads an object of a built-in kind from the local replica, which may be stale.

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::Request;
-use crate::{ListOptions, Registry, codec};
+use super::{Request, runtime_class};
+use crate::{Binding, ListOptions, Registry, codec};
 use phalanx_api::pod_security::{Level, PREFIX, Policy, Standard, Violations};
 use phalanx_api::service::ON_NODES_CLASS;
 use phalanx_api::{Kind, Object, Status, meta};
@@ -32,7 +32,7 @@ pub(super) async fn check(
     // Cluster components receive no warnings, so for them only enforcement matters.
     let Some(pod) = pod_of(kind, new).filter(|_| is_pod || registry.notes.is_some()) else { return Ok(()) };
     // Skip mirror pods, which are already running, and updates that change nothing relevant.
-    let is_known = is_pod && (meta::annotation(new, meta::MIRROR).is_some() || old.is_some_and(|old| same(old, new)));
+    let is_known = is_pod && (registry.is_mirror(request, new) || old.is_some_and(|old| same(old, new)));
     let Some(namespaces) = registry.kinds.by_kind("", "v1", "Namespace").filter(|_| !is_known) else { return Ok(()) };
     let standards = |namespace: &KeyValue| {
         let read = || codec::decode(namespaces, namespace).map(|namespace| Policy::of(meta::labels(&namespace)));
@@ -40,8 +40,18 @@ pub(super) async fn check(
     };
     let found = registry.key_value(namespaces, None, request.namespace, Consistency::Local).await?;
     let mut known = found.as_ref().map(standards).transpose()?;
+
+    let restricts =
+        |policy: Policy| [policy.enforce, policy.warn, policy.audit].iter().any(|of| of.level > Level::Privileged);
+    let runtime = if known.as_ref().is_none_or(|known| restricts(known.0)) {
+        Box::pin(runtime_class::privileged(registry, pod, is_pod)).await?
+    } else {
+        None
+    };
+    let violations = |standard| Violations::with_runtime(standard, pod, runtime);
+
     // Confirm with a linearizable read before rejecting.
-    if known.as_ref().is_none_or(|known| is_pod && !Violations::of(known.0.enforce, pod).is_empty()) {
+    if known.as_ref().is_none_or(|known| is_pod && !violations(known.0.enforce).is_empty()) {
         let found = registry.key_value(namespaces, None, request.namespace, Consistency::Linearizable).await?;
         known = found.as_ref().map(standards).transpose()?;
     }
@@ -53,7 +63,7 @@ pub(super) async fn check(
             .annotate(format!("{PREFIX}error"), format!("Failed to parse policy: {}: {}", cause.field, cause.message));
     }
     let would = |standard: Standard| {
-        let found = Violations::of(standard, pod);
+        let found = violations(standard);
         (!found.is_empty()).then(|| format!("would violate PodSecurity \"{standard}\": {found}"))
     };
     if let Some(audit) = would(policy.audit) {
@@ -64,7 +74,7 @@ pub(super) async fn check(
         if registry.notes.is_some() {
             registry.annotate(format!("{PREFIX}enforce-policy"), standard.to_string());
         }
-        let found = Violations::of(standard, pod);
+        let found = violations(standard);
         if !found.is_empty() {
             let why = format!("violates PodSecurity \"{standard}\": {found}");
             return Err(Status::forbidden(kind, meta::name(new), &why));
@@ -74,6 +84,33 @@ pub(super) async fn check(
         registry.warn(warning);
     }
     Ok(())
+}
+
+impl Registry {
+    /// Checks a user's binding, because the node can decide a pod's runtime. Ties the binding to the checked pod.
+    ///
+    /// # Errors
+    /// 404, and 403 if the pod's namespace forbids the runtime that it would have on the node.
+    pub async fn admit_binding(&self, binding: &mut Binding) -> Result<(), Status> {
+        let kind = |name| self.kinds.by_kind("", "v1", name).ok_or_else(Status::unknown_resource);
+        let namespace = Status::found(self.get(kind("Namespace")?, None, &binding.namespace).await)?;
+        let standard = Policy::of(namespace.as_ref().and_then(meta::labels)).0.enforce;
+        if standard.level == Level::Privileged {
+            return Ok(());
+        }
+
+        let mut pod = self.get(kind("Pod")?, Some(&binding.namespace), &binding.name).await?;
+        if binding.uid.is_empty() {
+            meta::uid(&pod).clone_into(&mut binding.uid);
+        }
+        pod["spec"]["nodeName"] = binding.node.as_str().into();
+        let Some(runtime) = runtime_class::privileged(self, &pod, true).await? else { return Ok(()) };
+        let why = format!(
+            "violates PodSecurity \"{standard}\": node {:?} would run it without isolation, with the runtime {runtime:?}",
+            binding.node
+        );
+        Err(Status::forbidden(kind("Pod")?, &binding.name, &why))
+    }
 }
 
 /// Rejects a Service that takes ports of the nodes, where a pod may not have a `hostPort`. One that exists already may
@@ -153,7 +190,7 @@ async fn namespace(registry: &Registry, kind: &Kind, old: Option<&Object>, new: 
     // Pod names in order, grouped by violation.
     let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for pod in pods.iter().take(PODS_MAX) {
-        let violations = Violations::of(is, pod);
+        let violations = Violations::with_runtime(is, pod, runtime_class::privileged(registry, pod, true).await?);
         if !violations.is_empty() {
             found.entry(violations.reasons()).or_default().push(meta::name(pod));
         }

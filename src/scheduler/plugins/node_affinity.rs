@@ -56,6 +56,7 @@ fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> O
 /// Describes the labels that a new node would need.
 pub fn asked(pod: &Constraints) -> Vec<String> {
     let selector = pod.node_selector.iter().map(|(key, value)| match key.strip_prefix(NODE_LABEL_PREFIX) {
+        Some("process") => "the runtime process (--allow-process-runtime)".to_owned(),
         Some(runtime) => format!("the runtime {runtime}"),
         None => format!("{key}={value}"),
     });

@@ -1,5 +1,7 @@
 //! Admits only the nodes that have the runtime of a pod's RuntimeClass. If no node has it, the pod goes to any node and
-//! waits there, as in Kubernetes, whose scheduler ignores runtimes.
+//! waits there, as in Kubernetes, whose scheduler ignores runtimes. A process pod stays unscheduled instead.
+//!
+//! Also rejects the nodes on which the pod's runtime would violate its namespace's Pod Security level.
 //!
 //! [`Runtimes`] is the plugin's part of the snapshot: the runtimes that exist in the cluster.
 
@@ -9,19 +11,20 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{Bearing, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 use crate::needs;
-use phalanx_api::runtime_class::NODE_LABEL_PREFIX;
+use phalanx_api::runtime_class::{self, NODE_LABEL_PREFIX, PROCESS, TASK};
 
 const NAME: &str = "RuntimeClass";
+const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
 pub const PLUGIN: Plugin = Plugin {
     name: NAME,
     filter: Some(filter),
-    // When a node's labels change, the whole ranking is rebuilt anyway.
+    // When the labels of a node or a namespace change, the whole ranking is rebuilt anyway.
     bearing: |_, _| Bearing::Alone,
     explain,
     eased_by: |event| match event {
         Event::Node { before, now, .. } => before.labels != now.labels,
-        Event::NodeGone => true,
+        Event::NodeGone | Event::Namespace => true,
         _ => false,
     },
     pod_note: label,
@@ -64,9 +67,26 @@ fn label(pod: &Pod) -> Option<String> {
     needs::handler(pod).map(|handler| format!("{NODE_LABEL_PREFIX}{handler}"))
 }
 
-/// The label that the pod's node must have, if any node has it.
+/// The label that the pod's node must have, if any.
 fn wanted<'a>(snapshot: &Snapshot, pod: &'a PodInfo) -> Option<&'a String> {
-    pod.constraints.notes.get(NAME).filter(|label| snapshot.runtimes.nodes.contains_key(*label))
+    let label = pod.constraints.notes.get(NAME)?;
+    (snapshot.runtimes.nodes.contains_key(label) || handler(pod) == Some(PROCESS)).then_some(label)
+}
+
+fn handler(pod: &PodInfo) -> Option<&str> {
+    pod.constraints.notes.get(NAME)?.strip_prefix(NODE_LABEL_PREFIX)
+}
+
+/// Whether some node has a runtime without isolation, and the pod's namespace forbids privileged pods or is not known
+/// yet.
+fn must_check_isolation(snapshot: &Snapshot, pod: &PodInfo) -> bool {
+    let is_unisolated = |label: &String| matches!(label.strip_prefix(NODE_LABEL_PREFIX), Some(PROCESS | TASK));
+    let enforces = |labels: &BTreeMap<String, String>| labels.get(ENFORCE).is_some_and(|level| level != "privileged");
+    snapshot.runtimes.nodes.keys().any(is_unisolated) && snapshot.crowd.namespace(&pod.namespace).is_none_or(enforces)
+}
+
+fn is_privileged(pod: &PodInfo, node: &NodeFacts) -> bool {
+    runtime_class::privileged(handler(pod), |key| node.labels.get(key).map(String::as_str)).is_some()
 }
 
 fn has(node: &NodeFacts, label: &str) -> bool {
@@ -77,11 +97,16 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
     if let Some(label) = wanted(snapshot, pod) {
         left.retain(|&node| has(&snapshot.nodes[node as usize], label));
     }
+    if must_check_isolation(snapshot, pod) {
+        left.retain(|&node| !is_privileged(pod, &snapshot.nodes[node as usize]));
+    }
 }
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if wanted(snapshot, pod).is_some_and(|label| !has(&snapshot.nodes[node as usize], label)) {
         add_reason("node(s) didn't have the runtime of the pod's RuntimeClass");
+    } else if must_check_isolation(snapshot, pod) && is_privileged(pod, &snapshot.nodes[node as usize]) {
+        add_reason("node(s) didn't isolate the pod as its namespace's Pod Security level requires");
     }
 }
 
@@ -116,5 +141,24 @@ mod tests {
         );
         assert_ne!(snapshot.remove_node("b"), crate::fit::Causes::NONE);
         assert_eq!(place(&mut snapshot, &vm), "a");
+    }
+
+    #[test]
+    fn pod_security_keeps_pods_off_nodes_that_would_not_isolate_them() {
+        let labels = json!({"phalanx.dev/runtime": "process", "runtime.phalanx.dev/process": "true"});
+        let mut snapshot = cluster(&[with(node("a", "4", 9), "/metadata/labels", labels)]);
+        let web = pod("web", json!({}));
+        assert!(place(&mut snapshot, &web).contains("Pod Security"), "the namespace is not known yet");
+
+        for (level, fits) in [("privileged", true), ("baseline", false)] {
+            snapshot.set_namespace("default", Some(&[(super::ENFORCE.to_owned(), level.to_owned())].into()));
+            assert_eq!(place(&mut snapshot, &web) == "a", fits, "{level}");
+        }
+    }
+
+    #[test]
+    fn process_pod_waits_for_a_node_that_offers_processes() {
+        let placed = place(&mut cluster(&[node("a", "4", 9)]), &pod("p", json!({"runtimeClassName": "process"})));
+        assert!(placed.contains("didn't have the runtime"), "{placed}");
     }
 }
