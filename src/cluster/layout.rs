@@ -22,6 +22,7 @@
 //!                 /pod-network.json  --overlay and --mtu, if they were ever given
 //!                 /pod-encryption.json  the WireGuard keys, if pod traffic was ever encrypted; owner only
 //!                 /domain.json       the cluster domain, unless it is the default
+//!                 /process-runtime.json  `false` if the node offers `process` only with --allow-process-runtime
 //!                 /taints.json       --node-taint at the last start, if it was ever given
 //!                 /virtual-ip.json   servers: the cluster's virtual IP, if it ever had one
 //!                 /api.sock          servers of `up`: passes the sockets of the shared API address to other servers

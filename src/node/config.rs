@@ -84,6 +84,17 @@ pub struct AgentOptions {
     pub labels: BTreeMap<String, String>,
     /// The resources that pods must leave to the machine.
     pub reserved: Reserved,
+    /// Keeps pods from selecting the runtime `process`. The node still adopts and stops the processes that it has.
+    pub withholds_process: bool,
+    /// The path of the image policy. While that file exists, only containers from images start.
+    pub image_policy: Option<PathBuf>,
+}
+
+impl AgentOptions {
+    /// Whether pods may select this one of the node's runtimes.
+    pub(crate) fn offers(&self, runtime: &str) -> bool {
+        !self.withholds_process || runtime != phalanx_api::runtime_class::PROCESS
+    }
 }
 
 impl AgentConfig {

@@ -67,6 +67,7 @@ mod summary;
 mod sync;
 mod tasks;
 mod termination;
+mod unisolated;
 pub mod usage;
 pub mod volumes;
 

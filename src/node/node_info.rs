@@ -204,7 +204,7 @@ impl NodeInfo {
         ] {
             labels.insert(key.to_owned(), value.to_owned());
         }
-        for runtime in self.runtimes.names() {
+        for runtime in self.runtimes.names().filter(|name| self.options.offers(name)) {
             labels.insert(format!("{}{runtime}", runtime_class::NODE_LABEL_PREFIX), "true".to_owned());
         }
         let network = config.isolated.as_ref().map(|isolated| &isolated.network);
@@ -289,6 +289,7 @@ impl NodeInfo {
             runtime_handlers: Some(
                 self.runtimes
                     .names()
+                    .filter(|name| self.options.offers(name))
                     .map(|name| NodeRuntimeHandler { name: Some(name.to_owned()), ..NodeRuntimeHandler::default() })
                     .collect(),
             ),

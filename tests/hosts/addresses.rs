@@ -77,13 +77,18 @@ fn a_pod_never_runs_twice_after_its_directory_is_moved_or_restored() {
         must(dir, &["image", "load", &layout]);
     };
     let resume = |dir: &Path, starts: usize| {
-        let server = start(&world, 0, dir, &["server"]);
+        let server = start(&world, 0, dir, &["server", "--allow-process-runtime"]);
         for runtime in ["oci", "process"] {
             assert_eq!(written(&world, runtime, starts), vec!["start"; starts].join(" stop "), "{runtime} in {dir:?}");
         }
         stop(&world, 0, dir, server);
     };
-    let server = start(&world, 0, &first, &["server", "--name", "h1", "--listen", "10.20.0.1", "--api", "10.20.0.1"]);
+    let server = start(
+        &world,
+        0,
+        &first,
+        &["server", "--allow-process-runtime", "--name", "h1", "--listen", "10.20.0.1", "--api", "10.20.0.1"],
+    );
     world.load_busybox();
     for runtime in ["oci", "process"] {
         world.apply(&writer(&world, runtime, "h1", runtime));

@@ -20,6 +20,7 @@ mod networks;
 mod outages;
 mod plugins;
 mod postgres;
+mod process_runtime;
 mod resize;
 mod restore;
 mod shop;

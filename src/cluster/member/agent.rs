@@ -6,15 +6,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use phalanx_api::meta::STARTED_BY;
+use phalanx_api::runtime_class::PROCESS;
 
-use super::containers::{self, Isolation};
+use super::containers::{self, Containers, Isolation};
 use super::metrics;
 use super::node_settings::NodeSettings;
 use super::supervision::Supervision;
 use super::{MemberConfig, MemberError, Shared};
 use crate::api_server::serve_usage;
 use crate::api_server::{logs, streams};
-use crate::layout::seccomp;
+use crate::layout::{images, seccomp};
 use crate::membership::domain;
 use crate::pki::token_key;
 use phalanx_network::dns::ClusterDns;
@@ -37,6 +38,8 @@ pub(crate) async fn start(
     // `kubectl get nodes` shows the first label as ROLES.
     let of_servers = ["node-role.kubernetes.io/control-plane", SERVER_LABEL].map(|key| (key.to_owned(), String::new()));
     let of_up = config.of_up.then(|| (STARTED_BY.to_owned(), "up".to_owned()));
+    let is_given = matches!(config.containers, Containers::Given(_));
+    let allows_process = config.of_up || is_given || settings.allows_process_runtime(dir)?;
     let Isolation { runtimes, privileges, network } =
         containers::prepare(config, node, host_ip).await.map_err(MemberError::Agent)?;
     let (network, not_isolated) = match network {
@@ -80,7 +83,10 @@ pub(crate) async fn start(
     let filter = network.map(|network| network.filter);
     let (transport, roster) = (&member.transport, &member.roster);
     let control = RemoteControlPlane::new(transport.clone(), member.leases.status(), roster.servers());
-    let agent = Agent::with_options(agent_config, settings.agent_options(), runtimes, control)
+    let mut options = settings.agent_options();
+    options.withholds_process = !allows_process && runtimes.default_name() != PROCESS;
+    options.image_policy = Some(images(&dir.0).join("policy.yaml"));
+    let agent = Agent::with_options(agent_config, options, runtimes, control)
         .map_err(|error| MemberError::Agent(error.into()))?;
     let lease = agent.lease();
     member.leases.inherit(|| lease.left_ms());

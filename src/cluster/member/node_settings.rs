@@ -49,6 +49,14 @@ pub struct NodeSettings {
     #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "RESOURCE=AMOUNT,..."))]
     kube_reserved: Vec<Reserved>,
 
+    /// Let pods select the runtime `process`, which runs them on this machine without isolation [default: false for a
+    /// new node]
+    #[cfg_attr(
+        any(test, feature = "clap"),
+        arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")
+    )]
+    allow_process_runtime: Option<bool>,
+
     /// DNS domain of a new cluster. Joining nodes receive it from the cluster [default: cluster.local]
     #[cfg_attr(
         any(test, feature = "clap"),
@@ -95,6 +103,20 @@ impl NodeSettings {
         options.labels = self.node_label.iter().cloned().collect::<BTreeMap<_, _>>();
         options.reserved = self.reserved();
         options
+    }
+
+    /// Whether the node offers `process` beside an isolating runtime. Must be called before the agent's directory is
+    /// created: a node that has one but no record is from a version that always offered it, and does so until it is told
+    /// not to.
+    pub(super) fn allows_process_runtime(&self, dir: &NodeDir) -> Result<bool, layout::LayoutError> {
+        let file = dir.0.join("process-runtime.json");
+        let recorded: Option<bool> = layout::load(&file)?;
+        let default = self.allow_process_runtime != Some(false) && recorded.unwrap_or_else(|| dir.agent().exists());
+        // An upgraded node needs no record, so it starts even if its disk is full.
+        if !default && recorded != Some(false) {
+            layout::save(&file, &false)?;
+        }
+        Ok(self.allow_process_runtime.unwrap_or(default))
     }
 
     /// Warns if the taints differ from those of the last start, because a node may not change its own taints.
@@ -230,5 +252,23 @@ mod tests {
         assert!(node["status"]["allocatable"]["cpu"].as_str().is_some_and(|cpu| cpu.ends_with("999m")), "{node}");
         n2.stop(true).await;
         n1.stop(true).await;
+    }
+
+    #[test]
+    fn only_an_upgraded_node_offers_processes_without_the_flag() {
+        for is_upgraded in [false, true] {
+            let temporary = tempfile::tempdir().unwrap();
+            let dir = NodeDir(temporary.path().into());
+            if is_upgraded {
+                std::fs::create_dir(dir.agent()).unwrap();
+            }
+
+            let starts = ["--allow-process-runtime", "", "--allow-process-runtime=false", ""].map(|line| {
+                let allowed = flags(line).unwrap().allows_process_runtime(&dir).unwrap();
+                std::fs::create_dir_all(dir.agent()).unwrap();
+                allowed
+            });
+            assert_eq!(starts, [true, is_upgraded, false, false]);
+        }
     }
 }

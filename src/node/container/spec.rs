@@ -10,8 +10,9 @@ use super::Slot;
 use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
 use crate::pod_setup::{Base, has_own_images};
-use crate::{tasks, volumes};
+use crate::{EventType, tasks, unisolated, volumes};
 use phalanx_api::landlock::{self, Landlock};
+use phalanx_api::runtime_class::{PROCESS, TASK};
 use phalanx_api::{typed, typed_text};
 use phalanx_pods::failover::Fencing;
 use phalanx_pods::pod_level;
@@ -40,6 +41,7 @@ impl Slot {
             )));
         }
         let landlock = self.landlock()?;
+        self.check_unisolated().await?;
         Base::has_addresses(self.base.as_deref(), &*self.runtime).await?;
         let mut facts = self.agent.facts(self.agent.pod_ips(self.uid()));
         // A container without a limit falls back to the pod-level limit, if there is one.
@@ -109,6 +111,22 @@ impl Slot {
             isolation.privileges.landlock = Some(rules);
         }
         Ok(spec)
+    }
+
+    /// Fails if the container needs something that a runtime without isolation cannot provide.
+    async fn check_unisolated(&self) -> Result<(), RuntimeError> {
+        let runtime = self.runtime.name();
+        if !matches!(runtime, PROCESS | TASK) {
+            return Ok(());
+        }
+
+        let admitted = unisolated::Host::of(&self.agent, runtime).await.admit(&self.pod, &self.spec);
+        let missing = admitted.map_err(|refusal| RuntimeError::Config(format!("the runtime {runtime:?} {refusal}")))?;
+        if !missing.is_empty() {
+            let message = format!("This node's runtime {runtime:?} does not apply {}", missing.join(", "));
+            self.event(EventType::Warning, "NotIsolated", message);
+        }
+        Ok(())
     }
 
     /// The Landlock rules that the pod has for this container.
