@@ -116,7 +116,8 @@ pub fn profile(capabilities: &Capabilities) -> Profile {
     };
     let conditional = |name: &str| name == "personality" || name == "socket" || name == "clone" && !has(&["SYS_ADMIN"]);
     let call = |name: &str| vec![name.to_owned()];
-    let first = |op, value| SeccompCondition::new(0, SeccompCmpArgLen::Qword, op, value).into_iter();
+    // The kernel discards the upper half of these arguments after the filter has run.
+    let first = |op, value| SeccompCondition::new(0, SeccompCmpArgLen::Dword, op, value).into_iter();
     let only = |name: &str, conditions| Rule { calls: call(name), action: SeccompAction::Allow, conditions };
 
     let all = Arch::COMPAT.into_iter().chain([Arch::Native]).flat_map(Arch::names).collect::<BTreeSet<&str>>();
@@ -163,6 +164,9 @@ mod tests {
         assert_eq!(action_for(&filter, "clone3", 0), errno(ENOSYS));
         assert_eq!(action_for(&filter, "socket", 2), ALLOW);
         assert_eq!([AF_ALG, AF_VSOCK].map(|family| action_for(&filter, "socket", family)), [errno(EPERM); 2]);
+        for family in [AF_ALG, AF_VSOCK] {
+            assert_eq!(action_for(&filter, "socket", family | (1 << 32)), errno(EPERM), "the same `int`");
+        }
         assert_eq!(action_for(&filter, "personality", 0xffff_ffff), ALLOW);
         assert_eq!(action_for(&filter, "personality", 0x0004_0000), errno(EPERM));
     }
