@@ -205,6 +205,11 @@ impl Agent {
         let lock = std::fs::File::create(layout.lock()).map_err(failed)?;
         // This waits only while a shim tests the lock.
         lock.lock_shared().map_err(failed)?;
+        if config.isolated.is_some()
+            && let Err(error) = volumes::memory::mount_own(layout.root())
+        {
+            tracing::warn!(%error, "cannot mount a tmpfs for Secrets; they can be swapped to disk");
+        }
         let config = Arc::new(config);
         let mirrors = Arc::new(Mirrors::new(assignments.clone()));
         let running_containers =

@@ -23,6 +23,7 @@ mod postgres;
 mod process_runtime;
 mod resize;
 mod restore;
+mod secrets;
 mod shop;
 mod shop_history;
 mod shop_probe;

@@ -63,6 +63,8 @@ pub(super) struct Facts {
     pub ports: Vec<Port>,
     pub is_synchronized: Option<bool>,
     pub disk: Disk,
+    /// The text of `/proc/swaps`.
+    pub swaps: String,
     pub name_servers: Vec<String>,
     /// The host name, if the node will be named after it.
     pub host_name: Option<String>,
@@ -153,8 +155,19 @@ impl Check {
 /// Returns at least one finding for each check that applies to the node.
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let of_pods: &[fn(&Facts) -> Vec<Finding>] = if facts.isolates_pods { &[kernel, cgroups, overlayfs] } else { &[] };
-    let of_all: [fn(&Facts) -> Vec<Finding>; 7] = [systemd, firewall, ports, clock, disk, names, peers];
+    let of_all: [fn(&Facts) -> Vec<Finding>; 8] = [systemd, firewall, ports, clock, disk, swap, names, peers];
     of_pods.iter().chain(&of_all).flat_map(|check| check(facts)).collect()
+}
+
+/// Even where pods cannot swap, the node's own process can, and it handles their Secrets.
+fn swap(facts: &Facts) -> Vec<Finding> {
+    let mut check = Check::new("swap");
+    let areas = facts.swaps.lines().skip(1).filter_map(|line| line.split_whitespace().next());
+    for area in areas.filter(|area| !area.starts_with("/dev/zram")) {
+        let remedy = format!("unless it is encrypted, run `swapoff {area}` and remove it from /etc/fstab");
+        check.add(Level::Warning, format!("Secrets and keys in the node's memory can be swapped to {area}"), remedy);
+    }
+    check.or(Level::Ok, "no swap on a disk")
 }
 
 fn kernel(facts: &Facts) -> Vec<Finding> {
@@ -486,6 +499,7 @@ mod tests {
             (|f| f.nftables = Some(Err("no".into())), "Failed kernel: run `modprobe"),
             (|f| f.missing_modules = vec!["vxlan"], "Warning kernel: install"),
             (|f| f.controllers.retain(|name| name != "memory"), "Warning cgroups: add cgroup_enable=memory"),
+            (|f| f.swaps = "Filename Type\n/dev/zram0 partition\n/swap file".into(), "Warning swap: unless"),
             (|f| f.is_cgroup_read_only = true, "Failed cgroups"),
             (|f| f.kernel = Some(KernelVerdict::CopiesImages("no".into())), "Warning overlayfs"),
             (

@@ -81,6 +81,7 @@ pub(super) async fn facts(node: &Node) -> Facts {
             is_noexec: file_system.is_some_and(|of| of.flags().contains(FsFlags::ST_NOEXEC)),
             flush: (is_root || flush.is_ok()).then_some(flush),
         },
+        swaps: read("/proc/swaps"),
         name_servers: ResolvConf::of_machine(read).nameservers,
         host_name: (!is_named).then(|| read("/proc/sys/kernel/hostname").trim().to_owned()),
         peers,

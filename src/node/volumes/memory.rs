@@ -3,18 +3,25 @@
 //! If the agent's own directory is in memory, they are stored there. Otherwise the agent uses a directory on a tmpfs
 //! (`/run`, else `/dev/shm`) whose name is derived from its own, so that the next agent finds it and containers can
 //! keep reading it. Without a writable tmpfs, they are stored in the agent's directory and a warning is logged once.
+//! A root node mounts a tmpfs of its own there, which is never swapped.
 //! [`forget`] removes the directory, as a power failure would, and [`collect`] removes orphaned ones.
 use std::fs::{DirBuilder, Metadata};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use phalanx_runtime::{MEMORY_BASES, MEMORY_PREFIX};
 
-use super::tree;
+use super::atomic::Files;
+use super::{is_root, tree};
 
 /// A symlink in the directory that points to its agent's directory.
 const OWNER: &str = ".owner";
+/// The options of the node's own tmpfs. It has the size that systemd gives to `/run`.
+const OPTIONS: &str = "mode=700,size=20%";
+/// A pod with no more than this may use the last quarter of the tmpfs. The volumes of larger pods fail instead.
+const SMALL_POD_BYTES: u64 = 2 << 20;
 
 /// The in-memory directory of an agent, whether or not it exists.
 pub fn directory(agent: &Path) -> PathBuf {
@@ -82,6 +89,48 @@ pub fn make(directory: &Path, agent: &Path) -> io::Result<()> {
     }
 }
 
+/// Mounts a tmpfs on the directory, unless that would hide the files of running pods. Must be called before sandboxes
+/// are created, because a later mount may not propagate to them.
+pub(crate) fn mount_own(agent: &Path) -> io::Result<()> {
+    let directory = directory(agent);
+    let Some(base) = directory.parent().filter(|_| is_root() && !directory.starts_with(agent)) else { return Ok(()) };
+    make(&directory, agent)?;
+    let is_mounted = directory.metadata()?.dev() != base.metadata()?.dev();
+    if is_mounted || directory.read_dir()?.flatten().any(|entry| entry.file_name() != OWNER) {
+        return Ok(());
+    }
+
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    let with = |options: &str| mount(Some("tmpfs"), &directory, Some("tmpfs"), flags, Some(options));
+    // `noswap` needs Linux 6.4.
+    with(&format!("{OPTIONS},noswap")).or_else(|_| with(OPTIONS))?;
+    make(&directory, agent)
+}
+
+/// Fails if writing `files` to a volume in the directory `pod` would take the space that other pods or the machine need.
+pub(super) fn check_space(pod: &Path, volume: &Path, files: &Files) -> io::Result<()> {
+    let space = rustix::fs::statvfs(pod)?;
+    let needed: u64 = files.values().map(|file| (file.data.len() as u64).next_multiple_of(space.f_frsize.max(1))).sum();
+    let spare = space.f_bavail.saturating_sub(space.f_blocks / 4) * space.f_frsize;
+    // A tmpfs without a limit reports no blocks.
+    if needed <= spare || space.f_blocks == 0 || !is_memory(pod) {
+        return Ok(());
+    }
+
+    let growth = needed.saturating_sub(tree::usage(volume).map_or(0, |used| used.bytes));
+    if growth == 0 || tree::usage(pod)?.bytes.saturating_add(growth) <= SMALL_POD_BYTES {
+        return Ok(());
+    }
+    let message = format!("{needed} bytes would use up this node's memory for Secrets; mount fewer or smaller ones");
+    Err(io::Error::new(io::ErrorKind::StorageFull, message))
+}
+
+fn remove(directory: &Path) -> io::Result<()> {
+    // This fails if the directory has no tmpfs of its own.
+    let _ = umount2(directory, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+    tree::remove(directory)
+}
+
 fn is_ours(found: &Metadata) -> bool {
     found.uid() == nix::unistd::geteuid().as_raw()
 }
@@ -90,7 +139,7 @@ fn is_ours(found: &Metadata) -> bool {
 pub fn forget(agent: &Path) {
     let Some(directory) = elsewhere(agent) else { return };
     let known = std::fs::symlink_metadata(&directory).is_ok_and(|found| found.is_dir() && is_ours(&found));
-    if known && let Err(error) = tree::remove(&directory) {
+    if known && let Err(error) = remove(&directory) {
         tracing::warn!(dir = %directory.display(), %error, "cannot remove the secrets of a node that has ended");
     }
 }
@@ -105,7 +154,7 @@ pub fn collect() {
             owner.is_ok_and(|owner| matches!(owner.try_exists(), Ok(false)))
         };
         if named && ours && orphaned() {
-            let removed = tree::remove(&entry.path());
+            let removed = remove(&entry.path());
             tracing::info!(dir = %entry.path().display(), ?removed, "removed secrets of an agent that no longer exists");
         }
     }

@@ -655,6 +655,9 @@ impl Places {
             inputs => inputs?,
         };
         let files = projection.files(pod, facts, &sources, &tokens)?;
+        if projection.is_secret() {
+            memory::check_space(&home, &path, &files).map_err(Cause::io(&path))?;
+        }
         directory(&path, atomic::DIRECTORY_MODE, None).map_err(Cause::io(&path))?;
         atomic::write(&path, &files, fs_group(pod)).map_err(Cause::io(&path))?;
         atomic::make_mount_points(&path, &mounts::nested(pod, volume)).map_err(Cause::io(&path))?;

@@ -422,8 +422,8 @@ fn settings(wanted: &Resources, v2: bool) -> Vec<(&'static str, &'static str, St
             ("cpu", "cpu.weight", or(weight, "100"), weight.is_some()),
             ("cpu", "cpu.max", format!("{} {CPU_PERIOD_US}", or(quota, UNLIMITED)), quota.is_some()),
             ("memory", V2_MEMORY_LIMIT, or(wanted.memory_limit_bytes, UNLIMITED), wanted.memory_limit_bytes.is_some()),
-            // As with the kubelet, a container at its memory limit must not spill into swap.
-            ("memory", "memory.swap.max", wanted.memory_limit_bytes.map_or(UNLIMITED, |_| "0").to_owned(), false),
+            // As with the kubelet, containers do not swap: their memory holds Secrets.
+            ("memory", "memory.swap.max", "0".to_owned(), false),
             ("pids", "pids.max", or(wanted.pids_max, UNLIMITED), wanted.pids_max.is_some()),
         ]
     } else {
@@ -437,6 +437,7 @@ fn settings(wanted: &Resources, v2: bool) -> Vec<(&'static str, &'static str, St
                 or(wanted.memory_limit_bytes, V1_UNLIMITED),
                 wanted.memory_limit_bytes.is_some(),
             ),
+            ("memory", "memory.swappiness", "0".to_owned(), false),
             ("pids", "pids.max", or(wanted.pids_max, UNLIMITED), wanted.pids_max.is_some()),
         ]
     }
@@ -573,6 +574,7 @@ mod tests {
             [is("cpu.cfs_quota_us", "20000", true), is("memory.limit_in_bytes", "1048576", true)]
         );
         assert_eq!(settings(&Resources::default(), false)[3].2, "-1");
+        assert_eq!(settings(&Resources::default(), true)[3].2, "0", "no swap without a limit either");
         assert_eq!((weight(0), weight(2), weight(262_144)), (1, 1, 10_000));
         assert!([1, 4, 39, 10_000].iter().all(|of| weight(shares(*of)) == *of));
     }

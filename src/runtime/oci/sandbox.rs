@@ -185,7 +185,10 @@ fn set(name: &str, value: &str) -> Result<(), OciError> {
 
 fn tmpfs(path: &Path, options: &str) -> Result<(), OciError> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount(Some("tmpfs"), path, Some("tmpfs"), flags, Some(options))
+    let with = |options: &str| mount(Some("tmpfs"), path, Some("tmpfs"), flags, Some(options));
+    // `noswap` needs Linux 6.4 and the machine's root.
+    with(&format!("{options},noswap"))
+        .or_else(|_| with(options))
         .context(|| format!("cannot mount a tmpfs on {}", path.display()))
 }
 
