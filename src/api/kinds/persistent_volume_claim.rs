@@ -22,7 +22,6 @@ pub static KIND: KindDef = KindDef {
         },
         prepare_create: |claim, _| {
             protect(claim, PVC_PROTECTION);
-            drop_unknown_source(&mut claim["spec"]);
             mirror_source(&mut claim["spec"]);
         },
         prepare_update: |old, new| {
@@ -66,7 +65,8 @@ const GROWTH: [&str; 5] = [
     "NodeResizeInfeasible",
 ];
 
-/// As in Kubernetes, a `dataSource` on its own is ignored unless it is a claim or a snapshot.
+/// Drops a `dataSource` that is neither a claim nor a snapshot, so that the manifest of a claim that was stored without
+/// it can still be applied. A new claim keeps it, unlike in Kubernetes, or it would get an empty volume.
 fn drop_unknown_source(spec: &mut Value) {
     let source = &spec["dataSource"];
     let is_known = matches!(

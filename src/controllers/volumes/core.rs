@@ -32,6 +32,8 @@ const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The annotations that name a claim's provisioner: the current one and the legacy one.
 const PROVISIONERS: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
+/// The annotation that named the class before the field existed.
+const LEGACY_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
 /// What a claim needs next.
@@ -159,7 +161,11 @@ pub fn claim_step(
         return ClaimStep::Bind(Arc::clone(volume));
     }
     let node = annotation(&claim.metadata, SELECTED_NODE);
+    let refusal = unsupported(claim, spec, class).map(|why| ClaimStep::Wait("ProvisioningFailed", why));
     if class.is_some_and(is_late) && node.is_none() {
+        if let Some(refusal) = refusal.filter(|_| needs_filling(spec)) {
+            return refusal;
+        }
         let message = "waiting for first consumer to be created before binding".to_owned();
         return ClaimStep::Wait("WaitForFirstConsumer", message);
     }
@@ -174,9 +180,14 @@ pub fn claim_step(
     let free = volumes.iter().filter(|volume| {
         volume.spec.as_ref().is_some_and(|own| own.claim_ref.is_none()) && suits(volume, spec) && reachable(volume)
     });
+    let wanted_class = annotation(&claim.metadata, LEGACY_CLASS).unwrap_or(class_of(spec));
+    let free = free.filter(|volume| !needs_filling(spec) && class_of_volume(volume) == wanted_class);
     // The smallest that is large enough.
     if let Some(volume) = free.min_by_key(|volume| (capacity(volume), volume.metadata.name.clone())) {
         return ClaimStep::Bind(Arc::clone(volume));
+    }
+    if let Some(refusal) = refusal {
+        return refusal;
     }
     match class {
         Some(class) if class.provisioner == LOCAL_PATH => provision(claim, spec, class, node),
@@ -208,6 +219,53 @@ pub fn claim_step(
             ClaimStep::Wait("ProvisioningFailed", format!("storageclass.storage.k8s.io {:?} not found", class_of(spec)))
         }
     }
+}
+
+fn class_of_volume(volume: &PersistentVolume) -> &str {
+    let field = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
+    field.filter(|name| !name.is_empty()).or(annotation(&volume.metadata, LEGACY_CLASS)).unwrap_or_default()
+}
+
+/// Whether a claim asks for data that a free volume does not have. With a selector, the user has chosen the volume.
+fn needs_filling(spec: &PersistentVolumeClaimSpec) -> bool {
+    (spec.data_source.is_some() || spec.data_source_ref.is_some()) && !has_selector(spec)
+}
+
+fn has_selector(spec: &PersistentVolumeClaimSpec) -> bool {
+    spec.selector.as_ref().is_some_and(|selector| {
+        selector.match_labels.iter().any(|all| !all.is_empty())
+            || selector.match_expressions.iter().any(|all| !all.is_empty())
+    })
+}
+
+/// Why a new volume would not be what the claim or its class asks for. An external provisioner decides that itself.
+fn unsupported(
+    claim: &PersistentVolumeClaim,
+    spec: &PersistentVolumeClaimSpec,
+    class: Option<&StorageClass>,
+) -> Option<String> {
+    let name = class_of(spec);
+    if let Some(legacy) = annotation(&claim.metadata, LEGACY_CLASS).filter(|legacy| *legacy != name) {
+        return Some(format!("no volume is created for the annotation {LEGACY_CLASS}; set storageClassName: {legacy}"));
+    }
+
+    let is_built_in =
+        class.map_or(name.is_empty(), |class| [LOCAL_PATH, NO_PROVISIONER].contains(&&*class.provisioner));
+    if is_built_in && needs_filling(spec) {
+        return Some(format!(
+            "storage class {name:?} cannot fill a volume from a dataSource or dataSourceRef; use a CSI driver or a \
+             volume populator that supports the source, or create the claim without it"
+        ));
+    }
+
+    let class = class.filter(|class| class.provisioner == LOCAL_PATH)?;
+    if has_selector(spec) {
+        return Some(
+            "no free volume matches the claim's selector; create one, or a claim without a selector".to_owned(),
+        );
+    }
+    let unknown = class.parameters.as_ref()?.keys().find(|key| *key != "path")?;
+    Some(format!("storage class {name:?} has the parameter {unknown:?}, but {LOCAL_PATH} supports only \"path\""))
 }
 
 fn annotation<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {

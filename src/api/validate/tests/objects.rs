@@ -469,7 +469,8 @@ fn dependent_fields_are_filled_in() {
     assert_eq!(made("v1/Node", json!({"podCIDRs": ["10.0.0.0/24"]})).1["spec"]["podCIDR"], "10.0.0.0/24");
     let (_, namespace) = made("v1/Namespace", json!({"finalizers": ["a.com/b"]}));
     assert_eq!(namespace["spec"]["finalizers"], json!(["a.com/b", "kubernetes"]));
-    assert!(made(CLAIM, json!({"dataSource": {"kind": "Pod", "name": "a"}})).1["spec"].get("dataSource").is_none());
+    let unknown = json!({"apiGroup": "example.org", "kind": "Backup", "name": "a"});
+    assert_eq!(made(CLAIM, json!({"dataSource": unknown})).1["spec"]["dataSourceRef"], unknown);
 
     let source = json!({"kind": "PersistentVolumeClaim", "name": "a"});
     let (kind, claim) = made(CLAIM, json!({"dataSource": source}));

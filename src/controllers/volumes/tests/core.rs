@@ -268,3 +268,43 @@ fn an_external_provisioner_is_named_on_the_claim_and_deletes_its_volumes() {
     made.status.get_or_insert_default().phase = Some("Released".to_owned());
     assert_eq!(volume_step(&made, None), VolumeStep::Release);
 }
+
+fn is_refused(step: &ClaimStep, word: &str) -> bool {
+    matches!(step, ClaimStep::Wait("ProvisioningFailed", why) if why.contains(word))
+}
+
+fn annotated(mut claim: PersistentVolumeClaim, key: &str, value: &str) -> PersistentVolumeClaim {
+    claim.metadata.annotations = Some([(key.to_owned(), value.to_owned())].into());
+    claim
+}
+
+#[test]
+fn a_claim_with_a_data_source_never_gets_an_empty_volume() {
+    let local = class("WaitForFirstConsumer");
+    let driver = StorageClass { provisioner: "csi.example".to_owned(), ..local.clone() };
+    let free = [volume("free", "1Gi", json!({"storageClassName": "local"}))];
+    let populated = [volume("full", "1Gi", json!({"claimRef": {"namespace": "default", "name": "data"}}))];
+
+    for field in ["dataSource", "dataSourceRef"] {
+        let new = claim(json!({"storageClassName": "local", field: {"kind": "PersistentVolumeClaim", "name": "a"}}));
+        assert!(is_refused(&step(&new, &[], Some(&local)), field));
+        let placed = annotated(new, "volume.kubernetes.io/selected-node", "n1");
+        assert!(is_refused(&step(&placed, &free, Some(&local)), field));
+        assert!(matches!(step(&placed, &free, Some(&driver)), ClaimStep::Ask(_)));
+        assert!(matches!(step(&placed, &populated, Some(&local)), ClaimStep::Bind(_)));
+    }
+}
+
+#[test]
+fn selectors_parameters_and_the_legacy_class_are_not_ignored() {
+    let placed = |spec| annotated(claim(spec), "volume.kubernetes.io/selected-node", "n1");
+    let mut local = class("WaitForFirstConsumer");
+    let selecting = placed(json!({"selector": {"matchLabels": {"data": "shop"}}}));
+    assert!(is_refused(&step(&selecting, &[], Some(&local)), "selector"));
+
+    local.parameters = Some([("encrypted".to_owned(), "true".to_owned())].into());
+    assert!(is_refused(&step(&placed(json!({})), &[], Some(&local)), "encrypted"));
+
+    let legacy = annotated(claim(json!({})), "volume.beta.kubernetes.io/storage-class", "safe");
+    assert!(is_refused(&step(&legacy, &[volume("classless", "1Gi", json!({}))], None), "storageClassName: safe"));
+}
