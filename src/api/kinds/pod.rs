@@ -57,7 +57,10 @@ pub static KIND: KindDef = KindDef {
     example: "{spec: {containers: [{name: c, image: nginx}]}}",
     rules: Rules {
         defaults,
-        prepare_create: set_scheduling_gated_condition,
+        prepare_create: |pod, now| {
+            copy_apparmor_annotations(pod);
+            set_scheduling_gated_condition(pod, now);
+        },
         prepare_update,
         validate: pod::pod,
         validate_create,
@@ -198,6 +201,32 @@ fn requests_of_the_whole(spec: &mut Map<String, Value>) {
         if let Some(requests) = present(resources, "requests") {
             for (resource, amount) in asked {
                 absent(requests, &resource, amount);
+            }
+        }
+    }
+}
+
+/// Copies legacy AppArmor annotations to the containers' fields, as Kubernetes does. Nodes read only the fields.
+fn copy_apparmor_annotations(pod: &mut Object) {
+    let annotations = entries(&pod["metadata"]["annotations"]).iter();
+    let profiles = annotations.filter_map(|(key, value)| {
+        let container = key.strip_prefix(security::APP_ARMOR_OF)?;
+        let profile = match value.as_str()? {
+            "unconfined" => json!({"type": "Unconfined"}),
+            "runtime/default" => json!({"type": "RuntimeDefault"}),
+            other => json!({"type": "Localhost", "localhostProfile": other.strip_prefix("localhost/")?}),
+        };
+        (profile != pod["spec"]["securityContext"]["appArmorProfile"]).then(|| (container.to_owned(), profile))
+    });
+    let profiles: Map<String, Value> = profiles.collect();
+    if profiles.is_empty() || pod["spec"]["os"]["name"] == "windows" {
+        return;
+    }
+
+    for list in ["initContainers", "containers"] {
+        for container in pod["spec"].get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(profile) = profiles.get(text(container, "name")) {
+                absent(child_mut(container, "securityContext"), "appArmorProfile", profile.clone());
             }
         }
     }

@@ -23,6 +23,7 @@ mod host_path;
 mod leftovers;
 pub mod memory;
 mod memory_size;
+mod mount_options;
 mod mounts;
 mod node_paths;
 mod projection;
@@ -563,9 +564,11 @@ impl Places {
             Asked::Claim(found) => {
                 let found = found?;
                 let provisioned = provisioned::Directory::of(&found);
+                let options = mount_options::of(&found)?;
                 let spec = found.spec.unwrap_or_default();
                 let claim = volume.persistent_volume_claim.as_ref();
-                let read_only = claim.and_then(|claim| claim.read_only) == Some(true);
+                let read_only =
+                    claim.and_then(|claim| claim.read_only) == Some(true) || mount_options::has(&options, "ro");
                 if let Some(directory) = provisioned {
                     provisioned::mark(&self.agent).map_err(Cause::io(&self.agent))?;
                     if directory.is_missing().map_err(Cause::io(&directory.path))? {
@@ -590,7 +593,7 @@ impl Places {
                     }
                     (_, Some(of)) => host(&of.path, of.type_.as_deref().unwrap_or_default(), read_only),
                     _ => match &spec.nfs {
-                        Some(of) => nfs(volume, of, read_only, spec.mount_options.unwrap_or_default(), home),
+                        Some(of) => nfs(volume, of, read_only, options, home),
                         None => Err(Cause::Unsupported("of its PersistentVolume")),
                     },
                 };

@@ -8,6 +8,7 @@ mod admin_access;
 mod client_request;
 mod default_class;
 mod limit_ranger;
+mod mountable_secrets;
 mod pod_security;
 mod policies;
 mod policy_parameters;
@@ -137,6 +138,9 @@ impl Registry {
         let request = &Request { kind, namespace, by_user: options.by_user };
         let changed = |field: &str| old["spec"][field] != new["spec"][field];
         match (kind.group.as_str(), kind.kind.as_str()) {
+            ("", "Pod") if changed("ephemeralContainers") => {
+                Box::pin(mountable_secrets::check_update(self, request, new)).await
+            }
             ("", "Pod") if asked(old) != asked(new) => Box::pin(limit_ranger::check(self, request, new)).await,
             ("", "PersistentVolumeClaim") if changed("resources") => {
                 Box::pin(volume_growth::check(self, request, old, new)).await?;

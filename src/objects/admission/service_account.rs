@@ -40,6 +40,7 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
             }
         },
     };
+    super::mountable_secrets::check(request, &account, pod)?;
     let secrets = &account["imagePullSecrets"];
     if pod["spec"]["imagePullSecrets"].is_null() && secrets.as_array().is_some_and(|list| !list.is_empty()) {
         meta::child_mut(pod, "spec").insert("imagePullSecrets".to_owned(), secrets.clone());

@@ -86,3 +86,21 @@ async fn only_the_mirror_pods_of_nodes_are_exempt_from_pod_security() {
     make(&node, mirror).await.unwrap();
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn protections_in_legacy_annotations_are_applied() {
+    let cluster = Cluster::start().await;
+    let mut confined = pod("confined");
+    confined["metadata"]["annotations"] = json!({"container.apparmor.security.beta.kubernetes.io/c": "localhost/web"});
+    let stored = cluster.create(confined).await.unwrap();
+    assert_eq!(stored["spec"]["containers"][0]["securityContext"]["appArmorProfile"]["localhostProfile"], "web");
+
+    let metadata = json!({"name": "default", "annotations": {"kubernetes.io/enforce-mountable-secrets": "true"}});
+    let account =
+        json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata, "secrets": [{"name": "own"}]});
+    cluster.create(account).await.unwrap();
+    let mounting = |secret: &str| pod_with(json!({"volumes": [{"name": "v", "secret": {"secretName": secret}}]}));
+    make(&dev(&cluster), mounting("own")).await.unwrap();
+    assert_eq!(code(make(&dev(&cluster), mounting("other")).await), 403);
+    cluster.end().await;
+}
