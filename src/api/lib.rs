@@ -29,6 +29,7 @@ pub mod flowcontrol;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod ingress;
 mod json;
 pub mod kinds;
 pub mod landlock;

@@ -287,10 +287,15 @@ impl<A: Api> Seen<'_, A> {
             ("Service", format!("/api/v1{within}/services")),
             ("EndpointSlice", format!("/apis/discovery.k8s.io/v1{within}/endpointslices")),
         ];
-        // Few users may read IngressClasses, and they matter only while the Ingress has no address.
-        if !ingress::has_address(object) {
-            wanted.push(("IngressClass", "/apis/networking.k8s.io/v1/ingressclasses".to_owned()));
+        // Few users may read IngressClasses, and events can replace them once the Ingress has an address.
+        let classes = "/apis/networking.k8s.io/v1/ingressclasses";
+        if ingress::has_address(object) {
+            facts.others.extend(self.search(classes, "IngressClass").await.map(|all| ("IngressClass", all)));
+        } else {
+            wanted.push(("IngressClass", classes.to_owned()));
         }
+        let neighbors = self.search(&format!("/apis/networking.k8s.io/v1{within}/ingresses"), "Ingress").await;
+        facts.others.extend(neighbors.map(|all| ("Ingress", all)));
         for (kind, path) in wanted {
             if let Some(all) = self.seen(&path, kind).await? {
                 facts.others.insert(kind, all);

@@ -1,9 +1,10 @@
-//! Explains why an Ingress does not work: no controller serves it, its certificate is missing, or a backend Service
-//! does not exist, lacks the port, or has no ready endpoints.
+//! Explains why an Ingress does not work: no controller serves it, it is closed, its certificate is missing, or a
+//! backend Service does not exist, lacks the port, or has no ready endpoints.
 //!
 //! Pure. The controller reports problems in events. Each applies until the controller reports it resolved or the
 //! Ingress's status contradicts it.
 
+use phalanx_api::ingress::{CLASS_ANNOTATION, CONTROLLER as OWN_CONTROLLER, REMEDY, explain, own_class, unmet};
 use serde_json::Value;
 
 use crate::events;
@@ -11,10 +12,6 @@ use crate::facts::{Facts, Finding};
 use crate::text::{because, list_at, listed, name, namespace, scalar, str_at};
 use crate::webhook;
 
-/// The annotation that named the class before `spec.ingressClassName` existed.
-const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// The built-in controller, which runs on the leader.
-const OWN_CONTROLLER: &str = "phalanx.dev/ingress";
 /// The event reason when no node serves the Ingress.
 const NOT_SERVED: &str = "NotServed";
 
@@ -28,11 +25,18 @@ const COMPLAINTS: [(&str, &str, &str, &str); 3] = [
         "It has no usable certificate",
         "put the certificate and key in that Secret, or use another Secret",
     ),
-    ("BadAnnotation", "GoodAnnotation", "An annotation has no effect", "correct or remove the annotation"),
+    (
+        "BadAnnotation",
+        "GoodAnnotation",
+        "An annotation has no effect",
+        "correct the annotation, or use a controller that supports it",
+    ),
 ];
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
-    let mut found: Vec<Finding> = unserved(object, facts).into_iter().collect();
+    let mut found: Vec<Finding> = closed(object, facts).into_iter().collect();
+    found.extend(closed_by_neighbor(object, facts));
+    found.extend(unserved(object, facts));
     found.extend(COMPLAINTS.iter().filter_map(|complaint| complained(object, facts, complaint)));
     let rules = list_at(object, "/spec/rules").iter();
     let paths = rules.flat_map(|rule| list_at(rule, "/http/paths").iter().map(move |path| (rule, path)));
@@ -47,6 +51,43 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
 /// Whether a controller has published an address. If so, the Ingress is served, whatever its class.
 pub fn has_address(object: &Value) -> bool {
     !list_at(object, "/status/loadBalancer/ingress").is_empty()
+}
+
+/// Returns a finding if the Ingress asks for a protection that the built-in controller does not apply.
+fn closed(object: &Value, facts: &Facts) -> Option<Finding> {
+    const CLOSED: &str = "It is closed";
+    let Some(classes) = facts.others("IngressClass") else {
+        return complained(object, facts, &("UnsupportedProtection", "Reopened", CLOSED, REMEDY));
+    };
+
+    let why = explain(&unmet(object, classes, facts.others("Service").unwrap_or_default()))?;
+    Some(Finding::new(because(CLOSED, &why)).helped_by(REMEDY))
+}
+
+/// Returns a finding if another Ingress of the namespace closes a host or a path of this one.
+fn closed_by_neighbor(object: &Value, facts: &Facts) -> Option<Finding> {
+    let classes = facts.others("IngressClass")?;
+    own_class(object, classes)?;
+
+    let mut neighbors = facts.others("Ingress")?.iter().filter(|other| name(other) != name(object));
+    let neighbor = neighbors
+        .find(|other| unmet(other, classes, &[]).iter().any(|unmet| overlaps(object, other, unmet.is_host_wide)))?;
+    let neighbor = name(neighbor);
+    let finding = Finding::new(format!("The routes that it shares with the closed Ingress {neighbor} answer 503."));
+    Some(finding.helped_by(format!("run `phalanx why ingress/{neighbor}`")))
+}
+
+/// Whether two Ingresses have a host in common and, unless `any_path` is set, a path of it.
+fn overlaps(one: &Value, other: &Value, any_path: bool) -> bool {
+    let has_path = |rule: &Value, path: &Value| {
+        list_at(rule, "/http/paths")
+            .iter()
+            .any(|own| own["path"] == path["path"] && own["pathType"] == path["pathType"])
+    };
+    list_at(one, "/spec/rules").iter().any(|rule| {
+        let mut same_host = list_at(other, "/spec/rules").iter().filter(|theirs| theirs["host"] == rule["host"]);
+        same_host.any(|theirs| any_path || list_at(rule, "/http/paths").iter().any(|path| has_path(theirs, path)))
+    })
 }
 
 /// Returns a finding if no controller appears to serve the Ingress.

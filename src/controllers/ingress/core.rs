@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{Node, Secret};
 use k8s_openapi::api::networking::v1::{IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus};
 
 use phalanx_api::Object;
-use phalanx_network::ingress::{INGRESS_READY, certified};
+use phalanx_api::ingress::APPROVAL_LABEL;
+use phalanx_network::ingress::{Clearance, INGRESS_LABEL, INGRESS_READY, certified};
 
 const LOOPBACK: &str = "127.0.0.1";
 
@@ -30,6 +31,20 @@ pub fn front(node: &Node) -> Option<Front> {
     let range = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref()).unwrap_or_default();
     let is_inner = range.split_once('/').is_some_and(|(first, _)| first == address.as_str());
     Some(Ok(if is_inner { LOOPBACK.to_owned() } else { address.clone() }))
+}
+
+/// The fronts for one Ingress. `required` is the clearance for its TLS keys, if it has any.
+pub fn cleared(nodes: &BTreeMap<String, (Front, Clearance)>, required: Option<Clearance>) -> BTreeMap<String, Front> {
+    let mut fronts = BTreeMap::new();
+    for (node, (front, clearance)) in nodes {
+        let front = if required.is_some_and(|required| *clearance < required) {
+            Err(format!("it gets no TLS keys until its labels {INGRESS_LABEL} and {APPROVAL_LABEL} are true"))
+        } else {
+            front.clone()
+        };
+        fronts.insert(node.clone(), front);
+    }
+    fronts
 }
 
 /// `status` of an Ingress. Nodes that share a machine have one address.

@@ -18,7 +18,8 @@ use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use super::writer::Writer;
-use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, secrets_of};
+use phalanx_network::ingress::Clearance;
+use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, secrets_of, why_closed};
 use phalanx_objects::{EventType, InformerEvent};
 
 /// How long a problem must last before it is reported. Nodes need time to settle which has the ports, and a certificate
@@ -37,7 +38,8 @@ type Reasons = [&'static str; 2];
 const SERVED: Reasons = ["NotServed", "Served"];
 const CERTIFICATE: Reasons = ["BadCertificate", "GoodCertificate"];
 const ANNOTATION: Reasons = ["BadAnnotation", "GoodAnnotation"];
-const ALL: [Reasons; 3] = [SERVED, CERTIFICATE, ANNOTATION];
+const CLOSED: Reasons = ["UnsupportedProtection", "Reopened"];
+const ALL: [Reasons; 4] = [CLOSED, SERVED, CERTIFICATE, ANNOTATION];
 
 /// A problem with an Ingress.
 struct Complaint {
@@ -53,7 +55,7 @@ pub struct Ingresses {
     watches: Watches,
     ingresses: Mutex<Index<Ingress>>,
     classes: Mutex<Index<IngressClass>>,
-    fronts: Mutex<BTreeMap<String, Front>>,
+    fronts: Mutex<BTreeMap<String, (Front, Clearance)>>,
     /// The current problems by Ingress and reason, used to rate-limit events.
     complaints: Mutex<HashMap<(Key, &'static str), Complaint>>,
     /// The Ingresses whose events from earlier leaders have been loaded.
@@ -168,7 +170,7 @@ impl Ingresses {
     /// Nodes report often, but rarely change anything that matters here.
     fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
         let (node, front) = match event {
-            InformerEvent::Applied { new, .. } => (new, core::front(new)),
+            InformerEvent::Applied { new, .. } => (new, core::front(new).map(|front| (front, Clearance::of(new)))),
             InformerEvent::Deleted(old) => (old, None),
             InformerEvent::Resynced => return self.synced.mark(2),
         };
@@ -209,15 +211,16 @@ impl Reconciler for Ingresses {
             return Ok(Next::Settled);
         }
         self.recall(&ingress).await?;
-        if !class.is_some_and(|class| is_ours(&class)) {
+        let Some(class) = class.filter(|class| is_ours(class)) else {
             // Another controller serves it now, with its own rules.
             for reasons in ALL {
                 self.complain(&ingress, reasons, None);
             }
             return Ok(Next::Settled);
-        }
+        };
+        let required = secrets_of(&ingress).next().map(|_| Clearance::required_by(&class));
         let (wanted, complaint) = {
-            let fronts = self.fronts.lock();
+            let fronts = core::cleared(&self.fronts.lock(), required);
             (core::status(&fronts), core::complaint(&fronts))
         };
         let balancer = |status: Option<&k8s_openapi::api::networking::v1::IngressStatus>| {
@@ -235,6 +238,7 @@ impl Reconciler for Ingresses {
         let faults = faults_of(&ingress);
         let waits = [
             check_after,
+            self.complain(&ingress, CLOSED, why_closed(&ingress, &class)),
             self.complain(&ingress, SERVED, complaint),
             self.complain(&ingress, CERTIFICATE, certificate),
             self.complain(&ingress, ANNOTATION, (!faults.is_empty()).then(|| faults.join("; "))),

@@ -3,7 +3,8 @@
 //!
 //! Pure. Values are untrusted: none may contain a character that ends a header or URL, and redirects go only to
 //! HTTP(S). An invalid annotation is ignored and reported by `routes::faults_of`, except that an invalid allow list
-//! denies all clients. Parsed by `routes` and applied by `forward`.
+//! denies all clients and an invalid HTTPS redirect is on. `phalanx_api::ingress` decides about all other annotations.
+//! Parsed by `routes` and applied by `forward`.
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,11 +14,12 @@ use hyper::http::uri::PathAndQuery;
 use hyper::{StatusCode, Uri};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use phalanx_api::ingress::{Annotations, Demands, NGINX_PREFIX as PREFIX, Unmet};
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::headers::{Host, Speech, in_url};
 
-const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The nginx variable for the request's path and query. A redirect URL may end with it.
 const REQUEST_URI: &str = "$request_uri";
 /// The memory limit of one compiled regular expression, enough for a few hundred characters. Matching time grows with
@@ -26,7 +28,7 @@ const EXPRESSION_BYTES_MAX: usize = 64 << 10;
 /// The maximum nesting depth of groups.
 const NESTING_MAX: u32 = 50;
 /// Characters that make a `Prefix` path a regular expression.
-const EXPRESSION_MARKS: [char; 13] = ['(', ')', '[', ']', '{', '}', '*', '+', '?', '|', '^', '$', '\\'];
+pub(super) const EXPRESSION_MARKS: [char; 13] = ['(', ')', '[', ']', '{', '}', '*', '+', '?', '|', '^', '$', '\\'];
 /// Printable characters that are not allowed in URLs.
 const NOT_IN_URLS: &[u8] = b"\"<>\\^`{|}";
 /// The maximum response timeout that an Ingress can set. Larger values are capped.
@@ -35,6 +37,8 @@ const ANSWER_S_MAX: u64 = 86_400;
 /// The options that an Ingress sets with annotations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
+    /// The protections that the proxy does not apply. Any of them closes the routes.
+    pub(super) unmet: Vec<Unmet>,
     /// The allowed client ranges. `None` allows all.
     clients: Option<Vec<IpNet>>,
     /// Where requests for `/` are redirected.
@@ -85,12 +89,13 @@ pub struct Template {
 impl Options {
     /// Parses the annotations of an Ingress. Also returns a message for each that has no effect.
     pub fn of(ingress: &Ingress) -> (Self, Vec<String>) {
-        let all = ingress.metadata.annotations.iter().flatten();
-        let left = all.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
+        let all = annotations_of(&ingress.metadata);
+        let Demands { is_https_only, unmet, .. } = Demands::of(&all);
+        let left = all.iter().filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
         let left: BTreeMap<&str, &str> = left.collect();
         // A fast path: most Ingresses have none, and all are parsed again whenever one changes.
-        if left.is_empty() {
-            return (Self::default(), Vec::new());
+        if left.is_empty() && !is_https_only {
+            return (Self { unmet, ..Self::default() }, Vec::new());
         }
         let mut parser = Parser { left, faults: Vec::new() };
 
@@ -101,13 +106,15 @@ impl Options {
             let status = parser.take(&format!("{kind}-redirect-code"), status).unwrap_or(usual);
             to.map(|(to, with_request)| Redirect { status, to, with_request })
         });
-        let to_https = match (parser.take("force-ssl-redirect", flag), parser.take("ssl-redirect", flag)) {
-            (Some(true), _) => ToHttps::Always,
-            (_, Some(true)) => ToHttps::WithCertificate,
+        let mut is_on = |name| parser.read(name, flag).is_some_and(|value| value != Some(false));
+        let to_https = match (is_on("force-ssl-redirect") || is_https_only, is_on("ssl-redirect")) {
+            (true, _) => ToHttps::Always,
+            (_, true) => ToHttps::WithCertificate,
             _ => ToHttps::Never,
         };
         let (rewrite, use_regex) = (parser.read("rewrite-target", template), parser.take("use-regex", flag));
         let options = Self {
+            unmet,
             clients: clients.into_iter().flatten().next().map(Option::unwrap_or_default),
             app_root: parser.take("app-root", app_root).flatten(),
             redirect: redirects.into_iter().flatten().next(),
@@ -120,12 +127,18 @@ impl Options {
             answer: parser.take("proxy-read-timeout", seconds),
         };
 
-        let Parser { left, mut faults } = parser;
+        let Parser { mut left, mut faults } = parser;
+        left.retain(|name, _| options.unmet.iter().all(|unmet| unmet.source.strip_prefix(PREFIX) != Some(name)));
         if !left.is_empty() {
             let names: Vec<&str> = left.into_keys().collect();
             faults.push(format!("these {PREFIX} annotations have no effect: {}", names.join(", ")));
         }
         (options, faults)
+    }
+
+    /// Whether some or all clients are refused.
+    pub(super) fn is_protected(&self) -> bool {
+        self.clients.is_some() || !self.unmet.is_empty()
     }
 
     /// Whether a client is allowed.
@@ -194,6 +207,10 @@ impl Parser<'_> {
     fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         self.read(name, read).flatten()
     }
+}
+
+pub(super) fn annotations_of(metadata: &ObjectMeta) -> Annotations<'_> {
+    metadata.annotations.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
 fn flag(text: &str) -> Result<bool, String> {
@@ -307,10 +324,11 @@ fn clean(text: &str) -> Result<&str, String> {
 /// # Errors
 /// The expression is invalid or too large.
 pub fn compile(path: &str) -> Result<Regex, String> {
-    // Match bytes, as nginx does: request paths are ASCII.
+    // Match bytes, as nginx does.
     let built = RegexBuilder::new(&format!("^(?:{path})"))
         .case_insensitive(true)
         .unicode(false)
+        .dot_matches_new_line(true)
         .size_limit(EXPRESSION_BYTES_MAX)
         .dfa_size_limit(EXPRESSION_BYTES_MAX)
         .nest_limit(NESTING_MAX)
@@ -397,14 +415,17 @@ mod tests {
             ("proxy-body-size", "99999999999g"),
             ("proxy-read-timeout", "60s"),
         ] {
-            let (options, faults) = read(&[(name, value)]);
-            let expected = Options { expressions: name == "rewrite-target", ..Options::default() };
+            let (mut options, faults) = read(&[(name, value)]);
+            let hides_paths = ["https://$host/", "https://a.example/", "/$name"].contains(&value);
+            assert_eq!(options.unmet.pop().is_some(), hides_paths, "{name}: {value}");
+            let to_https = if name == "ssl-redirect" { ToHttps::WithCertificate } else { ToHttps::Never };
+            let expected = Options { to_https, expressions: name == "rewrite-target", ..Options::default() };
             assert_eq!((options, faults.len()), (expected, 1), "{name}: {value}");
             assert!(faults[0].starts_with(&format!("{PREFIX}{name}: ")) && !faults[0].contains('\n'), "{}", faults[0]);
         }
-        let (unknown, faults) = read(&[("auth-url", "http://a"), ("canary", "true"), ("use-regex", "false")]);
+        let (unknown, faults) = read(&[("affinity", "cookie"), ("canary", "true"), ("use-regex", "false")]);
         assert_eq!(unknown, Options::default());
-        assert_eq!(faults, ["these nginx.ingress.kubernetes.io/ annotations have no effect: auth-url, canary"]);
+        assert_eq!(faults, ["these nginx.ingress.kubernetes.io/ annotations have no effect: affinity, canary"]);
     }
 
     #[test]

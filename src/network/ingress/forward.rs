@@ -2,6 +2,7 @@
 //!
 //! Must never send a request twice: another endpoint is tried only if hyper reports that nothing was sent. If
 //! forwarding fails, the response explains why.
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,15 +21,13 @@ use super::headers::{self, Host, Speech};
 use super::listener::Client;
 use super::pool::{ConnectError, Pool};
 use super::progress::{Progress, Upload};
-use super::table::Found;
+use super::routes::CHALLENGES;
+use super::table::{CLOSED, Found};
 use super::{Shared, UPGRADED_IDLE_MS};
 use crate::proxy::balancer::Via;
 
 /// The default timeout for response headers, counted from the last byte of the request.
 const ANSWER_MS: u64 = 60_000;
-/// The path of ACME challenges (RFC 8555, 8.3). It is never redirected to HTTPS, because there may be no certificate
-/// yet.
-const CHALLENGES: &str = "/.well-known/acme-challenge/";
 /// The number of endpoints to try for one request.
 const ENDPOINT_TRIES: usize = 4;
 
@@ -76,9 +75,10 @@ async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Inc
     let mut last: Option<ConnectError> = None;
     loop {
         // Look up the route on each attempt: the failed endpoint may have been removed meanwhile.
-        let Some(Found { upstream, options, rewritten }) = shared.table().find(&host.name, &path) else {
+        let Some(Found { upstream, options, rewritten, guards }) = shared.table().find(&host.name, &path) else {
             return Err(Refusal(StatusCode::NOT_FOUND, unknown(shared, &host.name, &path)));
         };
+        admit(&guards.map_err(bad)?, client.origin.client.ip())?;
         if let Some(answer) = without_a_pod(shared, client, &options, &host, &asked)? {
             return Ok(answer);
         }
@@ -174,10 +174,22 @@ async fn forward(shared: &Arc<Shared>, client: &Client, mut request: Request<Inc
     }
 }
 
+/// Checks a client against the protections of these Ingresses.
+fn admit(guards: &[Arc<Options>], client: IpAddr) -> Result<(), Refusal> {
+    if guards.iter().any(|options| !options.unmet.is_empty()) {
+        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, CLOSED.to_owned()));
+    }
+    if !guards.iter().all(|options| options.admits(client)) {
+        let why = format!("the Ingress does not allow the client {}", client.to_canonical());
+        return Err(Refusal(StatusCode::FORBIDDEN, why));
+    }
+    Ok(())
+}
+
 /// Returns the redirect for a request that does not go to a pod, if any.
 ///
 /// # Errors
-/// The client is not allowed.
+/// The request must use HTTPS, and names no host to redirect to.
 fn without_a_pod(
     shared: &Shared,
     client: &Client,
@@ -186,10 +198,7 @@ fn without_a_pod(
     asked: &PathAndQuery,
 ) -> Result<Option<Answer>, Refusal> {
     let origin = client.origin;
-    if !options.admits(origin.client.ip()) {
-        let why = format!("the Ingress does not allow the client {}", origin.client.ip().to_canonical());
-        return Err(Refusal(StatusCode::FORBIDDEN, why));
-    }
+    // Challenges are not redirected, because there may be no certificate yet.
     let to_https = !origin.tls
         && !asked.path().starts_with(CHALLENGES)
         && match options.to_https {
@@ -200,7 +209,8 @@ fn without_a_pod(
     let to = match options.redirected(asked) {
         None if to_https => {
             let to = host.with_tls(asked, origin, shared.https_port.load(Ordering::Relaxed));
-            to.map(|to| (StatusCode::PERMANENT_REDIRECT, to))
+            let to = to.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, "this route requires HTTPS".to_owned()))?;
+            Some((StatusCode::PERMANENT_REDIRECT, to))
         }
         to => to,
     };

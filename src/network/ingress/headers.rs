@@ -7,6 +7,9 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Request, Uri, Version};
+use phalanx_sys::percent;
+
+use super::paths::{DOT_SEGMENTS, has_dot_segments};
 
 /// The hop-by-hop headers, in addition to those that `Connection` names (RFC 9110, 7.6.1).
 const OF_THE_CONNECTION: [HeaderName; 8] = [
@@ -24,6 +27,23 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+/// The headers that applications trust as a proxy's word on the client, the scheme or the path. CGI turns `Proxy` into
+/// the variable `HTTP_PROXY`.
+const OF_PROXIES: [&str; 11] = [
+    "front-end-https",
+    "proxy",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "x-original-host",
+    "x-original-uri",
+    "x-original-url",
+    "x-real-ip",
+    "x-rewrite-url",
+    "x-scheme",
+    "x-url-scheme",
+];
+/// The prefixes of more such headers.
+const PREFIXES_OF_PROXIES: [&str; 5] = ["forwarded", "ssl-client-", "x-forwarded", "x-original-forwarded-", "x-ssl-"];
 
 /// The client of a request, and how it connected.
 #[derive(Clone, Copy, Debug)]
@@ -99,14 +119,16 @@ pub fn in_url(asked: &PathAndQuery) -> String {
     if asked.path() == "*" { "/".to_owned() } else { asked.to_string() }
 }
 
-/// Returns the path that is matched against the rules.
+/// Returns the path of a request, as the client spelled it.
 ///
 /// # Errors
-/// The path contains `.` or `..` segments, which a pod could interpret differently from the rules.
+/// The path contains `.` or `..` segments in any spelling, or a null byte. A pod could interpret them differently
+/// from the rules.
 pub fn path_of(uri: &Uri) -> Result<&str, &'static str> {
-    let dots = |part: &str| matches!(part.to_ascii_lowercase().replace("%2e", ".").as_str(), "." | "..");
+    let decoded = percent::decode(uri.path());
     match uri.path() {
-        path if path.split('/').any(dots) => Err("the path contains dot segments"),
+        _ if has_dot_segments(&decoded) => Err(DOT_SEGMENTS),
+        _ if decoded.contains('\0') => Err("the path contains a null byte"),
         "" => Ok("/"),
         path => Ok(path),
     }
@@ -143,7 +165,10 @@ pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<Hea
     let headers = &mut head.headers;
     end_with_connection(headers, upgrade);
     join_cookies(headers);
-    headers.remove(header::FORWARDED);
+    let forged: Vec<HeaderName> = headers.keys().filter(|name| is_of_proxies(name)).cloned().collect();
+    for name in forged {
+        headers.remove(name);
+    }
     let client = HeaderValue::from_str(&origin.client.ip().to_canonical().to_string());
     for name in [FORWARDED_FOR, REAL_IP] {
         // An IP address is always a valid header value.
@@ -153,7 +178,6 @@ pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<Hea
     }
     headers.insert(FORWARDED_PROTO, HeaderValue::from_static(if origin.tls { "https" } else { "http" }));
     headers.insert(FORWARDED_PORT, HeaderValue::from(origin.port));
-    headers.remove(FORWARDED_HOST);
     headers.remove(header::HOST);
     // HTTP/1.1 requires the header, even if it is empty.
     let authority = host.authority.clone().unwrap_or_else(|| HeaderValue::from_static(""));
@@ -162,6 +186,12 @@ pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<Hea
     let path = head.uri.path_and_query().cloned();
     head.uri = Uri::from(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
     head.version = Version::HTTP_11;
+}
+
+/// CGI-style servers do not distinguish `-` from `_` and other punctuation.
+fn is_of_proxies(name: &HeaderName) -> bool {
+    let name = name.as_str().replace(|character: char| !character.is_ascii_alphanumeric(), "-");
+    OF_PROXIES.contains(&name.as_str()) || PREFIXES_OF_PROXIES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Whether the client accepts trailers, which gRPC requires.
@@ -247,6 +277,13 @@ mod tests {
             ("x-forwarded-for", "10.0.0.2"),
             ("forwarded", "for=10.0.0.1"),
             ("x-real-ip", "10.0.0.1"),
+            ("X_Forwarded_For", "10.0.0.1"),
+            ("x.real_ip", "10.0.0.1"),
+            ("x-forwarded-scheme", "https"),
+            ("x-original-url", "/admin"),
+            ("ssl-client-verify", "SUCCESS"),
+            ("proxy", "http://a.example"),
+            ("api_key", "kept"),
             ("connection", "keep-alive, x-inner"),
             ("x-inner", "1"),
             ("transfer-encoding", "chunked"),
@@ -263,6 +300,7 @@ mod tests {
             seen,
             [
                 ("accept", "text/plain"),
+                ("api_key", "kept"),
                 ("host", "Shop.Example:8443"),
                 ("x-forwarded-for", "192.0.2.7"),
                 ("x-forwarded-host", "Shop.Example:8443"),

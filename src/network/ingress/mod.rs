@@ -14,9 +14,11 @@
 //! certificates and decides when to listen. Dropping the proxy closes all its connections.
 mod annotations;
 mod certificates;
+mod clearance;
 mod forward;
 pub mod headers;
 mod listener;
+mod paths;
 mod pool;
 mod progress;
 pub mod routes;
@@ -43,6 +45,7 @@ use tokio_util::task::TaskTracker;
 
 use self::certificates::Certificates;
 pub use self::certificates::{CertificateError, certified};
+pub use self::clearance::Clearance;
 use self::listener::Places;
 use self::pool::Pool;
 use self::routes::SecretRef;
@@ -52,7 +55,7 @@ use super::catalog::{Catalog, Touched};
 use super::pods::PodReach;
 use super::proxy::balancer::{Older, settled};
 
-/// The node label that shows whether the node serves Ingresses: `true` or `false`.
+/// The node label that shows whether the node serves Ingresses: `true` or `false`. An agent cannot undo `false`.
 pub const INGRESS_LABEL: &str = "phalanx.dev/ingress";
 /// The node condition that shows whether its Ingress ports are open. It exists only while there are Ingresses.
 pub const INGRESS_READY: &str = "IngressReady";

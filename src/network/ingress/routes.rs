@@ -3,20 +3,29 @@
 //! Pure. The rules are Kubernetes': the most specific host wins, then an exact path, then the longest path. In a
 //! conflict the older Ingress wins. Regular expressions are ordered among the other paths by the length of their text.
 //! `table` rebuilds the routes when an Ingress changes.
+mod guards;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass};
+use phalanx_api::ingress::{Unmet, explain};
 use regex::bytes::Regex;
 
-use super::annotations::{Options, compile};
+use self::guards::Blanket;
+use super::annotations::{EXPRESSION_MARKS, Options, compile};
+use super::paths::{encode, normalize};
 use crate::catalog::{Catalog, ServiceKey};
 
 /// `spec.controller` of the IngressClasses that this cluster serves.
-pub const CONTROLLER: &str = "phalanx.dev/ingress";
+pub const CONTROLLER: &str = phalanx_api::ingress::CONTROLLER;
 /// The annotation that named the class before `spec.ingressClassName` existed.
-pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+pub const CLASS_ANNOTATION: &str = phalanx_api::ingress::CLASS_ANNOTATION;
+/// The path of ACME challenges (RFC 8555, 8.3).
+pub(super) const CHALLENGES: &str = "/.well-known/acme-challenge/";
+/// The name prefix of the Services with which cert-manager answers challenges.
+const SOLVER: &str = "cm-acme-http-solver-";
 
 /// The limit of regular expressions per Ingress, because each uses memory on every node. Further ones are ignored.
 const EXPRESSIONS_MAX: usize = 100;
@@ -87,13 +96,21 @@ struct Host {
     paths: Vec<Path>,
     /// The `/` path of an Ingress with an app root. It applies if no other path matches.
     root: Option<Path>,
-    /// Where requests go that match no path.
-    rest: Option<Route>,
+    /// The default backends. Requests that match no path go to the first.
+    defaults: Vec<Route>,
+    blankets: Vec<Blanket>,
+    /// Whether any of its routes refuses clients.
+    is_protected: bool,
 }
 
 #[derive(Clone, Debug)]
 struct Path {
+    /// Normalized, unless it is an expression.
     text: String,
+    /// The text as clients send it.
+    encoded: String,
+    /// Whether `/admin` also protects `/admin.php`, as an `ImplementationSpecific` path does in ingress-nginx.
+    protects_longer_names: bool,
     matching: Matching,
     route: Route,
     /// Its rank by age within its host, oldest first.
@@ -144,6 +161,19 @@ pub fn faults_of(ingress: &Ingress) -> Vec<String> {
     faults
 }
 
+/// Why the routes of an Ingress answer 503, if it or its class asks for a protection that the proxy does not apply.
+pub fn why_closed(ingress: &Ingress, class: &IngressClass) -> Option<String> {
+    explain(&options_of(ingress, class).unmet)
+}
+
+fn options_of(ingress: &Ingress, class: &IngressClass) -> Options {
+    let (mut options, _) = Options::of(ingress);
+    if class.spec.as_ref().is_some_and(|spec| spec.parameters.is_some()) {
+        options.unmet.push(Unmet::class_parameters(class.metadata.name.as_deref().unwrap_or_default()));
+    }
+    options
+}
+
 fn too_many() -> String {
     format!("an Ingress has at most {EXPRESSIONS_MAX} expressions")
 }
@@ -160,16 +190,28 @@ impl Routes {
         let mut routes = Self { ingresses: ingresses.len(), ..Self::default() };
         // The global default backend. One from an Ingress without rules takes precedence, because that is its only
         // purpose.
-        let (mut without, mut with) = (None, None);
+        let mut defaults = Vec::new();
+        let mut with_rules = None;
         for ingress in ingresses {
-            let default = routes.add(ingress, &before.expressions);
+            let Some(class) = class_of(ingress).and_then(class) else { continue };
+            let default = routes.add(ingress, class, &before.expressions);
             let rules = ingress.spec.as_ref().and_then(|spec| spec.rules.as_ref()).is_some_and(|of| !of.is_empty());
-            let first = if rules { &mut with } else { &mut without };
-            *first = first.take().or(default);
+            if rules {
+                with_rules = with_rules.or(default);
+            } else {
+                defaults.extend(default);
+            }
         }
-        let every = routes.hosts.every.get_or_insert_default();
-        every.rest = without.or(with).or(every.rest.take());
+        if defaults.is_empty() {
+            defaults.extend(with_rules);
+        }
+        routes.hosts.every.get_or_insert_default().defaults.splice(..0, defaults.iter().cloned());
+
         for host in routes.hosts.all() {
+            if host.defaults.is_empty() {
+                host.defaults.clone_from(&defaults);
+            }
+            host.is_protected = host.has_protections();
             host.paths.iter_mut().enumerate().for_each(|(age, path)| path.age = age);
             // A stable sort keeps the oldest of equal paths first.
             host.paths.sort_by_key(|path| (!matches!(path.matching, Matching::Exact), Reverse(path.text.len())));
@@ -181,10 +223,10 @@ impl Routes {
     }
 
     /// Adds the rules of an Ingress, and returns its default backend.
-    fn add(&mut self, ingress: &Ingress, before: &Expressions) -> Option<Route> {
+    fn add(&mut self, ingress: &Ingress, class: &IngressClass, before: &Expressions) -> Option<Route> {
         let spec = ingress.spec.as_ref()?;
         let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
-        let options = Arc::new(Options::of(ingress).0);
+        let options = Arc::new(options_of(ingress, class));
         let route = |to: &IngressBackend| Route { backend: backend(namespace, to), options: options.clone() };
         let default = spec.default_backend.as_ref().map(route);
         let mut expressions = 0;
@@ -198,9 +240,15 @@ impl Routes {
         };
         for rule in spec.rules.iter().flatten() {
             let host = self.hosts.entry(rule.host.as_deref().unwrap_or_default());
-            host.rest = host.rest.take().or_else(|| default.clone());
+            host.defaults.extend(default.clone());
+            if options.unmet.iter().any(|unmet| unmet.is_host_wide) {
+                host.blankets.push(Blanket::new("", route(&IngressBackend::default()), host.paths.len()));
+            }
+
             let paths = || rule.http.iter().flat_map(|http| &http.paths);
-            host.paths.extend(paths().filter_map(|path| Path::of(path, route(&path.backend), &mut expression)));
+            for path in paths() {
+                host.add(path, route(&path.backend), &mut expression);
+            }
             if let Some(path) = paths().next().filter(|_| options.has_app_root() && host.root.is_none()) {
                 host.root = Some(Path::root(route(&path.backend)));
             }
@@ -220,13 +268,14 @@ impl Routes {
     }
 
     /// Returns a request's route, and the rewritten path if there is one. `path` starts with a slash, or is `*`.
+    /// It is normalized before it is matched.
     pub fn find(&self, host: &str, path: &str) -> Option<(&Route, Option<String>)> {
-        let host = self.hosts.most_specific(host);
-        if let Some(found) = host.and_then(|host| host.path(path)) {
-            return Some((&found.route, found.rewritten(path)));
+        let host = self.hosts.most_specific(host)?;
+        let normalized = normalize(path);
+        match host.path(|candidate| candidate.matches(&normalized)) {
+            Some(found) => Some((&found.route, found.rewritten(path, &normalized))),
+            None => Some((host.defaults.first()?, None)),
         }
-        let rest = host.and_then(|host| host.rest.as_ref());
-        Some((rest.or_else(|| self.hosts.every.as_ref()?.rest.as_ref())?, None))
     }
 
     /// Whether there are rules for a host, by its own name or by a wildcard.
@@ -248,7 +297,7 @@ impl Routes {
     /// All backends in use.
     pub fn backends(&self) -> BTreeSet<&Backend> {
         let hosts = self.hosts.exact.values().chain(self.hosts.wildcard.values()).chain(&self.hosts.every);
-        let routes = hosts.flat_map(|host| host.paths.iter().map(|path| &path.route).chain(&host.rest));
+        let routes = hosts.flat_map(|host| host.paths.iter().map(|path| &path.route).chain(host.defaults.first()));
         routes.map(|route| &route.backend).collect()
     }
 
@@ -300,14 +349,34 @@ impl<T> ByHost<T> {
 }
 
 impl Host {
+    fn add(&mut self, path: &HTTPIngressPath, mut route: Route, expression: impl FnOnce(&str) -> Option<Arc<Regex>>) {
+        let text = path.path.as_deref().unwrap_or_default();
+        // cert-manager can add its path to a closed Ingress. That path leads only to its own pod.
+        if !route.options.unmet.is_empty()
+            && text.starts_with(CHALLENGES)
+            && route.backend.service.name.starts_with(SOLVER)
+        {
+            route.options = Arc::default();
+        }
+
+        let parsed = Path::of(path, route.clone(), expression);
+        let is_understood = parsed
+            .as_ref()
+            .is_some_and(|path| matches!(path.matching, Matching::Expression(_)) || !text.contains(EXPRESSION_MARKS));
+        if route.options.is_protected() && !is_understood {
+            self.blankets.push(Blanket::new(text, route, self.paths.len()));
+        }
+        self.paths.extend(parsed);
+    }
+
     /// Returns the first matching path. As an exception, an expression cannot take over all of an older path from
     /// another namespace.
-    fn path(&self, asked: &str) -> Option<&Path> {
-        let first = self.paths.iter().find(|of| of.matches(asked))?;
+    fn path(&self, matches: impl Fn(&Path) -> bool) -> Option<&Path> {
+        let first = self.paths.iter().find(|of| matches(of))?;
         let Matching::Expression(expression) = &first.matching else { return Some(first) };
         let namespace = &first.route.backend.service.namespace;
         let others = self.paths.iter().filter(|of| of.route.backend.service.namespace != *namespace);
-        let mut older = others.filter(|of| of.age < first.age && of.matches(asked));
+        let mut older = others.filter(|of| of.age < first.age && matches(of));
         let robbed = older.find(|of| {
             // An expression's text is not a prefix, so only a match for the whole host covers all of it.
             let top = if matches!(of.matching, Matching::Prefix) { of.text.as_str() } else { "" };
@@ -321,22 +390,33 @@ impl Path {
     /// Returns `None` for an invalid expression, which [`faults_of`] reports.
     fn of(path: &HTTPIngressPath, route: Route, expression: impl FnOnce(&str) -> Option<Arc<Regex>>) -> Option<Self> {
         let text = path.path.as_deref().unwrap_or("/");
+        let protects_longer_names =
+            route.options.is_protected() && path.path_type == "ImplementationSpecific" && !text.ends_with('/');
         let (text, matching) = match &*path.path_type {
-            kind if route.options.is_expression(kind, text) => (text, Matching::Expression(expression(text)?)),
-            "Exact" => (text, Matching::Exact),
+            kind if route.options.is_expression(kind, text) => {
+                (text.to_owned(), Matching::Expression(expression(text)?))
+            }
+            "Exact" => (normalize(text), Matching::Exact),
             // A prefix matches whole segments: `/a/` equals `/a`, and `/` is empty. `ImplementationSpecific` is treated
             // as a prefix.
-            _ => (text.trim_end_matches('/'), Matching::Prefix),
+            _ => (normalize(text).trim_end_matches('/').to_owned(), Matching::Prefix),
         };
-        Some(Self { text: text.to_owned(), matching, route, age: 0 })
+        Some(Self { encoded: encode(text.as_bytes()), text, protects_longer_names, matching, route, age: 0 })
     }
 
     fn root(route: Route) -> Self {
-        Self { text: "/".to_owned(), matching: Matching::Exact, route, age: 0 }
+        Self {
+            text: "/".to_owned(),
+            encoded: "/".to_owned(),
+            protects_longer_names: false,
+            matching: Matching::Exact,
+            route,
+            age: 0,
+        }
     }
 
     fn matches(&self, path: &str) -> bool {
-        match (&self.matching, path.strip_prefix(&self.text)) {
+        match (&self.matching, path.strip_prefix(&self.text).or_else(|| path.strip_prefix(&self.encoded))) {
             (Matching::Expression(expression), _) => expression.is_match(path.as_bytes()),
             (Matching::Exact, Some(rest)) => rest.is_empty(),
             (Matching::Prefix, Some(rest)) => rest.is_empty() || rest.starts_with('/') || self.text.is_empty(),
@@ -345,13 +425,18 @@ impl Path {
     }
 
     /// The rewritten path for a request that this path matches, if the Ingress has a rewrite.
-    fn rewritten(&self, path: &str) -> Option<String> {
+    fn rewritten(&self, path: &str, normalized: &str) -> Option<String> {
         let template = self.route.options.rewrite.as_ref()?;
-        let caught = match &self.matching {
-            Matching::Expression(expression) => expression.captures(path.as_bytes()),
-            Matching::Exact | Matching::Prefix => None,
-        };
-        Some(template.fill(|group| Some(caught.as_ref()?.get(group)?.as_bytes())))
+        let Matching::Expression(expression) = &self.matching else { return Some(template.fill(|_| None)) };
+        // Keep the client's spelling where possible, because `%2F` may be significant.
+        if let Some(caught) = expression.captures(path.as_bytes()) {
+            return Some(template.fill(|group| Some(caught.get(group)?.as_bytes())));
+        }
+
+        let caught = expression.captures(normalized.as_bytes())?;
+        let groups: Vec<String> =
+            caught.iter().map(|group| group.map(|group| encode(group.as_bytes())).unwrap_or_default()).collect();
+        Some(template.fill(|group| Some(groups.get(group)?.as_bytes())))
     }
 }
 

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
+use phalanx_api::ingress::unmet_by_service;
 
-use super::annotations::Options;
+use super::annotations::{Options, annotations_of};
 use super::routes::{Backend, BackendPort, Routes};
 use crate::catalog::{Catalog, ServiceKey};
 use crate::ports::endpoints_of;
@@ -18,6 +19,8 @@ use crate::{Protocol, ServicePort};
 
 /// The `appProtocol` for HTTP/2 without TLS, as gRPC uses it.
 const HTTP2: &str = "kubernetes.io/h2c";
+/// What the clients of a closed route are told. The details are not for them.
+pub const CLOSED: &str = "this route is closed, because it asks for a protection that Phalanx does not apply";
 
 #[derive(Default)]
 pub struct Table {
@@ -32,6 +35,8 @@ pub struct Found {
     pub options: Arc<Options>,
     /// The rewritten path, if any.
     pub rewritten: Option<String>,
+    /// The options of all Ingresses whose protections apply, or why the path is refused.
+    pub guards: Result<Vec<Arc<Options>>, &'static str>,
 }
 
 /// The pods behind a backend.
@@ -96,7 +101,9 @@ impl Table {
     pub fn find(&self, host: &str, path: &str) -> Option<Found> {
         let (route, rewritten) = self.routes.find(host, path)?;
         let upstream = self.upstreams.get(&route.backend)?.clone();
-        Some(Found { upstream, options: route.options.clone(), rewritten })
+        let guards = self.routes.guards(host, path, route, rewritten.as_deref());
+        let guards = guards.map(|others| others.into_iter().chain([route]).map(|of| of.options.clone()).collect());
+        Some(Found { upstream, options: route.options.clone(), rewritten, guards })
     }
 }
 
@@ -130,6 +137,10 @@ fn lead(catalog: &Catalog, backend: &Backend, node: &str) -> Result<Lead, String
     let (key, wanted) = (&backend.service, &backend.port);
     if *wanted == BackendPort::None {
         return Err("the Ingress backend is not a port of a service".to_owned());
+    }
+    let annotations = catalog.service(key).map(|service| annotations_of(&service.metadata)).unwrap_or_default();
+    if !unmet_by_service(&key.name, &annotations).is_empty() {
+        return Err(CLOSED.to_owned());
     }
     let service = catalog.service(key).and_then(|service| service.spec.as_ref());
     let spec = service.ok_or_else(|| format!("there is no service {}/{}", key.namespace, key.name))?;

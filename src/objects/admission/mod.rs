@@ -7,6 +7,7 @@
 mod admin_access;
 mod client_request;
 mod default_class;
+mod ingress;
 mod limit_ranger;
 mod mountable_secrets;
 mod pod_security;
@@ -104,6 +105,9 @@ impl Registry {
         // Warnings for cluster components would never be read.
         if self.notes.is_some() {
             warnings(kind, old, new).into_iter().for_each(|warning| self.warn(warning));
+            if kind.group == ingress::GROUP {
+                Box::pin(ingress::warn(self, kind, namespace, new)).await?;
+            }
         }
         if old.is_none() && kind.is("certificates.k8s.io", "CertificateSigningRequest") {
             client_request::admit(kind, new)?;

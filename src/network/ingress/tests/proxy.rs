@@ -1,4 +1,6 @@
 //! The proxy on loopback, between real connections.
+mod guards;
+
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -1,0 +1,104 @@
+//! Decides which Ingresses the built-in controller must not serve, and which nodes get their TLS keys. Pure.
+//!
+//! An Ingress that asks for a protection that the proxy does not apply is *closed*: its routes answer 503. The proxy,
+//! admission warnings, events, `why` and `check` all take that decision from here.
+
+mod annotations;
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde_json::Value;
+
+pub use self::annotations::{Annotations, Demands, NGINX_PREFIX, unmet_by_service};
+use crate::fields::items;
+use crate::{Object, meta};
+
+/// `spec.controller` of the IngressClasses that the nodes serve.
+pub const CONTROLLER: &str = "phalanx.dev/ingress";
+/// The annotation that named the class before `spec.ingressClassName` existed.
+pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+/// An IngressClass with this label gives its TLS keys only to nodes on which it is `true`. No node can set it.
+pub const APPROVAL_LABEL: &str = "node-restriction.kubernetes.io/phalanx-ingress";
+/// What to do about a closed Ingress.
+pub const REMEDY: &str = "set ingressClassName to a controller that applies this protection, or move the protection \
+                          into the application or a proxy in front of it";
+
+/// A protection that is asked for and not applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Unmet {
+    /// The annotation or field that asks for it.
+    pub source: String,
+    /// Whether other controllers apply it to all Ingresses of the same host.
+    pub is_host_wide: bool,
+    protection: &'static str,
+}
+
+impl Unmet {
+    /// The parameters of a class can restrict all its Ingresses, and the built-in controller reads none.
+    pub fn class_parameters(class: &str) -> Self {
+        let source = format!("spec.parameters of the IngressClass {class}");
+        Self { source, is_host_wide: false, protection: annotations::UNKNOWN }
+    }
+}
+
+impl fmt::Display for Unmet {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} ({})", self.source, self.protection)
+    }
+}
+
+/// The class that an Ingress names.
+pub fn class_name(ingress: &Object) -> Option<&str> {
+    ingress["spec"]["ingressClassName"].as_str().or_else(|| meta::annotation(ingress, CLASS_ANNOTATION))
+}
+
+/// The class of an Ingress, if the built-in controller serves it.
+pub fn own_class<'a>(ingress: &Object, classes: &'a [Object]) -> Option<&'a Object> {
+    let name = class_name(ingress)?;
+    classes.iter().find(|class| meta::name(class) == name && class["spec"]["controller"] == CONTROLLER)
+}
+
+/// The names of an Ingress's backend Services.
+pub fn backends(ingress: &Object) -> BTreeSet<&str> {
+    let paths = items(&ingress["spec"]["rules"]).iter().flat_map(|rule| items(&rule["http"]["paths"]));
+    let backends = paths.map(|path| &path["backend"]).chain([&ingress["spec"]["defaultBackend"]]);
+    backends.filter_map(|backend| backend["service"]["name"].as_str()).collect()
+}
+
+/// What closes routes of an Ingress: its annotations, its class, and those of `services` that are its backends. Empty
+/// for an Ingress of another controller.
+pub fn unmet(ingress: &Object, classes: &[Object], services: &[Object]) -> Vec<Unmet> {
+    let Some(class) = own_class(ingress, classes) else { return Vec::new() };
+    let mut unmet = Demands::of(&annotations_of(ingress)).unmet;
+    if class["spec"]["parameters"].is_object() {
+        unmet.push(Unmet::class_parameters(meta::name(class)));
+    }
+
+    let backends = backends(ingress);
+    for service in services {
+        let name = meta::name(service);
+        if backends.contains(name) && service["metadata"]["namespace"] == ingress["metadata"]["namespace"] {
+            unmet.extend(unmet_by_service(name, &annotations_of(service)));
+        }
+    }
+    unmet
+}
+
+/// Says why routes are closed. Returns `None` if they are not.
+pub fn explain(unmet: &[Unmet]) -> Option<String> {
+    if unmet.is_empty() {
+        return None;
+    }
+
+    let is_host_wide = unmet.iter().any(|unmet| unmet.is_host_wide);
+    let requests = if is_host_wide { "all requests for its hosts" } else { "requests" };
+    let sources: Vec<String> = unmet.iter().map(Unmet::to_string).collect();
+    Some(format!("{requests} get 503, because Phalanx does not apply {}", sources.join(", ")))
+}
+
+fn annotations_of(object: &Value) -> Annotations<'_> {
+    let all = meta::annotations(object).into_iter().flatten();
+    all.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect()
+}

@@ -1,0 +1,97 @@
+//! Normalizes request paths, and lists the ways in which a backend may read one. Pure.
+//!
+//! A pod gets the path as the client sent it, because `%2F` and `//` are significant to many applications. Servers
+//! disagree about what such a path means, so the protections of all its readings apply (`routes::guards`).
+use phalanx_sys::percent::decode;
+
+/// The limit of readings of one path, because each is matched against all rules. A path with more is refused.
+const READINGS_MAX: usize = 64;
+pub(super) const DOT_SEGMENTS: &str = "the path contains dot segments";
+
+/// What servers do to a path. Each server takes only some of these steps.
+const STEPS: [fn(&str) -> String; 9] = [
+    without_parameters,
+    decode,
+    // A proxy in the pod may decode the path before the application does.
+    decode,
+    |path| path.split(['?', '#']).next().unwrap_or_default().to_owned(),
+    |path| path.replace('\\', "/"),
+    without_parameters,
+    without_authority,
+    |path| map_segments(path, |segment| segment.trim().trim_end_matches('.')),
+    merge_slashes,
+];
+
+/// The path that selects a route: decoded, and without repeated slashes.
+pub(super) fn normalize(path: &str) -> String {
+    merge_slashes(&decode(path))
+}
+
+/// Makes a normalized path valid in a URL again.
+pub(super) fn encode(path: &[u8]) -> String {
+    let mut encoded = String::with_capacity(path.len());
+    for &byte in path {
+        if byte.is_ascii_alphanumeric() || b"/-._~!$'()*,:@".contains(&byte) {
+            encoded.push(char::from(byte));
+        } else {
+            encoded.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    encoded
+}
+
+/// Whether a server may find a `.` or `..` segment in a decoded path.
+pub(super) fn has_dot_segments(path: &str) -> bool {
+    path.split(['/', '\\']).any(|segment| matches!(before_parameters(segment).trim(), "." | ".."))
+}
+
+/// All paths for which a server may take this one, including itself.
+///
+/// # Errors
+/// There are too many, or one has dot segments.
+pub(super) fn readings(path: &str) -> Result<Vec<String>, &'static str> {
+    let mut readings = vec![path.to_owned()];
+    for step in STEPS {
+        for index in 0..readings.len() {
+            let reading = step(&readings[index]);
+            if !readings.contains(&reading) {
+                readings.push(reading);
+            }
+        }
+        if readings.len() > READINGS_MAX {
+            return Err("the path is ambiguous");
+        }
+    }
+
+    if readings.iter().any(|reading| has_dot_segments(reading)) { Err(DOT_SEGMENTS) } else { Ok(readings) }
+}
+
+fn merge_slashes(path: &str) -> String {
+    let mut merged = String::with_capacity(path.len());
+    for character in path.chars() {
+        if character != '/' || !merged.ends_with('/') {
+            merged.push(character);
+        }
+    }
+    merged
+}
+
+/// Servlet containers read `/a;b/c` as `/a/c`.
+fn without_parameters(path: &str) -> String {
+    map_segments(path, before_parameters)
+}
+
+fn before_parameters(segment: &str) -> &str {
+    segment.split(';').next().unwrap_or_default()
+}
+
+/// URL parsers read `//a/b` as the path `/b` of the host `a`.
+fn without_authority(path: &str) -> String {
+    let Some(rest) = path.strip_prefix("//") else { return path.to_owned() };
+    let rest = rest.trim_start_matches('/');
+    rest.find('/').map_or("/", |start| &rest[start..]).to_owned()
+}
+
+fn map_segments(path: &str, change: fn(&str) -> &str) -> String {
+    path.split('/').map(change).collect::<Vec<_>>().join("/")
+}

@@ -1,0 +1,144 @@
+//! Finds the protected routes that a request must satisfy, besides the one that serves it. Pure.
+//!
+//! An open route often has the same backend as a protected one. So a protection must hold however the path is spelled,
+//! and also if its route loses a conflict or cannot be compiled. A newer Ingress must not be able to close the routes
+//! of another namespace in that way.
+use std::ptr;
+
+use super::{ANYTHING, CHALLENGES, Host, Matching, Path, Route, Routes};
+use crate::ingress::annotations::EXPRESSION_MARKS;
+use crate::ingress::paths::readings;
+
+/// A protection for all requests of a host that start with some text.
+#[derive(Clone, Debug)]
+pub(super) struct Blanket {
+    start: String,
+    route: Route,
+    /// How many paths of the host are older.
+    age: usize,
+}
+
+impl Blanket {
+    /// Covers all that `pattern` could match as a regular expression or a wildcard.
+    pub(super) fn new(pattern: &str, route: Route, age: usize) -> Self {
+        Self { start: literal_start(pattern).to_owned(), route, age }
+    }
+
+    fn covers(&self, asked: &str, winner: Option<&Path>) -> bool {
+        let is_exempt = winner.is_some_and(|path| {
+            path.text.starts_with(CHALLENGES) || path.age < self.age && !path.route.shares_namespace(&self.route)
+        });
+        !is_exempt && strip_any_case(asked, &self.start).is_some()
+    }
+}
+
+impl Routes {
+    /// The routes whose protections apply to a request. `route` and `rewritten` are its result from [`Routes::find`].
+    ///
+    /// # Errors
+    /// The host has protected routes, and it is not clear which of them the path refers to.
+    pub(in crate::ingress) fn guards(
+        &self,
+        host: &str,
+        path: &str,
+        route: &Route,
+        rewritten: Option<&str>,
+    ) -> Result<Vec<&Route>, &'static str> {
+        let Some(host) = self.hosts.most_specific(host).filter(|host| host.is_protected) else { return Ok(Vec::new()) };
+        let mut guards = host.guards(path)?;
+
+        // The author of a rewrite may lead into a protected path of the same Service, but a client may not.
+        if let (Some(template), Some(rewritten)) = (&route.options.rewrite, rewritten) {
+            let intended = host.guards(without_query(&template.fill(|_| None))).unwrap_or_default();
+            let mut reached = host.guards(without_query(rewritten))?;
+            reached.retain(|guard| guard.backend.service == route.backend.service);
+            reached.retain(|guard| !intended.iter().any(|known| ptr::eq(*known, *guard)));
+            guards.extend(reached);
+        }
+        Ok(guards)
+    }
+}
+
+impl Host {
+    pub(super) fn has_protections(&self) -> bool {
+        let mut routes = self.paths.iter().map(|path| &path.route).chain(&self.defaults);
+        !self.blankets.is_empty() || routes.any(|route| route.options.is_protected())
+    }
+
+    fn guards(&self, path: &str) -> Result<Vec<&Route>, &'static str> {
+        let mut guards = Vec::new();
+        for asked in readings(path)? {
+            for matches in [Path::matches, Path::resembles] {
+                let winner = self.path(|path| matches(path, &asked));
+                if let Some(winner) = winner {
+                    let protected = self.paths.iter().filter(|path| path.route.options.is_protected());
+                    let hidden = protected.filter(|path| matches(path, &asked) && winner.hides(path));
+                    guards.extend(hidden.map(|path| &path.route));
+                } else if let Some(first) = self.defaults.first() {
+                    guards.extend(self.defaults.iter().filter(|route| route.backend.service == first.backend.service));
+                }
+
+                let blankets = self.blankets.iter().filter(|blanket| blanket.covers(&asked, winner));
+                guards.extend(blankets.map(|blanket| &blanket.route));
+            }
+        }
+        Ok(guards)
+    }
+}
+
+impl Path {
+    /// Whether the path matches for a server that ignores case and trailing slashes.
+    fn resembles(&self, asked: &str) -> bool {
+        match (&self.matching, strip_any_case(asked, self.text.trim_end_matches('/'))) {
+            (Matching::Expression(_), _) | (_, None) => {
+                self.matches(asked) || self.matches(asked.trim_end_matches('/'))
+            }
+            (Matching::Exact, Some(rest)) => matches!(rest, "" | "/"),
+            (Matching::Prefix, Some(rest)) => rest.is_empty() || rest.starts_with('/') || self.protects_longer_names,
+        }
+    }
+
+    /// Whether this path takes all requests of `other`, rather than being an exception to it. A path hides itself.
+    fn hides(&self, other: &Self) -> bool {
+        let is_exact = |path: &Self| matches!(path.matching, Matching::Exact);
+        let is_same = self.text.eq_ignore_ascii_case(&other.text) && is_exact(self) == is_exact(other);
+        let is_wider = || {
+            let top = match other.matching {
+                Matching::Expression(_) => literal_start(&other.text).trim_end_matches('/'),
+                Matching::Exact | Matching::Prefix => &other.text,
+            };
+            self.matches(&format!("{top}{ANYTHING}"))
+        };
+        self.route.shares_namespace(&other.route) && (is_same || is_wider())
+    }
+}
+
+impl Route {
+    fn shares_namespace(&self, other: &Self) -> bool {
+        self.backend.service.namespace == other.backend.service.namespace
+    }
+}
+
+/// The text with which all matches of a pattern start.
+fn literal_start(pattern: &str) -> &str {
+    // An alternative can start with anything. `(/|$)` is the usual end of a segment.
+    if pattern.replace("(/|$)", "").contains('|') {
+        return "";
+    }
+
+    let Some(end) = pattern.find(|mark| mark == '.' || EXPRESSION_MARKS.contains(&mark)) else { return pattern };
+    let mut start = pattern[..end].chars();
+    if pattern[end..].starts_with(['?', '*', '{']) {
+        start.next_back();
+    }
+    start.as_str()
+}
+
+fn strip_any_case<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+    let (start, rest) = text.split_at_checked(prefix.len())?;
+    start.eq_ignore_ascii_case(prefix).then_some(rest)
+}
+
+fn without_query(target: &str) -> &str {
+    target.split('?').next().unwrap_or_default()
+}

@@ -1,0 +1,39 @@
+//! Warns about an Ingress that the built-in controller closes, and about a class that closes its Ingresses.
+//!
+//! The object is stored anyway. If it were rejected, its requests would go to an open route of the same host.
+
+use crate::Registry;
+use phalanx_api::ingress::{self, CONTROLLER, REMEDY, Unmet};
+use phalanx_api::{Kind, Object, Status, meta};
+
+pub(super) const GROUP: &str = "networking.k8s.io";
+
+pub(super) async fn warn(registry: &Registry, kind: &Kind, namespace: &str, object: &Object) -> Result<(), Status> {
+    let name = meta::name(object);
+    let spec = &object["spec"];
+    let unmet = match kind.kind.as_str() {
+        "Ingress" => unmet(registry, namespace, object).await?,
+        "IngressClass" if spec["controller"] == CONTROLLER && spec["parameters"].is_object() => {
+            vec![Unmet::class_parameters(name)]
+        }
+        _ => return Ok(()),
+    };
+
+    if let Some(why) = ingress::explain(&unmet) {
+        registry.warn(format!("{} {name} is closed: {why}; {REMEDY}", kind.kind));
+    }
+    Ok(())
+}
+
+async fn unmet(registry: &Registry, namespace: &str, object: &Object) -> Result<Vec<Unmet>, Status> {
+    let Some(class_kind) = registry.kinds.by_kind(GROUP, "v1", "IngressClass") else { return Ok(Vec::new()) };
+    let Some(service_kind) = registry.kinds.by_kind("", "v1", "Service") else { return Ok(Vec::new()) };
+    let classes = registry.consult_all(class_kind, None).await?;
+
+    let mut services = Vec::new();
+    for name in ingress::backends(object) {
+        let service = registry.consult(service_kind, Some(namespace), name).await?;
+        services.extend(service.as_deref().cloned());
+    }
+    Ok(ingress::unmet(object, &classes, &services))
+}
