@@ -199,7 +199,8 @@ async fn fetch(
                 tracing::warn!(
                     namespace,
                     name,
-                    "an Ingress names a Secret of type kubernetes.io/tls that does not exist"
+                    "an Ingress names a Secret of type kubernetes.io/tls that does not exist, or that the labels of \
+                     this node do not let it read"
                 );
                 proxy.set_certificate(secret.clone(), None);
             }

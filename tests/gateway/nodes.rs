@@ -128,6 +128,9 @@ async fn node_writes_only_its_own_objects() {
     let own = "/api/v1/nodes/n2";
     assert_eq!(n2.patch(own, &label("team")).await.code, 200);
     assert_eq!(n2.patch(&format!("{own}/status"), &json!({"status": {"phase": "Running"}})).await.code, 200);
+    for path in [own, "/api/v1/nodes/n2/status"] {
+        assert_eq!(n2.patch(path, &label("phalanx.dev/ingress")).await.code, 403, "{path}");
+    }
     let refused = n2.patch(own, &label("node-restriction.kubernetes.io/a")).await;
     assert_eq!(
         (refused.code, message(&refused).as_str()),

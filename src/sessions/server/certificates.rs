@@ -8,25 +8,25 @@ use k8s_openapi::api::core::v1::{Node, Secret};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use phalanx_api::Status;
-use phalanx_network::ingress::INGRESS_LABEL;
 use phalanx_network::ingress::routes::{class_of, is_ours, secrets_of};
+use phalanx_network::ingress::{Clearance, INGRESS_LABEL};
 use phalanx_objects::{ListOptions, Registry};
 
 const TLS: &str = "kubernetes.io/tls";
 
 /// The `kubernetes.io/tls` Secrets in a namespace that Ingresses of this cluster's class reference; empty for a node
-/// that serves no Ingress.
+/// that serves no Ingress. The node needs the clearance that the class requires.
 pub(super) async fn certificates(registry: &Registry, node: &str, namespace: &str) -> Result<BTreeSet<String>, Status> {
-    let serves =
-        |node: Node| node.metadata.labels.is_some_and(|of| of.get(INGRESS_LABEL).is_some_and(|on| on == "true"));
+    let serves = |node: &Node| {
+        node.metadata.labels.as_ref().is_some_and(|of| of.get(INGRESS_LABEL).is_some_and(|on| on == "true"))
+    };
     let mut found = BTreeSet::new();
-    if !registry.api::<Node>().get_local(None, node).await.is_ok_and(serves) {
-        return Ok(found);
-    }
+    let Some(node) = registry.api::<Node>().get_local(None, node).await.ok().filter(serves) else { return Ok(found) };
+    let is_cleared = |class: IngressClass| is_ours(&class) && Clearance::of(&node) >= Clearance::required_by(&class);
     let local = ListOptions { resource_version: "0".to_owned(), ..ListOptions::default() };
     for ingress in registry.api::<Ingress>().list(Some(namespace), &local).await? {
         let Some(class) = class_of(&ingress) else { continue };
-        if !registry.api::<IngressClass>().get_local(None, class).await.is_ok_and(|class| is_ours(&class)) {
+        if !registry.api::<IngressClass>().get_local(None, class).await.is_ok_and(is_cleared) {
             continue;
         }
         for name in secrets_of(&ingress) {

@@ -19,6 +19,8 @@ pub(super) fn drop_forbidden(kind: &Kind, node: &mut ObjectMeta) {
         annotations.retain(|key, _| meta::annotation(&allowed, key).is_some());
     }
 }
+use phalanx_api::runtime_class;
+use phalanx_network::ingress::INGRESS_LABEL;
 
 /// Updates what the agent owns from `wanted`, and keeps what others have set.
 pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
@@ -33,6 +35,14 @@ pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
         node.annotations.get_or_insert_default().insert(NODE_LABEL_FLAGS.to_owned(), now);
     } else if let Some(annotations) = &mut node.annotations {
         annotations.remove(NODE_LABEL_FLAGS);
+    }
+}
+
+/// Stops an agent from regaining the TLS keys of Ingresses by registering again.
+pub(super) fn keep_ingress_off(node: &mut ObjectMeta, known: &ObjectMeta) {
+    let before = known.labels.as_ref().and_then(|labels| labels.get(INGRESS_LABEL));
+    if let Some(off) = before.filter(|value| *value != "true") {
+        node.labels.get_or_insert_default().insert(INGRESS_LABEL.to_owned(), off.clone());
     }
 }
 

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use phalanx_agent_api::references::api_reference;
 use phalanx_api::{Object, meta};
+use phalanx_network::ingress::INGRESS_LABEL;
 use phalanx_objects::{Guard, TokenOrder, Write};
 
 /// The Kubernetes labels that a node may set on itself, besides those under [`NODE_LABEL_DOMAINS`].
@@ -145,6 +146,9 @@ impl NodeRestriction {
         if let Some(old) = write.old {
             if !same(&old["spec"]["taints"], &new["spec"]["taints"]) {
                 return Err(format!("node {node:?} is not allowed to modify taints"));
+            }
+            if meta::label(old, INGRESS_LABEL) != meta::label(new, INGRESS_LABEL) {
+                return Err(format!("is not allowed to modify labels: {INGRESS_LABEL}"));
             }
             if !same(&old["metadata"]["ownerReferences"], &new["metadata"]["ownerReferences"]) {
                 return Err(format!("node {node:?} is not allowed to modify ownerReferences"));

@@ -318,6 +318,9 @@ impl Desk {
             // Keep what others have set on the node, and update what the agent owns.
             let mut next = known.clone();
             super::labels::update(&mut next.metadata, &wanted.metadata);
+            if !is_server {
+                super::labels::keep_ingress_off(&mut next.metadata, &known.metadata);
+            }
             advertised.write_to(&mut next);
             if next.metadata != known.metadata {
                 // A known node must be able to return while webhooks are down.
