@@ -227,6 +227,7 @@ pub(super) fn open(
     let audit = member.figures.record(|| Audit::open(&member.me.dir.audit_policy(), &member.me.dir.0))?;
     if let Some(audit) = &audit {
         server.audits.get_or_init(|| audit.records_anything());
+        server.audit_omissions.get_or_init(|| audit.omissions());
     }
     if let Some(ended) = audit.as_ref().map(Audit::writer_ended) {
         let cause = Fatal::Part("the writer of the audit log");

@@ -68,6 +68,11 @@ impl Audit {
         self.policy.records_anything()
     }
 
+    /// Returns the sensitive resources, such as `pods/exec`, that can be used without a record.
+    pub fn omissions(&self) -> Vec<&'static str> {
+        self.policy.omissions()
+    }
+
     /// Reads the policy file and opens a log in `dir`. Returns `None` if the file does not exist.
     ///
     /// # Errors
@@ -76,7 +81,7 @@ impl Audit {
         let file = policy.display().to_string();
         let text = match phalanx_yaml::file(policy) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !policy.is_symlink() => return Ok(None),
             Err(source) => return Err(AuditError::Read { file, source }),
         };
         let policy = Policy::parse(&text).map_err(|why| AuditError::Policy { file, why })?;

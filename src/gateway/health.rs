@@ -1,4 +1,4 @@
-//! `/livez`, `/readyz` and `/healthz`, served without authentication. Each check has its own subpath (`/readyz/store`),
+//! `/livez`, `/readyz` and `/healthz`, anonymous by default. Each check has its own subpath (`/readyz/store`),
 //! and `?verbose` lists all of them in kube-apiserver's format, which scripts parse. `/metrics/slis` has their
 //! results for Prometheus, and requires a role that names the path.
 

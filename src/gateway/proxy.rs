@@ -247,6 +247,18 @@ pub fn keep_secrets(headers: &mut HeaderMap) {
     }
 }
 
+/// Keeps a backend's page out of this server's origin, where it could use the console's token and the browser's client
+/// certificate. Browsers enforce every policy of a response, so the backend's own cannot lift this one.
+pub(crate) fn sandboxed(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    headers.append(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    // These would apply to the whole origin.
+    for name in ["alt-svc", "clear-site-data", "service-worker-allowed"] {
+        headers.remove(name);
+    }
+    response
+}
+
 fn returned(mut answer: Response, at: Page, is_head: bool) -> Response {
     let headers = answer.headers_mut();
     end_with_connection(headers, None);

@@ -186,7 +186,7 @@ pub fn router(gate: Arc<Gate>) -> Router {
     let of_health = ["/livez", "/livez/{check}", "/healthz", "/healthz/{check}", "/readyz", "/readyz/{check}"];
     of_health
         .into_iter()
-        .fold(Router::<Arc<Gate>>::new(), |router, path| router.route(path, get(health::answer)))
+        .fold(Router::<Arc<Gate>>::new(), |router, path| router.route(path, get(health_check)))
         .route(phalanx_security::join::JOIN_PATH, post(join))
         .route("/phalanx/v1/status", get(cluster_status))
         .route("/phalanx/v1/tree", get(cluster_tree))
@@ -205,6 +205,20 @@ pub fn router(gate: Arc<Gate>) -> Router {
 #[cfg(not(feature = "console"))]
 async fn console_page() -> Response {
     respond::of(404, respond::TEXT, "this server has no console; build it with the feature `console` of `phalanx`\n")
+}
+
+/// Needs credentials only if the authentication configuration says so.
+async fn health_check(
+    State(gate): State<Arc<Gate>>,
+    Extension(peer): Extension<Peer>,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Response {
+    let is_open = gate.issuers.as_ref().is_none_or(|issuers| issuers.admits_anonymous(uri.path()));
+    if !is_open && let Err(status) = shown(&gate, &peer, &headers).await {
+        return respond::status(&status);
+    }
+    health::answer(State(gate), uri).await
 }
 
 async fn join(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Peer>, request: Request) -> Response {
@@ -438,9 +452,9 @@ async fn serve(
         // Aggregated APIs have no history here.
         (Some(_), Some(_)) => Err(Status::method_not_allowed()),
         (Some(past), None) => granted.of_the_past(past).await,
-        (None, Some(api)) => granted.by_others(&api).await,
+        (None, Some(api)) => granted.by_others(&api).await.map(proxy::sandboxed),
         (None, None) if granted.wanted.verb == Verb::Watch => granted.watch().await,
-        (None, None) if granted.wanted.connects() => granted.connect().await,
+        (None, None) if granted.wanted.connects() => granted.connect().await.map(proxy::sandboxed),
         (None, None) => granted.of_objects(record).await,
     }
 }

@@ -63,6 +63,7 @@ async fn proxy_forwards_any_method_to_pods_and_services() {
         let body = if method == "GET" { "" } else { "body" };
         let answer = client.send(method, &format!("{root}/{path}"), &["authorization: Basic YTpi"], body).await;
         assert_eq!((answer.code, answer.text.as_str()), (200, wanted), "{method} {path}");
+        assert_eq!(answer.header("content-security-policy"), "sandbox", "{method} {path}");
     }
     assert_eq!(client.send("HEAD", &format!("{root}/pods/web/proxy/x"), &[], "").await.code, 200);
 
@@ -246,6 +247,7 @@ async fn aggregated_api_server_is_served_alongside_built_in_kinds() {
         tokio::task::yield_now().await;
     }
     assert_eq!(client.get(flunders).await.text, format!("8443 GET {flunders} \"\" falseadmin"));
+    assert_eq!(client.get(flunders).await.header("content-security-policy"), "sandbox");
     let list = client.get("/apis/wardle.example/v1").await.json();
     assert_eq!(list["resources"][0]["kind"], "Flunder");
     // Resources that the aggregated server does not list are also forwarded, except for paths that it would parse

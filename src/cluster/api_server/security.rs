@@ -74,6 +74,7 @@ async fn report(member: &Shared) -> Value {
         let replacing = member.is_replacing_authority();
         report["authority"] = part(authority.map(|ca| json!({"endsS": ca.life().ends_s, "replacing": replacing})));
         report["audit"] = json!({"file": shown(&dir.audit_policy()), "records": server.audits.get()});
+        report["audit"]["omits"] = json!(server.audit_omissions.get());
         report["encryption"] = encryption(member, server).await;
         report["backups"] = schedule::facts(member, server).await.unwrap_or_else(|why| json!({"error": why}));
         report["backups"]["file"] = shown(&dir.backup()).into();

@@ -77,6 +77,8 @@ pub struct Server {
     pub(crate) encryption: Mutex<Option<String>>,
     /// Whether its audit policy records anything. Unset if it started without one.
     pub(crate) audits: std::sync::OnceLock<bool>,
+    /// The sensitive resources whose use its audit policy does not record.
+    pub(crate) audit_omissions: std::sync::OnceLock<Vec<&'static str>>,
     /// Publishes Services and endpoints to all agents.
     feed: FeedServer,
 }
@@ -184,6 +186,7 @@ impl Server {
             backups,
             encryption: Mutex::default(),
             audits: std::sync::OnceLock::new(),
+            audit_omissions: std::sync::OnceLock::new(),
             feed,
         };
         roster::serve(transport, &server.membership());

@@ -6,6 +6,15 @@ use serde_json::Value;
 
 use crate::user::User;
 use phalanx_api::rbac::Ask;
+use phalanx_security::ADMIN_GROUP;
+
+/// The requests that every policy should record. A session over WebSocket starts with a `get`.
+const SENSITIVE: [(&str, &[&str]); 4] = [
+    ("pods/exec", &["get", "create"]),
+    ("pods/attach", &["get", "create"]),
+    ("pods/portforward", &["get", "create"]),
+    ("secrets", &["get", "list", "watch"]),
+];
 
 /// How much of a request is recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -123,12 +132,43 @@ impl Policy {
             if is_for_resources && !rule.non_resource_urls.is_empty() {
                 return Err(format!("rules[{at}] cannot have both resources and nonResourceURLs"));
             }
+            rule.check_selectors().map_err(|why| format!("rules[{at}] {why}"))?;
         }
         Ok(Policy(file))
     }
 
     pub fn records_anything(&self) -> bool {
         self.0.rules.iter().any(|rule| rule.level > Some(Level::None))
+    }
+
+    /// The [`SENSITIVE`] resources that can be used without a record, in any namespace.
+    pub fn omissions(&self) -> Vec<&'static str> {
+        let named = self.0.rules.iter().flat_map(|rule| &rule.namespaces).map(String::as_str);
+        // No namespace has this name, so it stands for those that no rule names.
+        let namespaces: Vec<&str> = named.chain(["-"]).collect();
+
+        let mut omitted = Vec::new();
+        for (path, verbs) in SENSITIVE {
+            let (resource, subresource) = path.split_once('/').unwrap_or((path, ""));
+            let is_recorded = |verb: &str, namespace: &str| {
+                self.records(&Ask::Resource { verb, group: "", resource, subresource, namespace, name: "" })
+            };
+            if !verbs.iter().all(|verb| namespaces.iter().all(|namespace| is_recorded(verb, namespace))) {
+                omitted.push(path);
+            }
+        }
+        omitted
+    }
+
+    /// Whether a request leaves an event for ordinary users, administrators and service accounts. Exceptions for single
+    /// users are taken as deliberate.
+    fn records(&self, ask: &Ask<'_>) -> bool {
+        ["", ADMIN_GROUP, "system:serviceaccounts"].into_iter().all(|group| {
+            let user = User { groups: vec![group.to_owned()], ..User::default() }.known();
+            let verdict = self.evaluate(&user, ask);
+            let stages = [Stage::RequestReceived, Stage::ResponseComplete];
+            verdict.level > Level::None && stages.iter().any(|stage| !verdict.omit_stages.contains(stage))
+        })
     }
 
     pub fn evaluate(&self, user: &User, ask: &Ask<'_>) -> Verdict {
@@ -146,6 +186,25 @@ fn has(list: &[String], word: &str) -> bool {
 }
 
 impl Rule {
+    /// Rejects selectors that would be ignored or never match.
+    fn check_selectors(&self) -> Result<(), String> {
+        for Resources { group, resources, resource_names } in &self.resources {
+            if resources.is_empty() && !resource_names.is_empty() {
+                return Err("needs resources for its resourceNames".to_owned());
+            }
+            if !group.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-')) {
+                return Err(format!("has the invalid group {group:?}: name one API group, without a version"));
+            }
+        }
+
+        for url in self.non_resource_urls.iter().filter(|url| *url != "*") {
+            if !url.starts_with('/') || url.strip_suffix('*').unwrap_or(url).contains('*') {
+                return Err(format!("has the invalid URL {url:?}: start it with /, and use * only at its end"));
+            }
+        }
+        Ok(())
+    }
+
     fn matches(&self, user: &User, ask: &Ask<'_>) -> bool {
         let in_group = self.user_groups.is_empty() || user.groups.iter().any(|group| self.user_groups.contains(group));
         if !has(&self.users, &user.name) || !in_group {
@@ -262,6 +321,39 @@ rules:
         ] {
             let error = Policy::parse(text).unwrap_err();
             assert!(error.contains(why), "{error}");
+        }
+    }
+
+    fn before_catch_all(rule: &str) -> Result<Policy, String> {
+        Policy::parse(&format!("kind: Policy\napiVersion: audit.k8s.io/v1\nrules: [{rule}, {{level: Metadata}}]"))
+    }
+
+    #[test]
+    fn selectors_without_effect_are_rejected() {
+        for selector in [
+            "resources: [{resourceNames: [a]}]",
+            "resources: [{group: apps/v1}]",
+            "nonResourceURLs: [metrics]",
+            "nonResourceURLs: [/a/*/b]",
+        ] {
+            let error = before_catch_all(&format!("{{level: None, {selector}}}")).unwrap_err();
+            assert!(error.starts_with("rules[0] "), "{error}");
+        }
+    }
+
+    #[test]
+    fn unrecorded_sessions_and_secret_reads_are_noticed() {
+        let all = "pods/exec pods/attach pods/portforward secrets";
+        for (rule, omitted) in [
+            ("{level: None, verbs: [get]}", all),
+            ("{level: None, verbs: [watch]}", "secrets"),
+            ("{level: None, namespaces: [shop]}", all),
+            ("{level: None, userGroups: ['system:masters']}", all),
+            ("{level: Metadata, omitStages: [RequestReceived, ResponseStarted, ResponseComplete]}", all),
+            ("{level: None, userGroups: ['system:nodes']}", ""),
+            ("{level: None, resources: [{resources: [pods]}]}", ""),
+        ] {
+            assert_eq!(before_catch_all(rule).unwrap().omissions().join(" "), omitted, "{rule}");
         }
     }
 }

@@ -24,8 +24,7 @@ struct File {
     kind: String,
     #[serde(default)]
     jwt: Vec<Jwt>,
-    #[serde(default)]
-    anonymous: Anonymous,
+    anonymous: Option<Anonymous>,
 }
 
 #[derive(Default, Deserialize)]
@@ -149,7 +148,7 @@ pub fn parse(text: &str) -> Result<Vec<Issuer>, String> {
             VERSIONS[0]
         ));
     }
-    check_anonymous(file.anonymous)?;
+    check_anonymous(file.anonymous.unwrap_or_default())?;
     let mut known = BTreeSet::new();
     let mut issuers = Vec::new();
     for (at, jwt) in file.jwt.into_iter().enumerate() {
@@ -162,7 +161,17 @@ pub fn parse(text: &str) -> Result<Vec<Issuer>, String> {
     Ok(issuers)
 }
 
-/// Accepts only what the server does anyway: it serves the health checks without authentication.
+/// The paths to which the file limits anonymous requests, if it does.
+///
+/// # Errors
+/// As [`parse`].
+pub fn anonymous_paths(text: &str) -> Result<Option<Vec<String>>, String> {
+    let file: File = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
+    let conditions = file.anonymous.map(|anonymous| anonymous.conditions.unwrap_or_default());
+    Ok(conditions.map(|all| all.into_iter().map(|condition| condition.path).collect()))
+}
+
+/// Only the health checks can be served without authentication.
 fn check_anonymous(anonymous: Anonymous) -> Result<(), String> {
     let conditions = anonymous.conditions.unwrap_or_default();
     let is_health = |path: &str| matches!(path.split('/').nth(1), Some("livez" | "readyz" | "healthz"));
@@ -175,7 +184,25 @@ fn check_anonymous(anonymous: Anonymous) -> Result<(), String> {
     }
 }
 
+/// `email_verified` is checked for `claim: email`, but not for an expression. As in Kubernetes, the file must then do it.
+fn check_email(jwt: &Jwt) -> Result<(), String> {
+    let uses = |expression: &str, claim: &str| {
+        expression
+            .split(|character: char| !character.is_alphanumeric() && !"._?".contains(character))
+            .any(|term| term.replace('?', "").split('.').take(2).eq(["claims", claim]))
+    };
+    let username = &jwt.claim_mappings.username.expression;
+    let rules = jwt.claim_validation_rules.iter().map(|rule| &rule.expression);
+    let extras = jwt.claim_mappings.extra.iter().map(|extra| &extra.value_expression);
+
+    if uses(username, "email") && !rules.chain(extras).chain([username]).any(|text| text.contains("email_verified")) {
+        return Err("claimMappings.username uses claims.email: add a rule that checks claims.email_verified".to_owned());
+    }
+    Ok(())
+}
+
 fn issuer(jwt: Jwt) -> Result<Issuer, String> {
+    check_email(&jwt)?;
     let Source {
         url,
         discovery_url,
@@ -226,6 +253,7 @@ fn issuer(jwt: Jwt) -> Result<Issuer, String> {
         let ClaimRule { claim, required_value: value, expression, message } = rule;
         match (claim.is_empty(), expression.is_empty()) {
             (false, true) => Ok(Rule::Has { claim, value }),
+            (true, false) if !value.is_empty() => Err(format!("{place} can have a requiredValue only with a claim")),
             (true, false) => {
                 let program = compile(&place, &expression, &claims(), &[Type::Bool])?;
                 Ok(Rule::Holds { message: failure_message(message, &expression), expression: Box::new(program) })

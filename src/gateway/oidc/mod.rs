@@ -54,11 +54,13 @@ pub enum AuthenticationError {
 /// The trusted OIDC issuers.
 pub struct Issuers {
     issuers: Vec<(Issuer, Arc<Keys>)>,
+    /// The health checks that need no credentials. `None` stands for all.
+    anonymous_paths: Option<Vec<String>>,
     last_warning: Mutex<Option<Instant>>,
 }
 
 impl Issuers {
-    /// Loads the configuration file. Returns `None` if it does not exist or lists no issuer.
+    /// Loads the configuration file. Returns `None` if it does not exist or configures nothing.
     ///
     /// # Errors
     /// The file exists but is unreadable or invalid. The server must not ignore this error and run without the
@@ -67,11 +69,19 @@ impl Issuers {
         let file = path.display().to_string();
         let text = match phalanx_yaml::file(path) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => return Ok(None),
             Err(source) => return Err(AuthenticationError::Read { file, source }),
         };
-        let issuers = config::parse(&text).map_err(|why| AuthenticationError::Configuration { file, why })?;
-        Ok((!issuers.is_empty()).then(|| Issuers::new(issuers, keys::PACE)))
+        let invalid = |why| AuthenticationError::Configuration { file: file.clone(), why };
+        let issuers = config::parse(&text).map_err(invalid)?;
+        let anonymous_paths = config::anonymous_paths(&text).map_err(invalid)?;
+        let has_effect = !issuers.is_empty() || anonymous_paths.is_some();
+        Ok(has_effect.then(|| Issuers { anonymous_paths, ..Issuers::new(issuers, keys::PACE) }))
+    }
+
+    /// Whether a health check is served without credentials.
+    pub(crate) fn admits_anonymous(&self, path: &str) -> bool {
+        self.anonymous_paths.as_ref().is_none_or(|paths| paths.iter().any(|open| open == path))
     }
 
     fn new(issuers: Vec<Issuer>, pace: Duration) -> Issuers {
@@ -79,7 +89,11 @@ impl Issuers {
             let keys = Keys::new(&issuer.url, &issuer.discovery, &issuer.authorities, pace);
             (issuer, Arc::new(keys))
         };
-        Issuers { issuers: issuers.into_iter().map(with_keys).collect(), last_warning: Mutex::default() }
+        Issuers {
+            issuers: issuers.into_iter().map(with_keys).collect(),
+            anonymous_paths: None,
+            last_warning: Mutex::default(),
+        }
     }
 
     /// Refreshes the issuers' keys for as long as the gateway runs, so that requests seldom wait for them.
@@ -88,7 +102,7 @@ impl Issuers {
         let all = join_all(self.issuers.iter().map(|(_, keys)| keys.follow()));
         tokio::select! {
             () = stopping.cancelled() => {}
-            _ = all => {}
+            _ = all, if !self.issuers.is_empty() => {}
         }
     }
 

@@ -356,6 +356,14 @@ fn invalid_config_is_rejected_with_its_location() {
         (json!({"claimMappings": {"username": {}}}), "jwt[0].claimMappings.username"),
         (json!({"claimMappings": {"username": {"expression": "1"}}}), "jwt[0].claimMappings.username"),
         (json!({"claimMappings": {"groups": {"claim": "a", "expression": "claims.a"}}}), "jwt[0].claimMappings.groups"),
+        (
+            json!({"claimValidationRules": [{"expression": "true", "requiredValue": "a"}]}),
+            "jwt[0].claimValidationRules[0] can",
+        ),
+        (
+            json!({"claimMappings": {"username": {"expression": "'a:' + claims.email"}}}),
+            "jwt[0].claimMappings.username uses",
+        ),
         (json!({"claimValidationRules": [{}]}), "jwt[0].claimValidationRules[0]"),
         (json!({"userValidationRules": [{"expression": "user."}]}), "jwt[0].userValidationRules[0]"),
     ] {
