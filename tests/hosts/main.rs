@@ -21,6 +21,7 @@ mod outages;
 mod plugins;
 mod postgres;
 mod process_runtime;
+mod protections;
 mod resize;
 mod restore;
 mod secrets;

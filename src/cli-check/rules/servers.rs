@@ -13,6 +13,9 @@ const OVERDUE_S_MIN: i64 = 300;
 const BACKUP_AGE_S_MAX: i64 = 7 * DAY_S;
 /// Certificates are renewed long before this, so reaching it means that renewal fails.
 const EXPIRY_S: i64 = 30 * DAY_S;
+/// Records sessions in containers and reads of Secrets.
+const AUDIT_RULE: &str =
+    "{level: Metadata, resources: [{resources: [secrets, pods/exec, pods/attach, pods/portforward]}]}";
 
 /// The file that a report is about, for a shell.
 fn file(report: &Value) -> String {
@@ -93,7 +96,24 @@ pub fn encryption_in_transit(facts: &Facts, found: &mut Found) {
 pub fn audit_log(facts: &Facts, found: &mut Found) {
     for (server, report) in found.reports(facts, SERVERS, "audit") {
         let message = match report["records"].as_bool() {
-            Some(true) => continue,
+            Some(true) => match report["omits"].as_array() {
+                Some(omitted) if omitted.is_empty() => continue,
+                Some(omitted) => {
+                    let omitted: Vec<&str> = omitted.iter().filter_map(Value::as_str).collect();
+                    let message = format!("the audit policy of {server} omits requests for {}", omitted.join(", "));
+                    let fix = format!(
+                        "on {server}, make `{AUDIT_RULE}` the first rule of {}, omit no stage but RequestReceived, \
+                         and restart the server",
+                        file(report)
+                    );
+                    found.add(Medium, server, message, fix);
+                    continue;
+                }
+                None => {
+                    found.cannot_read(format!("{server} runs an older version, which does not report what it audits"));
+                    continue;
+                }
+            },
             Some(false) => format!("the audit policy of {server} records nothing"),
             None => format!("{server} was started without an audit policy"),
         };

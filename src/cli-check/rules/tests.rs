@@ -13,7 +13,7 @@ fn server(name: &str) -> Value {
         "certificate": {"endsS": ends_s},
         "authority": {"endsS": ends_s, "replacing": false},
         "imagePolicy": {"file": "/d/images/policy.yaml", "restricts": true},
-        "audit": {"file": "/d/audit-policy.yaml", "records": true},
+        "audit": {"file": "/d/audit-policy.yaml", "records": true, "omits": []},
         "encryption": {"file": "/d/encryption.yaml", "secrets": true, "hasKey": true, "behind": 0},
         "backups": {"file": "/d/backup.yaml", "everyS": DAY_S, "encrypted": true, "madeS": NOW_S - 60},
         "joinTokens": {"valid": [{"id": "new", "role": "server", "endsS": NOW_S + DAY_S}]},
@@ -42,6 +42,9 @@ fn secure() -> Facts {
         namespaces: Ok(vec![shop, json!({"metadata": {"name": "kube-system"}})]),
         runtime_classes: Ok(vec![json!({"metadata": {"name": "oci"}, "handler": "oci"})]),
         network_policies: Ok(vec![policy(json!({"podSelector": {}}))]),
+        ingresses: Ok(Vec::new()),
+        ingress_classes: Ok(vec![json!({"metadata": {"name": "own"}, "spec": {"controller": "phalanx.dev/ingress"}})]),
+        services: Ok(Vec::new()),
         cluster_roles: Ok(vec![
             role("all", json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})),
             role("reader", json!({"apiGroups": [""], "resources": ["*"], "verbs": ["list"]})),
@@ -78,7 +81,7 @@ fn reported(part: &str, field: &str, value: Value) -> Vec<String> {
 fn a_secure_cluster_passes_and_nothing_unread_does() {
     assert_eq!(after(|_| {}), NOTHING);
     let unread = after(|facts| {
-        for listed in [&mut facts.members, &mut facts.namespaces, &mut facts.role_bindings] {
+        for listed in [&mut facts.members, &mut facts.namespaces, &mut facts.role_bindings, &mut facts.ingresses] {
             *listed = Err("forbidden".to_owned());
         }
     });
@@ -94,6 +97,8 @@ fn server_settings_are_judged_and_shared_ones_reported_once() {
     assert_eq!(reported("encryption", "secrets", json!(false)), ["High encryption-at-rest:secrets"]);
     assert_eq!(reported("encryption", "behind", json!(3)), ["Medium encryption-at-rest:rewrite"]);
     assert_eq!(reported("audit", "records", Value::Null), ["Medium audit-log:n1", "Medium audit-log:n2"]);
+    assert_eq!(reported("audit", "omits", json!(["pods/exec"])), ["Medium audit-log:n1", "Medium audit-log:n2"]);
+    assert_eq!(reported("audit", "omits", Value::Null), ["? audit-log"]);
     assert_eq!(reported("imagePolicy", "restricts", json!(false)).len(), 2);
     assert_eq!(reported("authority", "replacing", json!(true)), ["High certificates:authority"]);
     assert_eq!(reported("certificate", "endsS", json!(NOW_S + DAY_S))[0], "High certificates:node/n1");
@@ -176,6 +181,17 @@ fn bindings_are_judged_by_their_rules_and_subjects_and_built_in_ones_are_quiet()
         assert_eq!(after(|facts| facts.role_bindings = Ok(vec![binding])).concat(), expected, "{role} {subject}");
     }
     assert_eq!(quoted("a'; $(reboot)"), r"'a'\''; $(reboot)'");
+}
+
+#[test]
+fn only_own_ingresses_are_judged_by_their_protections_and_keys() {
+    let of_class = |class: &str| {
+        let metadata = json!({"name": "web", "namespace": "shop", "annotations": {"konghq.com/plugins": "login"}});
+        let spec = json!({"ingressClassName": class, "tls": [{"secretName": "web"}]});
+        after(|facts| facts.ingresses = Ok(vec![json!({"metadata": metadata, "spec": spec})]))
+    };
+    assert_eq!(of_class("own"), ["Medium ingresses:shop/web", "Low ingresses:ingressclass/own"]);
+    assert_eq!(of_class("kong"), NOTHING);
 }
 
 #[test]

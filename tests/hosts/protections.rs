@@ -1,0 +1,171 @@
+//! The protections of Ingresses, their TLS keys, the audit log and the health checks, as users meet them.
+use serde_json::{Value, json};
+
+use crate::world::{World, kubectl};
+use crate::{SERVICE, ready, web};
+
+const NGINX: &str = "--annotation nginx.ingress.kubernetes.io";
+const APPROVED: &str = "node-restriction.kubernetes.io/phalanx-ingress=true";
+
+fn status(world: &World, request: &str) -> String {
+    let output = world.machines[0].sh(&format!("curl -s -m 3 --path-as-is -o /dev/null -w '%{{http_code}}' {request}"));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Returns all output of a command, whatever its exit code.
+fn output(world: &World, arguments: &[&str]) -> String {
+    let output = world.run(0, arguments);
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+fn start_web(world: &mut World) {
+    world.found(1);
+    world.load_busybox();
+    world.apply(&format!("{SERVICE}---\n{}", web(1, "v1")));
+    world.wait_for("a ready pod", |world| ready(world).len() == 1);
+}
+
+#[test]
+fn an_ingress_with_an_unsupported_protection_is_closed_and_every_tool_says_why() {
+    let Some(mut world) = World::with(&["kubectl"], 1) else { return };
+    start_web(&mut world);
+    let Some(kubectl) = kubectl(&world) else { return };
+    let warns = |line: &str| {
+        let (is_done, said) = kubectl(line);
+        assert!(is_done, "{said}");
+        said.contains("Warning: ") && said.contains("get 503")
+    };
+    let create = |name: &str, route: &str, flags: &str| {
+        warns(&format!("create ingress {name} --rule '{route}*=web:80' {flags}"))
+    };
+    let get = |host: &str, path: &str| {
+        status(&world, &format!("-H 'Host: {host}' http://{}{path}", world.machines[0].address))
+    };
+
+    let closed = [
+        ("basic", format!("{NGINX}/auth-type=basic {NGINX}/auth-secret=users")),
+        ("sso", format!("{NGINX}/auth-url=http://login.test/verify")),
+        ("deny", format!("{NGINX}/denylist-source-range=10.0.0.0/8")),
+        ("traefik", "--annotation traefik.ingress.kubernetes.io/router.middlewares=login@file".to_owned()),
+    ];
+    for (name, flags) in &closed {
+        assert!(create(name, &format!("{name}/"), flags), "{name}");
+    }
+    world.apply(
+        "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: other}, spec: {controller: a.test/b}}",
+    );
+    assert!(!create("other", "other/", &format!("--class other {NGINX}/auth-type=basic")));
+    assert!(!create("twin", "basic/", ""));
+    assert!(!create("admin", "shop/admin", &format!("{NGINX}/allowlist-source-range=198.51.100.0/24")));
+    assert!(!create("shop", "shop/", &format!("{NGINX}/proxy-buffering=on")));
+    world.wait_for("the open route", |_| get("shop", "/") == "200");
+
+    assert_eq!(["/admin/x", "//admin/x", "/%61dmin/x"].map(|path| get("shop", path)), ["403"; 3]);
+    let report = output(&world, &["check", "-o", "json"]);
+    assert_eq!(report.matches("ingresses:default/").count(), closed.len(), "{report}");
+    for (name, _) in closed {
+        assert_eq!(get(name, "/"), "503", "{name}");
+        let why = output(&world, &["why", &format!("ingress/{name}")]);
+        assert!(why.contains("It is closed") && !why.contains("remove"), "{why}");
+    }
+    assert!(output(&world, &["why", "ingress/twin"]).contains("closed Ingress basic"));
+
+    // This user cannot read classes, so the explanation comes from an event.
+    world.phalanx(0, &["create", "rolebinding", "eve", "--clusterrole=view", "--user=eve"]);
+    world.wait_for("the event", |world| output(world, &["why", "ingress/sso", "--as=eve"]).contains("It is closed"));
+
+    assert!(warns("annotate ingress shop konghq.com/plugins=login"));
+    world.wait_for("the route to close", |_| get("shop", "/") == "503");
+    let file = world.dir().join("changed.yaml");
+    let (_, manifest) =
+        kubectl(&format!("create ingress new --rule '/*=web:80' {NGINX}/limit-rps=1 --dry-run=client -o yaml"));
+    std::fs::write(&file, manifest).expect("written");
+    assert!(output(&world, &["apply", "-f", file.to_str().expect("UTF-8")]).contains("get 503"));
+}
+
+#[test]
+fn an_administrator_decides_which_nodes_get_tls_keys() {
+    let Some(mut world) = World::of(2) else { return };
+    world.start(0, "server", None);
+    let token = world.phalanx(0, &["token", "create"]);
+    let denied = json!({"name": world.machines[1].name, "labels": {"phalanx.dev/ingress": "false"}});
+    world.apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": denied}).to_string());
+    world.start(1, "agent", Some(token.trim()));
+    world.wait_for_nodes();
+
+    let made = rcgen::generate_simple_self_signed(vec!["shop.example".to_owned()]).expect("a certificate");
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "shop"}, "type": "kubernetes.io/tls",
+        "stringData": {"tls.crt": made.cert.pem(), "tls.key": made.signing_key.serialize_pem()}});
+    world.apply(&secret.to_string());
+    world.phalanx(0, &["create", "ingress", "shop", "--rule=shop.example/*=web:80,tls=shop"]);
+
+    let has_key = |machine: usize| status(&world, &format!("-k https://{}/", world.machines[machine].address)) == "404";
+    let wait_until_only = |machine: usize| {
+        let addresses = json!([{"ip": world.machines[machine].address}]);
+        world.wait_for("one node with the key", |world| {
+            let ingress = &world.list("ingresses.networking.k8s.io")[0];
+            ingress["status"]["loadBalancer"]["ingress"] == addresses && has_key(machine) && !has_key(1 - machine)
+        });
+    };
+    assert_eq!(world.list("nodes")[1]["metadata"]["labels"]["phalanx.dev/ingress"], "false");
+    wait_until_only(0);
+    assert!(output(&world, &["check", "-o", "json"]).contains("ingresses:ingressclass/phalanx"));
+
+    world.phalanx(0, &["label", "node", &world.machines[1].name, "--overwrite", "phalanx.dev/ingress=true", APPROVED]);
+    world.phalanx(0, &["label", "ingressclass", "phalanx", APPROVED]);
+    // A new Secret name makes the nodes fetch their keys at once.
+    world.phalanx(0, &["create", "ingress", "web", "--rule=web.example/*=web:80,tls=web"]);
+    wait_until_only(1);
+    assert!(!output(&world, &["check", "-o", "json"]).contains("ingresses:ingressclass/phalanx"));
+}
+
+/// Returns the audit policy on a page of the manual.
+fn audit_policy(page: &str) -> String {
+    let page = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).expect("a page");
+    let start = page.find("apiVersion: audit.k8s.io/v1").expect("a policy");
+    page[start..].split("```").next().expect("its end").to_owned()
+}
+
+#[test]
+fn the_manuals_audit_policies_record_sessions_and_secret_reads() {
+    for page in ["production.md", "access.md"] {
+        let Some(mut world) = World::of(1) else { return };
+        let dir = world.node_dir(0);
+        std::fs::create_dir_all(&dir).expect("a directory");
+        std::fs::write(dir.join("audit-policy.yaml"), audit_policy(page)).expect("written");
+        start_web(&mut world);
+
+        world.phalanx(0, &["exec", "deployment/web", "--", "true"]);
+        world.phalanx(0, &["get", "secrets"]);
+        world.wait_for("both events", |_| {
+            let log = std::fs::read_to_string(dir.join("audit.log")).expect("a log");
+            log.contains(r#""subresource":"exec""#) && log.contains(r#""resource":"secrets""#)
+        });
+
+        let report: Value = serde_json::from_slice(&world.run(0, &["check", "-o", "json"]).stdout).expect("a report");
+        let mut checks = report["checks"].as_array().expect("checks").iter();
+        assert!(checks.any(|check| check["check"] == "audit-log" && check["status"] == "passed"), "{page}: {report}");
+    }
+}
+
+#[test]
+fn health_checks_need_credentials_where_anonymous_requests_are_disabled() {
+    for (anonymous, statuses) in
+        [("{enabled: false}", ["401", "401"]), ("{enabled: true, conditions: [{path: /livez}]}", ["200", "401"])]
+    {
+        let Some(mut world) = World::of(1) else { return };
+        let dir = world.node_dir(0);
+        let kind = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration";
+        std::fs::create_dir_all(&dir).expect("a directory");
+        std::fs::write(dir.join("authentication.yaml"), format!("{kind}\nanonymous: {anonymous}")).expect("written");
+        let address = world.machines[0].address.clone();
+        world.start_alone(0, "server", None, &["--listen", &address, "--api", &format!("{address}:6443")]);
+        world.wait_for_nodes();
+
+        assert_eq!(
+            ["livez", "readyz"].map(|path| status(&world, &format!("-k https://{address}:6443/{path}"))),
+            statuses
+        );
+        assert_eq!(world.phalanx(0, &["get", "--raw", "/readyz"]).trim(), "ok");
+    }
+}
