@@ -2,6 +2,7 @@
 //! host's network is never touched.
 #![cfg(target_os = "linux")]
 mod firewalls;
+mod guards;
 
 use std::fs::File;
 use std::io::{self, Read, Write};

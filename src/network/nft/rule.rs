@@ -1,7 +1,7 @@
 //! Builds rules from matches and actions. Each method appends the kernel expressions for one `nft` statement.
 use std::net::{IpAddr, SocketAddr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 
 use super::set::{Value, Verdict, read_verdict, write_value, write_verdict};
 use super::wire::{Attributes, Writer};
@@ -169,6 +169,31 @@ impl Rule {
         self.load(Field::Source, KEY);
         self.bitwise(&[0, 0, 0, u8::MAX], &[0; 4]);
         self.cmp(EQUAL, &[0, 0, 0, byte]);
+        self
+    }
+
+    /// The route to the source address does not use the input interface (`fib saddr . iif oif missing`).
+    #[must_use]
+    pub(crate) fn lacks_reverse_path(mut self) -> Self {
+        const OUTPUT_INTERFACE: u32 = 1;
+        const SOURCE_AND_INPUT_INTERFACE: u32 = 1 | 1 << 3;
+        self.add("fib", |w| {
+            w.u32(1, KEY);
+            w.u32(2, OUTPUT_INTERFACE);
+            w.u32(3, SOURCE_AND_INPUT_INTERFACE);
+        });
+        self.cmp(EQUAL, &[0; 4]);
+        self
+    }
+
+    /// The network identifier of a VXLAN packet equals the first 24 bits of an address in this range.
+    #[must_use]
+    pub(crate) fn vxlan_id_within(mut self, range: Ipv4Net) -> Self {
+        const TRANSPORT: u32 = 2;
+        const ID_OFFSET: u32 = 12;
+        self.payload(KEY, TRANSPORT, ID_OFFSET, 4);
+        self.bitwise(&range.netmask().octets(), &[0; 4]);
+        self.cmp(EQUAL, &range.network().octets());
         self
     }
 

@@ -38,7 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay after `accept` fails, for example with too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The pseudo pod UID of the egress namespace.
-const UID: &str = "way-out";
+pub(super) const UID: &str = "way-out";
 /// IP protocol numbers.
 const TCP: u8 = 6;
 const UDP: u8 = 17;

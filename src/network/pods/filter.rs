@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use nix::errno::Errno;
 
 use super::inventory::{Living, PortEntry};
-use super::{Attachment, HostPort, NetworkError, Node, firewall};
+use super::{Attachment, HostPort, NetworkError, Node, firewall, spoofing};
 use crate::Protocol;
 use crate::drift::Found;
 use crate::nft::{
@@ -65,7 +65,7 @@ impl Pods {
     }
 
     /// Builds the whole table, with the elements of the running pods.
-    fn rules(&self, living: &Living) -> Batch {
+    fn rules(&self, node: &Node, living: &Living) -> Batch {
         let table = self.table();
         let loopback = match self.ip {
             Ip::V4 => IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 8),
@@ -95,7 +95,8 @@ impl Pods {
             batch.add_rule(&table, "sources", &rule);
         }
         for (chain, hook) in [("destinations", Hook::Prerouting), ("own-destinations", Hook::Output)] {
-            batch.add_chain(&table, chain, Some(Base { kind: Kind::Nat, hook, priority: -100 }));
+            // After Services (-100), or a host port would take the same port of a load balancer address.
+            batch.add_chain(&table, chain, Some(Base { kind: Kind::Nat, hook, priority: -99 }));
             let port = [Field::Destination, Field::Protocol, Field::DestinationPort];
             for (fields, map) in [(&port[..], PORTS_OF_ONE), (&port[1..], PORTS_OF_ALL)] {
                 batch.add_rule(&table, chain, &to_machine.clone().dnat_from(fields, map));
@@ -109,6 +110,7 @@ impl Pods {
             .is_not(Field::InputInterface, Value::Interface("lo".into()))
             .lacks(Field::ConnectionStatus, status::DNAT);
         batch.add_rule(&table, "guard", &intruder.verdict(&Verdict::Drop));
+        spoofing::forbid(&mut batch, &table, self.ip, node);
 
         for set in SETS {
             batch.add_elements(&table, set, living.elements(self.ip, set));
@@ -165,7 +167,7 @@ pub(super) fn prepare(node: &Node) -> Result<(), NetworkError> {
                 living.keep(address, (pods.ip, set, element));
             }
         }
-        socket.commit(pods.rules(&living))?;
+        socket.commit(pods.rules(node, &living))?;
     }
     drop(living);
     firewall::open(node).map(drop)
@@ -175,7 +177,7 @@ pub(super) fn prepare(node: &Node) -> Result<(), NetworkError> {
 pub(super) fn make(node: &Node) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let living = node.living.lock();
-    Ok(kinds(node).try_for_each(|pods| socket.commit(pods.rules(&living)))?)
+    Ok(kinds(node).try_for_each(|pods| socket.commit(pods.rules(node, &living)))?)
 }
 
 /// Recreates the tables that another program deleted or changed. Returns whether there were any.
@@ -189,7 +191,7 @@ pub(super) fn repair(node: &Node, found: &Found) -> Result<bool, NetworkError> {
     let mut socket = Socket::open()?;
     let seen = found.now(&mut socket)?;
     for pods in kinds(node).filter(|pods| !seen.is_whole(&pods.table())) {
-        socket.commit(pods.rules(&living))?;
+        socket.commit(pods.rules(node, &living))?;
         repaired = true;
         // Connections made meanwhile were not masqueraded, so they cannot get replies. Deleting their entries fixes the
         // next packet.
@@ -233,7 +235,7 @@ pub(super) fn open_ports(node: &Node, pod: &Attachment) -> Result<(), NetworkErr
         let opened = match socket.commit(batch.clone()) {
             // Another program has just deleted the tables.
             Err(error) if error.is_missing() => {
-                kinds(node).try_for_each(|pods| socket.commit(pods.rules(&living)))?;
+                kinds(node).try_for_each(|pods| socket.commit(pods.rules(node, &living)))?;
                 socket.commit(batch)
             }
             opened => opened,

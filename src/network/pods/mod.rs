@@ -33,6 +33,8 @@ pub(crate) mod probe;
 #[cfg(feature = "networking")]
 mod rate;
 mod repair;
+mod settings;
+mod spoofing;
 mod wireguard;
 
 use std::collections::BTreeMap;
@@ -611,6 +613,8 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     *node.living.lock() = Living::found(&node, &routes, &links);
     // Start with what the kernel may not support. If that fails, nothing would ever remove the routes.
     filter::prepare(&node)?;
+    // The setting exists only once the rules have loaded conntrack.
+    settings::raise_conntrack_limit();
     repair::stand(&node, &net, &routes).await?;
     let tunnel = names::tunnel(node.range);
     let tunnelled = links.iter().any(|link| link.name == tunnel);
@@ -692,6 +696,7 @@ async fn connect(
     for address in node.addresses_of(pod.address) {
         taken(address).await?;
     }
+    settings::restrict_ipv6(node, &link.name);
     repair::open_link(host, link.index, uid).await.doing(doing)?;
     let lo = inside.link("lo").await.doing(doing)?.unwrap_or_default();
     let eth0 = inside.link(names::POD_INTERFACE).await.doing(doing)?.unwrap_or_default();

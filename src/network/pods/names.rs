@@ -40,7 +40,8 @@ pub(super) fn is_host_end(node: u32, name: &str) -> bool {
     name.starts_with(&host_ends(node))
 }
 
-fn host_ends(node: u32) -> String {
+/// The prefix of the host ends of a node's pods.
+pub(super) fn host_ends(node: u32) -> String {
     format!("{INTERFACE_PREFIX}{node:x}-")
 }
 

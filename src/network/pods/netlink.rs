@@ -104,8 +104,12 @@ impl Netlink {
     /// never both here, so a crash of the caller leaks nothing: the pair is deleted with either namespace.
     pub async fn add_pair(&self, name: &str, other: &File, mtu: u32) -> io::Result<()> {
         let peer = LinkUnspec::new_with_name(names::POD_INTERFACE).mtu(mtu).setns_by_fd(other.as_raw_fd()).build();
+        // udev replaces a MAC that the kernel chose, which cuts off a pod that has already learned it.
+        let mut mac: [u8; 6] = rand::random();
+        mac[0] = 0x02; // Unicast and locally administered.
         let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(name)
+            .address(mac.to_vec())
             .mtu(mtu)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
         self.change(Request::NewLink(pair.build()), CREATE)

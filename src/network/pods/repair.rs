@@ -13,7 +13,9 @@ use super::inventory::Known;
 use super::links::{Link, Route, Sources, is};
 use super::netlink::Netlink;
 use super::nodes::{self, NodeRoutes};
-use super::{Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names, wireguard};
+use super::{
+    Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names, settings, wireguard,
+};
 use crate::drift::Found;
 
 /// The directory of the interface settings that [`open_link`] sets.
@@ -57,6 +59,7 @@ pub(super) async fn adopt(node: &Node, pods: Vec<Adopted>) -> Result<(), Network
     let uids: Vec<String> = attached.iter().map(|pod| pod.uid.clone()).collect();
     let mut is_news = false;
     for pod in attached {
+        settings::restrict_ipv6(node, &names::host_end(node.config.number, &pod.uid));
         let entries = filter::entries(node, pod.address, &pod.host_ports);
         let known = Known { addresses: node.addresses_of(pod.address).collect(), entries, is_attached: true };
         is_news |= node.living.lock().adopt(pod.uid, known);
@@ -80,6 +83,9 @@ pub(super) fn switch_on(node: &Node) -> Result<bool, NetworkError> {
     let mut changed = false;
     for setting in [FORWARDING].into_iter().chain(v6).chain(bridged) {
         if std::fs::read_to_string(setting).is_ok_and(|now| now.trim() != "1") {
+            if setting == FORWARDING_V6 {
+                settings::keep_router_advertisements();
+            }
             std::fs::write(setting, "1").doing(|| format!("enable forwarding for pods ({setting})"))?;
             changed = true;
         }
