@@ -16,6 +16,7 @@ mod policy_parameters;
 mod priority;
 mod runtime_class;
 mod service_account;
+mod service_addresses;
 mod time_zone;
 mod volume_growth;
 
@@ -121,6 +122,9 @@ impl Registry {
         if old.is_none() && kind.group == "resource.k8s.io" {
             Box::pin(admin_access::check_requests(self, request, new)).await?;
         }
+        if kind.is("", "Service") {
+            Box::pin(service_addresses::check(self, request, old, new)).await?;
+        }
         if policies::is_policy_or_binding(kind) {
             Box::pin(policy_parameters::check(self, request, old, new)).await?;
         }
@@ -153,6 +157,7 @@ impl Registry {
             ("scheduling.k8s.io", "PriorityClass") if old["globalDefault"] != new["globalDefault"] => {
                 Box::pin(priority::admit_class(self, request, new)).await
             }
+            ("", "Service") if old["status"] != new["status"] => service_addresses::check_status(request, old, new),
             ("batch", "CronJob") if changed("timeZone") => time_zone::admit(request, new),
             ("resource.k8s.io", "ResourceClaim") if old["status"]["allocation"].is_null() => {
                 Box::pin(admin_access::check_allocation(self, request, new)).await
