@@ -103,7 +103,7 @@ impl EventType {
 /// An event about a pod or the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRecord {
-    /// `Pod` or `Node`.
+    /// `Pod`, `Node` or `Service`.
     pub kind: &'static str,
     pub namespace: String,
     pub name: String,

@@ -17,7 +17,7 @@ pub(crate) const ON_NODES: &str = "phalanx.dev/nodes";
 /// The annotation that lists spellings of a Service's name that are not valid object names.
 const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 /// The ports that nodes keep for themselves.
-const RESERVED: [u16; 7] = [22, 4789, 6443, 7443, 7444, 7445, 10_256];
+const RESERVED: [u16; 8] = [22, 4789, 6443, 7443, 7444, 7445, 10_250, 10_256];
 /// The most ports of one service. More are an error, because each is an entry in two objects.
 const PORTS_MAX: usize = 1024;
 

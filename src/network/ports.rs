@@ -5,7 +5,8 @@
 //! ```
 //! Pure; the rules are kube-proxy's. A Service that prefers close endpoints (`trafficDistribution`, or hints in a
 //! slice) gets them while one of them is ready. No two resulting ports share an address and port number, because a
-//! packet filter could not hold both; a cluster IP wins, then the older Service. Used by the agent's `services` actor.
+//! packet filter could not hold both; a cluster IP wins, then a load balancer address, then the older Service.
+//! Used by the agent's `services` actor.
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
@@ -28,8 +29,10 @@ const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 /// The `loadBalancerClass` of Services whose own port numbers are served on every node, like node ports.
 const ON_NODES_CLASS: &str = "phalanx.dev/nodes";
 /// The ports that such a Service never gets: SSH, VXLAN, the defaults of the API server and of the transport, probes of
-/// the pod network, WireGuard, and health checks.
-const NODES_OWN_PORTS: [u16; 7] = [22, 4789, 6443, 7443, 7444, 7445, 10_256];
+/// the pod network, WireGuard, the kubelet API, and health checks.
+const NODES_OWN_PORTS: [u16; 8] = [22, 4789, 6443, 7443, 7444, 7445, 10_250, 10_256];
+/// The annotation that applies if `loadBalancerSourceRanges` is empty.
+const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// A change for the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,6 +64,7 @@ type Rank = (jiff::Timestamp, String);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Basis {
     Allocated,
+    Balancer,
     External,
 }
 
@@ -92,6 +96,16 @@ impl ServicePorts {
 
     /// Recomputes these Services and returns the difference.
     pub fn update<'a>(&mut self, catalog: &Catalog, touched: impl IntoIterator<Item = &'a ServiceKey>) -> TableChange {
+        self.update_with(catalog, touched, |_, _, _| {})
+    }
+
+    /// Like [`Self::update`], and lets `restrict` change each port before it claims its addresses.
+    pub fn update_with<'a>(
+        &mut self,
+        catalog: &Catalog,
+        touched: impl IntoIterator<Item = &'a ServiceKey>,
+        mut restrict: impl FnMut(&ServiceKey, &Service, &mut ServicePort),
+    ) -> TableChange {
         let mut concerned = BTreeSet::new();
         let mut all = BTreeSet::<&ServiceKey>::new();
         for key in touched {
@@ -112,10 +126,11 @@ impl ServicePorts {
             let age = service.metadata.creation_timestamp.as_ref().map_or(jiff::Timestamp::MAX, |at| at.0);
             let mut names = Vec::new();
             let at = Place { node: &self.node, zone: self.zone.as_deref(), unreachable: &catalog.unreachable };
-            for port in ports_at(key, service, &slices, at) {
+            for mut port in ports_at(key, service, &slices, at) {
+                restrict(key, service, &mut port);
                 let name = port.name.clone();
                 let rank = (age, name.clone());
-                for (claim, basis) in claims(&port, service.spec.as_ref().is_some_and(is_on_nodes)) {
+                for (claim, basis) in claims(&port, Some(service)) {
                     let holders = self.claims.entry(claim).or_default();
                     concerned.extend(holders.iter().map(|(_, (_, name))| name.clone()));
                     holders.insert((basis, rank.clone()));
@@ -150,7 +165,7 @@ impl ServicePorts {
     fn withdraw(&mut self, name: &str, concerned: &mut BTreeSet<String>) {
         concerned.insert(name.to_owned());
         let Some((rank, port)) = self.wanted.remove(name) else { return };
-        for (claim, _) in claims(&port, false) {
+        for (claim, _) in claims(&port, None) {
             let Some(holders) = self.claims.get_mut(&claim) else { continue };
             holders.retain(|(_, holder)| *holder != rank);
             concerned.extend(holders.iter().map(|(_, (_, name))| name.clone()));
@@ -177,13 +192,26 @@ fn is_on_nodes(spec: &ServiceSpec) -> bool {
     spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.as_deref() == Some(ON_NODES_CLASS)
 }
 
-fn claims(port: &ServicePort, on_nodes: bool) -> impl Iterator<Item = (Claim, Basis)> + '_ {
+/// A port's claims. Their basis is right only if its Service is given.
+fn claims<'a>(port: &'a ServicePort, service: Option<&Service>) -> impl Iterator<Item = (Claim, Basis)> + use<'a> {
+    let on_nodes = service.and_then(|service| service.spec.as_ref()).is_some_and(is_on_nodes);
+    let balanced = service.map(balancer_ips).unwrap_or_default();
+    let external = move |ip: &IpAddr| (*ip, if balanced.contains(ip) { Basis::Balancer } else { Basis::External });
+
     let cluster = port.cluster_ips.iter().map(|ip| (*ip, Basis::Allocated));
-    let addresses = cluster.chain(port.external_ips.iter().map(|ip| (*ip, Basis::External)));
+    let addresses = cluster.chain(port.external_ips.iter().map(external));
     let addresses = addresses.map(|(ip, basis)| (Claim::Address(ip, port.protocol, port.port), basis));
     // A Service that publishes its own port number must not take it from one to which it was allocated.
     let basis = if on_nodes && port.node_port == Some(port.port) { Basis::External } else { Basis::Allocated };
     addresses.chain(port.node_port.map(|of| (Claim::Node(port.protocol, of), basis)))
+}
+
+/// The load balancer addresses in a Service's status.
+fn balancer_ips(service: &Service) -> Vec<IpAddr> {
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let ingress = balancer.iter().flat_map(|of| of.ingress.iter().flatten());
+    // With `ipMode: Proxy`, traffic must go through the load balancer, so the node must not intercept it.
+    parsed(ingress.filter(|of| of.ip_mode.as_deref() != Some("Proxy")).filter_map(|of| of.ip.as_ref()))
 }
 
 /// The node on which connections originate.
@@ -210,19 +238,21 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
         return Vec::new();
     }
     tidy(&mut cluster_ips);
-    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let ingress = balancer.iter().flat_map(|of| of.ingress.iter().flatten());
-    // With `ipMode: Proxy`, traffic must go through the load balancer, so the node must not intercept it.
-    let ingress = ingress.filter(|of| of.ip_mode.as_deref() != Some("Proxy")).filter_map(|of| of.ip.as_ref());
     let mut external_ips = parsed(spec.external_ips.iter().flatten());
     if kind == "LoadBalancer" {
-        external_ips.extend(parsed::<IpAddr>(ingress));
+        external_ips.extend(balancer_ips(service));
     }
     external_ips.retain(|ip| !cluster_ips.contains(ip));
     tidy(&mut external_ips);
     let exposed = kind != "ClusterIP";
     let mut source_ranges: Vec<IpNet> = parsed(spec.load_balancer_source_ranges.iter().flatten());
+    let annotated = service.metadata.annotations.as_ref().and_then(|all| all.get(SOURCE_RANGES));
+    if let Some(ranges) = annotated.filter(|_| source_ranges.is_empty()) {
+        source_ranges = ranges.split(',').filter_map(|range| range.trim().parse().ok()).collect();
+    }
     tidy(&mut source_ranges);
+    // An allocated node port that stands in for a reserved port would evade the source ranges.
+    let has_allocated = exposed && (source_ranges.is_empty() || !is_on_nodes(spec));
     let external_local =
         (exposed || !external_ips.is_empty()) && spec.external_traffic_policy.as_deref() == Some("Local");
     let mut slices = slices.to_vec();
@@ -234,7 +264,7 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
         let mut port = ServicePort {
             cluster_ips: cluster_ips.clone(),
             external_ips: external_ips.clone(),
-            node_port: on_nodes.or(port.node_port.filter(|_| exposed).and_then(number)),
+            node_port: on_nodes.or(port.node_port.filter(|_| has_allocated).and_then(number)),
             internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
             external_local,
             source_ranges: source_ranges.clone(),

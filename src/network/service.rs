@@ -38,3 +38,11 @@ pub struct ServicePort {
     /// `loadBalancerSourceRanges`. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
 }
+
+impl ServicePort {
+    /// Whether `source_ranges` also apply to the node port. They do if it has the Service's own port number, because
+    /// the nodes are then the load balancer.
+    pub(crate) fn restricts_node_port(&self) -> bool {
+        self.node_port == Some(self.port) && !self.source_ranges.is_empty()
+    }
+}

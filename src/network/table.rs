@@ -4,7 +4,7 @@
 //! actor makes one call at a time.
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -32,6 +32,12 @@ pub trait ServiceTable: Debug + Send + Sync + 'static {
     /// Connections from those ranges continue. Replaces the previous ranges, and stays in effect across
     /// [`ServiceTable::replace`].
     async fn sever(&self, _lost: BTreeSet<IpNet>) -> Result<(), ServiceTableError> {
+        Ok(())
+    }
+
+    /// Refuses connections to these load balancer addresses except at Service ports, so that the machine's own ports do
+    /// not answer there. Replaces the previous addresses, and stays in effect across [`ServiceTable::replace`].
+    async fn dedicate(&self, _addresses: BTreeSet<IpAddr>) -> Result<(), ServiceTableError> {
         Ok(())
     }
 

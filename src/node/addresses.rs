@@ -129,6 +129,11 @@ impl PodAddresses {
         })
     }
 
+    /// The pods that share the machine's network without having asked for `hostNetwork`.
+    pub(crate) fn sharing(&self) -> impl Iterator<Item = Assignment> {
+        self.assignments.all().into_iter().filter(move |known| known.ip.is_some_and(|ip| self.is_shared(ip)))
+    }
+
     /// Whether a pod has ended, so that CNI plugins may have reassigned its addresses.
     pub(crate) fn are_given_back(&self, uid: &str) -> bool {
         self.assignments.layout().is_over(uid)

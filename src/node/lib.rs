@@ -237,11 +237,12 @@ impl Agent {
             layout.root().to_owned(),
         );
         let addresses = Arc::new(PodAddresses::new(&config, assignments.clone()));
+        let recorder = Arc::new(Recorder::new(config.node.clone()));
         Ok(Arc::new(Self {
-            services: Arc::new(Services::new(config.clone(), addresses.clone(), &layout)?),
+            services: Arc::new(Services::new(config.clone(), addresses.clone(), recorder.clone(), &layout)?),
             addresses,
             board: Arc::default(),
-            recorder: Arc::new(Recorder::new(config.node.clone())),
+            recorder,
             node: Arc::new(node),
             leases: PodLeases::new(layout.root().to_owned(), volumes.clone()),
             counts: Counts::of(&config.figures),

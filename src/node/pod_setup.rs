@@ -407,6 +407,8 @@ impl Base {
         if let Some(namespace) = sandbox.network_namespace
             && (sandbox.created || known.is_none())
         {
+            let ports = host_ports(&self.pod);
+            self.agent.services.check_host_ports(&ports).await.map_err(|error| self.no_sandbox(&error))?;
             let old_addresses = self.addresses();
             match &self.isolated()?.plugins {
                 Some(plugins) => self.attach_by(plugins, &namespace, sandbox.created).await?,

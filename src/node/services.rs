@@ -2,7 +2,7 @@
 //! disk until it is reachable.
 //!
 //! ```text
-//!   feed ──▶ Catalog ─┬─▶ ServicePorts ──▶ ServiceTable (packet filter or userspace proxy) ──▶ "applied" back to the feed
+//!   feed ──▶ Catalog ─┬─▶ GuardedPorts ──▶ ServiceTable (packet filter or userspace proxy) ──▶ "applied" back to the feed
 //!                     ├─▶ Zone ──▶ DnsServer
 //!                     ├─▶ IngressProxy, which the actor `ingress` opens
 //!                     ├─▶ Health, for load balancers
@@ -14,29 +14,34 @@
 //!
 //! NetworkPolicies apply to a pod from its first process to its last. The node therefore uses its own list of local
 //! pods: the control plane learns a pod's address only after it has started, and drops it before it has ended.
+mod balancers;
 #[cfg(feature = "networking")]
 mod dns;
+mod guard;
+mod reserved;
+mod unenforced;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus, Service};
 use parking_lot::{Mutex, RwLock};
 use phalanx_actors::{Actor, Ctx, Exit};
-use phalanx_api::service::{ANNOUNCED, BALANCED, BALANCED_BY};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use self::guard::GuardedPorts;
 use super::addresses::PodAddresses;
 use super::disk::{Layout, UNWRITTEN_RETRY};
+use super::report::Recorder;
 use super::{Agent, AgentConfig, AgentError, ControlPlane, Feed, FeedEvent, Retry};
 use phalanx_network::catalog::{Catalog, ServiceKey, Touched};
 use phalanx_network::dns::settings::is_replaced;
@@ -46,9 +51,9 @@ use phalanx_network::nft::NftError;
 use phalanx_network::objects::{Object, ObjectKey};
 use phalanx_network::paths::Report;
 use phalanx_network::policies::{Objects, is_at};
-use phalanx_network::ports::{ServicePorts, TableChange};
+use phalanx_network::ports::TableChange;
 use phalanx_network::proxy::Proxy;
-use phalanx_network::{ListenerLink, ServiceTable, service_links};
+use phalanx_network::{ListenerLink, Protocol, ServiceTable, service_links};
 use phalanx_sys::errors::in_one_line;
 
 /// The maximum time that a stopping pod waits for all nodes to stop routing to it. It counts against the pod's grace
@@ -73,24 +78,19 @@ const TABLE_RETRY_MS: u64 = 1_000;
 
 /// The load balancer address of a Service, if this node announces it.
 fn held_here(service: &Service, node: &str) -> Option<Ipv4Addr> {
-    let annotation = |name: &str| service.metadata.annotations.as_ref()?.get(name);
-    let is_balanced = service.spec.as_ref()?.type_.as_deref() == Some("LoadBalancer");
-    let (holder, address) = match annotation(BALANCED) {
-        Some(address) => (annotation(BALANCED_BY)?, address),
-        None => {
-            let status = service.status.as_ref()?;
-            let condition =
-                status.conditions.iter().flatten().find(|of| of.type_ == ANNOUNCED && of.status == "True")?;
-            (&condition.message, status.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.as_ref()?)
-        }
-    };
-    address.parse().ok().filter(|_| is_balanced && holder == node)
+    let (address, holder) = balancers::assigned(service)?;
+    (holder == Some(node)).then_some(address)
 }
+
+/// See [`Services::reserve`].
+type Listeners = Box<dyn Fn() -> BTreeSet<(Protocol, SocketAddr)> + Send + Sync>;
 
 /// This node's view of the cluster's Services.
 pub struct Services {
     config: Arc<AgentConfig>,
     addresses: Arc<PodAddresses>,
+    recorder: Arc<Recorder>,
+    listeners: OnceLock<Listeners>,
     /// The catalog on disk, for a start without a control plane: the latest copy, and the fsynced copy.
     files: [PathBuf; 2],
     table: Arc<dyn ServiceTable>,
@@ -127,6 +127,7 @@ impl Services {
     pub(super) fn new(
         config: Arc<AgentConfig>,
         addresses: Arc<PodAddresses>,
+        recorder: Arc<Recorder>,
         layout: &Layout,
     ) -> Result<Self, AgentError> {
         let runtime = Handle::current();
@@ -164,6 +165,8 @@ impl Services {
             enforced: Arc::default(),
             config,
             addresses,
+            recorder,
+            listeners: OnceLock::new(),
             files,
         };
         let all: BTreeSet<ServiceKey> = services.catalog.read().services().map(|(key, _)| key.clone()).collect();
@@ -308,7 +311,7 @@ impl Actor for ServicesActor {
         for is_synced in [false, true] {
             ctx.spawn(save(services.clone(), services.changed.subscribe(), is_synced));
         }
-        ctx.spawn(async move { Follower::new(&services, &*control).run().await });
+        ctx.spawn(async move { Follower::new(&services, &*control).await.run().await });
         Ok(())
     }
 }
@@ -370,7 +373,11 @@ fn pause_after(write: Duration) -> Duration {
 struct Follower<'a> {
     services: &'a Services,
     control: &'a dyn ControlPlane,
-    ports: ServicePorts,
+    ports: GuardedPorts<'a>,
+    /// The load balancer addresses that the data plane filters. `None` if that is unknown.
+    dedicated: Option<BTreeSet<IpAddr>>,
+    /// See [`Services::report_unenforced`].
+    unenforced: BTreeSet<String>,
     paths: watch::Receiver<Report>,
     /// When to send the full state to the data plane. `None` once it has it; then only changes are sent.
     replace_at: Option<Instant>,
@@ -379,16 +386,21 @@ struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    fn new(services: &'a Services, control: &'a dyn ControlPlane) -> Self {
-        let mut ports = ServicePorts::new(services.config.node.clone());
-        services.look(|catalog| {
-            let all: Vec<ServiceKey> = catalog.services().map(|(key, _)| key.clone()).collect();
-            ports.update(catalog, &all)
-        });
+    async fn new(services: &'a Services, control: &'a dyn ControlPlane) -> Self {
+        let ports = GuardedPorts::new(services).await;
         let replace_at = Some(Instant::now() + Duration::from_millis(FIRST_UPDATE_MS));
         let mut paths = services.paths.subscribe();
         paths.mark_changed();
-        Self { services, control, ports, paths, replace_at, enforce_at: replace_at }
+        Self {
+            services,
+            control,
+            ports,
+            dedicated: None,
+            unenforced: BTreeSet::new(),
+            paths,
+            replace_at,
+            enforce_at: replace_at,
+        }
     }
 
     async fn run(mut self) {
@@ -414,6 +426,7 @@ impl<'a> Follower<'a> {
                     () = sleep_until(again) => {}
                     () = at(self.replace_at) => self.replace().await,
                     () = at(self.enforce_at) => self.enforce().await,
+                    () = at(self.ports.review_at) => self.review().await,
                     _ = self.paths.changed() => self.avoid_unreachable().await,
                 }
             }
@@ -435,6 +448,7 @@ impl<'a> Follower<'a> {
                 }
                 () = at(self.replace_at) => self.replace().await,
                 () = at(self.enforce_at) => self.enforce().await,
+                () = at(self.ports.review_at) => self.review().await,
                 _ = self.paths.changed() => self.avoid_unreachable().await,
             }
             if self.replace_at.is_none() {
@@ -465,18 +479,15 @@ impl<'a> Follower<'a> {
             }
             *services.revision.lock() = upto;
         }
-        let change = self.ports.update(&services.catalog.read(), &touched.services);
+        let change = self.ports.update(&touched.services).await;
         let proxied = services.ingress.update(&services.catalog.read(), &touched);
         if self.replace_at.is_some() {
             // This is the first update, or the data plane rejected the last one.
             if whole {
                 self.replace().await;
             }
-        } else if !change.is_empty() {
-            let TableChange { changed, removed } = change;
-            if let Err(error) = services.table.apply(changed, removed).await {
-                self.refused(&error);
-            }
+        } else {
+            self.apply(change).await;
         }
         if touched.nodes {
             self.sever().await;
@@ -503,19 +514,42 @@ impl<'a> Follower<'a> {
         let services = self.services;
         let unreachable = self.paths.borrow_and_update().unreachable.clone();
         let touched = services.catalog.write().set_unreachable(unreachable);
-        let change = self.ports.update(&services.catalog.read(), &touched.services);
+        let change = self.ports.update(&touched.services).await;
         // No pod is about to stop, so requests in flight need not be awaited.
         drop(services.ingress.update(&services.catalog.read(), &touched));
+        self.apply(change).await;
+    }
+
+    /// Follows changes of what Services must leave alone, such as the address of a new member.
+    async fn review(&mut self) {
+        let change = self.ports.update(&BTreeSet::new()).await;
+        self.apply(change).await;
+    }
+
+    async fn apply(&mut self, change: TableChange) {
         if self.replace_at.is_none()
             && !change.is_empty()
-            && let Err(error) = services.table.apply(change.changed, change.removed).await
+            && let Err(error) = self.services.table.apply(change.changed, change.removed).await
         {
             self.refused(&error);
+        }
+        self.dedicate().await;
+    }
+
+    /// Closes the machine's own ports on load balancer addresses.
+    async fn dedicate(&mut self) {
+        if self.dedicated.as_ref() == Some(&self.ports.dedicated) {
+            return;
+        }
+        match self.services.table.dedicate(self.ports.dedicated.clone()).await {
+            Ok(()) => self.dedicated = Some(self.ports.dedicated.clone()),
+            Err(error) => self.refused(&error),
         }
     }
 
     async fn replace(&mut self) {
         self.replace_at = None;
+        self.dedicate().await;
         self.sever().await;
         let services = self.services;
         match services.table.replace(self.ports.all()).await {
@@ -539,6 +573,12 @@ impl<'a> Follower<'a> {
 
     async fn enforce(&mut self) {
         self.enforce_at = None;
+        // Keep the previous agent's rules until the policies are known.
+        if !self.services.has_catalog() {
+            return;
+        }
+
+        self.services.report_unenforced(&mut self.unenforced);
         if let Err(error) = self.services.enforce().await {
             tracing::warn!(error = %in_one_line(&error), "cannot apply the current network policies; retrying");
             self.enforce_at = Some(Instant::now() + Duration::from_millis(TABLE_RETRY_MS));
@@ -563,6 +603,7 @@ async fn at(time: Option<Instant>) {
 mod tests {
     use jiff::Timestamp;
     use nix::sched::{CloneFlags, unshare};
+    use phalanx_api::service::{ANNOUNCED, BALANCED, BALANCED_BY};
     use phalanx_network::nft::Socket;
     use phalanx_network::objects::Change;
     use phalanx_network::policies::PolicyFilter;
@@ -574,7 +615,7 @@ mod tests {
     use crate::disk::Assignment;
     use crate::volumes::tests::Objects;
 
-    fn applied(kind: &str, object: Value) -> Change {
+    pub(super) fn applied(kind: &str, object: Value) -> Change {
         let key = ObjectKey::of(kind, &object).unwrap();
         Change::Applied(key, Object::parse(kind, object).unwrap().unwrap())
     }
@@ -693,7 +734,8 @@ mod tests {
             ["n1", "n2"].map(|node| held_here(&service, node).map(|address| address.octets()[3]))
         };
         assert_eq!(held(json!({})), [Some(1), None]);
-        assert_eq!(held(json!({BALANCED: "192.0.2.2", BALANCED_BY: "n2"})), [None, Some(2)]);
+        assert_eq!(held(json!({BALANCED: "192.0.2.1", BALANCED_BY: "n2"})), [None, Some(1)]);
+        assert_eq!(held(json!({BALANCED: "192.0.2.2", BALANCED_BY: "n2"})), [Some(1), None], "it is not in the status");
     }
 
     #[test]

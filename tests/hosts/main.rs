@@ -1,5 +1,6 @@
 //! Real containers on several machines: images, addresses, Services and DNS, while pods and nodes are killed and
 //! replaced.
+mod address_guards;
 mod addresses;
 mod api;
 mod bad_weather;

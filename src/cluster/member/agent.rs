@@ -2,6 +2,7 @@
 //!
 //! `containers` and the agent itself decide how pods are run.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use crate::api_server::{logs, streams};
 use crate::layout::{images, seccomp};
 use crate::membership::domain;
 use crate::pki::token_key;
+use phalanx_network::Protocol;
 use phalanx_network::dns::ClusterDns;
 use phalanx_network::services::ServiceFilter;
 use phalanx_node::{Agent, AgentConfig, PodNetwork};
@@ -88,6 +90,7 @@ pub(crate) async fn start(
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));
     let agent = Agent::with_options(agent_config, options, runtimes, control)
         .map_err(|error| MemberError::Agent(error.into()))?;
+    reserve_listeners(member, &agent);
     let lease = agent.lease();
     member.leases.inherit(|| lease.left_ms());
     member.leases.keep(move |until_ms, stands_still| match stands_still {
@@ -105,6 +108,28 @@ pub(crate) async fn start(
     serve_usage(transport, &agent, &roster.servers());
     metrics::serve(member, supervision.system(), &agent);
     Ok((agent, filter))
+}
+
+/// Keeps Services and host ports from taking the addresses at which members serve the transport and the API.
+fn reserve_listeners(member: &Shared, agent: &Agent) {
+    let members = member.roster.members();
+    let transport = member.transport.local_addr();
+    let server = member.server.as_ref().map(|server| (server.api, server.virtual_ip.address.subscribe()));
+
+    agent.services().reserve(move || {
+        let mut listeners = BTreeSet::from([(Protocol::Udp, transport)]);
+        if let Some((api, virtual_ip)) = &server {
+            listeners.insert((Protocol::Tcp, *api));
+            listeners.extend(virtual_ip.borrow().map(|address| (Protocol::Tcp, SocketAddr::V4(address))));
+        }
+
+        let parsed = |protocol, address: &str| Some((protocol, address.parse::<SocketAddr>().ok()?));
+        for record in members.borrow().iter() {
+            listeners.extend(parsed(Protocol::Udp, &record.transport));
+            listeners.extend(record.api.as_deref().and_then(|api| parsed(Protocol::Tcp, api)));
+        }
+        listeners
+    });
 }
 
 /// Returns the loopback range for a member's pods. Its offset depends on the cluster ID, so that clusters on one

@@ -221,6 +221,13 @@ pub fn is_at(pod: &Pod, ip: IpAddr) -> bool {
     Candidate::new(pod, Ip::of(ip)).is_some_and(|pod| pod.addresses.contains(&ip))
 }
 
+/// Whether a policy selects the pod.
+pub fn applies_to(policy: &NetworkPolicy, pod: &Pod) -> bool {
+    let Some(spec) = &policy.spec else { return false };
+    let is_selected = |selector| selects(selector, pod.metadata.labels.as_ref().unwrap_or(&BTreeMap::new()));
+    policy.metadata.namespace == pod.metadata.namespace && spec.pod_selector.as_ref().is_none_or(is_selected)
+}
+
 struct Planner<'a> {
     ip: Ip,
     namespaces: BTreeMap<String, BTreeMap<String, String>>,

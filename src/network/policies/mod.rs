@@ -25,7 +25,7 @@ use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 
 use self::core::{Direction, Plan, plan, rules};
-pub use self::core::{Objects, is_at};
+pub use self::core::{Objects, applies_to, is_at};
 use self::shield::Shield;
 use super::drift::Found;
 use super::nft::{

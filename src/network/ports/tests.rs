@@ -242,6 +242,7 @@ fn the_nodes_class_publishes_a_services_own_ports_but_not_those_of_the_node() {
     };
     assert_eq!(published(ON_NODES_CLASS, 8080), Some(8080));
     assert_eq!(published(ON_NODES_CLASS, 22), None);
+    assert_eq!(published(ON_NODES_CLASS, 10_250), None);
     assert_eq!(published("example.org/other", 8080), None);
 }
 
@@ -254,4 +255,16 @@ fn the_nodes_class_does_not_take_an_allocated_node_port() {
     let allocated = web(json!({"type": "NodePort", "ports": [{"port": 30_080, "nodePort": 30_080}]}));
     let all = Node::with([service("a", first), allocated]).ports.all();
     assert_eq!(all.iter().map(|port| port.node_port).collect::<Vec<_>>(), [None, Some(30_080)]);
+}
+
+#[test]
+fn external_ip_of_an_older_service_does_not_take_a_load_balancer_address() {
+    let old = json!({"metadata": {"name": "old", "namespace": "a", "creationTimestamp": "2020-01-01T00:00:00Z"},
+        "spec": {"clusterIP": "10.96.0.21", "externalIPs": ["192.0.2.1"], "ports": [{"port": 80}]}});
+    let balanced = json!({"metadata": {"name": "web", "namespace": "b"},
+        "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.20", "ports": [{"port": 80}]},
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+
+    let all = Node::with([applied("Service", old), applied("Service", balanced)]).ports.all();
+    assert_eq!(all.iter().map(|port| port.external_ips.len()).collect::<Vec<_>>(), [0, 1]);
 }

@@ -90,7 +90,8 @@ impl Balancer {
     pub fn choose(&self, client: IpAddr, via: Via, tried: &[SocketAddr], now: Instant) -> Option<SocketAddr> {
         let mut state = self.0.lock();
         let ranges = &state.port.source_ranges;
-        if via == Via::External && !ranges.is_empty() && !ranges.iter().any(|range| range.contains(&client)) {
+        let is_restricted = via == Via::External || (via == Via::Node && state.port.restricts_node_port());
+        if is_restricted && !ranges.is_empty() && !ranges.iter().any(|range| range.contains(&client)) {
             return None;
         }
         let affinity = state.port.affinity_s.map(|seconds| Duration::from_secs(seconds.into()));
@@ -213,10 +214,13 @@ mod tests {
             source_ranges: vec!["192.0.2.0/31".parse().unwrap()],
             ..test_port("s", &[at(1)])
         };
-        let balancer = Balancer::new(port);
+        let balancer = Balancer::new(port.clone());
         let choose = |n: u8, via: Via| balancer.choose(client(n), via, &[], Instant::now());
         assert_eq!(choose(9, Via::Cluster), Some(at(1)));
         assert_eq!((choose(9, Via::Node), choose(9, Via::External)), (Some(at(2)), None));
         assert_eq!(choose(1, Via::External), Some(at(2)));
+
+        drop(balancer.set(ServicePort { node_port: Some(port.port), ..port }));
+        assert_eq!((choose(1, Via::Node), choose(9, Via::Node)), (Some(at(2)), None));
     }
 }

@@ -44,6 +44,10 @@ pub enum Place {
     /// The addresses that are restricted by source, and the allowed sources.
     Guarded,
     Sources,
+    GuardedNodePorts,
+    NodePortSources,
+    /// The ports of all external addresses.
+    Published,
     /// The (endpoint, same endpoint) address pairs on this node, for hairpin traffic.
     Selves,
     /// The endpoints of Services with session affinity, by Service key. Local endpoints also have their own sets.
@@ -54,7 +58,7 @@ pub enum Place {
 }
 
 impl Place {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 16] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -63,6 +67,9 @@ impl Place {
         Self::RefusedNodePorts,
         Self::Guarded,
         Self::Sources,
+        Self::GuardedNodePorts,
+        Self::NodePortSources,
+        Self::Published,
         Self::Selves,
         Self::Members,
         Self::NearMembers,
@@ -81,6 +88,9 @@ impl Place {
             Self::RefusedNodePorts => "refused-node-ports",
             Self::Guarded => "guarded",
             Self::Sources => "sources",
+            Self::GuardedNodePorts => "guarded-node-ports",
+            Self::NodePortSources => "node-port-sources",
+            Self::Published => "published",
             Self::Selves => "selves",
             Self::Members => "members-anywhere",
             Self::NearMembers => "members-near",
@@ -98,7 +108,9 @@ impl Place {
             Self::NodePorts | Self::RefusedNodePorts => Set::verdict_map(self.name(), &key[1..]),
             Self::Endpoints => Set::map(self.name(), &[address, Type::Protocol, Type::Port, Type::Number], &endpoint),
             Self::NodePortEndpoints => Set::map(self.name(), &[Type::Protocol, Type::Port, Type::Number], &endpoint),
-            Self::Guarded => Set::new(self.name(), &key),
+            Self::Guarded | Self::Published => Set::new(self.name(), &key),
+            Self::GuardedNodePorts => Set::new(self.name(), &key[1..]),
+            Self::NodePortSources => Set::new(self.name(), &[Type::Protocol, Type::Port, address]).with_ranges(),
             Self::Sources => Set::new(self.name(), &[address, Type::Protocol, Type::Port, address]).with_ranges(),
             Self::Selves => Set::new(self.name(), &[address, address]),
             Self::Members | Self::NearMembers => Set::new(self.name(), &[&key[..], &endpoint].concat()),
@@ -138,6 +150,14 @@ impl Face {
     pub fn key(self) -> &'static [Field] {
         const KEY: [Field; 3] = [Field::Destination, Field::Protocol, Field::DestinationPort];
         if self == Self::NodePort { &KEY[1..] } else { &KEY }
+    }
+
+    /// The set of the keys that are restricted by source, and the set of their allowed sources.
+    pub fn guards(self) -> (Place, Place) {
+        match self {
+            Self::NodePort => (Place::GuardedNodePorts, Place::NodePortSources),
+            Self::Cluster | Self::External => (Place::Guarded, Place::Sources),
+        }
     }
 
     fn endpoints(self) -> Place {
@@ -319,17 +339,17 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
     for address in port.external_ips.iter().filter(of) {
         let key = [Value::Ip(*address), protocol.clone(), Value::Port(port.port)];
         content.add(Face::External, &key, all.as_ref(), outside.as_ref(), all.is_none());
+        content.elements.insert((Place::Published, Element::new(&key)));
         if !port.source_ranges.is_empty() {
-            content.elements.insert((Place::Guarded, Element::new(&key)));
-            for (first, last) in ranges(&port.source_ranges, ip) {
-                let with = |source: IpAddr| [&key[..], &[Value::Ip(source)]].concat();
-                content.elements.insert((Place::Sources, Element::range(&with(first), &with(last))));
-            }
+            content.guard(Face::External, &key, ranges(&port.source_ranges, ip));
         }
     }
     if let Some(node_port) = port.node_port.filter(|_| port.cluster_ips.iter().any(|address| of(&address))) {
         let key = [protocol, Value::Port(node_port)];
         content.add(Face::NodePort, &key, all.as_ref(), outside.as_ref(), all.is_none());
+        if port.restricts_node_port() {
+            content.guard(Face::NodePort, &key, ranges(&port.source_ranges, ip));
+        }
     }
     if !content.elements.is_empty() {
         let local = port.local_endpoints.iter().map(SocketAddr::ip).filter(|address| of(&address));
@@ -340,6 +360,16 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
 }
 
 impl Content {
+    /// Admits only these ranges of clients. If all ranges are of the other IP version, nobody is admitted.
+    fn guard(&mut self, face: Face, key: &[Value], allowed: Vec<(IpAddr, IpAddr)>) {
+        let (guarded, sources) = face.guards();
+        self.elements.insert((guarded, Element::new(key)));
+        for (first, last) in allowed {
+            let with = |source: IpAddr| [key, &[Value::Ip(source)]].concat();
+            self.elements.insert((sources, Element::range(&with(first), &with(last))));
+        }
+    }
+
     fn add(&mut self, face: Face, key: &[Value], inside: Option<&Spread>, outside: Option<&Spread>, none: bool) {
         let (services, refused) = match face {
             Face::Cluster | Face::External => (Place::Services, Place::Refused),

@@ -41,6 +41,7 @@ use super::nft::{
 use super::{ClusterNetwork, Protocol, ServicePort, ServiceTable, ServiceTableError};
 
 const DNS_PORT: u16 = 53;
+const ICMP: Value = Value::Protocol(1);
 /// How long a removed endpoint has to reply to a pending connection. A reply within a network takes under a
 /// millisecond.
 const ANSWERS_MS_MAX: u64 = 200;
@@ -78,6 +79,7 @@ impl ServiceFilter {
             dns: None,
             memory: Copies::default(),
             lost: BTreeSet::new(),
+            dedicated: BTreeSet::new(),
             known: None,
             has_lost: false,
             is_clearing: false,
@@ -229,6 +231,14 @@ impl ServiceTable for ServiceFilter {
         })
         .await
     }
+
+    async fn dedicate(&self, addresses: BTreeSet<IpAddr>) -> Result<(), ServiceTableError> {
+        self.with(move |tables| {
+            let before = std::mem::replace(&mut tables.dedicated, addresses);
+            tables.remake().inspect_err(|_| tables.dedicated = before)
+        })
+        .await
+    }
 }
 
 #[derive(Debug)]
@@ -245,6 +255,8 @@ struct Tables {
     memory: Copies,
     /// See [`ServiceTable::sever`].
     lost: BTreeSet<IpNet>,
+    /// See [`ServiceTable::dedicate`].
+    dedicated: BTreeSet<IpAddr>,
     /// The kernel's state. `None` before the first [`Tables::replace`] and after an error.
     known: Option<Known>,
     /// Whether an endpoint was removed that clients may still be waiting for.
@@ -481,7 +493,9 @@ impl Tables {
         }
         for chain in [PREROUTING, OUTPUT] {
             rules.push((chain, rule().verdict_from(address, Place::Services.name())));
-            rules.push((chain, to_node(rule()).verdict_from(port, Place::NodePorts.name())));
+            // An external address without endpoints must not lead to the node port of another Service.
+            let unpublished = to_node(rule()).not_in_set(address, Place::Published.name());
+            rules.push((chain, unpublished.verdict_from(port, Place::NodePorts.name())));
         }
         // Only the host itself can address its loopback interface.
         let near = self.node_ip.filter(|of| Ip::of(*of) == ip).map(|of| rule().is(Field::Destination, Value::Ip(of)));
@@ -493,9 +507,22 @@ impl Tables {
         let itself = rule().in_set(&[Field::Source, Field::Destination], Place::Selves.name());
         rules.push((POSTROUTING, leaving(itself)));
 
-        let with_source = [address, &[Field::Source]].concat();
-        let guarded = new().in_set(address, Place::Guarded.name()).not_in_set(&with_source, Place::Sources.name());
-        rules.push((GUARD, guarded.verdict(&Verdict::Drop)));
+        for (face, arriving) in [(core::Face::External, new()), (core::Face::NodePort, to_node(new()))] {
+            let (guarded, sources) = face.guards();
+            let with_source = [face.key(), &[Field::Source]].concat();
+            let stranger = arriving.in_set(face.key(), guarded.name()).not_in_set(&with_source, sources.name());
+            // An external address of another Service may be on this machine, with the number of a node port.
+            let is_node_port = face == core::Face::NodePort;
+            let stranger = if is_node_port { stranger.not_in_set(address, Place::Published.name()) } else { stranger };
+            rules.push((GUARD, stranger.verdict(&Verdict::Drop)));
+        }
+        let unpublished = to_node(new()).not_in_set(address, Place::Published.name());
+        rules.push((GUARD, unpublished.is_not(Field::Protocol, ICMP).verdict(&Verdict::Goto(UNPUBLISHED.to_owned()))));
+        for dedicated in self.dedicated.iter().filter(|dedicated| Ip::of(**dedicated) == ip) {
+            let to_balancer = rule().is(Field::Destination, Value::Ip(*dedicated));
+            rules.push((UNPUBLISHED, to_balancer.verdict(&Verdict::Goto(REJECT.to_owned()))));
+        }
+
         let tcp = || Value::Protocol(number(Protocol::Tcp));
         let services = match ip {
             Ip::V4 => Some(IpNet::V4(self.config.cluster.services)),
@@ -673,6 +700,7 @@ const PREROUTING: &str = "prerouting";
 const OUTPUT: &str = "output";
 const POSTROUTING: &str = "postrouting";
 const GUARD: &str = "guard";
+const UNPUBLISHED: &str = "unpublished";
 const REFUSE: &str = "refuse";
 const REFUSE_OWN: &str = "refuse-own";
 
@@ -682,8 +710,9 @@ const fn base(kind: Kind, hook: Hook, priority: i32) -> Option<Base> {
 
 /// The permanent chains. Source restrictions are checked before DNAT (-100), and rejections happen after all tables on
 /// this machine have had their turn.
-const CHAINS: [(&str, Option<Base>); 7] = [
+const CHAINS: [(&str, Option<Base>); 8] = [
     (REJECT, None),
+    (UNPUBLISHED, None),
     (PREROUTING, base(Kind::Nat, Hook::Prerouting, -100)),
     (OUTPUT, base(Kind::Nat, Hook::Output, -100)),
     (POSTROUTING, base(Kind::Nat, Hook::Postrouting, 100)),

@@ -42,6 +42,9 @@ impl Slot {
         }
         let landlock = self.landlock()?;
         self.check_unisolated().await?;
+        if let Some(known) = self.agent.assignments.find(self.uid()) {
+            self.agent.services.check_policies(&known).await?;
+        }
         Base::has_addresses(self.base.as_deref(), &*self.runtime).await?;
         let mut facts = self.agent.facts(self.agent.pod_ips(self.uid()));
         // A container without a limit falls back to the pod-level limit, if there is one.

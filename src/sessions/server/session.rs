@@ -585,6 +585,7 @@ impl Desk {
             let api_version = "v1".to_owned();
             let (kind, name) = match event.kind.as_str() {
                 "Node" => ("Node", node),
+                "Service" => ("Service", event.name.as_str()),
                 _ => ("Pod", event.name.as_str()),
             };
             let about = ObjectRef {

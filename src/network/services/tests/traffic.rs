@@ -532,3 +532,44 @@ fn ipv6_services_have_their_own_table() {
     let connected = connect();
     assert!(connected.is_ok(), "{connected:?}");
 }
+
+#[test]
+fn source_ranges_restrict_a_port_that_is_published_on_the_nodes() {
+    let Some(node) = Node::new() else { return };
+    let published = |range: &str| ServicePort {
+        name: "default/published".into(),
+        cluster_ips: vec!["10.96.0.21".parse().unwrap()],
+        external_ips: vec![],
+        node_port: Some(80),
+        source_ranges: vec![range.parse().unwrap()],
+        ..service("a")
+    };
+    node.host.ip("address add 203.0.113.7/32 dev uplink");
+    node.replace(vec![published("192.168.9.0/30"), service("b")]);
+    assert_eq!(node.outside.ask("192.168.9.1:80").unwrap().0, "a");
+
+    for range in ["192.168.9.4/30", "fd00::/8"] {
+        node.apply(vec![published(range)], &[]);
+        assert_eq!(node.outside.ask_soon("192.168.9.1:80").unwrap_err(), ErrorKind::TimedOut);
+    }
+
+    // Another Service has the same port number on an address of this machine.
+    assert_eq!(node.outside.ask(EXTERNAL).unwrap().0, "b");
+    node.apply(vec![service("")], &[]);
+    assert_eq!(node.outside.ask(EXTERNAL).unwrap_err(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
+fn a_load_balancer_address_has_only_the_ports_of_its_service() {
+    let Some(node) = Node::new() else { return };
+    let _server = Server::start(&node.host, "host", 22);
+    node.host.ip("address add 203.0.113.7/32 dev uplink");
+    node.runtime.block_on(node.filter.dedicate(["203.0.113.7".parse().unwrap()].into())).unwrap();
+    node.replace(vec![service("a")]);
+
+    assert_eq!(node.outside.ask(EXTERNAL).unwrap().0, "a");
+    assert_eq!(node.outside.ask("192.168.9.1:22").unwrap().0, "host");
+    for closed in ["203.0.113.7:22", "203.0.113.7:30080"] {
+        assert_eq!(node.outside.ask(closed).unwrap_err(), ErrorKind::ConnectionRefused);
+    }
+}

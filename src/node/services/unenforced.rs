@@ -1,0 +1,126 @@
+//! Keeps containers from starting without their NetworkPolicies: before the node knows the policies, or in a runtime
+//! whose pods share the machine's network. As in Kubernetes, policies do not apply to a pod with `hostNetwork: true`.
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use phalanx_network::policies::applies_to;
+use phalanx_runtime::RuntimeError;
+use tokio::time::timeout;
+
+use super::Services;
+use crate::control_plane::EventType;
+use crate::disk::Assignment;
+use crate::pod_setup::CREATING;
+
+/// How long a container's start waits for the node's first catalog before it is retried.
+const FIRST_CATALOG: Duration = Duration::from_secs(5);
+
+impl Services {
+    /// Fails if a container of this pod could start without a policy that selects it.
+    pub(crate) async fn check_policies(&self, known: &Assignment) -> Result<(), RuntimeError> {
+        let Some(ip) = known.ip else { return Ok(()) };
+        let is_shared = self.addresses.is_shared(ip);
+        // A local cluster is for development, and its user may be unable to isolate pods. Static pods must not depend
+        // on the control plane.
+        let is_local = self.config.host_ip.is_loopback();
+        if (is_shared && is_local) || known.manifest.is_some() {
+            return Ok(());
+        }
+
+        // An agent that is not part of a member may have a control plane without a feed.
+        let expects_catalog = self.listeners.get().is_some();
+        let mut changed = self.changed.subscribe();
+        let loaded = async { while !self.has_catalog() && changed.changed().await.is_ok() {} };
+        if expects_catalog && timeout(FIRST_CATALOG, loaded).await.is_err() {
+            let message = "the node has not received the cluster's NetworkPolicies yet".to_owned();
+            return Err(RuntimeError::Waiting { reason: CREATING, message });
+        }
+
+        match is_shared.then(|| self.unenforced(&known.pod)).flatten() {
+            Some(why) => Err(RuntimeError::Config(why)),
+            None => Ok(()),
+        }
+    }
+
+    /// Records an event for each pod whose policies have no effect. `reported` has the UIDs of those that have one.
+    pub(super) fn report_unenforced(&self, reported: &mut BTreeSet<String>) {
+        let before = std::mem::take(reported);
+        for known in self.addresses.sharing() {
+            let Some(why) = self.unenforced(&known.pod) else { continue };
+            if !before.contains(known.uid()) {
+                self.recorder.pod(&known.pod, None, EventType::Warning, "NetworkPolicyNotEnforced", why);
+            }
+            reported.insert(known.uid().to_owned());
+        }
+    }
+
+    /// Whether the catalog came from the control plane or from disk. If not, its lack of policies means nothing.
+    pub(super) fn has_catalog(&self) -> bool {
+        *self.revision.lock() > 0
+    }
+
+    /// Names a policy that selects this pod, which shares the machine's network.
+    fn unenforced(&self, pod: &Pod) -> Option<String> {
+        let catalog = self.catalog.read();
+        let ((_, name), _) = catalog.policies.iter().find(|(_, policy)| applies_to(policy, pod))?;
+        Some(format!(
+            "the NetworkPolicy {name} cannot be enforced, because this pod's runtime shares the machine's network; \
+             run the pod as a container, exclude it from the policy, or set hostNetwork: true"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use phalanx_runtime::Runtimes;
+    use phalanx_runtime::sim::SimRuntime;
+    use serde_json::json;
+
+    use super::*;
+    use crate::services::tests::applied;
+    use crate::volumes::tests::Objects;
+    use crate::{Agent, AgentConfig};
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_local_cluster_starts_a_process_without_its_policy() {
+        let metadata = json!({"name": "web", "namespace": "shop", "uid": "u1"});
+        let process = Assignment {
+            pod: Arc::new(serde_json::from_value(json!({"metadata": metadata})).unwrap()),
+            ip: Some([127, 1, 0, 1].into()),
+            plugin_ips: Vec::new(),
+            accepted_at: jiff::Timestamp::UNIX_EPOCH,
+            stop: None,
+            resize: None,
+            manifest: None,
+        };
+        let container = Assignment { ip: Some([10, 244, 1, 2].into()), ..process.clone() };
+        let on_host = Assignment { ip: None, ..process.clone() };
+
+        for (host_ip, is_local) in [([127, 0, 0, 1], true), ([192, 0, 2, 1], false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let config = AgentConfig { host_ip: host_ip.into(), ..AgentConfig::new("n1", dir.path()) };
+            let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
+            let agent = Agent::new(config, runtimes, Arc::new(Objects::default())).unwrap();
+            let services = &agent.services;
+            services.reserve(BTreeSet::new);
+            assert!(services.check_policies(&container).await.is_err(), "the policies are unknown");
+
+            *services.revision.lock() = 1;
+            services.check_policies(&process).await.unwrap();
+
+            let policy = json!({"metadata": metadata, "spec": {"podSelector": {}}});
+            services.catalog.write().apply([applied("NetworkPolicy", policy)]);
+            assert_eq!(services.check_policies(&process).await.is_ok(), is_local);
+            services.check_policies(&container).await.unwrap();
+            services.check_policies(&on_host).await.unwrap();
+
+            agent.assignments.put(process.clone());
+            let mut reported = BTreeSet::new();
+            services.report_unenforced(&mut reported);
+            assert!(reported.contains("u1"));
+        }
+    }
+}
