@@ -30,6 +30,7 @@ use phalanx_api::{Object, Status, meta};
 use phalanx_runtime::ExecRequest;
 use phalanx_runtime::attach::{Channel, Frame, Frames};
 
+mod readiness;
 mod tunnel;
 mod websocket;
 
@@ -140,6 +141,7 @@ pub async fn serve(
         None if upgrade.requested_protocols().next().is_none() => HeaderValue::from_static("channel.k8s.io"),
         None => return Err(unspoken(&head.headers, &header::SEC_WEBSOCKET_PROTOCOL, &offered)),
     };
+    let readiness = readiness::Readiness::of(&head.headers);
     Ok(upgrade.on_upgrade(move |socket| async move {
         match ports {
             Some(_) if chosen == TUNNELLED_PORT_FORWARD => {
@@ -149,7 +151,7 @@ pub async fn serve(
             Some(ports) => websocket::forward_ports(connection, socket, ports).await,
             None => {
                 let dialect = websocket::Dialect::of(chosen.to_str().unwrap_or_default());
-                websocket::remote_command(connection, socket, wanted, dialect).await;
+                websocket::remote_command(connection, socket, wanted, dialect, &readiness).await;
             }
         }
     }))
@@ -275,7 +277,16 @@ impl Connection {
         let mut from_client = futures::stream::iter(first).chain(from_client);
         let (output, input) = match self.access.open(&self.node, way).await {
             Ok(streams) => streams,
-            Err(status) => return to_client.send(last(status)).await.is_ok(),
+            Err(status) => {
+                let send = async { to_client.send(last(status)).await.is_ok() };
+                // Sending may wait for a message from the client.
+                let read = async { while from_client.next().await.is_some() {} };
+                return tokio::select! {
+                    biased;
+                    is_sent = send => is_sent,
+                    () = read => false,
+                };
+            }
         };
         let (mut from_node, mut to_node) = (FramedRead::new(output, Frames), FramedWrite::new(input, Frames));
         let up = async {

@@ -1,5 +1,7 @@
 //! API features for browsers and external systems: responses over WebSocket, and discovery of the token issuer.
 
+use std::time::{Duration, Instant};
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http_body_util::Full;
@@ -15,6 +17,8 @@ use crate::roles::{RBAC, binding, make, token, until};
 const TEXT: u8 = 1;
 const BINARY: u8 = 2;
 pub const CLOSE: u8 = 8;
+const PING: u8 = 9;
+const PONG: u8 = 10;
 
 /// A minimal WebSocket client (RFC 6455).
 pub struct WebSocket {
@@ -29,7 +33,16 @@ impl WebSocket {
     }
 
     /// Opens a WebSocket on behalf of a page from `origin`.
-    pub async fn of(mut client: Client, path: &str, protocols: &str, origin: &str) -> Result<WebSocket, u16> {
+    pub async fn of(client: Client, path: &str, protocols: &str, origin: &str) -> Result<WebSocket, u16> {
+        WebSocket::with_header(client, path, protocols, ("origin", origin)).await
+    }
+
+    async fn with_header(
+        mut client: Client,
+        path: &str,
+        protocols: &str,
+        header: (&str, &str),
+    ) -> Result<WebSocket, u16> {
         let mut request = Request::builder().uri(path).header("host", "localhost");
         let headers = [
             ("connection", "keep-alive, Upgrade"),
@@ -37,7 +50,7 @@ impl WebSocket {
             ("sec-websocket-version", "13"),
             ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
             ("sec-websocket-protocol", protocols),
-            ("origin", origin),
+            header,
         ];
         for (name, value) in headers.into_iter().filter(|(_, value)| !value.is_empty()) {
             request = request.header(name, value);
@@ -192,5 +205,26 @@ async fn exec_requires_permission_and_rejects_cross_origin_pages() {
     let robot = server.connect(None, "http/1.1").await.unwrap();
     let mut socket = WebSocket::of(robot, exec, &protocols, "https://portal.example").await.unwrap();
     assert_eq!(socket.next().await, (BINARY, "\u{1}greet 0\n".to_owned()), "a token is known to its own page alone");
+    server.end().await;
+}
+
+/// kubectl 1.30 to 1.33 discards what arrives while it creates its streams.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_kubectl_gets_time_to_create_its_streams() {
+    let server = Server::start().await;
+    server.node_and_pod().await;
+    let agent = ("user-agent", "kubectl/v1.32.4 (linux/amd64) kubernetes/0123abc");
+
+    for request in ["exec?command=greet&command=0&stdout=true", "attach?stdout=true"] {
+        let path = format!("/api/v1/namespaces/default/pods/p1/{request}");
+        let client = server.client().await;
+        let start = Instant::now();
+        let mut socket = WebSocket::with_header(client, &path, "v5.channel.k8s.io", agent).await.unwrap();
+        assert_eq!(socket.next().await.0, PING, "{request}");
+
+        socket.io.write_all(&[0x80 | PONG, 0x80, 0, 0, 0, 0]).await.unwrap();
+        assert_eq!(socket.next().await.0, BINARY, "{request}");
+        assert!(start.elapsed() >= Duration::from_millis(100), "{request}");
+    }
     server.end().await;
 }

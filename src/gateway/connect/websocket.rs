@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::readiness::Readiness;
 use super::{CLOSE_TIMEOUT, Connection, PING, Wanted, wait_for_close};
 use crate::{Destination, Streams, Way};
 use phalanx_api::Status;
@@ -97,13 +98,28 @@ fn failure(status: &[u8]) -> Bytes {
 }
 
 /// Serves all remote command protocols. Only `v5.channel.k8s.io` can close stdin separately.
-pub async fn remote_command(connection: Connection, socket: WebSocket, wanted: Wanted, dialect: Dialect) {
+pub async fn remote_command(
+    connection: Connection,
+    socket: WebSocket,
+    wanted: Wanted,
+    dialect: Dialect,
+    readiness: &Readiness,
+) {
     let (mut to, from) = socket.split();
+    if !readiness.is_ready() && to.send(Message::Ping(Bytes::new())).await.is_err() {
+        return;
+    }
+
     let mut from = from
         .take_while(|message| ready(matches!(message, Ok(message) if !matches!(message, Message::Close(_)))))
         .filter_map(|message| ready(message.ok()))
+        .inspect(|message| readiness.observe(message))
         .flat_map(move |message| futures::stream::iter(frames(dialect.read(message))));
-    let to_client = (&mut to).with(move |frame: Frame| ready(Ok::<_, axum::Error>(dialect.message(frame))));
+    let to_client = (&mut to).with(move |frame: Frame| async move {
+        readiness.wait().await;
+        Ok::<_, axum::Error>(dialect.message(frame))
+    });
+
     if connection.relay(wanted, &mut from, Box::pin(to_client)).await {
         wait_for_close(&connection.stopping, close(to, from)).await;
     }
