@@ -15,6 +15,7 @@ pub mod identity;
 pub mod images;
 pub(crate) mod metrics;
 pub mod node_settings;
+mod permissions;
 mod pod_encryption;
 mod pod_network;
 pub mod pod_paths;

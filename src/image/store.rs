@@ -135,6 +135,9 @@ impl ImageStore {
             fs::create_dir_all(&dir).map_err(ImageError::io(&dir))?;
         }
         store.make_layers()?;
+        if let Err(error) = phalanx_sys::files::keep_private(root) {
+            tracing::warn!(dir = %root.display(), %error, "other users of this machine may be able to read the images");
+        }
         // Remove files left by killed processes. An active writer would hold the lock.
         let file = store.lock_file()?;
         if file.try_lock().is_ok() {

@@ -24,6 +24,7 @@ mod images;
 mod into_containers;
 mod machine;
 mod open_files;
+mod permissions;
 mod pods;
 mod rootless;
 mod services;

@@ -93,6 +93,7 @@ pub(super) async fn appear(
     check_name(&config.name)?;
     make_directory(&config.dir.0)?;
     reject_if_running(config)?;
+    super::permissions::restrict(&config.dir);
     config.dir.unmark_killed().map_err(|error| MemberError::Agent(error.into()))?;
     // Remove the temporary files of a killed process, which may contain keys.
     for dir in [&config.dir.0, &config.dir.pki()] {

@@ -30,7 +30,13 @@ pub(super) struct Directory {
 impl Directory {
     /// Opens the directory, and creates it if necessary so that it can be watched.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        std::fs::create_dir_all(path)?;
+        if !path.is_dir() {
+            std::fs::create_dir_all(path)?;
+            // A static pod cannot refer to a Secret, so its manifest may contain one.
+            if let Err(error) = phalanx_sys::files::keep_private(path) {
+                tracing::warn!(dir = %path.display(), %error, "other users may be able to read the static pods");
+            }
+        }
         let watch = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         let changes = WatchFlags::CREATE
             | WatchFlags::MODIFY
