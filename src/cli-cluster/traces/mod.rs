@@ -8,14 +8,13 @@
 //! namespace.
 
 mod collector;
+mod environment;
 mod span;
 
 use std::time::Duration;
 
-use opentelemetry::KeyValue;
 use opentelemetry_http::HttpError;
 use opentelemetry_otlp::{Protocol, RetryPolicy, WithExportConfig, WithHttpConfig};
-use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use phalanx_actors::{MESSAGE_SPANS, STEP_SPANS};
 use phalanx_cli_base::CliError;
@@ -33,6 +32,7 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
 use self::collector::Collector;
+use self::environment::Sampler;
 use self::span::OpenSpan;
 
 /// Capacity of the queue. Further spans are dropped.
@@ -53,7 +53,10 @@ const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Queues spans as they close.
-pub struct Recorder(mpsc::Sender<SpanData>);
+pub struct Recorder {
+    queue: mpsc::Sender<SpanData>,
+    sampler: Sampler,
+}
 
 /// Exports the queued spans in batches.
 pub struct Sender {
@@ -78,8 +81,8 @@ pub fn open(url: &str, node: &str) -> Result<(Recorder, Sender), CliError> {
 
 /// Like [`open`], for a URL from [`endpoint`].
 pub fn open_endpoint(to: Url, node: &str) -> (Recorder, Sender) {
-    let (recorded, spans) = mpsc::channel(QUEUE_SPANS);
-    (Recorder(recorded), Sender { spans, to, node: node.to_owned() })
+    let (queue, spans) = mpsc::channel(QUEUE_SPANS);
+    (Recorder { queue, sampler: Sampler::from_env(&variable) }, Sender { spans, to, node: node.to_owned() })
 }
 
 /// The URL to which spans are posted, from the value of `--traces` or from the environment. An invalid variable only
@@ -92,6 +95,10 @@ pub fn endpoint(option: Option<&str>) -> Result<Option<Url>, CliError> {
 }
 
 fn select_endpoint(option: Option<&str>, env: Env<'_>) -> Result<Option<Url>, CliError> {
+    if environment::is_disabled(env) {
+        return Ok(None);
+    }
+
     let general = env(ENDPOINT);
     let (name, url) = match (option, env(TRACES_ENDPOINT), general.as_deref()) {
         // clap fills the option from the general variable.
@@ -143,9 +150,11 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
     fn on_close(&self, id: Id, context: Context<'_, S>) {
         let Some(of) = context.span(&id) else { return };
         let span = of.extensions_mut().remove::<OpenSpan>();
-        if let Some(span) = span.and_then(OpenSpan::end) {
+        if let Some(span) = span.and_then(OpenSpan::end)
+            && self.sampler.selects(span.span_context.trace_id())
+        {
             // A full queue drops the span.
-            let _ = self.0.try_send(span);
+            let _ = self.queue.try_send(span);
         }
     }
 }
@@ -165,11 +174,7 @@ impl Sender {
             .with_http_client(Collector::new(self.to.clone(), &variable)?)
             .with_retry_policy(RetryPolicy::recommended())
             .build()?;
-        let resource = Resource::builder_empty().with_service_name("phalanx").with_attributes([
-            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-            KeyValue::new("service.instance.id", self.node.clone()),
-        ]);
-        exporter.set_resource(&resource.build());
+        exporter.set_resource(&environment::resource(&self.node, &variable));
         Ok(exporter)
     }
 
@@ -320,5 +325,15 @@ mod tests {
             (0..=QUEUE_SPANS).for_each(|_| drop(Step::of_uuid(UID, "step", "")));
         });
         assert_eq!(sender.spans.len(), QUEUE_SPANS);
+    }
+
+    #[test]
+    fn spans_that_the_sampler_rejects_are_not_queued() {
+        let (mut recorder, sender) = open("http://127.0.0.1:0", "n1").expect("a URL");
+        recorder.sampler = Sampler::from_env(&|_| Some("always_off".to_owned()));
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(recorder.layer(false)), || {
+            drop(Step::of_uuid(UID, "step", "").expect("wanted"));
+        });
+        assert!(sender.spans.is_empty());
     }
 }
