@@ -12,6 +12,8 @@ cd /
 JOB_LOCK=/run/phalanx-cluster-job.lock
 # Where a handwritten unit is kept, as by `phalanx install`.
 SAVED_UNIT=${CONFIG_FILE%/*}/$UNIT.saved
+# For a sudo that does not search /usr/local/bin, as on RHEL.
+SUDO_LINK=${BINARY%/local/bin/*}/sbin/phalanx
 
 fail() { printf '%s\n' "$*" >&2; exit 1; }
 beside() { printf '%s/.%s.%s' "${1%/*}" "${1##*/}" "$2"; }
@@ -79,6 +81,10 @@ observe() {
         fact up echo yes
         fact version timeout 10 "/proc/$pid/exe" --version
         [ "/proc/$pid/exe" -ef "$BINARY" ] || fact other-binary echo yes
+    elif [ -e "$dir/node.json" ]; then
+        # The data of a stopped node needs the same protection from a downgrade.
+        program=$(sed -n 's|^ExecStart=\(/[^ ]*/phalanx\) .*|\1|p' "$UNIT_FILE" 2>/dev/null)
+        fact version timeout 10 "${program:-$BINARY}" --version
     fi
 }
 
@@ -101,7 +107,12 @@ receive() {
 }
 
 upload() { receive "$BINARY"; }
-stage() { receive "$dir/$name"; }
+stage() {
+    # shellcheck disable=SC2174 # Its parents are not private.
+    mkdir -p -m 700 "$dir" || exit 1
+    case $name in */*) (umask 077 && mkdir -p "$dir/${name%/*}") && chmod go= "$dir/${name%%/*}" || exit 1 ;; esac
+    receive "$dir/$name"
+}
 write() { stage && mv -fT "$new" "$dir/$name"; }
 
 # Sets $program to the binary that the node will run.
@@ -228,7 +239,13 @@ explain() {
     journalctl --quiet --output cat --identifier phalanx --since "@$since" 2>/dev/null | grep -v ' INFO ' | tail -n 2
 }
 
+link_for_sudo() {
+    search_path=$(sudo -n printenv PATH 2>/dev/null) || return 0
+    (PATH=$search_path && command -v phalanx >/dev/null) || ln -sT "$BINARY" "$SUDO_LINK" 2>/dev/null
+}
+
 enable() {
+    link_for_sudo
     systemctl enable --quiet "$UNIT" "$SHUTDOWN_UNIT" && systemctl start "$SHUTDOWN_UNIT"
 }
 
@@ -335,6 +352,7 @@ uninstall() {
     fi
     forget
     rm -f "$BINARY" "$(beside "$BINARY" new)" "$SAVED_UNIT"
+    [ "$(readlink "$SUDO_LINK")" != "$BINARY" ] || rm -f "$SUDO_LINK"
     rmdir "${CONFIG_FILE%/*}" 2>/dev/null
     return 0
 }

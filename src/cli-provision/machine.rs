@@ -55,7 +55,7 @@ pub struct Machine {
     pub staged: String,
     /// `server --help` of the installed binary.
     pub help: String,
-    /// The version of the running node; empty if it is down.
+    /// The version of the running node, or of the binary of a stopped one; empty if unknown.
     pub version: String,
     /// Whether the node runs and has finished starting.
     pub is_up: bool,

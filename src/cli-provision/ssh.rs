@@ -70,6 +70,10 @@ impl Remote {
                 add(flag, path.into());
             }
         }
+        if options.key.is_some() {
+            // Otherwise the agent's keys come first, and can use up the attempts that the server allows.
+            add("-o", "IdentitiesOnly=yes".into());
+        }
         // These flags would override the destination.
         if let Some(user) = options.user.as_ref().filter(|_| !destination.contains('@')) {
             add("-l", user.into());
@@ -156,6 +160,9 @@ impl Remote {
             }
             Some(SSH_FAILED) if said.contains("Permission denied") => {
                 "; ssh must log in without a prompt, with a key file or an agent"
+            }
+            Some(SSH_FAILED) if said.contains("Too many authentication failures") => {
+                "; set `ssh.key`, so that ssh does not try every key of your agent"
             }
             _ if !has_started && said.contains("sudo") => "; the user must be root, or have sudo without a password",
             _ => "",
@@ -256,7 +263,9 @@ fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::io::Write;
+    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
 
@@ -283,5 +292,72 @@ mod tests {
         assert!(line("192.0.2.1").ends_with("-l admin -p 2222 -- 192.0.2.1"));
         assert!(line("ssh://me@a:22").ends_with("-S socket -- ssh://me@a:22"));
         assert!(!line("a").contains("HostKey") && !line("a").contains("KnownHosts"));
+    }
+
+    #[test]
+    fn a_named_key_excludes_the_other_keys_of_the_agent() {
+        for key in [None, Some("key")] {
+            let options = SshOptions { key: key.map(Into::into), ..SshOptions::default() };
+            let arguments = Remote::new("a", "a", &options, Path::new("socket")).arguments;
+            assert_eq!(arguments.contains(&"IdentitiesOnly=yes".into()), key.is_some());
+        }
+    }
+
+    #[test]
+    fn the_directories_of_copied_files_are_private() {
+        let dir = tempfile::tempdir().expect("a directory");
+        run_in(
+            dir.path(),
+            r#"mkdir -m 755 "$dir/images"
+            sha256=$(sha256sum </dev/null | cut -c 1-64)
+            for name in images/policy.yaml manifests/pod.yaml key; do write || exit; done"#,
+        );
+
+        for name in ["images", "images/policy.yaml", "manifests", "key"] {
+            assert_eq!(dir.path().join(name).metadata().expect(name).permissions().mode() & 0o077, 0, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_binary_is_linked_only_if_sudo_does_not_find_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let link = dir.path().join("sbin/phalanx");
+
+        run_in(dir.path(), r#"sudo() { echo "$dir/sbin:$dir/local/bin"; }; enable"#);
+        assert!(!link.exists());
+
+        run_in(dir.path(), r#"sudo() { echo "$dir/sbin"; }; enable"#);
+        assert_eq!(link.read_link().expect("a link"), dir.path().join("local/bin/phalanx"));
+    }
+
+    #[test]
+    fn a_stopped_node_reports_its_version_for_the_downgrade_check() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let is_newer = || {
+            // Without `fail`, the machine needs no systemd.
+            let facts = run_in(dir.path(), "fail() { :; }; strays() { :; }; observe | grep -v ^entries");
+            crate::machine::Machine::parse(&facts, "").expect("facts").is_newer_than("0.1.0")
+        };
+        assert!(!is_newer(), "a machine without a node has no data to protect");
+
+        fs::write(dir.path().join("node.json"), "").expect("written");
+        assert!(is_newer());
+    }
+
+    /// Runs commands after `host.sh`, with a stand-in for systemd and with a binary of version 0.1.1 below `dir`.
+    fn run_in(dir: &Path, commands: &str) -> String {
+        let script = format!(
+            r#"BINARY=$dir/local/bin/phalanx
+            {}
+            JOB_LOCK=$dir/lock
+            systemctl() {{ echo 0; }}
+            mkdir -p "$dir/local/bin" "$dir/sbin"
+            printf '#!/bin/sh\necho phalanx 0.1.1' >"$BINARY" && chmod 755 "$BINARY"
+            {commands}"#,
+            include_str!("host.sh")
+        );
+        let output = std::process::Command::new("sh").args(["-c", &script]).env("dir", dir).output().expect("sh");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
