@@ -29,7 +29,7 @@ use crate::config::{Role, Settings};
 use crate::installed::{self, Installed};
 use crate::node::{self, Flags, Node};
 use crate::service::{self, BINARY, CONFIG_FILE, JOIN_FILE, PACKAGED_BINARY, SHUTDOWN_UNIT, UNIT, UNITS};
-use crate::{doctor, systemd};
+use crate::{doctor, sudo_link, systemd};
 
 /// Where a handwritten unit is kept.
 pub(crate) const SAVED_UNIT: &str = "/etc/phalanx/phalanx.service.saved";
@@ -137,6 +137,7 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
     match outcome {
         Ok(status) => {
             changes.keep();
+            sudo_link::ensure().await;
             if installed.is_some_and(|installed| installed.handwritten.is_some()) {
                 warn(&format!("took over the flags and environment of {UNIT}; the old unit is in {SAVED_UNIT}"));
             }
@@ -144,6 +145,7 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
         }
         Err(Failure::Late(error)) if is_member && !was_ready => {
             changes.keep();
+            sudo_link::ensure().await;
             warn(
                 "the node is installed and keeps trying: `phalanx doctor` looks for the cause, and `phalanx uninstall` removes it",
             );
@@ -176,7 +178,9 @@ async fn start(
     status: Option<&Value>,
     changes: &mut Changes,
 ) -> Result<bool, CliError> {
-    let is_packaged = is_same_file("/proc/self/exe", PACKAGED_BINARY);
+    // Where `/usr/sbin` is `/usr/bin`, the link for sudo has the path of a package's binary.
+    let is_link = std::fs::read_link(PACKAGED_BINARY).is_ok_and(|target| target == Path::new(BINARY));
+    let is_packaged = !is_link && is_same_file("/proc/self/exe", PACKAGED_BINARY);
     let binary = if is_packaged { PACKAGED_BINARY } else { BINARY };
     if !is_same_file("/proc/self/exe", binary) {
         changes.write(binary, &std::fs::read("/proc/self/exe")?, 0o755)?;

@@ -9,5 +9,6 @@ pub mod install;
 mod installed;
 mod node;
 pub mod service;
+mod sudo_link;
 mod systemd;
 pub mod uninstall;

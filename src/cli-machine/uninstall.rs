@@ -23,7 +23,7 @@ use crate::config::DIR;
 use crate::install::{ENVIRONMENT_FILE, SAVED_UNIT};
 use crate::installed::{self, Installed};
 use crate::service::{self, BINARY, CONFIG_DIR, CONFIG_FILE, JOIN_FILE, SHUTDOWN_UNIT_FILE, UNIT, UNIT_FILE, UNITS};
-use crate::{node, systemd};
+use crate::{node, sudo_link, systemd};
 
 /// The time for pods to terminate, as at a shutdown.
 const GRACE: ShutdownGrace = ShutdownGrace { total_s: 30, critical_s: 10 };
@@ -258,6 +258,7 @@ fn remove_files(installed: Option<&Installed>) -> Result<(), CliError> {
         .into_iter()
         .chain(optional);
     files.map(Path::new).try_for_each(remove)?;
+    sudo_link::remove(Path::new(sudo_link::LINK), Path::new(BINARY))?;
     for directory in DIRECTORIES {
         let _ = std::fs::remove_dir(directory);
     }

@@ -77,6 +77,15 @@ unpack() {
     tree=$work/${file%.tar.gz}
 }
 
+# On RHEL, sudo does not search /usr/local/bin.
+link_for_sudo() {
+    case $prefix in */usr/local) link=${prefix%/local}/sbin/phalanx ;; *) return 0 ;; esac
+    [ -w "${link%/*}" ] && search_path=$(sudo -n printenv PATH 2>/dev/null) || return 0
+    if ! (PATH=$search_path && has phalanx) && ln -sT "$binary" "$link"; then
+        printf 'Linked it as %s, where sudo finds it.\n' "$link"
+    fi
+}
+
 main() {
     parse "$@"
     arch=$(uname -m)
@@ -105,6 +114,7 @@ main() {
     cp -R "$tree/share" "$prefix/" || fail "cannot write to $prefix/share"
     mv -f "$new" "$binary"
     printf 'Installed %s as %s\n' "$("$binary" --version)" "$binary"
+    link_for_sudo
 
     found=$(command -v phalanx) || found=
     if [ -z "$found" ]; then

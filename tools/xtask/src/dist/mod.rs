@@ -32,6 +32,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
 pub fn build(options: &[&str]) -> Result {
     let wanted = parse(options)?;
     check_tools(&wanted)?;
+    let maintainer = maintainer(env::var("DEBFULLNAME").ok(), env::var("DEBEMAIL").ok())?;
     // Replaces `dist` only at the end, so that it never holds an incomplete release or parts of two.
     let work = target_dir().join("dist-work");
     let (out, dist) = (work.join("out"), target_dir().join("dist"));
@@ -45,7 +46,7 @@ pub fn build(options: &[&str]) -> Result {
         stage(arch, &binary, &tree)?;
         fs::copy(tree.join(DOC).join("sbom.cdx.json"), out.join(format!("{name}.cdx.json")))?;
         tarball(&work, &name, &out, &time)?;
-        deb(arch, &tree, &out, &time)?;
+        deb(arch, &tree, &out, &time, &maintainer)?;
     }
     fs::copy(source("install.sh"), out.join("install.sh"))?;
     write_checksums(&out)?;
@@ -100,9 +101,27 @@ fn is_installed(program: &str) -> bool {
 
 /// Returns the modification time of all packaged files, in seconds since 1970.
 fn source_time() -> String {
-    let commit = || output(Command::new("git").args(["log", "-1", "--format=%ct"]).current_dir(root())).ok();
+    let commit = || last_commit("%ct");
     // tar warns about a time of 0.
     env::var("SOURCE_DATE_EPOCH").ok().or_else(commit).map_or_else(|| "86400".to_owned(), |time| time.trim().to_owned())
+}
+
+/// Returns the package's maintainer as `NAME <ADDRESS>`. The default is the author of the last commit.
+fn maintainer(name: Option<String>, address: Option<String>) -> Result<String> {
+    let maintainer = match (name, address) {
+        (Some(name), Some(address)) if !address.contains('<') => format!("{name} <{address}>"),
+        (_, Some(both)) => both,
+        (_, None) => last_commit("%an <%ae>").unwrap_or_default(),
+    };
+    if !maintainer.split_once(" <").is_some_and(|(_, address)| address.contains('@') && address.ends_with('>')) {
+        return Err("the Debian package needs a maintainer; set DEBEMAIL='NAME <ADDRESS>'".into());
+    }
+    Ok(maintainer)
+}
+
+fn last_commit(format: &str) -> Option<String> {
+    let text = output(Command::new("git").args(["log", "-1", &format!("--format={format}")]).current_dir(root()));
+    text.ok().map(|text| text.trim().to_owned())
 }
 
 fn compile(arch: &Arch) -> Result<PathBuf> {
@@ -152,7 +171,7 @@ fn tarball(parent: &Path, name: &str, out: &Path, time: &str) -> Result {
 }
 
 /// Moves `tree` into a Debian package.
-fn deb(arch: &Arch, tree: &Path, out: &Path, time: &str) -> Result {
+fn deb(arch: &Arch, tree: &Path, out: &Path, time: &str, maintainer: &str) -> Result {
     let package = tree.with_file_name(arch.debian);
     let (usr, control) = (package.join("usr"), package.join("DEBIAN"));
     fs::create_dir_all(&control)?;
@@ -161,13 +180,16 @@ fn deb(arch: &Arch, tree: &Path, out: &Path, time: &str) -> Result {
     fs::rename(usr.join("share/zsh/site-functions"), usr.join("share/zsh/vendor-completions"))?;
     fs::rename(usr.join(DOC).join("LICENSE"), usr.join(DOC).join("copyright"))?;
 
+    // In a Debian version, `~` sorts before the release, as `-` does in Cargo's.
+    let version = VERSION.replace('-', "~");
+    write_changelog(&usr.join(DOC), &version, time, maintainer)?;
+
     let versions = output(Command::new("readelf").args(["--version-info", "--wide"]).arg(usr.join("bin/phalanx")))?;
     let glibc = oldest_glibc(&versions).ok_or("the binary is not linked against glibc")?;
     let usage = output(Command::new("du").args(["-sk", "--apparent-size"]).arg(&usr))?;
-    // In a Debian version, `~` sorts before the release, as `-` does in Cargo's.
-    let version = VERSION.replace('-', "~");
     let fields = fs::read_to_string(source("control"))?
         .replace("@VERSION@", &version)
+        .replace("@MAINTAINER@", maintainer)
         .replace("@ARCH@", arch.debian)
         .replace("@GLIBC@", glibc)
         .replace("@SIZE@", usage.split('\t').next().unwrap_or_default());
@@ -184,6 +206,19 @@ fn deb(arch: &Arch, tree: &Path, out: &Path, time: &str) -> Result {
     output(build.env("SOURCE_DATE_EPOCH", time))?;
     eprintln!("== packaged {}, which needs glibc {glibc} or newer", arch.name);
     Ok(())
+}
+
+/// Writes the changelog in Debian's format, and the release notes that it refers to.
+fn write_changelog(doc: &Path, version: &str, time: &str, maintainer: &str) -> Result {
+    let date = output(Command::new("date").args(["-uR", &format!("--date=@{time}")]))?;
+    let entry = fs::read_to_string(source("changelog"))?
+        .replace("@VERSION@", version)
+        .replace("@MAINTAINER@", maintainer)
+        .replace("@DATE@", date.trim());
+
+    write(&doc.join("changelog"), &entry)?;
+    fs::copy(root().join("CHANGELOG.md"), doc.join("NEWS"))?;
+    output(Command::new("gzip").args(["-9", "--no-name", "changelog", "NEWS"]).current_dir(doc)).map(drop)
 }
 
 /// Returns the highest glibc symbol version in the output of `readelf --version-info`.

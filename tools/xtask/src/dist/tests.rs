@@ -65,3 +65,52 @@ fn the_install_script_replaces_the_binary_only_with_a_verified_one_that_runs() {
     running.read_to_string(&mut old).unwrap();
     assert!(old.ends_with("first"), "the old file was overwritten in place");
 }
+
+#[test]
+fn the_install_script_links_the_binary_only_if_sudo_does_not_find_it() -> Result {
+    let temporary = tempfile::tempdir()?;
+    let dir = temporary.path();
+    let name = format!("phalanx-1.0.0-linux-{}", env::consts::ARCH);
+    let out = dir.join("out");
+    for directory in [&out, &dir.join("usr/sbin"), &dir.join(&name).join("share")] {
+        fs::create_dir_all(directory)?;
+    }
+    write(&dir.join(&name).join("bin/phalanx"), "#!/bin/sh\n")?;
+    tarball(dir, &name, &out, "86400")?;
+    write_checksums(&out)?;
+
+    for (searched, target) in [("usr/local/bin", None), ("usr/sbin", Some(dir.join("usr/local/bin/phalanx")))] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", r#"sudo() { echo "$SEARCHED"; }; . "$0""#]).env("SEARCHED", dir.join(searched));
+        output(shell.arg(source("install.sh")).arg("--prefix").arg(dir.join("usr/local")).arg(&out))?;
+        assert_eq!(dir.join("usr/sbin/phalanx").read_link().ok(), target);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_debian_package_has_a_maintainer_address_and_a_changelog() -> Result {
+    assert!(maintainer(None, Some("no address".into())).is_err());
+    let maintainer = maintainer(Some("Test".into()), Some("test@example.com".into()))?;
+    if !is_installed("dpkg-deb") {
+        assert!(env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "dpkg-deb is missing");
+        eprintln!("SKIPPED: this test needs dpkg-deb");
+        return Ok(());
+    }
+
+    let dir = tempfile::tempdir()?;
+    let tree = dir.path().join("tree");
+    for file in ["bin/phalanx", "share/zsh/site-functions/_phalanx", "share/doc/phalanx/LICENSE"] {
+        write(&tree.join(file), "")?;
+    }
+    fs::copy("/bin/sh", tree.join("bin/phalanx"))?;
+    deb(&ARCHES[0], &tree, dir.path(), "86400", &maintainer)?;
+
+    let shell = |line: &str| output(Command::new("sh").args(["-c", line]).current_dir(dir.path()));
+    assert_eq!(shell("dpkg-deb --field *.deb Maintainer")?, "Test <test@example.com>\n");
+    let changelog = shell("dpkg-deb --extract *.deb . && zcat usr/share/doc/phalanx/changelog.gz")?;
+    assert!(changelog.starts_with(&format!("phalanx ({})", VERSION.replace('-', "~"))), "{changelog}");
+    assert!(changelog.ends_with("\n -- Test <test@example.com>  Fri, 02 Jan 1970 00:00:00 +0000\n"), "{changelog}");
+    assert_eq!(shell("zcat usr/share/doc/phalanx/NEWS.gz")?, fs::read_to_string(root().join("CHANGELOG.md"))?);
+    Ok(())
+}
