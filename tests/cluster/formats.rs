@@ -1,12 +1,13 @@
-//! Cluster directories written by earlier versions must open without data loss. The archives from releases are outside
-//! this repository, in `../shared/formats`. The others are in `tests/formats/`, created by the `make*` scripts there. A
-//! test is skipped if its archive is missing.
+//! Cluster directories written by earlier versions must open without data loss. The archives are in
+//! `tests/formats/`: one for each release, and one for each store format, created by the `make*` scripts there. Their
+//! keys protect nothing. Their certificates may have expired, and servers then renew their own.
 
 use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use phalanx::security::{Authority, ClientIdentity, NodeRequest};
 use serde_json::Value;
 
 use crate::support::{Cluster, PHALANX, is_ready};
@@ -23,26 +24,22 @@ const OBJECTS: [(&str, &str, &str); 8] = [
     ("persistentvolumeclaims", "data", "d0831903-be45-4222-8693-002996b46ed2"),
 ];
 
-/// Unpacks an archive into a temporary directory. `archive` is relative to the repository root.
-fn unpacked(archive: &str) -> Option<Cluster> {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
-    if !archive.exists() {
-        eprintln!("SKIPPED: {} is not there", archive.display());
-        return None;
-    }
+/// Unpacks an archive into a temporary directory.
+fn unpacked(archive: &str) -> Cluster {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(archive);
     let cluster = Cluster::empty();
     let unpacked = Command::new("tar")
-        .args(["--extract", "--xz", "--strip-components=1", "--file"])
+        .args(["--extract", "--xz", "--no-same-owner", "--strip-components=1", "--file"])
         .arg(&archive)
         .arg("--directory")
         .arg(cluster.dir())
         .status();
-    assert!(unpacked.expect("tar runs").success(), "unpacked");
+    assert!(unpacked.expect("tar runs").success(), "cannot unpack {}", archive.display());
     let nodes = std::fs::read_dir(cluster.dir().join("nodes")).into_iter().flatten().flatten();
     for dir in nodes.map(|node| node.path()).chain([cluster.dir().to_owned()]) {
         cluster.wait_for("its ports free", || has_its_ports(&dir));
     }
-    Some(cluster)
+    cluster
 }
 
 /// Returns whether the ports of a node or of its cluster are free. They are ephemeral ports, so concurrent tests may
@@ -62,7 +59,7 @@ fn has_its_ports(dir: &Path) -> bool {
 /// Store format 2.
 #[test]
 fn a_cluster_that_encrypts_opens_with_its_key() {
-    let Some(cluster) = unpacked("tests/formats/2/cluster.tar.xz") else { return };
+    let cluster = unpacked("2/cluster.tar.xz");
     let identity = std::fs::read_to_string(cluster.dir().join("nodes/n1/store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":2"), "{identity}");
     // The key had a different path when the archive was created.
@@ -80,9 +77,10 @@ fn a_cluster_that_encrypts_opens_with_its_key() {
 /// Store format 3.
 #[test]
 fn witness_resumes_from_old_directory() {
-    let Some(witness) = unpacked("tests/formats/3/witness.tar.xz") else { return };
+    let witness = unpacked("3/witness.tar.xz");
     let identity = std::fs::read_to_string(witness.dir().join("store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":3"), "{identity}");
+    replace_expiring_certificate(&witness.dir().join("pki"));
     let mut process = Command::new(PHALANX)
         .args(["server", "--witness", "--name", "w", "--runtime", "process", "--dir"])
         .arg(witness.dir())
@@ -98,10 +96,25 @@ fn witness_resumes_from_old_directory() {
     assert!(read.is_ok() && said.contains("\"ready\":true"), "{said}");
 }
 
+/// A witness has no CA key with which to renew its certificate. Its servers are gone, so any CA will do.
+fn replace_expiring_certificate(pki: &Path) {
+    let life = ClientIdentity::load(pki).expect("an identity").life().expect("a certificate");
+    if !life.has_ended(jiff::Timestamp::now().as_second() + 3600) {
+        return;
+    }
+
+    let authority = Authority::create("phalanx").expect("a CA");
+    let request = NodeRequest::generate().expect("a key");
+    let names = ["w.node.phalanx.phalanx".to_owned()];
+    let issued = authority.sign_witness_after(0, &request.csr_pem().expect("a request"), "w", &names);
+    request.accept(issued.expect("signed")).save(pki).expect("saved");
+    std::fs::write(pki.join("roots.crt"), authority.cert_pem()).expect("written");
+}
+
 /// Store format 4.
 #[test]
 fn killed_server_recovers_writes_from_old_journal() {
-    let Some(cluster) = unpacked("tests/formats/4/cluster.tar.xz") else { return };
+    let cluster = unpacked("4/cluster.tar.xz");
     let identity = std::fs::read_to_string(cluster.dir().join("nodes/n1/store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":4"), "{identity}");
     cluster.must(&["up", "--detach"]);
@@ -112,7 +125,7 @@ fn killed_server_recovers_writes_from_old_journal() {
 
 #[test]
 fn first_release_cluster_opens_with_all_data() {
-    let Some(cluster) = unpacked("../shared/formats/cluster-9cd00ce.tar.xz") else { return };
+    let cluster = unpacked("cluster-9cd00ce.tar.xz");
     cluster.must(&["up", "--detach"]);
     assert_eq!(cluster.all_ready()["nodes"].as_array().map(Vec::len), Some(3));
 
@@ -144,7 +157,7 @@ fn first_release_cluster_opens_with_all_data() {
 
 #[test]
 fn second_release_cluster_opens_with_all_data_and_keeps_fencing() {
-    let Some(cluster) = unpacked("../shared/formats/cluster-766813f2.tar.xz") else { return };
+    let cluster = unpacked("cluster-766813f2.tar.xz");
     cluster.must(&["up", "--detach"]);
     cluster.all_ready();
     let object = |name: &str| -> Value {
@@ -175,6 +188,40 @@ fn second_release_cluster_opens_with_all_data_and_keeps_fencing() {
         cluster.wait_for("its fencing lifted", || fencing(pod) == "false");
     }
     cluster.wait_for("the advice gone", || !says_how_to_change_it());
+}
+
+#[test]
+fn third_release_cluster_and_its_backup_open_with_all_data() {
+    let cluster = unpacked("cluster-55252c87.tar.xz");
+    let file = |name: &str| cluster.dir().join(name).display().to_string();
+    Cluster::empty().must(&["restore", &file("backup.sealed"), "--passphrase-file", &file("backup.passphrase")]);
+
+    cluster.must(&["up", "--detach"]);
+    cluster.all_ready();
+    let object = |name: &str| -> Value {
+        let output = cluster.run(&["get", name, "-n", "shop", "-o", "json"]);
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    };
+    for (name, uid) in [
+        ("configmap/settings", "3746c5ae-21bb-4947-b518-92e0d0a0a551"),
+        ("secret/key", "00da97b6-9303-4fa5-b356-b5ea3d3db1b3"),
+        ("deployment/web", "66db8fe4-10e3-4978-88df-22720d3f5e31"),
+        ("statefulset/db", "0d48ef36-64bd-4793-9713-c8b1b3316c2a"),
+        ("job/once", "c253a927-7bbb-4f42-8b43-9141c3467abc"),
+        ("boat/dinghy", "c10b8ca1-257a-42d5-9958-29115ec3fbbd"),
+        ("rolebinding/reader", "e6c8ff8a-b90a-4043-a315-328d52c3a9de"),
+        ("service/web", "21e5c223-34ed-4622-ac80-c8bec56d009c"),
+    ] {
+        assert_eq!(object(name)["metadata"]["uid"], uid, "{name}");
+    }
+    assert_eq!(object("configmap/settings")["data"]["colour"], "green");
+    assert_eq!(object("secret/key")["data"]["password"], "czNjcjN0");
+    assert_eq!(object("job/once")["status"]["succeeded"], 1);
+
+    cluster.must(&["scale", "statefulset/db", "-n", "shop", "--replicas", "3"]);
+    cluster.wait_for("the old pods and a new one ready", || {
+        object("pods")["items"].as_array().is_some_and(|pods| pods.iter().filter(|pod| is_ready(pod)).count() == 6)
+    });
 }
 
 #[test]
