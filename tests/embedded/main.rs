@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use phalanx::k8s_openapi::Metadata;
 use phalanx::k8s_openapi::api::apps::v1::Deployment;
-use phalanx::k8s_openapi::api::core::v1::{ConfigMap, ContainerStatus, Event, LimitRange, Node, Pod, Secret};
+use phalanx::k8s_openapi::api::core::v1::{ConfigMap, ContainerStatus, Event, Node, Pod, Secret};
 use phalanx::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx::runtime::process::shim::SHIM_COMMAND;
 use phalanx::runtime::shim::files::SHIM_ERROR_FILE;
@@ -16,6 +16,7 @@ mod helm;
 mod member;
 mod member_app;
 mod member_operations;
+mod recordings;
 mod released;
 mod tasks_api;
 mod token_key;
@@ -264,108 +265,6 @@ async fn standard_kubernetes_client_reaches_embedded_cluster() {
     assert_eq!(applied.last().map(|pot| &pot["size"]), Some(&3.into()));
     let applied = cluster.apply_yaml(&pot.replace("3, lid: flat", "4")).await.expect("changed");
     assert_eq!((&applied[0]["size"], applied[0].get("lid")), (&4.into(), None), "what is no longer declared goes");
-    cluster.shutdown().await.expect("shut down");
-}
-
-/// The recorded responses that are expected to differ, each with the actual and the recorded status. All others must
-/// match. If only part of a response differs, unit tests compare the rest with the recording.
-const OWN_ANSWERS: &[&str] = &[
-    // No other cluster of the same version would reproduce these nine either.
-    // They contain an object's uid, which Jobs put in their labels.
-    "job-indexed.json 201 ",
-    "job-min.json 201 ",
-    "delete bad precondition 409 not 409 ",
-    // Contains the time of the last phase change.
-    "pv.json 201 ",
-    // Contains the store's revision.
-    "future resourceVersion 504 not 504 ",
-    // The recorded server was built for OpenShift, which adds its own ConfigMap to each pod's token volume. Also, pods
-    // here do not wait 300 s on a lost node.
-    "pod-full.json 201 ",
-    "pod-hostnet.json 201 ",
-    "pod-latest.json 201 ",
-    "pod-min.json 201 ",
-    // These differences are specific to Phalanx.
-    // The recorded responses quote a source file and a Go type of Kubernetes.
-    "pod wrong apiVersion 400 not 400 ",
-    "put pod image ok field change 422 not 422 ",
-    // The Deployment controller may write the status between two requests. The recorded one was slower.
-    "merge patch then managed 200 not 200 ",
-];
-
-/// Manifests that Kubernetes also rejects. All others must be accepted.
-const FAULTY_MANIFESTS: &[&str] = &[
-    // Invalid field values: `exact`, `tcp`, a group with a version, a number as a string.
-    "Ingress/fanout.yaml Ingress ",
-    "Ingress/nohost.yaml Ingress ",
-    "Ingress/tls.yaml Ingress ",
-    "Ingress/virtualhosting.yaml Ingress ",
-    "Ingress/ingress-class.yaml IngressClass ",
-    "_archived/volumes/aws_ebs/aws-ebs-web.yaml Pod ",
-    "_archived/volumes/cinder/cinder-web.yaml Pod ",
-    "_archived/volumes/fibre_channel/fc.yaml Pod ",
-    // Unknown fields.
-    "cloud-providers/gcp/https-ready-alb/https-ready-alb.yaml Ingress ",
-    "_archived/volumes/rbd/rbd.yaml Pod ",
-    "_archived/volumes/scaleio/pod.yaml Pod ",
-    "_archived/volumes/storageos/storageos-pod.yaml Pod ",
-    "_archived/volumes/storageos/storageos-pv.yaml PersistentVolume ",
-    // Partial objects meant for Kustomize.
-    "manifests/base/deployment.yaml Deployment ",
-    "manifests/components/autoscale/patch.yaml Deployment ",
-    "manifests/components/high-availability/patch.yaml Deployment ",
-    // No selector, and no labels to derive one from.
-    "_archived/sysdig-cloud/sysdig-rc.yaml ReplicationController ",
-    // The pod's ServiceAccount is in the same file, and the dry run does not store it.
-    "ServiceAccount/service-account-pod.yaml Pod ",
-];
-
-/// Returns whether a line of tool output reports a difference or a rejection, as opposed to a summary.
-fn is_finding(line: &str) -> bool {
-    line.starts_with("DIFF ") || line.starts_with("MISSING ") || (line.contains(" | ") && !line.starts_with(' '))
-}
-
-/// The recorded Kubernetes responses, real-world manifests and comparison tools are outside this repository, in
-/// `../shared`. The test is skipped without them.
-#[tokio::test]
-async fn responses_match_kubernetes_and_real_manifests_are_accepted() {
-    let shared = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared");
-    let python = || tokio::process::Command::new("python3");
-    let has_yaml = python().args(["-c", "import yaml"]).output().await.is_ok_and(|output| output.status.success());
-    if !shared.join("tools").exists() || !has_yaml {
-        return eprintln!("SKIPPED: {} or Python's yaml is not there", shared.join("tools").display());
-    }
-    // Use the recorded server's Service range, because one response contains it.
-    let cluster = Cluster::builder().service_cidr("10.0.0.0/24").start().await.expect("started");
-    let dir = tempfile::tempdir().expect("tempdir");
-    let kubeconfig = dir.path().join("kubeconfig");
-    std::fs::write(&kubeconfig, cluster.kubeconfig().await.expect("credentials")).expect("written");
-    // Skip the largest collections, which take longer than all others together.
-    let collections =
-        ["boutique", "csol", "ingressnginx", "kexamples", "localpath", "metallb", "metricsserver", "voting"];
-    let manifests = collections.map(|name| shared.join("manifests").join(name));
-    // Run the manifests (dry run) first: replaying the recording creates a LimitRange that would affect them.
-    for (tool, of, known) in
-        [("apply-real-manifests", &manifests[..], FAULTY_MANIFESTS), ("oracle-compare", &[][..], OWN_ANSWERS)]
-    {
-        let mut compare = python();
-        compare.arg(shared.join("tools").join(tool)).arg(&kubeconfig).args(of);
-        // Make the tools print every finding. This test decides which are acceptable.
-        compare.env("TMPDIR", dir.path()).env("WHY", "1").env("MIN", "0");
-        let output = compare.kill_on_drop(true).output().await.expect("run");
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success(), "{tool}:\n{said}");
-        let is_known = |line: &str| {
-            let finding = line.strip_prefix("DIFF ").unwrap_or(line);
-            known.iter().any(|known| finding.starts_with(known))
-        };
-        let new: Vec<&str> = said.lines().filter(|line| is_finding(line) && !is_known(line)).collect();
-        assert!(new.is_empty(), "{tool}:\n{}", new.join("\n"));
-        if tool == "apply-real-manifests" {
-            let ranges = cluster.select::<LimitRange>("default", "").await.expect("listed");
-            assert!(ranges.is_empty(), "a dry run leaves nothing behind");
-        }
-    }
     cluster.shutdown().await.expect("shut down");
 }
 

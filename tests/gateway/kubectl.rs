@@ -446,7 +446,10 @@ print(connection.getresponse().read().decode())";
         Ok(output) => {
             assert_eq!(String::from_utf8_lossy(&output.stdout), "ok\n", "{}", String::from_utf8_lossy(&output.stderr));
         }
-        Err(error) => eprintln!("SKIPPED: no python3: {error}"),
+        Err(error) => {
+            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "no python3: {error}");
+            eprintln!("SKIPPED: no python3: {error}");
+        }
     }
     server.end().await;
 }

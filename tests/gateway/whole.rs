@@ -1,29 +1,29 @@
-//! kubectl with many objects at once: real operator manifests, and pruning.
+//! kubectl with many objects at once: all kinds in one manifest, and pruning.
 
-use std::path::Path;
+use serde_json::{Value, json};
 
 use crate::fixture::Server;
 use crate::kubectl::Kubectl;
 
-/// The manifests are outside this repository, in `../shared`. The test is skipped without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operator_manifest_applies_server_side() {
-    let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/manifests");
-    if !manifests.exists() {
-        return eprintln!("SKIPPED: {} is not there", manifests.display());
-    }
+async fn manifest_of_all_kinds_applies_server_side() {
     let server = Server::start().await;
     let Some(kubectl) = Kubectl::of(&server).await else { return server.end().await };
-    kubectl.run("create namespace argocd").await;
-    let metallb = manifests.join("metallb/config/manifests/metallb-native.yaml");
-    for (path, namespace) in [(&manifests.join("argocd/manifests/install.yaml"), "-n=argocd"), (&metallb, "")] {
-        let text = std::fs::read_to_string(path).unwrap();
-        let objects = text.lines().filter(|line| line.starts_with("kind: ")).count();
-        let said = kubectl.run(&format!("apply --server-side {namespace} -f {}", path.display())).await;
-        assert!(objects > 20 && said.matches(" serverside-applied").count() == objects, "{objects}: {said}");
-    }
+    let recorded: Vec<Value> = serde_json::from_str(include_str!("../recordings/objects.json")).unwrap();
+    let mut objects: Vec<Value> = recorded.iter().map(|case| case["input"].clone()).collect();
+    // kubectl needs a definition before it reads a custom object, and an APIService needs its backend.
+    objects.retain(|object| object["kind"] != "Seed" && object["kind"] != "APIService");
+    // Operators need server-side apply because their definitions exceed the size limit of annotations.
+    let definition = objects.iter_mut().find(|object| object["kind"] == "CustomResourceDefinition").unwrap();
+    definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["description"] = "long ".repeat(60_000).into();
+    let file = kubectl.file("all.json", &json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string());
+
+    kubectl.run("create namespace comparison").await;
+    let output = kubectl.run(&format!("apply --server-side -n comparison -f {file}")).await;
+    assert_eq!(output.matches(" serverside-applied").count(), objects.len(), "{output}");
+
     // Applying again would change nothing.
-    kubectl.run(&format!("diff --server-side -f {}", metallb.display())).await;
+    kubectl.run(&format!("diff --server-side -n comparison -f {file}")).await;
     server.end().await;
 }
 

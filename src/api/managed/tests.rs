@@ -490,12 +490,8 @@ fn plain(schema: &dyn Schema, set: &FieldSet) -> FieldSet {
 
 #[test]
 fn owners_and_conflicts_equal_those_of_kubernetes() {
-    let path = std::path::PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../shared/oracle/requests.json");
-    let Ok(text) = std::fs::read(&path) else {
-        return eprintln!("SKIPPED: {} is not there", path.display());
-    };
-    let cases: Vec<Value> = serde_json::from_slice(&text).expect("JSON");
-    let mut worlds = [("configmaps/new1", World::of("cm")), ("deployments/oracle-ssa", World::of("deploy"))];
+    let cases = crate::tests::oracle::recorded("requests");
+    let mut worlds = [("configmaps/applied", World::of("cm")), ("deployments/applied", World::of("deploy"))];
     let mut compared = 0;
     for case in &cases {
         let request = &case["request"];
@@ -504,11 +500,13 @@ fn owners_and_conflicts_equal_those_of_kubernetes() {
         let Some((_, manager)) = full.split_once("?fieldManager=") else { continue };
         let (manager, force) =
             manager.split_once("&force=true").map_or((manager, false), |(manager, _)| (manager, true));
-        let result = match request["ct"].as_str() {
-            Some("application/apply-patch+yaml") => Intent::new(&world.kind, &request["body"])
-                .and_then(|intent| world.apply(manager, intent.object(), force)),
+        let body: Value = serde_json::from_str(request["body"].as_str().expect("text")).expect("JSON");
+        let result = match request["headers"]["Content-Type"].as_str() {
+            Some("application/apply-patch+yaml") => {
+                Intent::new(&world.kind, &body).and_then(|intent| world.apply(manager, intent.object(), force))
+            }
             _ => {
-                world.patch("", manager, request["body"].clone());
+                world.patch("", manager, body);
                 Ok(())
             }
         };
@@ -519,8 +517,10 @@ fn owners_and_conflicts_equal_those_of_kubernetes() {
             Ok(()) => {
                 let schema = schema_of(&world.kind);
                 let plain = |entry: Entry| (entry.title(), plain(schema, &entry.fields));
-                let theirs: Vec<_> = entries::read(theirs).into_iter().map(plain).collect();
-                let ours: Vec<_> = entries::read(&world.object).into_iter().map(plain).collect();
+                // The order of the entries depends on their times.
+                let theirs: std::collections::BTreeMap<_, _> = entries::read(theirs).into_iter().map(plain).collect();
+                let ours: std::collections::BTreeMap<_, _> =
+                    entries::read(&world.object).into_iter().map(plain).collect();
                 assert_eq!(ours, theirs, "{}", case["case"]);
                 for part in ["spec", "data"] {
                     assert_eq!(world.object[part], case["response"][part], "{}", case["case"]);

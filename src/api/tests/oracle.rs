@@ -1,36 +1,71 @@
-//! Compares with responses recorded from real Kubernetes, if they are next to this repository (`../shared/oracle`).
-//! They are not part of the repository, and without them these tests report that they were skipped.
+//! Compares with the responses of a real kube-apiserver, which are in `tests/recordings`.
 
-use std::path::PathBuf;
+use std::path::Path;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::{FieldValidation, Kinds, NewObject, Object, Status, decode, meta, prepare_create, validate_create};
+use crate::{
+    FieldValidation, IncludeObject, Kind, Kinds, NewObject, Object, Status, decode, meta, prepare_create,
+    validate_create,
+};
 
-fn recorded(name: &str) -> Option<PathBuf> {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../shared/oracle").join(name);
-    if path.exists() {
-        return Some(path);
+/// The kinds that are newer than the recorded server.
+const NEWER: [&str; 2] = ["MutatingAdmissionPolicy", "MutatingAdmissionPolicyBinding"];
+
+/// The cells that differ, by kind and column: a Job that has not started is `Pending`, and a missing value is shown
+/// differently.
+const OWN_CELLS: [(&str, &str); 3] = [("Job", "Status"), ("Event", "Type"), ("ResourceSlice", "Node")];
+
+pub(crate) fn recorded(name: &str) -> Vec<Value> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/recordings/{name}.json"));
+    serde_json::from_slice(&std::fs::read(path).expect("a recording")).expect("JSON")
+}
+
+/// The kinds that Kubernetes has too, each with its recorded resource.
+fn known() -> Vec<(Arc<Kind>, Value)> {
+    let resources = recorded("resources");
+    let mut known = Vec::new();
+    for kind in Kinds::builtin().iter() {
+        if kind.schema.get().name.starts_with("io.k8s.") && !NEWER.contains(&kind.kind.as_str()) {
+            let mut version = resources.iter().filter(|each| each["apiVersion"] == kind.api_version());
+            let resource = version.find(|each| each["discovery"]["resource"] == kind.plural).expect(&kind.kind);
+            known.push((kind.clone(), resource.clone()));
+        }
     }
-    eprintln!("SKIPPED: {} is not there", path.display());
-    None
+    known
 }
 
-fn read(path: &PathBuf) -> Value {
-    serde_json::from_slice(&std::fs::read(path).expect("readable")).expect("JSON")
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
-/// The kinds that Kubernetes has, too.
-fn known() -> Kinds {
-    let kinds = Kinds::builtin();
-    let known = kinds.iter().filter(|kind| kind.schema.get().name.starts_with("io.k8s."));
-    known.cloned().fold(Kinds::default(), Kinds::with_shared)
+fn table(kind: &Kind, objects: &[&Object]) -> Value {
+    crate::table(kind, objects, jiff::Timestamp::UNIX_EPOCH, IncludeObject::None, &Default::default())
+}
+
+/// Drops the column that Kubernetes has removed since the recording: the Secrets of a ServiceAccount.
+fn current(kind: &Kind, columns: &Value) -> Value {
+    let mut columns = Vec::from_iter(items(columns).cloned());
+    if kind.kind == "ServiceAccount" {
+        columns.remove(1);
+    }
+    columns.into()
+}
+
+/// Asserts that there are more than `least` cases, and that our value equals theirs in each.
+fn assert_same(least: usize, cases: &[(String, Value, Value)]) {
+    let different = cases.iter().filter(|(_, ours, theirs)| ours != theirs);
+    let lines =
+        Vec::from_iter(different.map(|(name, ours, theirs)| format!("{name}\n  ours   {ours}\n  theirs {theirs}")));
+    assert!(lines.is_empty(), "{}", lines.join("\n"));
+    assert!(cases.len() > least, "only {} compared", cases.len());
 }
 
 fn create(
     kinds: &Kinds,
     body: &[u8],
-    kind: &crate::Kind,
+    kind: &Kind,
     validation: FieldValidation,
     namespace: &str,
 ) -> Result<Object, Status> {
@@ -61,21 +96,26 @@ fn comparable(object: Object) -> Object {
     if let Some(status) = object.get_mut("status").and_then(Value::as_object_mut) {
         status.remove("lastPhaseTransitionTime");
     }
+    // It also adds the requesting user.
+    if object["kind"] == "CertificateSigningRequest" {
+        meta::child_mut(&mut object, "spec")
+            .retain(|field, _| !["extra", "groups", "username"].contains(&field.as_str()));
+    }
     let token = |item: &Value| item["name"].as_str().is_some_and(|name| name.starts_with("kube-api-access-"));
-    let default_toleration = |item: &Value| item["tolerationSeconds"] == 300;
+    let not_ready = |item: &Value| item["key"] == "node.kubernetes.io/not-ready";
     strip(&mut object, &token);
-    strip(&mut object, &default_toleration);
+    strip(&mut object, &not_ready);
     object
 }
 
-/// Removes list items, and lists that become empty.
+/// Removes list items, lists that become empty, and null fields.
 fn strip(value: &mut Value, doomed: &dyn Fn(&Value) -> bool) {
     match value {
         Value::Object(map) => {
             for value in map.values_mut() {
                 strip(value, doomed);
             }
-            map.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
+            map.retain(|_, value| !value.is_null() && value.as_array().is_none_or(|list| !list.is_empty()));
         }
         Value::Array(items) => {
             items.retain(|item| !doomed(item));
@@ -87,200 +127,90 @@ fn strip(value: &mut Value, doomed: &dyn Fn(&Value) -> bool) {
 
 #[test]
 fn new_objects_equal_those_of_kubernetes() {
-    let Some(folder) = recorded("defaults") else { return };
     let kinds = Kinds::builtin();
-    let mut differences = Vec::new();
-    let mut compared = 0;
-    for entry in std::fs::read_dir(folder).expect("a folder").flatten() {
-        let case = read(&entry.path());
+    let mut cases = Vec::new();
+    for case in recorded("objects") {
         let Some(kind) = kinds.of(&case["input"]) else { continue };
-        let body = case["input"].to_string();
-        match create(&kinds, body.as_bytes(), kind, FieldValidation::Strict, "default") {
-            Ok(object) => {
-                compared += 1;
-                let (ours, theirs) = (comparable(object), comparable(case["created"].clone()));
-                if ours != theirs {
-                    differences.push(format!("{:?}\n  ours   {ours}\n  theirs {theirs}", entry.file_name()));
-                }
-            }
-            Err(status) => differences.push(format!("{:?}: refused: {status}", entry.file_name())),
-        }
+        let created = create(&kinds, case["input"].to_string().as_bytes(), kind, FieldValidation::Strict, "comparison");
+        let ours = created.map_or_else(|status| status.to_value(), comparable);
+        cases.push((kind.kind.clone(), ours, comparable(case["created"].clone())));
     }
-    assert!(compared > 30, "only {compared} compared");
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
+    assert_same(60, &cases);
 }
 
 #[test]
 fn validation_errors_match_kubernetes() {
-    let Some(path) = recorded("requests.json") else { return };
     let kinds = Kinds::builtin();
-    let mut differences = Vec::new();
-    let mut compared = 0;
-    for case in read(&path).as_array().expect("a list") {
-        let request = &case["request"];
-        let full = request["path"].as_str().expect("a path");
-        let (path, query) = full.split_once('?').unwrap_or((full, ""));
-        let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();
-        let kind = match words[..] {
-            ["api", version, "namespaces", _, plural] => kinds.by_resource("", version, plural),
-            ["apis", group, version, "namespaces", _, plural] => kinds.by_resource(group, version, plural),
-            _ => None,
-        };
-        let (Some(kind), "POST", true) =
-            (kind, request["method"].as_str().unwrap_or_default(), request["ct"].is_null())
-        else {
-            continue;
-        };
+    let mut cases = Vec::new();
+    for case in recorded("requests") {
         // Checks that depend on other objects belong to the object registry.
-        let name = case["case"].as_str().unwrap_or_default();
-        if name.contains("priorityclass")
-            || name.contains("serviceaccount")
-            || name.contains("runtimeclass")
-            || name.contains("namespace")
-            || name == "already exists"
-            || name == "service foreign clusterIP"
-        {
-            continue;
-        }
-        let body = match &request["body"] {
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
+        let Some(name) = case["case"].as_str().filter(|name| name.starts_with("invalid")) else { continue };
+        let full = case["request"]["path"].as_str().expect("a path");
+        let (path, query) = full.split_once('?').unwrap_or((full, ""));
+        let kind = kinds.by_any_name(path.rsplit('/').next().expect("a resource")).expect("a kind");
+
+        let body = case["request"]["body"].as_str().expect("a body");
         let validation = if query.contains("Strict") { FieldValidation::Strict } else { FieldValidation::Warn };
-        compared += 1;
-        let theirs = case["response"].clone();
-        let ours = match create(&kinds, body.as_bytes(), kind, validation, "default") {
-            Ok(object) => json!({"kind": object["kind"]}),
-            Err(status) => status.to_value(),
-        };
+        let ours = create(&kinds, body.as_bytes(), kind, validation, "comparison").expect_err(name);
+
         // Kubernetes names its source file here.
-        let clean = |mut status: Value| {
-            if let Some(message) = status["message"].as_str() {
-                status["message"] = message.split(" in scheme ").next().unwrap_or_default().into();
-            }
-            status
-        };
-        let same =
-            if theirs["kind"] == "Status" { clean(theirs.clone()) == ours } else { theirs["kind"] == ours["kind"] };
-        if !same {
-            differences.push(format!("{name}\n  ours   {ours}\n  theirs {theirs}"));
-        }
+        let mut theirs = case["response"].clone();
+        theirs["message"] = theirs["message"].as_str().and_then(|text| text.split(" in scheme ").next()).into();
+        cases.push((name.to_owned(), ours.to_value(), theirs));
     }
-    assert!(compared > 20, "only {compared} compared");
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
+    assert_same(30, &cases);
 }
 
 #[test]
 fn columns_equal_those_of_kubernetes() {
-    let Some(path) = recorded("tables.json") else { return };
-    let kinds = known();
-    let tables = read(&path);
-    for kind in kinds.iter() {
-        let root = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
-        let theirs = &tables[format!("{root}/{}", kind.plural)]["columnDefinitions"];
-        let ours = crate::table(
-            kind,
-            &[],
-            jiff::Timestamp::UNIX_EPOCH,
-            crate::IncludeObject::None,
-            &crate::table::ListMeta::default(),
-        );
-        let shape = |columns: &Value| -> Vec<Value> {
-            columns
-                .as_array()
-                .into_iter()
-                .flatten()
-                .map(|c| json!([c["name"], c["type"], c["format"], c["priority"]]))
-                .collect()
-        };
-        assert_eq!(shape(&ours["columnDefinitions"]), shape(theirs), "{}", kind.kind);
+    let shape = |column: &Value| json!([column["name"], column["type"], column["format"], column["priority"]]);
+    let mut cases = Vec::new();
+    for (kind, theirs) in known() {
+        let ours = items(&table(&kind, &[])["columnDefinitions"]).map(shape).collect();
+        cases.push((kind.kind.clone(), ours, current(&kind, &theirs["columns"])));
     }
+    assert_same(50, &cases);
 }
 
 #[test]
 fn names_verbs_and_subresources_equal_those_of_kubernetes() {
-    let kinds = known();
-    for (file, core) in [("discovery/api-aggregated.json", true), ("discovery/apis-aggregated.json", false)] {
-        let Some(path) = recorded(file) else { return };
-        let theirs = read(&path);
-        let ours = crate::discovery::aggregated(&kinds, core, crate::discovery::Aggregated::V2);
-        for group in ours["items"].as_array().expect("groups") {
-            let their_groups = theirs["items"].as_array().expect("groups");
-            let other = their_groups.iter().find(|other| other["metadata"]["name"] == group["metadata"]["name"]);
-            let other = &other.expect("a group of Kubernetes")["versions"][0]["resources"];
-            for resource in group["versions"][0]["resources"].as_array().expect("resources") {
-                let mut other = other
-                    .as_array()
-                    .expect("resources")
-                    .iter()
-                    .find(|other| other["resource"] == resource["resource"])
-                    .expect("a resource of Kubernetes")
-                    .clone();
-                // Not all subresources are served; those that are must be the same.
-                let served = |sub: &Value| {
-                    let ours = resource["subresources"].as_array().into_iter().flatten();
-                    ours.map(|own| &own["subresource"]).any(|own| *own == sub["subresource"])
-                };
-                if let Some(subresources) = other["subresources"].as_array_mut() {
-                    subresources.retain(|sub| served(sub));
-                }
-                let mut resource = resource.clone();
-                // Kubernetes leaves group and version of its own kinds empty here.
-                for side in [&mut resource, &mut other] {
-                    let subresources = side["subresources"].take();
-                    let map = side.as_object_mut().expect("a map");
-                    map.remove("responseKind");
-                    map.remove("subresources");
-                    let verbs: Vec<Value> = subresources
-                        .as_array()
-                        .into_iter()
-                        .flatten()
-                        .map(|sub| json!([sub["subresource"], sub["responseKind"]["kind"], sub["verbs"]]))
-                        .collect();
-                    map.insert("subresources".to_owned(), verbs.into());
-                }
-                assert_eq!(resource, other);
-            }
-        }
+    let mut cases = Vec::new();
+    for (kind, theirs) in known() {
+        let alone = Kinds::default().with_shared(kind.clone());
+        let discovery = crate::discovery::aggregated(&alone, kind.group.is_empty(), crate::discovery::Aggregated::V2);
+        let ours = &discovery["items"][0]["versions"][0]["resources"][0];
+
+        // Not all subresources are served; those that are must be the same.
+        let is_served = |sub: &&Value| items(&ours["subresources"]).any(|own| own["subresource"] == sub["subresource"]);
+        // Kubernetes leaves the group and version of its own kinds empty here.
+        let summary = |sub: &Value| json!([sub["subresource"], sub["responseKind"]["kind"], sub["verbs"]]);
+        let shape = |resource: &Value| {
+            let mut shape = resource.clone();
+            shape["responseKind"] = resource["responseKind"]["kind"].clone();
+            shape["subresources"] = items(&resource["subresources"]).filter(is_served).map(summary).collect();
+            shape
+        };
+        cases.push((kind.kind.clone(), shape(ours), shape(&theirs["discovery"])));
     }
+    assert_same(50, &cases);
 }
 
 #[test]
 fn rows_equal_those_of_kubernetes() {
-    let Some(path) = recorded("tables.json") else { return };
-    let Some(folder) = recorded("defaults") else { return };
-    let (kinds, tables) = (Kinds::builtin(), read(&path));
-    let mut compared = 0;
-    for entry in std::fs::read_dir(folder).expect("a folder").flatten() {
-        let object = read(&entry.path())["live"].clone();
-        let Some(kind) = kinds.of(&object) else { continue };
-        let root = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
-        let theirs = &tables[format!("{root}/{}", kind.plural)];
-        let rows = theirs["rows"].as_array().into_iter().flatten();
-        let Some(theirs) = rows.clone().find(|row| row[0] == meta::name(&object)) else { continue };
-        let made = meta::creation_timestamp(&object).expect("a time");
-        let list = crate::table::ListMeta::default();
-        let ours = crate::table(kind, &[&object], made, crate::IncludeObject::None, &list);
-        let ages: Vec<usize> = ours["columnDefinitions"]
-            .as_array()
-            .expect("columns")
-            .iter()
-            .enumerate()
-            .filter(|(_, column)| {
-                column["name"].as_str().is_some_and(|name| matches!(name, "Age" | "Duration") || name.contains("Seen"))
-            })
-            .map(|(at, _)| at)
-            .collect();
-        let known = |row: &Value| -> Vec<Value> {
-            let cells = row.as_array().expect("cells").iter().enumerate();
-            cells.filter(|(at, _)| !ages.contains(at)).map(|(_, cell)| cell.clone()).collect()
+    let kinds = Kinds::builtin();
+    let is_age = |column: &Value| matches!(column["name"].as_str(), Some("Age" | "First Seen" | "Last Seen"));
+    let mut cases = Vec::new();
+    for case in recorded("objects") {
+        let theirs = &case["row"];
+        let Some(kind) = kinds.of(&theirs["object"]) else { continue };
+        let ours = table(kind, &[&theirs["object"]]);
+
+        let is_own = |column: &Value| OWN_CELLS.iter().any(|(own, name)| kind.kind == *own && column["name"] == *name);
+        let cells = |row: &Value| -> Value {
+            let cells = items(row).zip(items(&ours["columnDefinitions"]));
+            cells.filter(|(_, column)| !is_age(column) && !is_own(column)).map(|(cell, _)| cell.clone()).collect()
         };
-        // Skip cells that change between two reads.
-        if matches!(kind.kind.as_str(), "Pod" | "Deployment" | "ReplicaSet" | "Event" | "Lease") {
-            continue;
-        }
-        compared += 1;
-        assert_eq!(known(&ours["rows"][0]["cells"]), known(theirs), "{}", kind.kind);
+        cases.push((kind.kind.clone(), cells(&ours["rows"][0]["cells"]), cells(&current(kind, &theirs["cells"]))));
     }
-    assert!(compared > 10, "only {compared} compared");
+    assert_same(60, &cases);
 }

@@ -1,7 +1,5 @@
 //! StatefulSets, DaemonSets and ReplicationControllers, with the scheduler and all other controllers.
 
-use std::path::Path;
-
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::core::v1::{LimitRange, PodTemplateSpec, ReplicationController, ResourceQuota};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
@@ -365,30 +363,10 @@ async fn a_pod_is_scheduled_to_its_device_and_the_next_pod_gets_it_afterwards() 
     cluster.stop().await;
 }
 
-/// Uses third-party manifests from `../shared`, outside this repository. Without them the test reports that it was
-/// skipped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn third_party_manifests_reach_their_intended_state() {
-    let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/manifests");
-    if !manifests.exists() {
-        return eprintln!("SKIPPED: {} is not there", manifests.display());
-    }
-    let files = [
-        "boutique/release/kubernetes-manifests.yaml",
-        "csol/DaemonSet/simple-daemon-set.yaml",
-        "kexamples/web/guestbook-go/guestbook-controller.yaml",
-        "voting/k8s-specifications/db-deployment.yaml",
-        "voting/k8s-specifications/vote-deployment.yaml",
-    ];
-    let mut objects = Vec::new();
-    for file in files {
-        let text = std::fs::read_to_string(manifests.join(file)).unwrap();
-        objects.extend(phalanx_api::yaml::documents(&text).unwrap().into_iter().map(|(object, _)| object));
-    }
-    // Accounts come before the pods that use them.
-    objects.sort_by_key(|object| object["spec"]["template"].is_object());
+async fn application_manifest_reaches_its_intended_state() {
     let cluster = Cluster::start(2).await;
-    for object in objects {
+    for (object, _) in phalanx_api::yaml::documents(include_str!("application.yaml")).unwrap() {
         let kind = cluster.registry.kind_of(&object).unwrap();
         cluster.registry.create(&kind, Some("default"), object, &WriteOptions::default()).await.unwrap();
     }
@@ -396,11 +374,11 @@ async fn third_party_manifests_reach_their_intended_state() {
         let available = |one: &Deployment| one.status.as_ref().and_then(|status| status.available_replicas);
         all.iter().all(|one| available(one) == one.spec.as_ref().and_then(|spec| spec.replicas))
     };
-    assert_eq!(cluster.until::<Deployment>("all that was deployed", deployed).await.len(), 14);
+    assert_eq!(cluster.until::<Deployment>("all that was deployed", deployed).await.len(), 2);
     let everywhere = |all: &[DaemonSet]| all[0].status.as_ref().and_then(|status| status.number_available) == Some(2);
     cluster.until::<DaemonSet>("a daemon on each node", everywhere).await;
     let replicated =
         |all: &[ReplicationController]| all[0].status.as_ref().and_then(|status| status.ready_replicas) == Some(3);
-    cluster.until::<ReplicationController>("three pods of the guestbook", replicated).await;
+    cluster.until::<ReplicationController>("three workers", replicated).await;
     cluster.stop().await;
 }
