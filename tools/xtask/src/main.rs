@@ -4,6 +4,7 @@
 mod dist;
 mod licenses;
 mod package;
+mod scripts;
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ const USAGE: &str = "Usage: cargo xtask TASK
 Tasks:
   test [FILTER]  Run the tests, with cargo-nextest if it is installed
   examples       Run the examples and the demo
+  scripts        Lint Python, shell and JavaScript with ruff, mypy, shellcheck and oxlint
   lint           Check formatting, clippy and the licenses of dependencies
   package        Build and document the packaged crates as a dependent crate would
   dist           Build the release files in target/dist, for x86_64 and aarch64
@@ -30,6 +32,7 @@ fn main() -> ExitCode {
     let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["test", filters @ ..] => test(filters),
         ["examples"] => examples(),
+        ["scripts"] => scripts::check(root()),
         ["lint"] => lint(),
         ["package"] => package::check(),
         ["dist", options @ ..] if !options.contains(&"--help") => dist::build(options),
