@@ -150,6 +150,10 @@ fn console_kills_a_node_and_times_the_recovery() {
     assert!(announced.starts_with("n4 was killed with") && announced.contains(clock), "{announced}");
     // Keyboard focus moves to the next action.
     browser.until("focus on the start button", "document.activeElement.getAttribute('aria-label') === 'Start n4'");
+    browser.until(
+        "the pods at rest",
+        "document.getAnimations().every(each => each.playState !== 'running' || each.effect.getTiming().iterations > 1)",
+    );
     browser.picture("wall-healed");
     assert_eq!(browser.lost.len(), LOST.len(), "the console loads despite aborted responses: {:?}", browser.lost);
     session.assert_same_origin();
