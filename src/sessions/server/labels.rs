@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::meta::{NODE_LABEL_FLAGS, STARTED_BY};
 use phalanx_api::own_keys::{self, Writer};
 use phalanx_api::{Kind, Object, meta, runtime_class};
+use phalanx_network::ingress::INGRESS_LABEL;
 
 /// Removes those of Phalanx's own keys that a node may not register with. `kind` is Node.
 pub(super) fn drop_forbidden(kind: &Kind, node: &mut ObjectMeta) {
@@ -19,8 +20,6 @@ pub(super) fn drop_forbidden(kind: &Kind, node: &mut ObjectMeta) {
         annotations.retain(|key, _| meta::annotation(&allowed, key).is_some());
     }
 }
-use phalanx_api::runtime_class;
-use phalanx_network::ingress::INGRESS_LABEL;
 
 /// Updates what the agent owns from `wanted`, and keeps what others have set.
 pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
