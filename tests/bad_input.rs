@@ -651,7 +651,7 @@ fn a_full_disk_makes_the_cluster_read_only_until_there_is_room() {
     cluster.refuses("recover", &["n1 is running (process ", "; stop it first"]);
     cluster.must(&["down"]);
     cluster.refuses("backup kept", &["no node runs in "]);
-    cluster.refuses("restore kept", &["is not empty; specify a new directory with --dir"]);
+    cluster.refuses("restore kept", &["it has the state of a node (cluster.json)", "another directory with --dir"]);
     cluster.refuses("recover", &["no recovery is needed: n1 can be read"]);
     cluster.must(&["up", "--detach"]);
     let names = cluster.must(&["get", "cm", "-o", "name"]);
