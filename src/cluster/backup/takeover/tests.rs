@@ -36,7 +36,9 @@ fn term(member: &Member) -> u64 {
 
 /// Waits until each member has met the other cluster repeatedly, and checks that none has joined it.
 async fn assert_unaffected(live: &[Member], other: &Member) {
-    for mut events in live.iter().map(|member| member.shared().transport.events()).collect::<Vec<_>>() {
+    // A server does not dial its own name.
+    let dialed = live.iter().filter(|member| member.shared().name() != other.shared().name());
+    for mut events in dialed.map(|member| member.shared().transport.events()).collect::<Vec<_>>() {
         for _ in 0..3 {
             let refusal = async { while !matches!(events.recv().await, Ok(PeerEvent::Refused { .. })) {} };
             tokio::time::timeout(Duration::from_secs(60), refusal).await.unwrap();
