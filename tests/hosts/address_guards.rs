@@ -111,8 +111,9 @@ fn a_load_balancer_serves_only_its_address_ports_and_clients() {
     assert_eq!(get(&world, "10.20.0.241:22"), "");
 
     let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "10.20.0.77"}]}}});
-    let (is_accepted, output) = kubectl(&format!("patch service pool --subresource status --type merge -p '{status}'"));
-    assert!(!is_accepted && output.contains("only the load balancer controller"), "{output}");
+    let (_, output) = kubectl(&format!("patch service pool --subresource status --type merge -p '{status}'"));
+    assert!(output.contains("(no change)"), "{output}");
+    assert_eq!(kubectl("get service pool -o 'jsonpath={.status.loadBalancer.ingress[*].ip}'").1, "10.20.0.241");
 
     // The API may refuse these annotations or not; a neighbor must never hear of the address.
     world.outside("ip neigh add 10.20.0.77 lladdr 02:00:00:00:00:77 dev br0 nud stale");
