@@ -49,7 +49,7 @@ pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> 
     // Taint first, so that the replacements of these pods are not scheduled there.
     let tainted = write(&api, node, Part::Spec, |node| core::marked_lost(node, now)).await?;
     let status = write(&api, node, Part::Status, |node| core::marked_lost(node, now));
-    let (written, evicted) = futures::join!(status, evict(registry, &going, None));
+    let (written, (evicted, _)) = futures::join!(status, evict(registry, &going, None));
     let marked = written? || tainted;
     Ok(Loss { marked, evicted })
 }
@@ -117,13 +117,13 @@ pub async fn node_back(registry: &Registry, node: &str) -> Result<bool, Status> 
 pub(super) async fn evict_from(registry: &Registry, seen: &Node, pods: &[Arc<Pod>]) -> Result<(), Status> {
     let name = seen.metadata.name.as_deref().unwrap_or_default();
     let key = registry.api::<Node>().kind()?.storage_key("", name);
-    evict(registry, pods, Some((key, revision_of(&seen.metadata)))).await;
-    Ok(())
+    let (_, failure) = evict(registry, pods, Some((key, revision_of(&seen.metadata)))).await;
+    failure.map_or(Ok(()), Err)
 }
 
-/// Force-deletes pods, since their node cannot confirm. Returns how many were removed. For `decided_by`, see
-/// [`DeleteOptions`].
-async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(String, u64)>) -> usize {
+/// Force-deletes pods, since their node cannot confirm. Returns how many were removed, and an error that needs a
+/// retry. For `decided_by`, see [`DeleteOptions`].
+async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(String, u64)>) -> (usize, Option<Status>) {
     let api: Api<Pod> = registry.unasked().api();
     let deleted = join_all(pods.iter().map(|pod| {
         let api = &api;
@@ -142,6 +142,7 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
     }))
     .await;
     let mut gone = 0;
+    let mut failure = None;
     for (pod, result) in pods.iter().zip(deleted) {
         match result {
             Ok(_) => gone += 1,
@@ -150,10 +151,11 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
             Err(status) => {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
                 tracing::warn!(pod = name, %status, "cannot delete a pod of a lost node");
+                failure = Some(status);
             }
         }
     }
-    gone
+    (gone, failure)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -228,6 +230,10 @@ mod tests {
         let seen = nodes.get(None, "n1").await.unwrap();
         evict_from(&registry, &seen, &pod).await.unwrap();
         assert_eq!(pods.get(Some("default"), "db-0").await.unwrap_err().http_code(), 404);
+
+        let again = serde_json::from_value(json!({"metadata": {"name": "db-0"}, "spec": spec})).unwrap();
+        let again = [Arc::new(pods.create(Some("default"), &again, &options).await.unwrap())];
         store.shutdown().await;
+        assert!(evict_from(&registry, &seen, &again).await.is_err(), "a failed removal must be retried");
     }
 }

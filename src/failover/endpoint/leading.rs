@@ -57,6 +57,8 @@ impl Shared {
                     LeaseAction::Lost { node, incarnation, silent_ms } => {
                         tracing::warn!(node, incarnation, silent_ms, "node lost");
                         leading.emit(NodeEvent::Lost { node, incarnation, silent_ms });
+                        // A pause of the leader may have restarted the lease since the node was reported as away.
+                        self.fell_silent.notify_one();
                     }
                     LeaseAction::Away { node } => {
                         tracing::warn!(node, "node suspect");

@@ -125,6 +125,26 @@ async fn a_killed_node_is_lost_and_the_others_keep_their_leases() {
 }
 
 #[tokio::test]
+async fn a_loss_is_noticed_although_the_leader_paused_after_the_suspicion() {
+    let members = members(5).await;
+    let leader = &members[0].leases;
+    let mut events = leader.lead(1, names(&members), &[]);
+    follows(&members[3], "n1", 1).await;
+    members[3].transport.abort();
+    while any_event(&mut events).await != (NodeEvent::Away { node: "n4".into() }) {}
+    leader.node_fell_silent().await;
+    leader.0.lease(LeaseEvent::Resumed);
+
+    let noticed = async {
+        while !leader.leases().iter().any(|lease| lease.node == "n4" && lease.state == LeaseState::Lost) {
+            leader.node_fell_silent().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), noticed).await.expect("woken");
+    end(members).await;
+}
+
+#[tokio::test]
 async fn a_gracefully_stopping_node_announces_it_until_exit_and_is_then_awaited() {
     let members = members(3).await;
     let mut events = members[0].leases.lead(1, names(&members), &[]);
