@@ -9,6 +9,7 @@ use serde_json::Value;
 use self::Place::{Annotation, Class, Condition, Finalizer, Label, Taint};
 use self::Writers::{Cluster, Users, UsersAndNode};
 use crate::fields::{entries, items, replace};
+use crate::service::BALANCED;
 use crate::{Kind, Object, meta};
 
 const ANY_KIND: &str = "any";
@@ -183,7 +184,10 @@ impl Key {
         };
         let (stored, _) = split(old);
         let (written, mut conditions) = split(new);
-        if !stored.is_empty() {
+        // Without the condition, a node announces an address that matches the annotation.
+        let address = new["status"]["loadBalancer"]["ingress"][0]["ip"].as_str();
+        let is_annotated = address.is_some() && address == meta::annotation(old, BALANCED);
+        if !stored.is_empty() || is_annotated {
             meta::child_mut(new, "status").insert("loadBalancer".to_owned(), old["status"]["loadBalancer"].clone());
         }
         if stored == written {
@@ -284,5 +288,16 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_user_cannot_activate_an_address_that_an_earlier_version_let_them_annotate() {
+        let kinds = Kinds::builtin();
+        let old = json!({"metadata": {"annotations": {BALANCED: "192.0.2.9"}}, "status": {"loadBalancer": {}}});
+        let mut new = old.clone();
+        new["status"]["loadBalancer"] = json!({"ingress": [{"ip": "192.0.2.9"}]});
+
+        enforce(kinds.by_kind("", "v1", "Service").unwrap(), Writer::User, &old, &mut new);
+        assert_eq!(new, old);
     }
 }

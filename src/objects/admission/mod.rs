@@ -157,7 +157,6 @@ impl Registry {
             ("scheduling.k8s.io", "PriorityClass") if old["globalDefault"] != new["globalDefault"] => {
                 Box::pin(priority::admit_class(self, request, new)).await
             }
-            ("", "Service") if old["status"] != new["status"] => service_addresses::check_status(request, old, new),
             ("batch", "CronJob") if changed("timeZone") => time_zone::admit(request, new),
             ("resource.k8s.io", "ResourceClaim") if old["status"]["allocation"].is_null() => {
                 Box::pin(admin_access::check_allocation(self, request, new)).await

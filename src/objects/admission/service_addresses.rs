@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::Request;
 use crate::Registry;
 use phalanx_api::pod_security::{Level, Policy};
-use phalanx_api::service::{ANNOUNCED, BALANCED, ON_NODES_CLASS};
+use phalanx_api::service::ON_NODES_CLASS;
 use phalanx_api::{Object, Status, meta};
 
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -53,19 +53,6 @@ pub(super) async fn check(
     }
 }
 
-/// Checks an update of a Service's status, from which a node learns which address to announce.
-///
-/// # Errors
-/// 403 if a user assigns the address or its node.
-pub(super) fn check_status(request: &Request<'_>, old: &Object, new: &Object) -> Result<(), Status> {
-    if !request.by_user || announcement(new).is_none_or(|now| Some(now) == announcement(old)) {
-        return Ok(());
-    }
-    let why = "only the load balancer controller assigns the address that a node announces; request one from the pool \
-               with spec.loadBalancerIP";
-    Err(Status::forbidden(request.kind, meta::name(new), why))
-}
-
 /// Each external IP with each port and its protocol.
 fn claims(service: &Object) -> BTreeSet<(SocketAddr, &str)> {
     let spec = &service["spec"];
@@ -82,16 +69,6 @@ fn claims(service: &Object) -> BTreeSet<(SocketAddr, &str)> {
         }
     }
     claims
-}
-
-/// The address in a status that a node would announce, and the node that its condition names.
-fn announcement(service: &Object) -> Option<(&str, Option<&str>)> {
-    let status = &service["status"];
-    let address = status["loadBalancer"]["ingress"][0]["ip"].as_str()?;
-    let condition = items(&status["conditions"]).find(|condition| condition["type"] == ANNOUNCED);
-
-    let is_ours = condition.is_some() || meta::annotation(service, BALANCED) == Some(address);
-    is_ours.then(|| (address, condition.and_then(|condition| condition["message"].as_str())))
 }
 
 fn has_unrestricted_node_ports(service: &Object) -> bool {
