@@ -28,7 +28,18 @@ const NOT_READY: &str = "node(s) were not ready";
 /// The maximum number of budgets that a finding names.
 const BUDGETS_MAX: usize = 3;
 /// Each scheduler reason, with our phrase for one node and for several.
-const REFUSALS: [(&str, &str, &str); 15] = [
+const REFUSALS: [(&str, &str, &str); 18] = [
+    ("node(s) didn't have the runtime of the pod's RuntimeClass", "lacks the pod's runtime", "lack the pod's runtime"),
+    (
+        "node(s) didn't have the runtime of the pod's RuntimeClass (--allow-process-runtime)",
+        "was not started with --allow-process-runtime",
+        "were not started with --allow-process-runtime",
+    ),
+    (
+        "node(s) didn't isolate the pod as its namespace's Pod Security level requires",
+        "would run it without the isolation that its namespace enforces",
+        "would run it without the isolation that its namespace enforces",
+    ),
     ("Too many pods", "has reached its pod limit", "have reached their pod limit"),
     ("node(s) were unschedulable", "is cordoned", "are cordoned"),
     (NOT_READY, "is not ready", "are not ready"),

@@ -81,7 +81,15 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
         }
     }
     found.extend(outside(object, facts));
+    found.extend(withheld(object, facts));
     found
+}
+
+/// Returns a finding if a node has reported that it does not serve one of the Service's addresses.
+fn withheld(object: &Value, facts: &Facts) -> Option<Finding> {
+    let event = facts.events_of(object).filter(|event| event["reason"] == "NotServed").last()?;
+    let finding = Finding::new(because("The nodes restrict it", str_at(event, "/message")));
+    crate::symptoms::is_current(event, object, facts).then(|| finding.by([events::describe(event, facts.now)]))
 }
 
 /// Returns a finding if the target of an ExternalName Service cannot be a complete DNS name.

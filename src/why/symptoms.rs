@@ -51,11 +51,16 @@ fn unobserved(object: &Value) -> Option<Finding> {
 /// The newest event, if it is a recent warning and the object has not been edited since.
 fn warning(object: &Value, facts: &Facts) -> Option<Finding> {
     let last = facts.events_of(object).filter(|event| meta::label(event, history::HISTORY).is_none()).last()?;
-    let at = parse_time(&events::last_seen(last))?;
-    let mut edits = list_at(object, "/metadata/managedFields").iter().filter(|edit| edit["subresource"] != "status");
-    let is_edited = edits.any(|edit| parse_time(&edit["time"]).is_some_and(|edited| edited > at));
-    (last["type"] == "Warning" && !is_edited && facts.now.duration_since(at) <= WARNING_AGE_MAX).then(|| {
+    (last["type"] == "Warning" && is_current(last, object, facts)).then(|| {
         let finding = Finding::new(because("Its latest event is a warning", str_at(last, "/message")));
         finding.by([events::describe(last, facts.now)])
     })
+}
+
+/// Whether an event is recent, and its object has not been edited since.
+pub(crate) fn is_current(event: &Value, object: &Value, facts: &Facts) -> bool {
+    let Some(at) = parse_time(&events::last_seen(event)) else { return false };
+    let mut edits = list_at(object, "/metadata/managedFields").iter().filter(|edit| edit["subresource"] != "status");
+    let is_edited = edits.any(|edit| parse_time(&edit["time"]).is_some_and(|edited| edited > at));
+    !is_edited && facts.now.duration_since(at) <= WARNING_AGE_MAX
 }

@@ -62,6 +62,8 @@ fn no_service_or_host_port_takes_a_nodes_own_ports() {
         );
     }
     wait_for_event(&world, "Service", ":22 is not served");
+    let why = world.run(0, &["why", "service/git"]).stdout;
+    assert!(String::from_utf8_lossy(&why).contains("The nodes restrict it"));
 
     for port in [22, 8443] {
         let container = json!({"name": "c", "image": "busybox", "imagePullPolicy": "IfNotPresent",

@@ -104,7 +104,10 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if wanted(snapshot, pod).is_some_and(|label| !has(&snapshot.nodes[node as usize], label)) {
-        add_reason("node(s) didn't have the runtime of the pod's RuntimeClass");
+        add_reason(match handler(pod) {
+            Some(PROCESS) => "node(s) didn't have the runtime of the pod's RuntimeClass (--allow-process-runtime)",
+            _ => "node(s) didn't have the runtime of the pod's RuntimeClass",
+        });
     } else if must_check_isolation(snapshot, pod) && is_privileged(pod, &snapshot.nodes[node as usize]) {
         add_reason("node(s) didn't isolate the pod as its namespace's Pod Security level requires");
     }
