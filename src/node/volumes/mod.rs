@@ -123,7 +123,7 @@ pub enum Cause {
     Driver { driver: String, why: String },
     #[error("mount failed: {0}")]
     Mount(String),
-    #[error("the control plane is unreachable: {0}")]
+    #[error("a request to the control plane failed: {0}")]
     ControlPlane(#[from] ControlPlaneError),
     #[error("{}: {source}", .path.display())]
     Io { path: PathBuf, source: io::Error },

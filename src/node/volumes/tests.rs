@@ -287,7 +287,7 @@ async fn setup_errors_match_kubelet_messages() {
     }
     *node.control.silent.lock() = true;
     let error_text = node.refused(&pod("u1", json!([{"name": "v", "configMap": {"name": "cm"}}]))).await;
-    assert!(error_text.ends_with("the control plane is unreachable: no server answers"), "{error_text}");
+    assert!(error_text.ends_with("a request to the control plane failed: no server answers"), "{error_text}");
     assert!(node.refused(&pod("../u1", json!([]))).await.contains("not a valid pod UID"));
     assert!(node.refused(&pod("u1", json!([{"name": "../v", "emptyDir": {}}]))).await.contains("invalid volume name"));
 }
@@ -562,7 +562,7 @@ async fn pod_restarts_without_token_if_none_is_issued_and_gets_it_later() {
                {"name": "kube-api-access-x", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}]),
     );
     *node.control.silent.lock() = true;
-    assert!(node.refused(&pod).await.contains("the control plane is unreachable"), "it may be back in a moment");
+    assert!(node.refused(&pod).await.contains("a request to the control plane failed"), "it may be back in a moment");
     *node.volumes.silent_since.lock() = Some(Instant::now() - UNREACHABLE_TIMEOUT);
     let volumes = node.prepare(&pod).await.unwrap();
     let at = |file: &str| source(&volumes, &pod, &format!("kube-api-access-x/{file}"));
