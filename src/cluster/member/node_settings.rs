@@ -271,4 +271,15 @@ mod tests {
             assert_eq!(starts, [true, is_upgraded, false, false]);
         }
     }
+
+    #[test]
+    fn the_stored_choice_about_the_process_runtime_is_read() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = NodeDir(root.path().to_owned());
+        std::fs::create_dir(dir.agent()).unwrap();
+        assert!(NodeSettings::default().allows_process_runtime(&dir).unwrap(), "a node of 0.1.0");
+
+        std::fs::write(dir.0.join("process-runtime.json"), "false\n").unwrap();
+        assert!(!NodeSettings::default().allows_process_runtime(&dir).unwrap());
+    }
 }

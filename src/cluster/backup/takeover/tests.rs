@@ -119,3 +119,9 @@ fn the_first_format_of_the_file_is_read() {
     assert_eq!(restored.first_term, 5);
     assert!(restored.is_unchecked);
 }
+
+#[test]
+fn format_1_of_the_mark_is_read() {
+    let restored: Restored = serde_json::from_str(r#"{"firstTerm": 1000007, "isUnchecked": true}"#).unwrap();
+    assert_eq!((restored.first_term, restored.is_unchecked), (1_000_007, true));
+}
