@@ -129,9 +129,9 @@ impl PodAddresses {
         })
     }
 
-    /// The pods that share the machine's network without having asked for `hostNetwork`.
-    pub(crate) fn sharing(&self) -> impl Iterator<Item = Assignment> {
-        self.assignments.all().into_iter().filter(move |known| known.ip.is_some_and(|ip| self.is_shared(ip)))
+    /// All pods of this node.
+    pub(crate) fn assigned(&self) -> Vec<Assignment> {
+        self.assignments.all()
     }
 
     /// Whether a pod has ended, so that CNI plugins may have reassigned its addresses.

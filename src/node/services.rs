@@ -19,6 +19,7 @@ mod balancers;
 mod dns;
 mod guard;
 mod reserved;
+mod ssh;
 mod unenforced;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -578,7 +579,7 @@ impl<'a> Follower<'a> {
             return;
         }
 
-        self.services.report_unenforced(&mut self.unenforced);
+        self.services.report_unenforced(&mut self.unenforced).await;
         if let Err(error) = self.services.enforce().await {
             tracing::warn!(error = %in_one_line(&error), "cannot apply the current network policies; retrying");
             self.enforce_at = Some(Instant::now() + Duration::from_millis(TABLE_RETRY_MS));

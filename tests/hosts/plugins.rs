@@ -120,7 +120,19 @@ fn cni_plugins_create_pod_interfaces() {
         let events = String::from_utf8_lossy(&world.run(0, &["events"]).stdout).into_owned();
         events.contains("no plugin of the network \"pods\" has the capability bandwidth")
     });
-    for object in ["pod/open", "pod/limited", "pod/h1", "pod/h2", "deployment/web"] {
+
+    // No policy could restrict a pod on this network.
+    let direct = world.dir().join("h1-networks/05-direct.conf");
+    std::fs::write(&direct, json!({"cniVersion": "1.0.0", "name": "direct", "type": "macvlan"}).to_string()).unwrap();
+    world.apply("{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed}, spec: {}}");
+    world.apply(&client("exposed", "h1"));
+    world.wait_for("the refusal", |world| {
+        world.phalanx(0, &["get", "pod", "exposed", "-o", "json"]).contains("closed cannot be enforced")
+    });
+
+    for object in
+        ["networkpolicy/closed", "pod/exposed", "pod/open", "pod/limited", "pod/h1", "pod/h2", "deployment/web"]
+    {
         let (kind, name) = object.split_once('/').expect("two parts");
         world.phalanx(0, &["delete", kind, name]);
     }

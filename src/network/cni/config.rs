@@ -33,6 +33,16 @@ pub struct Network {
     pub plugins: Vec<Map<String, Value>>,
 }
 
+/// How a pod's traffic avoids the packet filter that enforces NetworkPolicies.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Bypass {
+    #[error("the CNI plugin {0} bypasses the machine's packet filter; use another, or exclude the pod from the policy")]
+    Direct(String),
+    #[error("this machine does not filter bridged traffic; run `modprobe br_netfilter`, and restart the node")]
+    Bridge,
+}
+
 /// A pod's runtime configuration, by plugin capability.
 pub type Wants = Map<String, Value>;
 
@@ -79,6 +89,15 @@ impl Network {
     pub fn missing<'a>(&self, wants: &'a Wants) -> Option<&'a str> {
         let can = |want: &str| self.plugins.iter().any(|plugin| has(plugin, want));
         wants.keys().map(String::as_str).find(|want| !can(want))
+    }
+
+    /// Returns why some traffic of this network's pods would not pass the machine's packet filter.
+    pub fn bypass(&self, filters_bridges: bool) -> Option<Bypass> {
+        self.plugins.iter().map(kind).find_map(|plugin| match plugin {
+            "macvlan" | "ipvlan" | "vlan" | "host-device" | "sriov" => Some(Bypass::Direct(plugin.to_owned())),
+            "bridge" | "flannel" if !filters_bridges => Some(Bypass::Bridge),
+            _ => None,
+        })
     }
 
     /// Builds a plugin's standard input.
@@ -230,5 +249,18 @@ mod tests {
         });
         assert_eq!(addresses(&result), ["10.0.0.7", "fd00::7"].map(|ip| ip.parse::<IpAddr>().unwrap()));
         assert_eq!(addresses(&Value::Null), Vec::<IpAddr>::new());
+    }
+
+    #[test]
+    fn networks_that_avoid_the_packet_filter_are_recognized() {
+        for (plugin, filters_bridges, expected) in [
+            ("bridge", true, None),
+            ("bridge", false, Some(Bypass::Bridge)),
+            ("ptp", false, None),
+            ("macvlan", true, Some(Bypass::Direct("macvlan".into()))),
+        ] {
+            let file = json!({"cniVersion": "1.0.0", "name": "pods", "type": plugin});
+            assert_eq!(Network::parse(&file.to_string(), &[]).unwrap().bypass(filters_bridges), expected);
+        }
     }
 }

@@ -23,9 +23,10 @@ use phalanx_sys::files::{Survives, remove_unfinished, replace};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::config::Bypass;
 use self::config::{Network, Wants, addresses, kind, wants};
 use self::plugin::{INTERFACE, Target, Verb, run};
-use super::pods::{HostPort, PodSide};
+use super::pods::{BRIDGED, HostPort, PodSide};
 
 /// The extensions of network configuration files. The first file by name is used.
 const ENDINGS: [&str; 3] = ["conflist", "conf", "json"];
@@ -230,6 +231,19 @@ impl PluginNetworks {
                 tracing::warn!(plugin = kind(plugin), %why, "the garbage collection of a CNI plugin failed");
             }
         }
+    }
+
+    /// Returns why NetworkPolicies would have no effect on a pod that is attached, or is about to be.
+    pub async fn bypass(&self, uid: &str) -> Option<Bypass> {
+        let networks = self.clone();
+        let uid = uid.to_owned();
+        let read = tokio::task::spawn_blocking(move || {
+            // Without a configuration, the pod cannot start anyway.
+            let network = networks.record(&uid).map(|record| record.network).or_else(|| networks.network().ok())?;
+            // The node turns this setting on if it exists.
+            network.bypass(Path::new(BRIDGED[0]).exists())
+        });
+        read.await.unwrap_or(Some(Bypass::Bridge))
     }
 
     /// Loads the configured network.

@@ -82,7 +82,7 @@ const FORWARDING_V6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 
 /// The settings that pass bridged traffic through the packet filter, for CNI plugins that use bridges. Without them, a
 /// Service's reply would arrive from the wrong address.
-const BRIDGED: [&str; 2] =
+pub(crate) const BRIDGED: [&str; 2] =
     ["/proc/sys/net/bridge/bridge-nf-call-iptables", "/proc/sys/net/bridge/bridge-nf-call-ip6tables"];
 
 /// How pod traffic travels between machines.

@@ -15,8 +15,8 @@ use phalanx_network::{Protocol, ServicePort};
 use tokio::net::TcpSocket;
 use tokio::time::Instant;
 
-use super::reserved::{Machines, Reserved, SSH, TUNNELS};
-use super::{Services, balancers};
+use super::reserved::{Machines, Reserved, TUNNELS};
+use super::{Services, balancers, ssh};
 use crate::control_plane::{EventRecord, EventType};
 
 /// How often the addresses of machines are read again while a Service has an external address.
@@ -132,7 +132,7 @@ impl Services {
         for wanted in ports {
             let port = (wanted.protocol, wanted.host_port);
             let is_kubelet = self.config.kubelet_port.is_some_and(|number| port == (Protocol::Tcp, number));
-            let is_ssh = port == SSH && has_listener(wanted);
+            let is_ssh = machines.is_ssh(port) && has_listener(wanted);
             if is_kubelet || is_ssh || TUNNELS.contains(&port) || machines.listens_here(port) {
                 return Err(ReservedHostPort(wanted.host_port));
             }
@@ -160,7 +160,7 @@ fn own_addresses() -> io::Result<Machines> {
     };
     let full_masks = [IpAddr::V4(Ipv4Addr::BROADCAST), IpAddr::V6(Ipv6Addr::from_bits(u128::MAX))];
 
-    let mut machines = Machines::default();
+    let mut machines = Machines { ssh_ports: ssh::ports(ssh::CONFIG_DIR.as_ref()), ..Machines::default() };
     for interface in nix::ifaddrs::getifaddrs()? {
         let is_single = interface.netmask.and_then(ip).is_some_and(|mask| full_masks.contains(&mask));
         let addresses = if is_single { &mut machines.single } else { &mut machines.attached };

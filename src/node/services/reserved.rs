@@ -12,7 +12,7 @@ use phalanx_network::{ClusterNetwork, Protocol, ServicePort};
 use super::balancers::{assigned, is_on_nodes};
 use crate::AgentConfig;
 
-pub(super) const SSH: (Protocol, u16) = (Protocol::Tcp, 22);
+const SSH: (Protocol, u16) = (Protocol::Tcp, 22);
 /// VXLAN and WireGuard.
 pub(super) const TUNNELS: [(Protocol, u16); 2] = [(Protocol::Udp, 4789), (Protocol::Udp, 7445)];
 /// The default ports of the API, the transport, the kubelet API and health checks.
@@ -29,9 +29,15 @@ pub(super) struct Machines {
     pub attached: BTreeSet<IpAddr>,
     /// This machine's addresses that have no network. Load balancers add such addresses.
     pub single: BTreeSet<IpAddr>,
+    /// The ports that this machine's SSH server is configured to use.
+    pub ssh_ports: BTreeSet<u16>,
 }
 
 impl Machines {
+    pub fn is_ssh(&self, port: (Protocol, u16)) -> bool {
+        port == SSH || (port.0 == Protocol::Tcp && self.ssh_ports.contains(&port.1))
+    }
+
     /// Whether a member on this machine listens on the port.
     pub fn listens_here(&self, port: (Protocol, u16)) -> bool {
         let is_here = |ip: IpAddr| {
@@ -160,7 +166,7 @@ impl Reserved {
 
     fn is_own(&self, port: (Protocol, u16)) -> bool {
         let is_kubelet = self.kubelet_port.is_some_and(|number| port == (Protocol::Tcp, number));
-        let is_well_known = port == SSH || TUNNELS.contains(&port) || DEFAULTS.contains(&port);
+        let is_well_known = self.machines.is_ssh(port) || TUNNELS.contains(&port) || DEFAULTS.contains(&port);
         is_kubelet || is_well_known || self.machines.listens_here(port)
     }
 }
@@ -184,6 +190,7 @@ mod tests {
             listeners: [(Tcp, "0.0.0.0:8443".parse().unwrap()), (Udp, "192.0.2.2:9000".parse().unwrap())].into(),
             attached: [ip("192.0.2.1"), ip("2001:db8::1")].into(),
             single: [ip("192.0.2.100"), ip("192.0.2.240")].into(),
+            ssh_ports: [2222].into(),
         };
         let reserved = Reserved {
             machines,
@@ -198,6 +205,7 @@ mod tests {
 
         for (address, port, expected) in [
             ("192.0.2.1", SSH, Some(Conflict::OwnPort)),
+            ("192.0.2.1", (Tcp, 2222), Some(Conflict::OwnPort)),
             ("2001:db8::1", (Tcp, 8443), Some(Conflict::OwnPort)),
             ("192.0.2.1", (Tcp, 11_250), Some(Conflict::OwnPort)),
             ("192.0.2.2", (Udp, 9000), Some(Conflict::OwnPort)),

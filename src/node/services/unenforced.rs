@@ -1,9 +1,9 @@
-//! Keeps containers from starting without their NetworkPolicies: before the node knows the policies, or in a runtime
-//! whose pods share the machine's network. As in Kubernetes, policies do not apply to a pod with `hostNetwork: true`.
+//! Keeps containers from starting without their NetworkPolicies: before the node knows the policies, in a runtime
+//! whose pods share the machine's network, or on a CNI network that avoids the packet filter. As in Kubernetes,
+//! policies do not apply to a pod with `hostNetwork: true`.
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
 use phalanx_network::policies::applies_to;
 use phalanx_runtime::RuntimeError;
 use tokio::time::timeout;
@@ -15,6 +15,8 @@ use crate::pod_setup::CREATING;
 
 /// How long a container's start waits for the node's first catalog before it is retried.
 const FIRST_CATALOG: Duration = Duration::from_secs(5);
+const SHARED: &str = "this pod's runtime shares the machine's network; run the pod as a container, exclude it from \
+                      the policy, or set hostNetwork: true";
 
 impl Services {
     /// Fails if a container of this pod could start without a policy that selects it.
@@ -37,17 +39,17 @@ impl Services {
             return Err(RuntimeError::Waiting { reason: CREATING, message });
         }
 
-        match is_shared.then(|| self.unenforced(&known.pod)).flatten() {
+        match self.unenforced(known).await {
             Some(why) => Err(RuntimeError::Config(why)),
             None => Ok(()),
         }
     }
 
     /// Records an event for each pod whose policies have no effect. `reported` has the UIDs of those that have one.
-    pub(super) fn report_unenforced(&self, reported: &mut BTreeSet<String>) {
+    pub(super) async fn report_unenforced(&self, reported: &mut BTreeSet<String>) {
         let before = std::mem::take(reported);
-        for known in self.addresses.sharing() {
-            let Some(why) = self.unenforced(&known.pod) else { continue };
+        for known in self.addresses.assigned() {
+            let Some(why) = self.unenforced(&known).await else { continue };
             if !before.contains(known.uid()) {
                 self.recorder.pod(&known.pod, None, EventType::Warning, "NetworkPolicyNotEnforced", why);
             }
@@ -60,14 +62,20 @@ impl Services {
         *self.revision.lock() > 0
     }
 
-    /// Names a policy that selects this pod, which shares the machine's network.
-    fn unenforced(&self, pod: &Pod) -> Option<String> {
-        let catalog = self.catalog.read();
-        let ((_, name), _) = catalog.policies.iter().find(|(_, policy)| applies_to(policy, pod))?;
-        Some(format!(
-            "the NetworkPolicy {name} cannot be enforced, because this pod's runtime shares the machine's network; \
-             run the pod as a container, exclude it from the policy, or set hostNetwork: true"
-        ))
+    /// Names a policy that selects this pod and has no effect on it, with the reason.
+    async fn unenforced(&self, known: &Assignment) -> Option<String> {
+        let is_shared = self.addresses.is_shared(known.ip?);
+        let plugins = if is_shared { None } else { Some(self.config.plugins()?) };
+        let name = self.look(|catalog| {
+            let ((_, name), _) = catalog.policies.iter().find(|(_, policy)| applies_to(policy, &known.pod))?;
+            Some(name.clone())
+        })?;
+
+        let why = match plugins {
+            Some(plugins) => plugins.bypass(known.uid()).await?.to_string(),
+            None => SHARED.to_owned(),
+        };
+        Some(format!("the NetworkPolicy {name} cannot be enforced, because {why}"))
     }
 }
 
@@ -119,7 +127,7 @@ mod tests {
 
             agent.assignments.put(process.clone());
             let mut reported = BTreeSet::new();
-            services.report_unenforced(&mut reported);
+            services.report_unenforced(&mut reported).await;
             assert!(reported.contains("u1"));
         }
     }
