@@ -1,5 +1,7 @@
 //! `phalanx backup`, `restore` and `recover`: back up a cluster, and restart it from a backup or from its last server.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -118,7 +120,7 @@ pub async fn run(args: BackupArgs, global: &Global) -> Result<(), CliError> {
     let (place, passphrase) =
         (Place::open(&args.file, args.store.endpoint.as_deref()).map_err(failed)?, args.passphrase.read()?);
     let file = match &place {
-        Place::File(file) => file.clone(),
+        Place::File(file) => check_replaceable(file).map(|()| file.clone())?,
         Place::Store(_) => args.file,
     };
     let response = admin::call_any(servers(global)?, &AdminRequest::Backup).await.map_err(CliError::new)?;
@@ -137,6 +139,25 @@ pub async fn run(args: BackupArgs, global: &Global) -> Result<(), CliError> {
         );
     }
     Ok(())
+}
+
+/// Refuses a destination that holds anything but a backup, such as the passphrase.
+fn check_replaceable(file: &Path) -> Result<(), CliError> {
+    let name = file.display();
+    if file.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        return Err(CliError::new(format!("{name} is a directory; name a file in it")));
+    }
+    if !file.is_file() {
+        return Ok(());
+    }
+
+    let mut start = Vec::new();
+    let read = File::open(file).and_then(|file| file.take(7).read_to_end(&mut start));
+    read.map_err(|error| CliError::new(format!("cannot check that {name} is a backup: {error}")))?;
+    match start.as_slice() {
+        b"" | b"PHXSNAP" | b"PHXSEAL" => Ok(()),
+        _ => Err(CliError::new(format!("{name} exists and is not a backup; choose another name, or remove it first"))),
+    }
 }
 
 /// Runs `phalanx restore`.
@@ -255,5 +276,17 @@ mod tests {
         assert_eq!(message(0), "");
         assert!(message(2).ends_with("confirm: k0, k1"));
         assert!(message(30).ends_with("k19 and 10 more"));
+    }
+
+    #[test]
+    fn a_backup_replaces_only_another_backup_or_an_empty_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        assert!(check_replaceable(&file).is_ok() && check_replaceable(&dir.path().join("new/")).is_err());
+
+        for (text, is_replaceable) in [("", true), ("PHXSNAP2..", true), ("PHXSEAL1..", true), ("secret", false)] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(check_replaceable(&file).is_ok(), is_replaceable, "{text}");
+        }
     }
 }
