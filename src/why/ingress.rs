@@ -4,7 +4,9 @@
 //! Pure. The controller reports problems in events. Each applies until the controller reports it resolved or the
 //! Ingress's status contradicts it.
 
-use phalanx_api::ingress::{CLASS_ANNOTATION, CONTROLLER as OWN_CONTROLLER, REMEDY, explain, own_class, unmet};
+use phalanx_api::ingress::{
+    CLASS_ANNOTATION, CONTROLLER as OWN_CONTROLLER, REMEDY, explain, own_class, unmet, unmet_by_backends,
+};
 use serde_json::Value;
 
 use crate::events;
@@ -28,7 +30,7 @@ const COMPLAINTS: [(&str, &str, &str, &str); 3] = [
     (
         "BadAnnotation",
         "GoodAnnotation",
-        "An annotation has no effect",
+        "An annotation is not applied as written",
         "correct the annotation, or use a controller that supports it",
     ),
 ];
@@ -56,11 +58,15 @@ pub fn has_address(object: &Value) -> bool {
 /// Returns a finding if the Ingress asks for a protection that the built-in controller does not apply.
 fn closed(object: &Value, facts: &Facts) -> Option<Finding> {
     const CLOSED: &str = "It is closed";
+    let services = facts.others("Service").unwrap_or_default();
     let Some(classes) = facts.others("IngressClass") else {
-        return complained(object, facts, &("UnsupportedProtection", "Reopened", CLOSED, REMEDY));
+        return complained(object, facts, &("UnsupportedProtection", "Reopened", CLOSED, REMEDY)).or_else(|| {
+            let why = explain(&unmet_by_backends(object, services))?;
+            Some(Finding::new(because("If the built-in controller serves it, it is closed", &why)).helped_by(REMEDY))
+        });
     };
 
-    let why = explain(&unmet(object, classes, facts.others("Service").unwrap_or_default()))?;
+    let why = explain(&unmet(object, classes, services))?;
     Some(Finding::new(because(CLOSED, &why)).helped_by(REMEDY))
 }
 
@@ -219,5 +225,14 @@ mod tests {
         let unserved = said(&facts("phalanx", json!([]), &["Served", "NotServed"]));
         assert!(unserved.starts_with("No node serves it: m."), "{unserved}");
         assert_eq!(said(&facts("phalanx", address, &["NotServed"])), "", "it says itself where it is served by now");
+    }
+
+    #[test]
+    fn a_user_who_may_not_read_classes_learns_that_a_service_closes_the_route() {
+        let ingress = serde_json::json!({"spec": {"defaultBackend": {"service": {"name": "web"}}}});
+        let service = serde_json::json!({"metadata": {"name": "web", "annotations": {"konghq.com/plugins": "auth"}}});
+        let facts = Facts { others: [("Service", vec![service])].into(), ..Facts::default() };
+
+        assert!(closed(&ingress, &facts).unwrap().says().contains("konghq.com/plugins of the Service web"));
     }
 }

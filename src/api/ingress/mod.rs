@@ -21,8 +21,8 @@ pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// An IngressClass with this label gives its TLS keys only to nodes on which it is `true`. No node can set it.
 pub const APPROVAL_LABEL: &str = "node-restriction.kubernetes.io/phalanx-ingress";
 /// What to do about a closed Ingress.
-pub const REMEDY: &str = "set ingressClassName to a controller that applies this protection, or move the protection \
-                          into the application or a proxy in front of it";
+pub const REMEDY: &str = "correct the name if it is misspelled; otherwise set ingressClassName to a controller that \
+                          applies this protection, or move the protection into the application or a proxy in front of it";
 
 /// A protection that is asked for and not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,8 +75,14 @@ pub fn unmet(ingress: &Object, classes: &[Object], services: &[Object]) -> Vec<U
     if class["spec"]["parameters"].is_object() {
         unmet.push(Unmet::class_parameters(meta::name(class)));
     }
+    unmet.extend(unmet_by_backends(ingress, services));
+    unmet
+}
 
+/// The part of [`unmet`] that comes from Services, whichever controller serves the Ingress.
+pub fn unmet_by_backends(ingress: &Object, services: &[Object]) -> Vec<Unmet> {
     let backends = backends(ingress);
+    let mut unmet = Vec::new();
     for service in services {
         let name = meta::name(service);
         if backends.contains(name) && service["metadata"]["namespace"] == ingress["metadata"]["namespace"] {
@@ -86,7 +92,7 @@ pub fn unmet(ingress: &Object, classes: &[Object], services: &[Object]) -> Vec<U
     unmet
 }
 
-/// Says why routes are closed. Returns `None` if they are not.
+/// Explains why routes are closed. Returns `None` if they are not.
 pub fn explain(unmet: &[Unmet]) -> Option<String> {
     if unmet.is_empty() {
         return None;

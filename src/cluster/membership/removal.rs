@@ -307,7 +307,7 @@ impl RemovalWatcher {
                         }
                         tracing::warn!(
                             "{node} at {addr} claims that {me} was removed, but may belong to a restored or recovered \
-                             cluster; ignoring it while this cluster has a leader"
+                             cluster; ignoring it until this node has had no leader for a while"
                         );
                     }
                     // Do not exit: each restart would increase the incarnation, until the others accepted the outdated
