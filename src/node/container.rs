@@ -99,6 +99,20 @@ fn is_damaged(error: &RuntimeError) -> bool {
     source.get_ref().is_some_and(|why| why.is::<serde_json::Error>())
 }
 
+/// Links the log of a new run, and removes the run before the last: Kubernetes keeps one dead run. Blocks.
+fn update_files(slot: &Slot, attempt: u32) {
+    crate::log_links::add(&slot.agent.layout, &slot.log_path(attempt));
+    let Some(old) = attempt.checked_sub(2) else { return };
+
+    let _ = std::fs::remove_dir_all(slot.dir(old));
+    let log = slot.log_path(old);
+    crate::log_links::remove(&slot.agent.layout, &log);
+    for (_, rotated) in phalanx_runtime::container_log::rotated(&log) {
+        let _ = std::fs::remove_file(rotated);
+    }
+    let _ = std::fs::remove_file(log);
+}
+
 /// Runs a container once.
 pub struct ContainerActor {
     slot: Arc<Slot>,
@@ -143,10 +157,13 @@ impl ContainerActor {
             async move {
                 let step = Step::of_uuid(slot.uid(), "start container", slot.name());
                 let outcome = async {
-                    let spec = slot.container_spec(attempt, manifest).await?;
-                    // Fetching the environment may have taken a long time.
                     let stopped = || Err(RuntimeError::Config("the pod is being stopped".to_owned()));
-                    if slot.must_stop() {
+                    if !slot.may_start().await {
+                        return stopped();
+                    }
+                    let spec = slot.container_spec(attempt, manifest).await?;
+                    // That may have taken a long time, and may have changed the pod's address.
+                    if !slot.may_start().await {
                         return stopped();
                     }
                     // If the pod must stop at once, do not wait for the start: removing the sandbox also kills whatever
@@ -172,17 +189,7 @@ impl ContainerActor {
                     slot.run.lock().runs_as(user);
                 }
                 if outcome.is_ok() {
-                    crate::log_links::add(&slot.agent.layout, &slot.log_path(attempt));
-                }
-                if let (Ok(_), Some(old)) = (&outcome, attempt.checked_sub(2)) {
-                    // Kubernetes keeps one dead run of each container.
-                    let _ = tokio::fs::remove_dir_all(slot.dir(old)).await;
-                    let log = slot.log_path(old);
-                    crate::log_links::remove(&slot.agent.layout, &log);
-                    for (_, rotated) in phalanx_runtime::container_log::rotated(&log) {
-                        let _ = tokio::fs::remove_file(rotated).await;
-                    }
-                    let _ = tokio::fs::remove_file(log).await;
+                    let _ = tokio::task::spawn_blocking(move || update_files(&slot, attempt)).await;
                 }
                 outcome
             },

@@ -20,6 +20,12 @@
 //!       provisioned                                      exists once a local volume was provisioned here
 //! ```
 //! The log layout matches Kubernetes' `/var/log/pods`. All files of a pod are removed with the pod.
+//!
+//! Assignments and statuses change in memory at once, and `writer` saves them. A step that the next agent must know of
+//! first awaits `Layout::saved`: starting or resizing a container, reporting a status, and removing a pod's files.
+pub(crate) mod health;
+mod writer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -33,6 +39,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use self::writer::{Change, Writer};
 use super::resize::Resize;
 use super::volumes::remove_tree;
 use phalanx_api::{typed, typed_text};
@@ -50,13 +57,13 @@ pub const UNWRITTEN_RETRY: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct Layout {
     root: PathBuf,
-    /// Statuses that could not be written, by pod UID. Shared by all clones.
-    unwritten: Arc<Mutex<BTreeMap<String, PodStatus>>>,
+    /// Shared by all clones.
+    writer: Arc<Writer>,
 }
 
 impl Layout {
     pub fn new(root: PathBuf) -> Self {
-        Self { root, unwritten: Arc::default() }
+        Self { writer: Arc::new(Writer::new(root.join("pods"))), root }
     }
 
     pub fn root(&self) -> &Path {
@@ -148,13 +155,43 @@ impl Layout {
     }
 
     pub fn read_status(&self, uid: &str) -> Option<PodStatus> {
-        let unwritten = self.unwritten.lock().get(uid).cloned();
-        unwritten.or_else(|| typed(&std::fs::read(self.status(uid)).ok()?).ok())
+        let path = self.status(uid);
+        match self.writer.unwritten(&path) {
+            Some(Change::Replace { bytes, .. }) => typed(&bytes).ok(),
+            Some(Change::Remove) => None,
+            None => typed(&std::fs::read(path).ok()?).ok(),
+        }
     }
 
-    /// Whether writing the pod's last status failed, so that the caller must retry.
+    /// Whether the pod's last status is not on disk, because writing it has failed or has not finished.
     pub fn is_unwritten(&self, uid: &str) -> bool {
-        self.unwritten.lock().contains_key(uid)
+        matches!(self.writer.unwritten(&self.status(uid)), Some(Change::Replace { .. }))
+    }
+
+    /// Whether the pod's assignment and status are on disk. A failed write counts too: pods also run on a full disk.
+    pub(crate) fn is_saved(&self, uid: &str) -> bool {
+        !self.writer.is_queued(&self.assignment(uid)) && !self.writer.is_queued(&self.status(uid))
+    }
+
+    /// Waits until [`Layout::is_saved`].
+    pub(crate) async fn saved(&self, uid: &str) {
+        let mut progress = self.progress();
+        while !self.is_saved(uid) && progress.changed().await.is_ok() {}
+    }
+
+    /// Notifies when [`Layout::is_saved`] may have become true for some pod.
+    pub(crate) fn progress(&self) -> watch::Receiver<()> {
+        self.writer.progress()
+    }
+
+    /// Writes all queued changes. Blocks.
+    pub(crate) fn flush(&self) {
+        self.writer.flush();
+    }
+
+    /// Retries the writes that failed.
+    pub(crate) fn write_again(&self) {
+        self.writer.retry();
     }
 
     /// Whether the pod has ended, according to its last status.
@@ -171,17 +208,19 @@ impl Layout {
     /// Saves the status for the agent's next start. If the write fails, the status is kept in memory. Otherwise a pod
     /// that filled the disk and ended would count as running, and its files would never be removed.
     pub fn write_status(&self, uid: &str, status: &PodStatus) {
-        let path = self.status(uid);
-        let bytes = typed_text(status).map_err(io::Error::from);
-        let written = bytes.and_then(|bytes| replace(&path, &bytes, must_survive_power_loss(status)));
-        let mut unwritten = self.unwritten.lock();
-        match written {
-            Ok(()) => drop(unwritten.remove(uid)),
-            Err(error) => {
-                if unwritten.insert(uid.to_owned(), status.clone()).is_none() {
-                    tracing::warn!(path = %path.display(), %error, "cannot save the status of a pod; will retry");
-                }
-            }
+        self.queue_status(uid, status);
+        self.flush();
+    }
+
+    /// Like [`Layout::write_status`], but does not block.
+    pub(crate) fn queue_status(&self, uid: &str, status: &PodStatus) {
+        self.queue(self.status(uid), typed_text(status), must_survive_power_loss(status));
+    }
+
+    fn queue(&self, path: PathBuf, encoded: serde_json::Result<Vec<u8>>, sync: bool) {
+        match encoded {
+            Ok(bytes) => self.writer.queue(path, Change::Replace { bytes: bytes.into(), sync }),
+            Err(error) => tracing::warn!(path = %path.display(), %error, "cannot encode the state of a pod"),
         }
     }
 
@@ -205,15 +244,22 @@ impl Layout {
 
     /// The UIDs of the pods that have a saved status.
     pub fn statuses(&self) -> Vec<String> {
-        let entries = std::fs::read_dir(self.pods()).into_iter().flatten().flatten();
-        let written = entries.filter_map(|of| Some(of.file_name().to_str()?.strip_suffix(".status.json")?.to_owned()));
-        // Some are in both.
-        written.chain(self.unwritten.lock().keys().cloned()).collect()
+        // The queue comes first, or a file that is written meanwhile would be missed. Some are in both.
+        let mut paths = self.writer.unwritten_paths();
+        paths.extend(std::fs::read_dir(self.pods()).into_iter().flatten().flatten().map(|entry| entry.path()));
+
+        let uid = |path: &PathBuf| Some(path.file_name()?.to_str()?.strip_suffix(".status.json")?.to_owned());
+        paths.iter().filter_map(uid).collect()
     }
 
     pub fn remove_status(&self, uid: &str) {
-        self.unwritten.lock().remove(uid);
-        let _ = std::fs::remove_file(self.status(uid));
+        self.forget_status(uid);
+        self.flush();
+    }
+
+    /// Like [`Layout::remove_status`], but does not block.
+    pub(crate) fn forget_status(&self, uid: &str) {
+        self.writer.queue(self.status(uid), Change::Remove);
     }
 }
 
@@ -275,7 +321,7 @@ impl Assignment {
 
 /// Whether a status must survive a power failure. That of an ended pod must, or the pod would run a second time. Other
 /// statuses change often, and describe containers that a power failure ends anyway.
-fn must_survive_power_loss(status: &PodStatus) -> bool {
+pub(crate) fn must_survive_power_loss(status: &PodStatus) -> bool {
     status.phase.as_deref().is_some_and(phalanx_pods::has_ended)
 }
 
@@ -311,8 +357,6 @@ pub fn is_path_safe(pod: &Pod) -> bool {
 pub struct Assignments {
     layout: Layout,
     by_uid: Mutex<BTreeMap<String, Assignment>>,
-    /// The UIDs of the assignments that could not be written.
-    unwritten: Mutex<BTreeSet<String>>,
     /// Whether any assigned pod is exclusive.
     exclusive: watch::Sender<bool>,
     /// The UIDs of the pods that were running as plain processes when the agent started.
@@ -323,6 +367,7 @@ impl Assignments {
     /// Loads the assignments of an earlier agent. An unreadable file is logged and left in place.
     pub fn load(layout: Layout) -> io::Result<Self> {
         std::fs::create_dir_all(layout.pods())?;
+        let _directory = layout.writer.lock_directory();
         // Remove temporary files of a killed agent. They may contain secrets, and nothing else removes them.
         files::remove_unfinished(layout.root());
         files::remove_unfinished(&layout.pods());
@@ -351,7 +396,7 @@ impl Assignments {
         let plain = by_uid.values().filter(is_plain).map(|known| known.uid().to_owned()).collect();
         let exclusive = watch::Sender::new(has_exclusive(&by_uid));
         let (by_uid, plain) = (Mutex::new(by_uid), Mutex::new(plain));
-        Ok(Self { layout, by_uid, unwritten: Mutex::default(), exclusive, plain })
+        Ok(Self { layout, by_uid, exclusive, plain })
     }
 
     /// The runtime of a pod. A pod that was already running as a plain process stays one even if the node can now
@@ -404,40 +449,16 @@ impl Assignments {
         self.change(|by_uid| drop(by_uid.insert(assignment.uid().to_owned(), assignment)));
     }
 
-    /// Saves an assignment with fsync, because it must survive a power failure.
+    /// Changes an assignment, and queues it to be saved with fsync, because it must survive a power failure.
     pub fn put(&self, assignment: Assignment) {
-        self.write(&assignment);
-        self.change(|by_uid| drop(by_uid.insert(assignment.uid().to_owned(), assignment)));
-    }
-
-    fn write(&self, assignment: &Assignment) {
-        let (uid, path) = (assignment.uid(), self.layout.assignment(assignment.uid()));
-        let written = typed_text(assignment).map_err(io::Error::from).and_then(|bytes| replace(&path, &bytes, true));
-        let mut unwritten = self.unwritten.lock();
-        match written {
-            Ok(()) => drop(unwritten.remove(uid)),
-            Err(error) => {
-                // The pod runs regardless.
-                if unwritten.insert(uid.to_owned()) {
-                    tracing::warn!(path = %path.display(), %error, "cannot save an assignment; will retry");
-                }
-            }
-        }
-    }
-
-    /// Retries the assignments that could not be written. Without them, a later agent would not know these pods until
-    /// it reaches the control plane, and would never stop those that were deleted meanwhile. Called by the actor that
-    /// also removes assignments, so none is written after its removal.
-    pub fn write_again(&self) {
-        let unwritten = self.unwritten.lock().clone();
-        unwritten.iter().filter_map(|uid| self.find(uid)).for_each(|known| self.write(&known));
+        self.layout.queue(self.layout.assignment(assignment.uid()), typed_text(&assignment), true);
+        self.stage(assignment);
     }
 
     pub fn remove(&self, uid: &str) {
-        self.unwritten.lock().remove(uid);
         self.change(|by_uid| drop(by_uid.remove(uid)));
         self.plain.lock().remove(uid);
-        let _ = std::fs::remove_file(self.layout.assignment(uid));
+        self.layout.writer.queue(self.layout.assignment(uid), Change::Remove);
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) async fn kept(system: &System, assignments: &Assignments) {
             while layout.is_running(known.uid()) || layout.is_unwritten(known.uid()) {
                 sleep(POLL_INTERVAL).await;
             }
-            // The actor saves the status and puts it on the board before it replies.
+            // The actor puts the status on the board before it replies.
             let _ = system.named::<PodActor>(&format!("agent/pods/{}", known.key())).ask(WhichUid).await;
         }
     };

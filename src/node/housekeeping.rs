@@ -38,7 +38,7 @@ pub(crate) fn remove_dead_containers(assignments: &Assignments) {
             .all(|of| of.state.as_ref().is_some_and(|state| state.running.is_none()));
         for container in containers(&known.pod) {
             let mut dead = layout.attempts(uid, &container.name);
-            if !(over && ended) {
+            if !(over && ended && layout.is_saved(uid)) {
                 dead.pop();
             }
             dead.into_iter().for_each(|attempt| remove(&layout.attempt(uid, &container.name, attempt)));

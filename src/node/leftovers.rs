@@ -92,6 +92,7 @@ impl Agent {
             if known.ip.is_some() {
                 self.addresses.release(known.uid());
                 self.assignments.put(Assignment { ip: None, plugin_ips: Vec::new(), ..known });
+                self.layout.flush();
             }
         }
     }

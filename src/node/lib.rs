@@ -7,7 +7,8 @@
 //! │   └── <namespace>_<pod>        the pod: order of its containers, status, termination
 //! │       └── containers (one_for_one; restartPolicy is the restart type, CrashLoopBackOff its backoff)
 //! │           └── <container>      one run of a container: start, probes, hooks, end
-//! ├── node                         the Node's status and conditions
+//! ├── node                         the Node's status and conditions, and the health of its disk
+//! ├── periodic                     log rotation, device plugins and storage drivers
 //! ├── eviction                     evicts pods under resource pressure
 //! ├── volumes                      mounted ConfigMaps, Secrets and tokens, kept fresh
 //! ├── sync                         assignments from the control plane, and from disk before there is one
@@ -20,6 +21,9 @@
 //! statuses and events. The agent must never stop a container because the control plane is unreachable, because one of
 //! its actors failed, or because it exits: containers outlive it, and the next agent adopts them. Called by `cluster`,
 //! which implements [`ControlPlane`].
+//!
+//! In a system with several threads, `node`, `services`, `ingress` and `listeners` run on the first, and never write to
+//! a disk there. All others share the second, on which runtimes and drivers still write small files without fsync.
 // Unsafe code is allowed in one module, whose header gives the reason: `volumes::quota::kernel`.
 #![deny(unsafe_code)]
 
@@ -81,7 +85,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{FutureExt, Stream};
 use k8s_openapi::api::core::v1::Pod;
-use phalanx_actors::{Actor, Backoff, ChildSpec, Strategy, SupervisorSpec, System};
+use phalanx_actors::{Actor, Backoff, ChildSpec, Placement, Strategy, SupervisorSpec, System};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -137,6 +141,10 @@ use phalanx_pods::needs::handler;
 use phalanx_runtime::shim::bound::LeaseFile;
 use phalanx_runtime::{Container, ExecRequest, Runtime, Runtimes, Session};
 use phalanx_sys::files::keep_private;
+
+const URGENT_THREAD: Placement = Placement::Arbiter(0);
+/// The actors on this thread update assignments without a lock between the read and the write.
+const POD_THREAD: Placement = Placement::Arbiter(1);
 
 /// Why an agent cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -234,7 +242,7 @@ impl Agent {
             images.clone(),
             device_plugins.clone(),
             volumes.drivers.clone(),
-            layout.root().to_owned(),
+            layout.clone(),
         );
         let addresses = Arc::new(PodAddresses::new(&config, assignments.clone()));
         let recorder = Arc::new(Recorder::new(config.node.clone()));
@@ -284,22 +292,23 @@ impl Agent {
             .child(child(
                 "reporter",
                 Reporter {
+                    layout: self.layout.clone(),
+                    disk_health: self.node.disk_health.clone(),
                     board: self.board.clone(),
                     recorder: self.recorder.clone(),
                     mirrors: self.mirrors.clone(),
                     control: self.control.clone(),
                 },
             ))
-            .child(ChildSpec::supervisor("pods", || SupervisorSpec::new("pods", Strategy::Dynamic).unlimited()))
-            .child(child(
+            .child(
+                ChildSpec::supervisor("pods", || SupervisorSpec::new("pods", Strategy::Dynamic).unlimited())
+                    .placement(POD_THREAD),
+            )
+            .child(urgent(
                 "node",
-                NodeActor {
-                    node: self.node.clone(),
-                    rounds,
-                    recorder: self.recorder.clone(),
-                    control: self.control.clone(),
-                },
+                NodeActor { node: self.node.clone(), recorder: self.recorder.clone(), control: self.control.clone() },
             ))
+            .child(child("periodic", rounds))
             .child(child(
                 "eviction",
                 EvictionActor {
@@ -320,7 +329,11 @@ impl Agent {
                 },
             ))
             .child(child("volumes", self.refresher()))
-            .child(ChildSpec::actor("sync", move || SyncActor::new(agent.clone())).backoff(Backoff::default()))
+            .child(
+                ChildSpec::actor("sync", move || SyncActor::new(agent.clone()))
+                    .backoff(Backoff::default())
+                    .placement(POD_THREAD),
+            )
             .child(child(
                 "manifests",
                 ManifestsActor {
@@ -331,8 +344,8 @@ impl Agent {
                     control: self.control.clone(),
                 },
             ))
-            .child(child("services", ServicesActor { services: self.services.clone(), control: self.control.clone() }))
-            .child(child(
+            .child(urgent("services", ServicesActor { services: self.services.clone(), control: self.control.clone() }))
+            .child(urgent(
                 "ingress",
                 IngressActor {
                     host_ip: self.config.host_ip,
@@ -342,7 +355,7 @@ impl Agent {
                     control: self.control.clone(),
                 },
             ))
-            .child(child("listeners", ListenersActor(self.services.clone())))
+            .child(urgent("listeners", ListenersActor(self.services.clone())))
     }
 
     pub(crate) fn refresher(&self) -> Refresher {
@@ -392,6 +405,16 @@ impl Agent {
 
     pub fn layout(&self) -> &Layout {
         &self.layout
+    }
+
+    /// Writes the pods' queued assignments and statuses. Blocks. Call it after stopping the agent's tree.
+    pub fn flush(&self) {
+        self.layout.flush();
+    }
+
+    /// Describes the fault of the agent's disk, if it hangs or fails.
+    pub fn disk_fault(&self) -> Option<String> {
+        self.node.disk_health.fault().map(|fault| fault.message)
     }
 
     /// The lease file that fences exclusive pods while the agent is stalled. The task that renews the node's lease
@@ -668,7 +691,12 @@ impl Agent {
 
 /// The child spec of a stateless actor: each incarnation starts as a clone of `actor`.
 fn child<A: Actor + Clone + Send + Sync>(id: &str, actor: A) -> ChildSpec {
-    ChildSpec::actor(id, move || actor.clone()).backoff(Backoff::default())
+    ChildSpec::actor(id, move || actor.clone()).backoff(Backoff::default()).placement(POD_THREAD)
+}
+
+/// Like [`child`], for an actor that must keep working while the disk hangs.
+fn urgent<A: Actor + Clone + Send + Sync>(id: &str, actor: A) -> ChildSpec {
+    child(id, actor).placement(URGENT_THREAD)
 }
 
 /// The backoff between retries of a remote call.

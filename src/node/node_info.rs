@@ -4,7 +4,7 @@
 //! in `phalanx_failover`.
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use tokio::sync::watch;
 use super::control_plane::{ControlPlane, EventType};
 use super::devices::Plugins;
 use super::disk::Layout;
+use super::disk::health::DiskHealth;
 use super::env::NodeFacts;
 use super::eviction::Pressure;
 use super::images::Images;
 use super::ingress::Openings;
-use super::periodic::Rounds;
 use super::report::Recorder;
 use super::status::kube_time;
 use super::tasks;
@@ -86,12 +86,6 @@ fn os_image() -> String {
     name.map_or_else(|| std::env::consts::OS.to_owned(), |name| name.trim_matches('"').to_owned())
 }
 
-/// The message for a node whose directory `dir` is read-only, given the result of opening a file in it for writing.
-fn read_only(dir: &Path, opened: io::Result<File>) -> Option<String> {
-    let is_read_only = opened.is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem);
-    is_read_only.then(|| format!("the file system of {} is read-only, so no container can start", dir.display()))
-}
-
 /// The operating system under Go's name, which Kubernetes uses.
 fn operating_system() -> &'static str {
     match std::env::consts::OS {
@@ -124,6 +118,7 @@ pub(crate) struct NodeInfo {
     storage: Arc<Drivers>,
     /// A path on the disk that pods use.
     disk: PathBuf,
+    pub(super) disk_health: Arc<DiskHealth>,
     /// The current and recent pressures, from the `eviction` actor.
     pub(super) pressures: watch::Sender<BTreeSet<Pressure>>,
     pub(super) openings: Arc<Openings>,
@@ -144,7 +139,7 @@ impl NodeInfo {
         images: Arc<Images>,
         devices: Arc<Plugins>,
         storage: Arc<Drivers>,
-        disk: PathBuf,
+        layout: Layout,
     ) -> Self {
         Self {
             config,
@@ -153,7 +148,8 @@ impl NodeInfo {
             images,
             devices,
             storage,
-            disk,
+            disk: layout.root().to_owned(),
+            disk_health: Arc::new(DiskHealth::new(layout)),
             pressures: watch::Sender::default(),
             openings: Arc::default(),
             pod_paths: watch::Sender::default(),
@@ -319,17 +315,15 @@ impl NodeInfo {
             Err(why) => condition(INGRESS_READY, false, "CannotListen", &why),
         });
         let isolates = self.runtimes.select(None).is_some_and(|default| default.isolates());
-        // `statvfs` does not show that an error has made ext4 read-only. Opening a file does, and writes nothing.
-        let opened = File::options().write(true).open(Layout::new(self.disk.clone()).lock());
         let mut conditions = vec![
             pressure(
                 Pressure::Memory,
                 ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
                 ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
             ),
-            match read_only(&self.disk, opened) {
+            match self.disk_health.fault() {
                 // This condition only keeps new pods away. `Ready=False` would also evict the running ones.
-                Some(why) => condition(Pressure::Disk.condition(), true, "ReadOnlyFilesystem", &why),
+                Some(fault) => condition(Pressure::Disk.condition(), true, fault.reason, &fault.message),
                 None => pressure(
                     Pressure::Disk,
                     ("KubeletHasDiskPressure", "kubelet has disk pressure"),
@@ -393,7 +387,6 @@ impl NodeInfo {
 #[derive(Clone)]
 pub struct NodeActor {
     pub(crate) node: Arc<NodeInfo>,
-    pub(crate) rounds: Rounds,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) control: Arc<dyn ControlPlane>,
 }
@@ -405,7 +398,9 @@ impl Actor for NodeActor {
                 ctx.spawn(report_runtime_state(self.recorder.clone(), runtime.name(), trouble));
             }
         }
-        ctx.spawn(self.rounds.clone().keep());
+        let disk_health = self.node.disk_health.clone();
+        let mut disk_faults = disk_health.subscribe();
+        ctx.spawn(async move { disk_health.monitor().await });
         let (node, control) = (self.node.clone(), self.control.clone());
         ctx.spawn(async move {
             let mut reported: Option<(tokio::time::Instant, NodeStatus)> = None;
@@ -417,6 +412,7 @@ impl Actor for NodeActor {
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(POLL_MS)) => {}
                     _ = pressures.changed() => {}
+                    _ = disk_faults.changed() => {}
                     _ = halts.changed() => {}
                     _ = pod_paths.changed() => {}
                     _ = pod_encryption.changed() => {}
@@ -491,13 +487,6 @@ mod tests {
         let found = ["MemTotal", "MemFree", "Mem", "MemAvailable"].map(|field| bytes_in(text, field));
         assert_eq!(found, [Some(24_683_724 * 1024), Some(21_412_780 * 1024), None, None]);
         assert!(meminfo().is_some_and(|text| text.ends_with('\n')), "all of it is read");
-    }
-
-    #[test]
-    fn only_a_read_only_file_system_is_reported_as_one() {
-        let of = |errno: nix::errno::Errno| read_only(Path::new("/data"), Err(errno.into()));
-        assert!(of(nix::errno::Errno::EROFS).is_some_and(|why| why.contains("/data is read-only")));
-        assert_eq!([nix::errno::Errno::EMFILE, nix::errno::Errno::ENOENT].map(of), [None, None]);
     }
 
     #[test]

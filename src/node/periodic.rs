@@ -1,10 +1,11 @@
 //! The agent's tasks that run every ten seconds: rotating logs, listing images, detecting OOM kills and sampling usage.
 //!
-//! Must never stop a container. Started by the `node` actor.
+//! Must never stop a container.
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_actors::{Actor, Ctx, Exit};
 use tokio::sync::watch;
 
 use super::EventType;
@@ -24,7 +25,7 @@ const ROUND: Duration = Duration::from_secs(10);
 /// The uid of a pod, and the name of a container in it.
 type ContainerOf = (String, String);
 
-/// The components that the periodic tasks use.
+/// The actor `periodic`.
 #[derive(Clone)]
 pub(crate) struct Rounds {
     pub assignments: Arc<Assignments>,
@@ -57,8 +58,15 @@ impl OomKillCounts {
     }
 }
 
+impl Actor for Rounds {
+    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        ctx.spawn(self.clone().keep());
+        Ok(())
+    }
+}
+
 impl Rounds {
-    pub(crate) async fn keep(self) {
+    async fn keep(self) {
         // The device task also sees the sockets of CSI drivers. The storage task sleeps while there are none.
         let some_plugin = watch::Sender::new(false);
         let devices = async {

@@ -17,7 +17,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerV1, ContainerStatus, Pod, PodStatus};
 use phalanx_actors::{
     Actor, ChildSpec, Ctx, Exit, Handler, Message, Reply, Restart, Shutdown, Strategy, SupervisorRef, SupervisorSpec,
-    TimerRef,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,7 +28,7 @@ use self::stop::Hook;
 pub(crate) use self::stop::ordered_grace;
 use super::container::{ContainerActor, Part, Restarts, Run, Slot};
 use super::control_plane::{EventType, PodReport};
-use super::disk::{Assignment, UNWRITTEN_RETRY};
+use super::disk::Assignment;
 use super::pod_setup::Base;
 use super::status::{
     ContainerView, Facts, Failure, RestartPolicy, RunState, ephemeral_container, first_reason, last_pod_status, plan,
@@ -120,8 +119,6 @@ pub struct PodActor {
     /// Whether the main containers have finished. The pod can no longer fail, although sidecars may still run.
     done: bool,
     status: Option<PodStatus>,
-    /// The timer for retrying a failed write of the status.
-    writes_again: Option<TimerRef>,
     /// Why no container can be started at all.
     blocked: Option<String>,
     /// Set if the pod was failed from outside, regardless of its containers.
@@ -159,7 +156,6 @@ impl PodActor {
             at_once: false,
             done: false,
             status: None,
-            writes_again: None,
             blocked: None,
             failed: None,
             awaits_replacement: false,
@@ -313,7 +309,6 @@ impl PodActor {
         let removed = assignment.stop.is_some_and(|stop| stop.removed);
         if !removed {
             self.report(&assignment);
-            self.keep_status(ctx);
         }
         let idle = self.is_idle();
         if stopping && idle && removed {
@@ -412,21 +407,9 @@ impl PodActor {
                 let took = Timestamp::now().duration_since(assignment.accepted_at);
                 self.agent.counts.pod_started.record(took.as_secs_f64().max(0.0));
             }
-            self.agent.layout.write_status(&self.uid, &status);
+            self.agent.layout.queue_status(&self.uid, &status);
             self.agent.board.put(self.report_of(assignment, status.clone()));
             self.status = Some(status);
-        }
-    }
-
-    /// Saves the status for a later agent, and retries while the write fails.
-    fn keep_status(&mut self, ctx: &mut Ctx<Self>) {
-        let Some(status) = self.status.as_ref().filter(|_| self.agent.layout.is_unwritten(&self.uid)) else { return };
-        self.agent.layout.write_status(&self.uid, status);
-        if self.agent.layout.is_unwritten(&self.uid) {
-            let again = ctx.send_after(UNWRITTEN_RETRY, Wake);
-            if let Some(before) = self.writes_again.replace(again) {
-                before.cancel();
-            }
         }
     }
 

@@ -16,6 +16,8 @@ use tokio::sync::{Notify, watch};
 
 use super::Retry;
 use super::control_plane::{ControlPlane, EventRecord, EventType, PodReport, ReportOutcome};
+use super::disk::health::DiskHealth;
+use super::disk::{Layout, must_survive_power_loss};
 use super::manifests::Mirrors;
 use super::sync::{Gone, SyncActor};
 
@@ -53,17 +55,14 @@ impl StatusBoard {
         let _ = self.delivered.subscribe().wait_for(|delivered| *delivered).await;
     }
 
-    /// Takes the next batch. Call it only after the previous one was delivered or given back.
-    fn take(&self) -> Vec<PodReport> {
+    /// Takes the next batch of reports that are due. Call it only after the previous one was delivered or given back.
+    fn take(&self, is_due: impl Fn(&PodReport) -> bool) -> Vec<PodReport> {
         let mut waiting = self.waiting.lock();
         self.delivered.send_replace(waiting.is_empty());
-        let mut batch = Vec::new();
-        while batch.len() < BATCH_MAX
-            && let Some((_, report)) = waiting.pop_first()
-        {
-            batch.push(report);
-        }
-        batch
+
+        let due = waiting.values().filter(|report| is_due(report)).take(BATCH_MAX);
+        let uids: Vec<String> = due.map(|report| report.uid.clone()).collect();
+        uids.iter().filter_map(|uid| waiting.remove(uid)).collect()
     }
 
     /// Requeues undelivered statuses, unless newer ones are queued.
@@ -173,19 +172,33 @@ pub struct Reporter {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) mirrors: Arc<Mirrors>,
     pub(crate) control: Arc<dyn ControlPlane>,
+    pub(crate) layout: Layout,
+    pub(crate) disk_health: Arc<DiskHealth>,
 }
 
 impl Actor for Reporter {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        let Self { board, recorder, mirrors, control } = self.clone();
+        let Self { board, recorder, mirrors, control, layout, disk_health } = self.clone();
         let parent = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
         let sync = ctx.system().named::<SyncActor>(&format!("{parent}/sync"));
         ctx.spawn(async move {
             let mut retry = Retry::default();
+            let mut progress = layout.progress();
+            let mut faults = disk_health.subscribe();
+            // A status is saved first, or the next agent would report an older one. Readiness must still get through
+            // while the disk hangs, but not a pod's end: after a power failure, that pod would run again.
+            let is_due = |report: &PodReport| {
+                layout.is_saved(&report.uid)
+                    || disk_health.fault().is_some() && !must_survive_power_loss(&report.status)
+            };
             loop {
-                let batch = board.take();
+                let batch = board.take(is_due);
                 if batch.is_empty() {
-                    board.filled.notified().await;
+                    tokio::select! {
+                        () = board.filled.notified() => {}
+                        _ = progress.changed() => {}
+                        _ = faults.changed() => {}
+                    }
                     continue;
                 }
                 let reports = mirrors.for_api(batch.clone());
@@ -250,11 +263,11 @@ mod tests {
         let board = StatusBoard::default();
         board.put(report("a", "Pending"));
         board.put(report("a", "Running"));
-        let taken = board.take();
+        let taken = board.take(|_| true);
         assert_eq!(taken, [report("a", "Running")]);
         board.put(report("a", "Failed"));
         board.give_back(taken);
-        assert_eq!(board.take(), [report("a", "Failed")]);
+        assert_eq!(board.take(|_| true), [report("a", "Failed")]);
     }
 
     #[test]

@@ -198,6 +198,11 @@ impl Services {
         self.balanced.subscribe()
     }
 
+    /// Notifies after a change of the catalog has been passed to the data plane.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
     /// Calls `at` with the catalog of Services, endpoints and policies.
     pub fn look<T>(&self, at: impl FnOnce(&Catalog) -> T) -> T {
         at(&self.catalog.read())

@@ -181,7 +181,8 @@ async fn stop_pods(
                 while assignments.find(uid).is_some() && !assignments.layout().is_over(uid) {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                // The actor saves the status and puts it on the board before it replies.
+                assignments.layout().saved(uid).await;
+                // The actor puts the status on the board before it replies.
                 let _ = system.named::<PodActor>(&format!("agent/pods/{key}")).ask(WhichUid).await;
             };
             late += usize::from(timeout_at(deadline, over).await.is_err());

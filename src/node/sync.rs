@@ -351,14 +351,14 @@ impl SyncActor {
         let (uid, message) = (pod.metadata.uid.as_deref().unwrap_or_default(), refusal.message.clone());
         tracing::info!(pod = pod_name(pod), reason = refusal.reason, why = message, "rejected a pod");
         let status = refusal.status(pod, Timestamp::now());
-        self.agent.layout.write_status(uid, &status);
+        self.agent.layout.queue_status(uid, &status);
         self.agent.recorder.pod(pod, None, EventType::Warning, refusal.reason.clone(), message);
         self.agent.board.put(report_of(pod, status));
     }
 
     fn forget_refused(&self, uid: &str) {
         self.agent.board.forget(uid);
-        self.agent.layout.remove_status(uid);
+        self.agent.layout.forget_status(uid);
     }
 
     /// Reports a static pod's status again, for its new mirror pod.
@@ -549,7 +549,7 @@ impl Actor for SyncActor {
         for known in self.agent.assignments.all() {
             self.launch(&known, ctx);
         }
-        ctx.interval(UNWRITTEN_RETRY, |actor: &mut Self, _| actor.agent.assignments.write_again());
+        ctx.interval(UNWRITTEN_RETRY, |actor: &mut Self, _| actor.agent.layout.write_again());
         let (agent, me, resync) = (self.agent.clone(), ctx.self_ref(), self.resync.clone());
         ctx.spawn(async move {
             let mut retry = Retry::default();
@@ -660,7 +660,7 @@ impl Handler<Finished> for SyncActor {
                 self.launch(&known, ctx);
                 return ().into();
             }
-            self.agent.layout.remove_status(&uid);
+            self.agent.layout.forget_status(&uid);
             self.agent.leases.forget(&uid);
             self.agent.assignments.remove(&uid);
             self.agent.addresses.release(&uid);

@@ -60,7 +60,9 @@ pub fn findings(object: &Value) -> Vec<Finding> {
     ] {
         if let Some(pressed) = condition(object, kind) {
             let help = match str_at(pressed, "/reason") {
-                "ReadOnlyFilesystem" => "look for disk errors with `dmesg` on its machine, and repair the file system",
+                "ReadOnlyFilesystem" | "DiskFailed" | "DiskNotResponding" => {
+                    "look for disk errors with `dmesg` on its machine, and repair the file system"
+                }
                 _ => help,
             };
             let finding =

@@ -157,3 +157,25 @@ async fn pod_assigned_on_full_disk_is_persisted_later() {
     node.boot().await;
     node.control.until("restarted without a control plane", |_| node.state("u1", "c", 1)).await;
 }
+
+#[tokio::test]
+async fn hanging_disk_delays_starts_and_reports_but_no_stop() {
+    let node = Node::start().await;
+    node.control.apply("old", "u1", sh(SLEEP));
+    node.control.ready("u1").await;
+    let old = node.pid("u1", 0);
+
+    // The agent's writer waits for this lock.
+    let hanging = std::fs::File::open(node.agent().layout().pods()).unwrap();
+    hanging.lock().unwrap();
+    node.control.apply("new", "u2", sh(SLEEP));
+    node.control.delete("u1", 30);
+    super::dies(old).await;
+    node.control.until("the agent sees the end", |_| node.agent().layout().is_over("u1").then_some(())).await;
+    assert_eq!(node.control.status("u1").unwrap().phase.as_deref(), Some("Running"), "its end is not on disk");
+    assert!(!node.containers().join("u2").exists(), "the next agent would not know this pod");
+
+    drop(hanging);
+    node.control.gone("u1").await;
+    node.control.ready("u2").await;
+}

@@ -183,9 +183,11 @@ impl PluginNetworks {
         // Teardown may run in another working directory.
         let plugins = std::path::absolute(&self.config.plugins).unwrap_or_else(|_| self.config.plugins.clone());
         let mut record = Record { network, args, wants, result: None, plugins };
-        self.keep(uid, &record)?;
-        let made = self.add(uid, &mut record, &sandbox).await;
-        let made = made.and_then(|ips| self.keep(uid, &record).map(|()| ips));
+        self.keep(uid, &record).await?;
+        let made = match self.add(uid, &mut record, &sandbox).await {
+            Ok(ips) => self.keep(uid, &record).await.map(|()| ips),
+            Err(error) => Err(error),
+        };
         match made {
             Ok(ips) => Ok(Attached { ips, complaint }),
             Err(error) => {
@@ -324,12 +326,13 @@ impl PluginNetworks {
         record.inspect_err(|error| tracing::warn!(path = %path.display(), %error, "cannot read a CNI record")).ok()
     }
 
-    fn keep(&self, uid: &str, record: &Record) -> Result<(), CniError> {
+    async fn keep(&self, uid: &str, record: &Record) -> Result<(), CniError> {
         let path = self.path(uid);
         // Use fsync: after a power failure, the record is the only basis for teardown.
-        let text = serde_json::to_vec(record).map_err(std::io::Error::from);
-        text.and_then(|text| replace(&path, &text, 0o644, Survives::PowerCut).map_err(|error| error.source))
-            .map_err(|source| CniError::Record { path: path.clone(), source })
+        let text = serde_json::to_vec(record);
+        let write = move || replace(&path, &text?, 0o644, Survives::PowerCut).map_err(|error| error.source);
+        let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
+        written.map_err(|source| CniError::Record { path: self.path(uid), source })
     }
 }
 

@@ -12,7 +12,7 @@ use phalanx_sys::files::{Survives, replace};
 /// The number of addresses to try with a Service's own port numbers, before using other ports.
 const TRIES: u16 = 8;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Places {
     file: PathBuf,
     given: BTreeMap<String, SocketAddr>,
@@ -68,11 +68,13 @@ impl Places {
         found
     }
 
-    /// Saves any changes. A failure only means different addresses after the next start.
-    pub fn save(&mut self) {
-        if !std::mem::take(&mut self.changed) {
-            return;
-        }
+    /// Returns a copy to save, if anything has changed since the last call.
+    pub fn take_unsaved(&mut self) -> Option<Self> {
+        std::mem::take(&mut self.changed).then(|| self.clone())
+    }
+
+    /// A failure only means different addresses after the next start. Blocks.
+    pub fn save(&self) {
         let text = serde_json::to_vec(&self.given).map_err(std::io::Error::from);
         let written =
             text.and_then(|text| replace(&self.file, &text, 0o644, Survives::Process).map_err(|error| error.source));

@@ -151,10 +151,11 @@ impl Proxy {
             settling.push(entry.balancer.set(port.clone()));
             self.open(&port, entry, &released).await;
         }
-        {
-            let mut places = self.places.lock();
-            places.retain(|name| ports.contains_key(name));
-            places.save();
+        self.places.lock().retain(|name| ports.contains_key(name));
+        let unsaved = self.places.lock().take_unsaved();
+        if let Some(places) = unsaved {
+            // The lock on the ports keeps these writes in order.
+            let _ = tokio::task::spawn_blocking(move || places.save()).await;
         }
         balancer::settled(settling).await;
     }

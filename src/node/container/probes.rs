@@ -122,7 +122,7 @@ impl ContainerActor {
             async move {
                 tokio::time::sleep(delay).await;
                 let step = awaited.and_then(|of| Step::within(of, &format!("{} probe", kind.title()), slot.name()));
-                let found = action.probe(&container, timeout, &slot.agent.config.pod_reach).await;
+                let found = probe(&slot.agent, &action, &container, timeout).await;
                 if let (Some(step), Found::Failure(why) | Found::Unknown(why)) = (&step, &found) {
                     step.fail(why);
                 }
@@ -196,6 +196,23 @@ impl ContainerActor {
         let grace = own.map_or(self.slot.grace(), |seconds| Duration::from_secs(seconds.max(0).unsigned_abs()));
         self.end_within(grace, Ending::Stopped, ctx);
     }
+}
+
+/// Runs one probe. The runtime needs the node's disk to run a command, so without it an exec probe has no result.
+async fn probe(agent: &crate::Agent, action: &ProbeAction, container: &Arc<dyn Container>, timeout: Duration) -> Found {
+    let disk = &agent.node.disk_health;
+    let needs_disk = matches!(action, ProbeAction::Exec { .. });
+    if needs_disk && let Some(fault) = disk.fault() {
+        return Found::Unknown(fault.message);
+    }
+
+    let began = tokio::time::Instant::now();
+    let found = action.probe(container, timeout, &agent.config.pod_reach).await;
+    let has_timed_out = matches!(found, Found::Failure(_)) && began.elapsed() >= timeout;
+    if needs_disk && has_timed_out && !disk.responds().await {
+        return Found::Unknown("the node's disk does not respond".to_owned());
+    }
+    found
 }
 
 #[cfg(test)]

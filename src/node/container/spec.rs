@@ -19,7 +19,6 @@ use phalanx_pods::pod_level;
 use phalanx_runtime::signal;
 use phalanx_runtime::{ContainerSpec, Isolation, RuntimeError};
 use phalanx_sys::errors::in_one_line;
-use phalanx_sys::files::{self, Survives};
 
 impl Slot {
     /// Builds the spec for one run of the container with this manifest.
@@ -195,11 +194,15 @@ impl Slot {
             }
         }
         let list: Vec<_> = sources.iter().collect();
-        if let Ok(bytes) = typed_text(&list) {
-            let _ = files::replace(&kept, &bytes, 0o600, Survives::Process);
-        }
-        if private.is_some() {
-            let _ = std::fs::remove_file(&on_disk);
+        let bytes = typed_text(&list);
+        let save = tokio::task::spawn_blocking(move || {
+            if private.is_some() {
+                let _ = std::fs::remove_file(&on_disk);
+            }
+            crate::disk::replace(&kept, &bytes?, false)
+        });
+        if let Ok(Err(error)) = save.await {
+            tracing::warn!(pod = self.of_pod(), %error, "cannot save a container's environment for offline restarts");
         }
         Ok(sources)
     }

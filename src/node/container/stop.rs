@@ -25,6 +25,9 @@ use phalanx_sys::seconds;
 /// `minimumGracePeriodInSeconds`).
 pub(crate) const AFTER_SIGNAL_MIN: Duration = Duration::from_secs(2);
 const KILL_RETRY_MS: u64 = 500;
+/// How much of its grace period a container waits for its stop order to be saved. If the agent dies before that, the
+/// next one may restart the container until it has reached the control plane.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stops the container and restarts it, regardless of the pod's `restartPolicy`.
 pub(crate) struct Replace {
@@ -132,6 +135,15 @@ impl Slot {
         self.stop.borrow().is_some() || self.run.lock().is_held() || self.must_end_at_once()
     }
 
+    /// Waits until the next agent would know the pod, and returns whether the container may still be started.
+    pub(super) async fn may_start(&self) -> bool {
+        let mut stop = self.stop.clone();
+        tokio::select! {
+            () = self.agent.layout.saved(self.uid()) => !self.must_stop(),
+            Ok(_) = stop.wait_for(Option::is_some) => false,
+        }
+    }
+
     /// Whether the pod is exclusive and may already be running on another node.
     fn must_end_at_once(&self) -> bool {
         self.agent.halt.is_at_once() || self.fencing() != Fencing::Off && self.has_no_grace()
@@ -177,17 +189,18 @@ impl Time {
         }
     }
 
-    /// Waits until traffic is no longer routed to the stopping container.
+    /// Waits until traffic is no longer routed to the stopping container, and its stop order is saved.
     pub(crate) async fn withdrawn(&mut self, container: &Arc<dyn Container>) {
         let slot = self.slot.clone();
         if slot.has_no_grace() || slot.is_fenced() {
             return;
         }
+        let saved = tokio::time::timeout(SAVE_TIMEOUT, slot.agent.layout.saved(slot.uid()));
         tokio::select! {
             biased;
             () = self.over(None) => {}
             _ = container.wait() => {}
-            () = withdrawn(&slot.agent, slot.uid()) => {}
+            _ = futures::future::join(withdrawn(&slot.agent, slot.uid()), saved) => {}
         }
     }
 

@@ -160,9 +160,12 @@ impl PodActor {
             .collect();
         let held = pod_resources(&self.held(before.spec.as_ref().unwrap_or(spec)));
         let dir = self.agent.layout.sandbox(&self.uid);
+        let layout = self.agent.layout.clone();
+        let uid = self.uid.clone();
         self.resizing.active = true;
         ctx.pipe(
             async move {
+                layout.saved(&uid).await;
                 let group = async |limits: &Resources| match runtime.update_sandbox(&dir, limits).await {
                     // A sandbox that does not exist yet is created with the new limits.
                     Err(RuntimeError::NotRunning) => Ok(()),

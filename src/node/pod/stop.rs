@@ -125,8 +125,10 @@ impl PodActor {
         }
         let shared = self.base.clone().zip(self.runtime.clone());
         let evicted = self.failed.as_ref().is_some_and(|of| of.reason == EVICTED);
-        let (agent, of, status) = (self.agent.clone(), assignment.clone(), self.status.clone().unwrap_or_default());
+        let agent = self.agent.clone();
+        let of = assignment.clone();
         tokio::spawn(async move {
+            agent.layout.saved(of.uid()).await;
             if let Some((base, runtime)) = shared
                 && let Err(error) = base.release(&*runtime).await
             {
@@ -138,10 +140,8 @@ impl PodActor {
             if evicted {
                 let remove = move || {
                     agent.remove_content(&of);
-                    // The disk may have been too full for the status before. Skip a pod that is already being removed.
-                    if !was_removed(&agent, of.uid()) {
-                        agent.layout.write_status(of.uid(), &status);
-                    }
+                    // The disk may have been too full for the status before.
+                    agent.layout.write_again();
                 };
                 let _ = tokio::task::spawn_blocking(remove).await;
             }
@@ -160,6 +160,7 @@ impl PodActor {
         ctx.spawn(async move {
             let (namespace, name, uid) = (assignment.namespace(), assignment.name(), assignment.uid());
             let (mut retry, mut stays) = (Retry::default(), stays_for(&assignment.pod));
+            agent.layout.saved(uid).await;
             while !was_removed(&agent, uid) {
                 // Report the status first, so that watchers see the exit codes.
                 let reported = match agent.control.report(vec![last.clone()]).await {
@@ -224,6 +225,7 @@ impl PodActor {
                     tokio::time::sleep(retry.next()).await;
                 }
             }
+            agent.layout.saved(&uid).await;
             let remove = move || match &kept {
                 Some(status) => {
                     // Save the status first, in case the agent crashes. The `sync` actor removes the status of other

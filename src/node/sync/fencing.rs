@@ -84,29 +84,16 @@ impl SyncActor {
     }
 
     fn fence(&mut self, pods: Vec<(Assignment, u64)>, ctx: &mut Ctx<Self>) {
-        // Signal all pods before writing anything, so that a slow disk cannot delay stopping the last one.
-        let mut staged = Vec::new();
         for (known, grace_seconds) in pods {
             if known.stop.is_some_and(|stop| stop.fenced && stop.grace_seconds <= grace_seconds) {
                 continue;
             }
             let known = stopped(known, grace_seconds, true);
-            self.agent.assignments.stage(known.clone());
+            self.agent.assignments.put(known.clone());
             if !self.parked.contains(known.uid()) {
                 self.ensure_cleanup(&known, ctx);
             }
-            staged.push(known);
         }
-        let agent = self.agent.clone();
-        ctx.spawn(async move {
-            for known in staged {
-                // Skip an assignment that was removed or changed meanwhile.
-                if agent.assignments.find(known.uid()).as_ref() == Some(&known) {
-                    agent.assignments.put(known);
-                }
-                tokio::task::yield_now().await;
-            }
-        });
     }
 
     fn renew(&mut self, pods: Vec<PodId>, within: Duration, ctx: &mut Ctx<Self>) {
