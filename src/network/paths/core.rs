@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Condition, Member, Report};
@@ -48,6 +49,13 @@ const SMALL: u32 = 64;
 const MTU_MIN: u32 = 576;
 /// The number of peers that a condition names. The rest are only counted.
 const NAMED_MAX: usize = 5;
+
+/// How long a new peer that answers nothing is avoided. It may not know this node yet, or may never answer.
+const PROBATION: Duration = Duration::from_secs(5);
+/// How long a new peer is still avoided after the path has changed, so that it can change its own route.
+const HANDOVER: Duration = Duration::from_millis(500);
+/// How many nodes may have joined that the member list does not show yet.
+const UNLISTED_MAX: u32 = 32;
 
 /// A ping or an acknowledgement, with the sender's view of the pair. Later versions may add fields that have defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +134,7 @@ impl Paths {
             let number = member.route.number;
             self.numbers.insert(member.name.clone(), number);
             let peer = known.remove(&number).filter(|peer| peer.member == member).unwrap_or_else(|| {
-                let path = self.inherited.remove(&number).unwrap_or_default();
+                let path = self.inherited.remove(&number);
                 Peer::new(member, self.config.overlay, path, self.first_round)
             });
             self.peers.insert(number, peer);
@@ -162,7 +170,25 @@ impl Paths {
     }
 
     pub fn next_round(&self, now: Instant) -> Option<Instant> {
-        self.peers.values().filter_map(|peer| peer.due(now, self.count())).min()
+        let rounds = self.peers.values().filter_map(|peer| peer.due(now, self.count()));
+        rounds.chain(self.peers.values().filter_map(|peer| peer.probation.end())).min()
+    }
+
+    /// Returns the pod ranges of new nodes, to which no path is known to work yet. Call it after applying the routing.
+    pub fn unproven(&mut self, now: Instant) -> Vec<IpNet> {
+        self.peers.values_mut().for_each(|peer| peer.review_probation(now));
+        if self.config.plugins || !self.has_remote_peers() {
+            return Vec::new();
+        }
+
+        // A node's endpoints can arrive before the member list names it, and so before there is a route.
+        let is_unproven = |number: &u32| {
+            let is_avoided = |peer: &Peer| peer.probation.end().is_some();
+            *number != self.config.number && self.peers.get(number).is_none_or(is_avoided)
+        };
+        let last = self.nodes.iter().map(|node| node.number).max().unwrap_or(0).saturating_add(UNLISTED_MAX);
+        let numbers = (0..=last).take_while(|number| self.config.cluster.node(*number).is_some());
+        IpNet::aggregate(&numbers.filter(is_unproven).flat_map(|number| self.config.cluster.parts(number)).collect())
     }
 
     /// Returns the acknowledgement for a received probe, and its recipient.
@@ -274,8 +300,27 @@ impl Paths {
     }
 }
 
+/// The time in which Services avoid a new peer. It never begins again.
+#[derive(Clone, Copy)]
+enum Probation {
+    /// The peer has no route yet, or shares this machine.
+    NotBegun,
+    Until(Instant),
+    Over,
+}
+
+impl Probation {
+    fn end(self) -> Option<Instant> {
+        match self {
+            Self::Until(end) => Some(end),
+            Self::NotBegun | Self::Over => None,
+        }
+    }
+}
+
 struct Peer {
     member: Member,
+    probation: Probation,
     /// This node's own setting.
     overlay: Overlay,
     ceiling: Option<u32>,
@@ -305,10 +350,12 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(member: Member, overlay: Overlay, path: Path, round: u64) -> Self {
+    fn new(member: Member, overlay: Overlay, inherited: Option<Path>, round: u64) -> Self {
+        let path = inherited.unwrap_or_default();
         let tunnel = overlay == Overlay::Vxlan || (overlay == Overlay::Auto && path.tunnel);
         Self {
             member,
+            probation: if inherited.is_some() { Probation::Over } else { Probation::NotBegun },
             overlay,
             ceiling: None,
             translated: None,
@@ -360,6 +407,19 @@ impl Peer {
         if self.is_on_trial() && (is_proven || self.forced().is_some()) {
             (self.tunnel, self.mtu) = (!self.tunnel, Mtu::default());
         }
+    }
+
+    fn review_probation(&mut self, now: Instant) {
+        let has_answered = self.works || self.misses > 0 || self.failures > 0;
+        let is_searching = has_answered && !self.has_worked && self.unanswered < UNANSWERED_MAX;
+        self.probation = match self.probation {
+            Probation::NotBegun if self.ceiling.is_some() => Probation::Until(now + PROBATION),
+            Probation::Until(_) if self.has_worked && !self.tunnel => Probation::Over,
+            Probation::Until(_) if is_searching => Probation::Until(now + PROBATION),
+            Probation::Until(end) if end <= now => Probation::Over,
+            Probation::Until(end) if self.has_worked => Probation::Until(end.min(now + HANDOVER)),
+            unchanged => unchanged,
+        };
     }
 
     fn enter(&mut self, epoch: u32) {

@@ -53,7 +53,7 @@ pub trait Control: Send + Sync {
 /// A node's findings about its pod paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The pod ranges of nodes that are alive, but with which no pod traffic passes.
+    /// The pod ranges of nodes that are alive, but with which no pod traffic passes, or is not yet known to.
     pub unreachable: BTreeSet<IpNet>,
     /// `None` until a path to another machine is known to work or to fail.
     pub condition: Option<Condition>,
@@ -77,7 +77,8 @@ pub async fn maintain(
     publish: &(dyn Fn(&Report) + Sync),
 ) {
     let paths = Paths::new(interfaces.config().clone(), interfaces.current_paths().await, rand::random());
-    let mut driver = Driver { interfaces, control, paths, socket: None, applied: None, failure: None };
+    let mut driver =
+        Driver { interfaces, control, paths, socket: None, applied: None, failure: None, unproven: Vec::new() };
     driver.paths.set_members(members.borrow_and_update().clone());
     let (mut report, mut ticked_at) = (Report::default(), Instant::now());
     let (mut wake_at, mut adapted) = (Some(ticked_at), Vec::new());
@@ -107,7 +108,8 @@ pub async fn maintain(
                 wake_at = driver.tick().await;
                 ticked_at = Instant::now();
                 wake_at = wake_at.map(|at| at.max(ticked_at + TICK));
-                let latest = driver.paths.report(driver.failure.as_ref().map(|(_, error)| error.as_str()));
+                let mut latest = driver.paths.report(driver.failure.as_ref().map(|(_, error)| error.as_str()));
+                latest.unreachable.extend(&driver.unproven);
                 if latest != report {
                     report = latest;
                     publish(&report);
@@ -138,6 +140,8 @@ struct Driver<'a> {
     applied: Option<core::Routing>,
     /// When to retry a refused change, and the error.
     failure: Option<(Instant, String)>,
+    /// See [`Paths::unproven`].
+    unproven: Vec<IpNet>,
 }
 
 impl Driver<'_> {
@@ -151,8 +155,9 @@ impl Driver<'_> {
             self.failure = error.map(|error| (Instant::now() + RETRY, error));
         }
         let retry_at = self.failure.as_ref().map(|(at, _)| *at);
-        let Some(socket) = &self.socket else { return retry_at };
         let now = Instant::now().into_std();
+        self.unproven = self.paths.unproven(now);
+        let Some(socket) = &self.socket else { return retry_at };
         for round in self.paths.rounds(now, &|node| self.control.source_of(node)) {
             for size in round.sizes {
                 if let Err(error) = socket.send(round.node, round.ping.round, size).await {

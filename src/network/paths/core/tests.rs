@@ -236,3 +236,28 @@ fn peers_that_had_no_connection_are_probed_quickly_again() {
     paths.retry_unheard();
     assert_eq!(paths.next_round(now), Some(now + FAST));
 }
+
+/// Whether the first node avoids the pods of another.
+fn avoids(world: &mut World, number: u32) -> bool {
+    let pods = IpNet::V4(ClusterNetwork::default().node(number).unwrap());
+    world.nodes[0].unproven(world.now).iter().any(|range| range.contains(&pods))
+}
+
+#[test]
+fn a_new_node_is_avoided_until_its_path_works_or_cannot_be_probed() {
+    let none: Carries = |_, _, _, _| false;
+    for (carries, silent, seconds) in [(ALL, None, 1), (CLOUD, None, 3), (ALL, Some(1), 5), (none, None, 30)] {
+        let mut world = World { silent, ..World::new(2, carries) };
+        let mut avoided = 0;
+        for _ in 0..30 {
+            avoided += u32::from(avoids(&mut world, 1));
+            world.run(1);
+        }
+        assert_eq!(avoided, seconds);
+        assert!(avoids(&mut world, 2), "there is no route to a node that is not listed yet");
+        assert!(!avoids(&mut world, 0));
+
+        world.nodes[0] = node(0, 2, Overlay::Auto, world.nodes[0].routing().paths);
+        assert!(!avoids(&mut world, 1), "a restart moves no traffic");
+    }
+}
