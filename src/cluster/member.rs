@@ -9,6 +9,8 @@
 //! A [`witness`] consists of fewer parts. This module never prints or exits; it returns errors. It is used by the commands `server` and `agent`,
 //! and by embedded clusters.
 pub(crate) mod agent;
+mod api_connections;
+pub(crate) mod clones;
 pub mod containers;
 mod error;
 pub mod identity;
@@ -164,6 +166,10 @@ pub struct Shared {
     pub figures: Metrics,
     /// Why the node accepts no pods, if it can no longer isolate them.
     pub(super) pods_wait: Arc<OnceLock<String>>,
+    /// The agent, once it has started.
+    pub(super) agent: Arc<OnceLock<std::sync::Weak<Agent>>>,
+    /// On a server, the nodes that run twice.
+    pub(super) clones: Arc<Mutex<clones::Clones>>,
     /// Why pods run as plain processes, if they should be isolated.
     pub(super) pods_plain: Arc<OnceLock<String>>,
     /// Why pod traffic to other nodes fails, if it does.
@@ -256,7 +262,7 @@ impl Member {
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let startup = Startup::new(me, entry, transport)?;
         let (shared, removal_watcher) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;
-        let mut supervision = Supervision::new(shared.name())?;
+        let mut supervision = Supervision::new(&shared)?;
         shared.serve_peers(supervision.system());
 
         supervision.start(tree::infra(&shared, &removal_watcher, &supervision)).await?;
@@ -412,6 +418,7 @@ impl Member {
         }
         self.agent.services().ingress().drain().await;
         self.supervision.stop_actors().await;
+        agent::flush(&self.shared, &self.agent).await;
         if pods {
             self.agent.stop_containers(CONTAINER_GRACE).await;
             if let Some(filter) = &self.filter {

@@ -21,6 +21,8 @@
 //! the plan.
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod abort;
 pub mod any_certificate;
 mod both_sides;
 pub mod catalog;

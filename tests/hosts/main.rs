@@ -2,7 +2,9 @@
 //! replaced.
 mod address_guards;
 mod addresses;
+mod agent_faults;
 mod api;
+mod api_connections;
 mod bad_weather;
 mod callers;
 mod debug;

@@ -84,6 +84,11 @@ impl Machine {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// The path at which the host sees this machine's mounts.
+    pub fn root(&self) -> String {
+        format!("/proc/{}/root", self.pid)
+    }
+
     /// Returns a closure that moves the calling thread into this machine's network namespace.
     pub fn network(&self) -> impl FnOnce() + Send + use<> {
         let network = std::fs::File::open(format!("/proc/{}/ns/net", self.pid)).expect("a process");

@@ -234,6 +234,8 @@ impl Shared {
             "diskFilled": server.is_some_and(|server| server.faults.disk_low()),
             "delayMs": u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
             "podsWait": self.pods_wait.get(),
+            "diskFault": self.agent.get().and_then(|agent| agent.upgrade()?.disk_fault()),
+            "clones": self.clones.lock().warnings(std::time::Instant::now()),
             "podsPlain": self.pods_plain.get(),
             "podNetwork": *self.pod_network.lock(),
             "podEncryption": *self.pod_encryption.lock(),

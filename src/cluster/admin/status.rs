@@ -56,6 +56,7 @@ impl NodeAnswer {
 /// - `replacingAuthority`: whether a CA replacement is unfinished.
 /// - `inheritsFencing`: whether the cluster still has the fencing default of an earlier version.
 /// - `virtualIp`: its `address`, its `holder` and the servers' `problems` with it; null if there is none.
+/// - `clones`: the nodes that run on two machines, one line each.
 /// - `advice`: see [`advice`].
 ///
 /// A row has `name`, `roles`, `leader`, `address`, `api`, `pid`, `state`, `pods`, `fenced`, `leaseAgeMs`, `timeoutMs`,
@@ -70,6 +71,7 @@ impl NodeAnswer {
 /// - `links`: see [`links`].
 /// - `cutOff`, `diskFilled`, `delayMs`: injected faults.
 /// - `podsWait`: why no new pods are scheduled on the node.
+/// - `diskFault`: how the disk of its pods hangs or fails.
 /// - `podsPlain`: why its pods run as plain processes although they should be isolated.
 /// - `podNetwork`: why pod traffic between it and other nodes fails.
 /// - `imageCopies`: on a server, the number of the cluster's loaded images of which it has a copy.
@@ -132,6 +134,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "diskFilled": field("diskFilled"),
                 "delayMs": field("delayMs"),
                 "podsWait": field("podsWait"),
+                "diskFault": field("diskFault"),
                 "podsPlain": field("podsPlain"),
                 "podNetwork": field("podNetwork"),
                 "imageCopies": field("imageCopies"),
@@ -159,6 +162,10 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "inheritsFencing": leading.is_some_and(|answer| answer["inheritsFencing"] == true),
         "neverConnected": knows.and_then(|answer| crate::addresses::reachability::never_connected(&answer["members"], nodes)),
     });
+    merged["clones"] = crate::member::clones::merge(nodes);
+    if nodes.iter().filter_map(|node| node.answer.as_ref()).any(|answer| answer["controlPaused"] == true) {
+        merged["servers"]["paused"] = true.into();
+    }
     merged["virtualIp"] = crate::api_server::virtual_ip::merge(nodes);
     merged["advice"] = json!(advice(&merged));
     merged
@@ -276,6 +283,11 @@ pub fn advice(status: &Value) -> Vec<String> {
     lines.extend(nodes().filter_map(|node| {
         let (name, why) = (node["name"].as_str()?, node["keptOut"].as_str()?);
         Some(format!("{name} is kept out of the cluster: {why}"))
+    }));
+    lines.extend(status["clones"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
+    lines.extend(nodes().filter_map(|node| {
+        let why = node["diskFault"].as_str()?;
+        Some(format!("no new pods are scheduled on {}: {why}; check `dmesg` on its machine", node["name"].as_str()?))
     }));
     let shut_down = nodes().filter(|node| node["shutDown"] == true).filter_map(|node| node["name"].as_str());
     let shut_down = shut_down.collect::<Vec<_>>().join(", ");

@@ -90,6 +90,7 @@ pub(crate) async fn start(
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));
     let agent = Agent::with_options(agent_config, options, runtimes, control)
         .map_err(|error| MemberError::Agent(error.into()))?;
+    member.agent.get_or_init(|| Arc::downgrade(&agent));
     reserve_listeners(member, &agent);
     let lease = agent.lease();
     member.leases.inherit(|| lease.left_ms());
@@ -108,6 +109,18 @@ pub(crate) async fn start(
     serve_usage(transport, &agent, &roster.servers());
     metrics::serve(member, supervision.system(), &agent);
     Ok((agent, filter))
+}
+
+/// Waits until what the stopped actors have queued is on disk.
+pub(super) async fn flush(member: &Shared, agent: &Arc<Agent>) {
+    let roster = member.roster.clone();
+    let agent = agent.clone();
+    let flushed = tokio::task::spawn_blocking(move || {
+        agent.flush();
+        roster.save();
+    });
+    // This fails only on a panic, which has already been logged.
+    let _ = flushed.await;
 }
 
 /// Keeps Services and host ports from taking the addresses at which members serve the transport and the API.

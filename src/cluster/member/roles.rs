@@ -393,7 +393,7 @@ impl Leadership {
             };
             let nodes: Vec<(String, u64)> = members.iter().map(|m| (m.name.clone(), 0)).collect();
             this.begin_term(term, &members, &lost, ctx);
-            this.roster.learn(members);
+            this.roster.update(members);
             this.follow_moved(ctx);
             let mut events = this.leases.lead(term, nodes, &lost);
             let (me, nth) = (ctx.self_ref(), this.nth);
@@ -682,11 +682,11 @@ impl Actor for Leadership {
         ctx.spawn(async move {
             loop {
                 let Ok(mut watch) = store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0) else { return };
-                roster.learn(present(&membership).await);
+                roster.update(present(&membership).await);
                 while let Some(Ok(_)) = watch.next().await {
                     // One read covers every change so far, and costs as much as the cluster has members.
                     while let Some(Ok(_)) = watch.try_next() {}
-                    roster.learn(present(&membership).await);
+                    roster.update(present(&membership).await);
                     if me.send(Learned).await.is_err() {
                         return;
                     }

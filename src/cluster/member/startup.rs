@@ -72,6 +72,8 @@ impl Startup {
             transport,
             leases,
             figures: metrics,
+            agent: Arc::default(),
+            clones: Arc::default(),
             pods_wait: Arc::default(),
             pods_plain: Arc::default(),
             pod_network: Arc::default(),

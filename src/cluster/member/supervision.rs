@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, select_all};
-use phalanx_actors::{ChildSpec, SupervisorRef, SupervisorSpec, System};
+use phalanx_actors::{ChildSpec, Placement, SupervisorRef, SupervisorSpec, System};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::MemberError;
+use super::{MemberError, Shared};
+
+/// The thread of a server's control plane. The agent's actors use the other two; see `phalanx_node`.
+pub(super) const CONTROL_THREAD: Placement = Placement::Arbiter(2);
 
 /// An actor that keeps its thread for this long is stuck. Time during which the process is paused or the thread waits for a disk does not count,
 /// and no handler needs this long on an overloaded CPU.
@@ -38,8 +41,10 @@ pub(crate) struct Supervision {
 }
 
 impl Supervision {
-    pub fn new(node: &str) -> Result<Self, MemberError> {
-        let system = System::builder(node).watchdog(WATCHDOG_TIMEOUT).tolerate_io_wait().build();
+    pub fn new(member: &Shared) -> Result<Self, MemberError> {
+        let threads = if member.server.is_some() { 3 } else { 2 };
+        let system =
+            System::builder(member.name()).arbiters(threads).watchdog(WATCHDOG_TIMEOUT).tolerate_io_wait().build();
         let system = system.map_err(|error| MemberError::Actors(error.into()))?;
         Ok(Self { system, roots: Vec::new(), fatal: watch::Sender::default() })
     }

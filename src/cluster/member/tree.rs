@@ -6,6 +6,8 @@
 //! ├── store (S, W)          monitor, likewise
 //! ├── removal               notices that this node was removed from the cluster
 //! ├── takeover              tracks whether the leader works, for refusing restored copies of the cluster
+//! ├── clones (S)            notices nodes that run twice
+//! ├── memory (S)            limits the store's growth when memory is low
 //! ├── service-feed (S)      Services and endpoints, for all agents
 //! ├── api-server (S)        listeners, the audit monitor, and `tasks`: RBAC, flow control, aggregation ...
 //! ├── fencing (P)           stops and resumes exclusive pods with the lease
@@ -36,7 +38,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
 use super::roles::{Leadership, Refresh};
-use super::supervision::{Fatal, Supervision};
+use super::supervision::{CONTROL_THREAD, Fatal, Supervision};
 use super::{MemberError, Shared, server, settings, sharding};
 use crate::addresses::reachability::Reachability;
 use crate::admin::{self, AdminRequest, AdminResponse};
@@ -82,6 +84,8 @@ pub(super) fn infra(member: &Shared, removal_watcher: &RemovalWatcher, supervisi
             let store = store.clone();
             async move { store.crashed().await }
         }));
+        children.push(task("clones", member.clone(), super::clones::observe));
+        children.push(task("memory", member.clone(), super::memory::follow));
         children.push(task("service-feed", server.clone(), |server| server.feed()).backoff(Backoff::default()));
     }
     escalating(INFRA, children)
@@ -105,11 +109,12 @@ pub(super) fn member(member: &Shared, profiles: Vec<Profile>) -> SupervisorSpec 
         children.push(sharding::child(member, &server));
         let Shared { me, roster, leases, .. } = member.clone();
         let (meter, runtime) = (member.view().meter(), Handle::current());
-        children.push(ChildSpec::actor("leadership", move || {
+        let leadership = ChildSpec::actor("leadership", move || {
             let (root, meter, profiles) = (me.credentials.trusted(), meter.clone(), profiles.clone());
             Leadership::new(server.clone(), roster.clone(), leases.clone(), root, meter, profiles, runtime.clone())
                 .in_directory(me.dir.clone())
-        }));
+        });
+        children.push(leadership.placement(CONTROL_THREAD));
     }
     escalating(MEMBER, children)
 }

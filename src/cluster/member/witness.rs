@@ -84,7 +84,7 @@ impl Witness {
         let store = Arc::new(store);
         let (shared, removal_watcher) = startup.finish(None)?;
         let shared = Shared { witness: Some(store.clone()), ..shared };
-        let mut supervision = Supervision::new(shared.name())?;
+        let mut supervision = Supervision::new(&shared)?;
         shared.serve_peers(supervision.system());
 
         supervision.start(tree::infra(&shared, &removal_watcher, &supervision)).await?;

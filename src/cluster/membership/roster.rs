@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use phalanx_failover::lease::MESH_NODES_MAX;
@@ -42,6 +43,9 @@ pub struct Roster {
     leaders: watch::Sender<Vec<String>>,
     /// Lock this before `members`.
     dialed: Mutex<Dialed>,
+    is_unsaved: AtomicBool,
+    /// Held while the members are written.
+    saving: Mutex<()>,
 }
 
 /// The members that this one stays connected to.
@@ -99,7 +103,18 @@ impl Roster {
         let (servers, voters) = (watch::Sender::new(servers), watch::Sender::new(voters));
         let (me, dir, transport) = (me.name.clone(), dir.clone(), transport.clone());
         let (members, dialed) = (watch::Sender::new(members), Mutex::default());
-        let roster = Self { me, dir, transport, members, servers, voters, leaders, dialed };
+        let roster = Self {
+            me,
+            dir,
+            transport,
+            members,
+            servers,
+            voters,
+            leaders,
+            dialed,
+            is_unsaved: false.into(),
+            saving: Mutex::default(),
+        };
         roster.dial(&mut roster.dialed.lock(), &roster.members.borrow());
         Ok(roster)
     }
@@ -126,11 +141,38 @@ impl Roster {
         self.leaders.subscribe()
     }
 
-    /// Replaces the member list.
+    /// Replaces the member list and saves it. Blocks.
     pub fn learn(&self, members: Vec<MemberRecord>) {
+        self.publish(members);
+        self.save();
+    }
+
+    /// Like [`Roster::learn`], but saves on another thread.
+    pub(crate) fn update(self: &Arc<Self>, members: Vec<MemberRecord>) {
+        if self.publish(members) {
+            let roster = self.clone();
+            tokio::task::spawn_blocking(move || roster.save());
+        }
+    }
+
+    /// Saves the latest list if it has changed. Blocks.
+    pub(crate) fn save(&self) {
+        let _saving = self.saving.lock();
+        if !self.is_unsaved.swap(false, Ordering::SeqCst) {
+            return;
+        }
+
+        let members = self.members.borrow().clone();
+        if let Err(error) = self.dir.save_members(&members) {
+            tracing::warn!(error = in_one_line(&error), "cannot save the member list");
+        }
+    }
+
+    /// Replaces the list in memory. Returns whether this is the first change since the last save began.
+    fn publish(&self, members: Vec<MemberRecord>) -> bool {
         let mut dialed = self.dialed.lock();
         if *self.members.borrow() == members {
-            return;
+            return false;
         }
         self.dial(&mut dialed, &members);
         let leaders = leader_names(&self.leaders.borrow(), &self.members.borrow(), &members);
@@ -143,10 +185,8 @@ impl Roster {
                 changed
             });
         }
-        if let Err(error) = self.dir.save_members(&members) {
-            tracing::warn!(error = in_one_line(&error), "cannot save the member list");
-        }
         self.members.send_replace(members);
+        !self.is_unsaved.swap(true, Ordering::SeqCst)
     }
 
     /// The agents that this member is connected to.

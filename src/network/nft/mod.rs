@@ -55,11 +55,11 @@ pub use connections::Connection;
 pub(crate) use rule::Listed;
 pub use rule::{Field, Ip, LOCAL, ORIGINAL, Rule, state, status};
 pub use set::{Data, Element, Gives, Set, TYPES_MAX, Type, Value, Verdict, bytes};
+pub(crate) use socket::ACKNOWLEDGE;
 #[cfg(feature = "networking")]
-pub(crate) use socket::{ACKNOWLEDGE, ROOT_AND_MATCH};
+pub(crate) use socket::ROOT_AND_MATCH;
 pub use socket::{NftError, Socket};
-#[cfg(feature = "networking")]
-pub(crate) use wire::{Message, Writer};
+pub(crate) use wire::{Attributes, Message, Writer};
 
 #[cfg(test)]
 mod tests;

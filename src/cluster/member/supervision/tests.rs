@@ -39,3 +39,27 @@ async fn a_node_gives_up_when_its_lease_is_no_longer_renewed() {
     assert!(error.contains("lease renewal"), "{error}");
     member.abort().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_control_plane_and_the_pods_run_on_different_threads() {
+    struct Idle;
+    impl phalanx_actors::Actor for Idle {}
+
+    let world = World::new();
+    let member = world.found("n1").await;
+    let thread_of = async |path: &str| {
+        eventually(path, || async { member.system().supervisor(path).is_some() }).await;
+        let (sender, thread) = watch::channel(None);
+        let child = ChildSpec::actor("test", move || {
+            sender.send_replace(Some(std::thread::current().id()));
+            Idle
+        });
+        member.system().supervisor(path).expect("it runs").start_child(child).await.expect("it starts");
+        thread.borrow().expect("it has started")
+    };
+
+    let pods = thread_of("agent/pods").await;
+    assert_ne!(thread_of("member/leadership/control").await, pods);
+    assert_eq!(thread_of("member").await, pods, "certificates are written there");
+    member.stop(false).await;
+}

@@ -1,0 +1,93 @@
+//! Aborts other programs' TCP connections, as `ss --kill` does. Unlike a packet filter rule, this also reaches a client
+//! that only waits for data. Needs a kernel with `CONFIG_INET_DIAG_DESTROY`.
+//!
+//! The message formats are those of `sock_diag(7)`.
+use std::net::{SocketAddr, SocketAddrV4};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::sys::socket::SockProtocol;
+
+use crate::nft::{ACKNOWLEDGE, Attributes, Connection, Message, NftError, Socket, Writer};
+
+/// The IP protocol number of TCP.
+pub const TCP: u8 = 6;
+const IPV4: u8 = 2;
+const ESTABLISHED: u8 = 1;
+const FIND: u16 = 20;
+const DESTROY: u16 = 21;
+/// The attribute that holds `tcp_info`.
+const INFO: u16 = 2;
+/// Matches any socket with the given addresses.
+const NO_COOKIE: [u8; 8] = [0xff; 8];
+
+/// The recent traffic of a client's socket.
+#[derive(Clone, Copy, Debug)]
+pub struct Activity {
+    pub has_unacknowledged_data: bool,
+    pub since_sent: Duration,
+    pub since_received: Duration,
+}
+
+/// Aborts those of the IPv4 `connections` whose client is in the calling thread's network namespace and `is_due`.
+/// Returns their number.
+///
+/// # Errors
+/// The kernel does not support this, or the process lacks `CAP_NET_ADMIN`.
+pub fn abort(connections: &[Connection], is_due: impl Fn(Activity) -> bool) -> Result<usize, NftError> {
+    let mut socket = Socket::to(SockProtocol::NetlinkSockDiag)?;
+    let mut aborted = 0;
+    for connection in connections {
+        let (SocketAddr::V4(from), SocketAddr::V4(to)) = (connection.from, connection.to) else { continue };
+        let mut ask = |kind, cookie| {
+            let body = |writer: &mut Writer| writer.0.extend(request(from, to, cookie));
+            let read = |message: &Message<'_>, into: &mut Vec<_>| into.extend(established(message.body));
+            match socket.ask("to abort a connection", kind, ACKNOWLEDGE, body, read) {
+                Err(NftError::Refused { errno: Errno::ENOENT | Errno::ESTALE, .. }) => Ok(None),
+                result => result.map(|(mut found, _)| found.pop()),
+            }
+        };
+
+        // Without a match, the kernel takes a listener on the client's port. The state and the cookie rule that out.
+        if let Some((cookie, activity)) = ask(FIND, NO_COOKIE)?
+            && is_due(activity)
+        {
+            ask(DESTROY, cookie)?;
+            aborted += 1;
+        }
+    }
+    Ok(aborted)
+}
+
+/// Encodes `inet_diag_req_v2`.
+fn request(from: SocketAddrV4, to: SocketAddrV4, cookie: [u8; 8]) -> Vec<u8> {
+    let all_states = [0xff; 4];
+    let any_interface = [0; 4];
+
+    let mut bytes = vec![IPV4, TCP, 1 << (INFO - 1), 0];
+    bytes.extend(all_states);
+    bytes.extend(from.port().to_be_bytes());
+    bytes.extend(to.port().to_be_bytes());
+    for end in [from, to] {
+        bytes.extend(end.ip().octets());
+        bytes.extend([0; 12]);
+    }
+    bytes.extend(any_interface);
+    bytes.extend(cookie);
+    bytes
+}
+
+/// Decodes `inet_diag_msg` and `tcp_info` into the cookie and the activity of an established socket.
+fn established(body: &[u8]) -> Option<([u8; 8], Activity)> {
+    let number = |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+    let state = *body.get(1)?;
+    let cookie = *body.get(44..)?.first_chunk()?;
+    let info = Attributes(body.get(72..)?).find(INFO)?;
+
+    let activity = Activity {
+        has_unacknowledged_data: number(body, 60)? > 0,
+        since_sent: Duration::from_millis(number(info, 44)?.into()),
+        since_received: Duration::from_millis(number(info, 52)?.into()),
+    };
+    (state == ESTABLISHED).then_some((cookie, activity))
+}
