@@ -163,9 +163,6 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "neverConnected": knows.and_then(|answer| crate::addresses::reachability::never_connected(&answer["members"], nodes)),
     });
     merged["clones"] = crate::member::clones::merge(nodes);
-    if nodes.iter().filter_map(|node| node.answer.as_ref()).any(|answer| answer["controlPaused"] == true) {
-        merged["servers"]["paused"] = true.into();
-    }
     merged["virtualIp"] = crate::api_server::virtual_ip::merge(nodes);
     merged["advice"] = json!(advice(&merged));
     merged
