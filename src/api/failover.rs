@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::meta::{self, EXCLUSIVE, EXCLUSIVE_DEFAULT};
+use super::fields::items;
+use super::meta::{self, EXCLUSIVE, EXCLUSIVE_DEFAULT, EXTRA_REPLICA, NOT_READY_AFTER, SUSPECT};
 use super::validate::Causes;
 use super::{Cause, Kind, Object};
 
@@ -16,6 +17,9 @@ pub const SETTINGS_NAMESPACE: &str = "kube-system";
 pub const SETTINGS_NAME: &str = "phalanx-failover";
 /// The label by which each pod of a StatefulSet states its own name.
 pub const STATEFUL_NAME: &str = "statefulset.kubernetes.io/pod-name";
+
+/// The default of the setting `notReadyAfter`: Kubernetes' `node-monitor-grace-period`.
+pub const NOT_READY_AFTER_DEFAULT: Duration = Duration::from_secs(50);
 
 /// The settings that a node can override, each with the annotation of the Node that does so.
 const NODE_ANNOTATIONS: [(&str, &str); 4] = [
@@ -144,6 +148,8 @@ impl Settings {
             "keepEndpointsFor" => self.keep_endpoints_for = duration(value, Duration::ZERO)?,
             "evictAfter" => self.evict_after = duration(value, Duration::ZERO)?,
             "surgeInterval" => self.surge_interval = duration(value, Duration::ZERO)?,
+            // Not a field, because programs construct this struct. See `not_ready_after`.
+            "notReadyAfter" => duration(value, Duration::ZERO).map(drop)?,
             "exclusive" => self.exclusive = Fencing::parse(value).map_err(|error| error.to_string())?,
             "brakePercent" => {
                 let percent = value.trim().parse().ok().filter(|percent| (1..=100).contains(percent));
@@ -151,12 +157,22 @@ impl Settings {
             }
             _ => {
                 return Err("unknown setting; the settings are suspectAfter, suspectAfterMax, keepEndpointsFor, \
-                            evictAfter, brakePercent, surgeInterval and exclusive"
+                            notReadyAfter, evictAfter, brakePercent, surgeInterval and exclusive"
                     .to_owned());
             }
         }
         Ok(())
     }
+}
+
+/// Parses the setting `notReadyAfter`, or the annotation [`NOT_READY_AFTER`].
+pub fn not_ready_after(text: &str) -> Option<Duration> {
+    duration(text, Duration::ZERO).ok()
+}
+
+/// Whether a node or pod has the condition [`SUSPECT`].
+pub fn is_suspect(object: &Object) -> bool {
+    items(&object["status"]["conditions"]).iter().any(|condition| condition["type"] == SUSPECT)
 }
 
 fn duration(text: &str, min: Duration) -> Result<Duration, String> {
@@ -206,6 +222,9 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
         }
     };
     let exclusive = |text: &str| Fencing::parse(text).map(drop).map_err(|error| error.to_string());
+    let boolean = |text: &str| text.parse::<bool>().map(drop).map_err(|_| r#"must be "true" or "false""#.to_owned());
+
+    let mut of_pods = None;
     match (kind.group.as_str(), kind.kind.as_str()) {
         ("", "ConfigMap") if meta::name(new) == SETTINGS_NAME && meta::namespace(new) == SETTINGS_NAMESPACE => {
             for key in new.get("data").and_then(Value::as_object).into_iter().flat_map(|data| data.keys()) {
@@ -217,12 +236,19 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
                 check("/metadata/annotations", name, &|text| Settings::default().set(key, text));
             }
         }
-        ("", "Pod") => check("/metadata/annotations", EXCLUSIVE, &exclusive),
-        ("batch", "CronJob") => check("/spec/jobTemplate/spec/template/metadata/annotations", EXCLUSIVE, &exclusive),
+        ("", "Pod") => of_pods = Some("/metadata/annotations"),
+        ("batch", "CronJob") => of_pods = Some("/spec/jobTemplate/spec/template/metadata/annotations"),
         ("apps" | "batch", _) | ("", "ReplicationController") => {
-            check("/spec/template/metadata/annotations", EXCLUSIVE, &exclusive);
+            check("/metadata/annotations", EXTRA_REPLICA, &boolean);
+            of_pods = Some("/spec/template/metadata/annotations");
         }
         _ => {}
+    }
+
+    if let Some(annotations) = of_pods {
+        check(annotations, EXCLUSIVE, &exclusive);
+        check(annotations, EXTRA_REPLICA, &boolean);
+        check(annotations, NOT_READY_AFTER, &|text| duration(text, Duration::ZERO).map(drop));
     }
     causes.into_list()
 }
@@ -288,6 +314,8 @@ mod tests {
         let settings = json!({"name": SETTINGS_NAME, "namespace": SETTINGS_NAMESPACE});
         let node = json!({"annotations": {"phalanx.dev/evict-after": "-1s"}});
         for (object, field) in [
+            (pod(false, json!({NOT_READY_AFTER: "soon"})), "metadata.annotations[phalanx.dev/not-ready-after]"),
+            (pod(false, json!({EXTRA_REPLICA: "yes"})), "metadata.annotations[phalanx.dev/extra-replica]"),
             (pod(false, json!({EXCLUSIVE: "100ms"})), "metadata.annotations[phalanx.dev/exclusive]"),
             (
                 json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "spec": template}),

@@ -50,6 +50,8 @@ mod qos;
 pub mod quantity;
 pub mod quota;
 pub mod rbac;
+#[doc(hidden)]
+pub mod replicas;
 pub mod runtime_class;
 pub mod schema;
 pub mod selector;

@@ -20,12 +20,21 @@ pub const EXCLUSIVE: &str = "phalanx.dev/exclusive";
 pub const EXCLUSIVE_DEFAULT: &str = "phalanx.dev/exclusive-default";
 /// The annotation of a replica on a silent node, for which its ReplicaSet starts an extra pod.
 pub const DISPLACED: &str = "phalanx.dev/displaced";
+/// The annotation of an extra pod that stands in for a [`DISPLACED`] one: the name of the original.
+pub const REPLACES: &str = "phalanx.dev/replaces";
+/// The annotation by which a workload or its pod template allows or forbids extra replicas.
+pub const EXTRA_REPLICA: &str = "phalanx.dev/extra-replica";
+/// The annotation by which a pod chooses how soon the silence of its node makes it not Ready.
+pub const NOT_READY_AFTER: &str = "phalanx.dev/not-ready-after";
+/// The condition of a silent node and of its pods. Only reversible actions may depend on it.
+pub const SUSPECT: &str = "phalanx.dev/Suspect";
 /// The taint by which an administrator states that nothing runs on a node.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// The value of that taint when Phalanx itself killed or stopped the node. The taint is then removed when the node
 /// returns.
 pub const KILLED: &str = "phalanx-killed";
 /// The label, with the value `up`, of a node that `phalanx up` started. `phalanx chaos` can restart such a node.
+/// An embedded node has the value `program`.
 pub const STARTED_BY: &str = "phalanx.dev/started-by";
 /// The annotation with the values of `--node-label` that were last applied to a Node, as `a=1,b=2`.
 pub const NODE_LABEL_FLAGS: &str = "phalanx.dev/node-labels";

@@ -9,11 +9,11 @@ use serde_json::Value;
 use self::Place::{Annotation, Class, Condition, Finalizer, Label, Taint};
 use self::Writers::{Cluster, Users, UsersAndNode};
 use crate::fields::{entries, items, replace};
+use crate::meta::REPLACES;
 use crate::service::BALANCED;
 use crate::{Kind, Object, meta};
 
 const ANY_KIND: &str = "any";
-const REPLACES: &str = "phalanx.dev/replaces";
 
 /// A name that ends with `/` stands for all names with that prefix.
 const KEYS: &[Key] = &[
@@ -21,6 +21,8 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/exclusive-default", Annotation, "Pod", Cluster),
     key("phalanx.dev/displaced", Annotation, "Pod", Cluster),
     key(REPLACES, Annotation, "Pod", Cluster),
+    key(meta::SUSPECT, Condition, "Pod", Cluster),
+    key(meta::SUSPECT, Condition, "Node", Cluster),
     key("phalanx.dev/load-balancer-address", Annotation, "Service", Cluster),
     key("phalanx.dev/load-balancer-node", Annotation, "Service", Cluster),
     key("phalanx.dev/Announced", Condition, "Service", Cluster),
@@ -41,6 +43,8 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/simulated", Label, "Node", Users),
     key("phalanx.dev/simulated", Taint, "Node", UsersAndNode),
     key("phalanx.dev/exclusive", Annotation, "Pod", Users),
+    key(meta::NOT_READY_AFTER, Annotation, "Pod", Users),
+    key(meta::EXTRA_REPLICA, Annotation, ANY_KIND, Users),
     key("landlock.phalanx.dev/", Annotation, "Pod", Users),
     key("phalanx.dev/user", Annotation, "Pod", Users),
     key("phalanx.dev/fill-volumes", Annotation, "Pod", Users),
@@ -96,7 +100,7 @@ pub fn enforce(kind: &Kind, writer: Writer, old: &Object, new: &mut Object) -> V
         let discarded = match key.place {
             Annotation => key.restore("annotations", old, new),
             Label => key.restore("labels", old, new),
-            Condition => key.restore_announcement(old, new),
+            Condition => key.restore_condition(old, new),
             // A node cannot write these objects, or change its taints.
             Class | Finalizer | Taint => false,
         };
@@ -176,9 +180,9 @@ impl Key {
         !written.is_empty()
     }
 
-    /// Restores this condition of a Service, and the address that it makes a node announce. Returns whether that
+    /// Restores this condition, and for a Service the address that it makes a node announce. Returns whether that
     /// discards a condition.
-    fn restore_announcement(&self, old: &Object, new: &mut Object) -> bool {
+    fn restore_condition(&self, old: &Object, new: &mut Object) -> bool {
         let split = |object: &Object| -> (Vec<Value>, Vec<Value>) {
             items(&object["status"]["conditions"]).iter().cloned().partition(|one| one["type"] == self.name)
         };
@@ -187,7 +191,7 @@ impl Key {
         // Without the condition, a node announces an address that matches the annotation.
         let address = new["status"]["loadBalancer"]["ingress"][0]["ip"].as_str();
         let is_annotated = address.is_some() && address == meta::annotation(old, BALANCED);
-        if !stored.is_empty() || is_annotated {
+        if self.kind == "Service" && (!stored.is_empty() || is_annotated) {
             meta::child_mut(new, "status").insert("loadBalancer".to_owned(), old["status"]["loadBalancer"].clone());
         }
         if stored == written {
@@ -299,5 +303,21 @@ mod tests {
 
         enforce(kinds.by_kind("", "v1", "Service").unwrap(), Writer::User, &old, &mut new);
         assert_eq!(new, old);
+    }
+
+    #[test]
+    fn only_the_control_plane_sets_or_clears_suspicion() {
+        let kinds = Kinds::builtin();
+        let calm = json!({"metadata": {}, "status": {"conditions": [{"type": "Ready"}]}});
+        let suspect = json!({"metadata": {}, "status": {"conditions": [{"type": "Ready"}, {"type": meta::SUSPECT}]}});
+        for kind in ["Pod", "Node"].map(|kind| kinds.by_kind("", "v1", kind).unwrap()) {
+            for writer in [Writer::User, Writer::Node, Writer::Cluster] {
+                for (old, new) in [(&calm, &suspect), (&suspect, &calm)] {
+                    let mut written = new.clone();
+                    enforce(kind, writer, old, &mut written);
+                    assert_eq!(&written, if writer == Writer::Cluster { new } else { old });
+                }
+            }
+        }
     }
 }

@@ -152,7 +152,8 @@ fn ends<'a>(pod: &'a Value, container: &str) -> impl Iterator<Item = &'a Value> 
 /// Returns a sort key that puts running pods before others, and ready pods before starting ones.
 fn usefulness(pod: &Value) -> (bool, bool, bool) {
     let is_ready =
-        text::list_at(pod, "/status/conditions").iter().any(|c| c["type"] == "Ready" && c["status"] == "True");
+        text::list_at(pod, "/status/conditions").iter().any(|c| c["type"] == "Ready" && c["status"] == "True")
+            && !phalanx_api::failover::is_suspect(pod);
     (text::str_at(pod, "/status/phase") != "Running", !pod["metadata"]["deletionTimestamp"].is_null(), !is_ready)
 }
 

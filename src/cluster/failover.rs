@@ -6,6 +6,7 @@
 //! silent, so the proof never shortens detection.
 
 pub(crate) mod fencing;
+mod pod_probes;
 
 use std::collections::HashMap;
 use std::io;
@@ -116,6 +117,7 @@ impl Detector {
 impl Actor for Detector {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         ctx.pipe(self.clone().follow_settings(), |_, (), ctx| ctx.stop(Exit::Error("the watches ended".to_owned())));
+        ctx.spawn(pod_probes::run(self.leases.clone(), self.watches.clone()));
         if let Some(own) = self.dir.clone().filter(NodeDir::is_in_cluster) {
             ctx.spawn(self.clone().follow_proofs(own));
         }

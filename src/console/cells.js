@@ -38,7 +38,7 @@ export function displayName({ name, owner }) {
 /** The CSS class that highlights a problem in a cell, chosen by its column, its value and the row's status. */
 export function markOf(column, value, status) {
   if (column === 'Type') return value === 'Warning' ? 'trouble' : '';
-  if (column === 'Status') return TROUBLE.test(value) || value === 'NotReady' ? 'trouble' : '';
+  if (column === 'Status') return TROUBLE.test(value) || ['NotReady', 'Suspect'].includes(value) ? 'trouble' : '';
   if (column !== 'Ready' || DONE.includes(status)) return '';
   const [ready, all] = String(value).split('/').map(Number);
   return ready < all ? 'behind' : '';

@@ -33,6 +33,7 @@ mod autoscaler;
 mod definitions;
 mod dns;
 mod failover;
+mod false_alarm;
 mod garbage;
 mod job;
 mod load_balancers;
@@ -351,8 +352,8 @@ async fn the_pods_of_a_dead_node_are_replaced_on_others_and_it_can_come_back() {
         pods.len() == 9 && pods.iter().all(|pod| pods::is_ready(pod) && pods::node_name(pod) != Some("node-1"))
     };
     let nine = cluster.until::<Pod>("nine pods ready on the other nodes", replaced).await;
-    let lost: Node = cluster.registry.api().get(None, "node-1").await.unwrap();
-    assert_eq!(lost.spec.as_ref().unwrap().taints.as_ref().unwrap().len(), 3);
+    let is_tainted = |nodes: &[Node]| nodes[1].spec.as_ref().unwrap().taints.as_ref().unwrap().len() == 4;
+    cluster.until::<Node>("the proof has made the node not Ready", is_tainted).await;
     assert!(nodes::node_back(&cluster.registry, "node-1").await.unwrap());
     assert!(!nodes::node_back(&cluster.registry, "node-1").await.unwrap(), "said once");
     // The scheduler watches nodes and pods separately. Once it has placed this pod, it has seen the node return.

@@ -111,6 +111,9 @@ pub struct Watches {
     /// The ConfigMap with the DNS settings, and no other.
     pub(crate) dns_settings: Hub<ConfigMap>,
     pub budgets: Hub<PodDisruptionBudget>,
+    /// The pods of silent nodes that still accept connections.
+    #[doc(hidden)]
+    pub answers: crate::nodes::Answers,
     /// Wakes objects whose writes a quota rejected.
     pub(crate) room: Room,
     others: Arc<Others>,
@@ -167,6 +170,7 @@ impl Watches {
             failover_settings: Hub::start_with(registry, runtime, one(SETTINGS_NAMESPACE, SETTINGS_NAME)),
             dns_settings: Hub::start_with(registry, runtime, one(settings::NAMESPACE, settings::NAME)),
             budgets: Hub::start(registry, runtime),
+            answers: crate::nodes::Answers::default(),
             room: Room::default(),
             others: Arc::new(Others { registry: registry.clone(), runtime: runtime.clone(), hubs: Mutex::default() }),
         }

@@ -135,6 +135,8 @@ struct Shared {
     keeper: Mutex<Option<Keeper>>,
     /// See [`LeaseEndpoint::node_fell_silent`].
     fell_silent: Notify,
+    /// See [`LeaseEndpoint::node_became_overdue`].
+    became_overdue: Notify,
     /// Closed when the renewal task has ended.
     renewing: watch::Receiver<()>,
     state: Mutex<State>,
@@ -221,6 +223,7 @@ impl LeaseEndpoint {
             status: watch::Sender::default(),
             keeper: Mutex::default(),
             fell_silent: Notify::new(),
+            became_overdue: Notify::new(),
             renewing,
             state: Mutex::new(State {
                 renewal: Renewal::new(times, 0),

@@ -14,9 +14,9 @@
 //!    │ the lease lapses                   outage                silent since when? too many nodes at once?
 //!    ▼                                      ▼
 //!  fenced pods stop                       verdict, for each pod
-//!    ▲                                      ├─ suspect ───────▶ not Ready; surge: an extra replica (reversible)
+//!    ▲                                      ├─ suspect ───────▶ no traffic; surge: an extra replica (reversible)
 //!    │ its own lease ends                   ├─ lost, fenced ──▶ removed after its lease has ended
-//!  pod_lease                                ├─ lost for long ─▶ evicted, as in Kubernetes
+//!  pod_lease                                ├─ lost for long ─▶ not Ready, then evicted, as in Kubernetes
 //!                                           └─ proven dead ───▶ removed
 //! ```
 //!
@@ -26,7 +26,7 @@
 //! | driver | runs on | cores | carries out |
 //! |---|---|---|---|
 //! | [`endpoint`] | every member | [`renewal`], [`lease`], [`timeout`], [`promise`] | sends the datagrams of [`wire`]; reports [`endpoint::NodeEvent`] and [`endpoint::LeaseStatus`] |
-//! | `phalanx_cluster::failover` | the leader | [`timeout`], [`taints`] | passes settings and proofs of death to the endpoint |
+//! | `phalanx_cluster::failover` | the leader | [`timeout`], [`taints`] | passes settings and proofs of death to the endpoint; probes the pods of overdue nodes |
 //! | `phalanx_cluster::member::roles` | the leader | [`lost_nodes`] | stores which nodes are lost |
 //! | `phalanx_sessions::server::node` | the leader | [`taints`], [`verdict`] | taints the Node, and removes pods fenced by its lease, through `phalanx_controllers::nodes` |
 //! | `phalanx_controllers::nodes` | the leader | [`outage`], [`verdict`], [`taints`] | marks, evicts and removes pods |

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use phalanx_api::failover::Settings;
 
-use crate::taints::{UNREACHABLE, driving, is_out_of_service, is_silent};
+use crate::taints::{is_out_of_service, is_silent, loss};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// One silent node is never "many", however small its cluster or zone is.
@@ -79,7 +79,7 @@ impl Outages {
         let name = node.metadata.name.clone().unwrap_or_default();
         let old = self.take(&name).unwrap_or_default();
         let (was, is_silent) = (old.contact, is_silent(node));
-        let lost = driving(node).find(|taint| taint.key == UNREACHABLE);
+        let lost = loss(node);
         let lost_at = lost.and_then(|taint| Some(taint.time_added.as_ref()?.0));
         let lost_since = lost.map(|_| was.lost_since.filter(|_| lost_at == old.lost_at).unwrap_or(now));
         let contact = Contact {

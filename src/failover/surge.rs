@@ -7,10 +7,46 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod, Volume};
 
-use phalanx_pods::failover::{REPLACES, is_displaced, replaces};
-use phalanx_pods::node_name;
+use phalanx_pods::failover::{Doubt, REPLACES, is_displaced, is_reachable, replaces};
+use phalanx_pods::{is_ready, node_name};
+
+/// The facts about a pod's workload that decide whether an extra replica can be taken back.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Workload {
+    /// The value of the annotation `phalanx.dev/extra-replica`.
+    pub choice: Option<bool>,
+    pub replicas: i32,
+    /// Whether its author allows no more pods than `replicas`, even in a rollout.
+    pub forbids_surge: bool,
+}
+
+impl Workload {
+    /// Whether a second copy of `pod` may start. Data that such a copy accepts is lost when it is deleted again.
+    pub fn allows_extra(&self, pod: &Pod) -> bool {
+        self.choice.unwrap_or_else(|| !self.forbids_surge && (self.replicas > 1 || !writes_lasting_data(pod)))
+    }
+}
+
+/// Whether the pod can write to a volume that outlives it.
+fn writes_lasting_data(pod: &Pod) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    let is_writable = |volume: &Volume| {
+        spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(|container| {
+            let mut mounts = container.volume_mounts.iter().flatten();
+            mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
+                || container.volume_devices.iter().flatten().any(|device| device.name == volume.name)
+        })
+    };
+    let lasts = |volume: &&Volume| {
+        volume.host_path.is_some()
+            || volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only != Some(true))
+            || volume.nfs.as_ref().is_some_and(|nfs| nfs.read_only != Some(true))
+            || volume.csi.as_ref().is_some_and(|csi| csi.read_only != Some(true))
+    };
+    spec.volumes.iter().flatten().filter(lasts).any(is_writable)
+}
 
 /// An extra pod that is to be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,14 +112,21 @@ impl Slot {
         })
     }
 
-    /// The extra pods to delete: all that follow the first pod that is not displaced.
-    pub fn surplus(&self) -> &[Arc<Pod>] {
-        match self.0.iter().position(|pod| !is_displaced(pod)) {
-            // The original is gone, so its node need not be avoided any more. A plain replica replaces the extra pod.
-            Some(0) if is_unscheduled_extra(self.first()) => &self.0,
-            Some(kept) => &self.0[kept + 1..],
-            None => &[],
+    /// The extra pods to delete: all that follow the first pod that is not displaced. While that pod is not Ready, one
+    /// that works stays too.
+    pub fn surplus(&self) -> Vec<Arc<Pod>> {
+        let Some(kept) = self.0.iter().position(|pod| !is_displaced(pod)) else { return Vec::new() };
+        // The original is gone, so its node need not be avoided any more. A plain replica replaces the extra pod.
+        let first = if kept == 0 && is_unscheduled_extra(self.first()) { 0 } else { kept + 1 };
+        let mut surplus = self.0[first..].to_vec();
+
+        // A pod on a suspect node may still work.
+        let working = surplus.iter().position(|pod| is_reachable(pod));
+        let working = working.or_else(|| surplus.iter().position(|pod| is_ready(pod) || Doubt::of(pod).is_some()));
+        if let Some(working) = working.filter(|_| !is_ready(&self.0[kept])) {
+            surplus.remove(working);
         }
+        surplus
     }
 }
 
@@ -103,4 +146,47 @@ pub fn is_under_way(active: &[Arc<Pod>]) -> bool {
 /// The name of the original in a pod's slot.
 pub fn original(pod: &Pod) -> &str {
     replaces(pod).or(pod.metadata.name.as_deref()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn mounting(mut volume: Value, read_only: bool) -> Pod {
+        volume["name"] = "v".into();
+        let mount = json!({"name": "v", "mountPath": "/v", "readOnly": read_only});
+        let spec = json!({"containers": [{"name": "c", "volumeMounts": [mount]}], "volumes": [volume]});
+        serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn a_single_writer_gets_an_extra_replica_only_if_it_asks() {
+        let single = Workload { replicas: 1, ..Workload::default() };
+        for volume in [json!({"hostPath": {"path": "/v"}}), json!({"persistentVolumeClaim": {"claimName": "v"}})] {
+            let writer = mounting(volume.clone(), false);
+            assert!(!single.allows_extra(&writer));
+            assert!(single.allows_extra(&mounting(volume, true)));
+            assert!(Workload { replicas: 2, ..single }.allows_extra(&writer));
+            assert!(Workload { choice: Some(true), forbids_surge: true, ..single }.allows_extra(&writer));
+        }
+
+        let stateless = mounting(json!({"emptyDir": {}}), false);
+        assert!(single.allows_extra(&stateless));
+        assert!(!Workload { forbids_surge: true, ..single }.allows_extra(&stateless));
+        assert!(!Workload { choice: Some(false), ..single }.allows_extra(&stateless));
+    }
+
+    #[test]
+    fn the_only_ready_pod_of_a_pair_is_kept() {
+        let pod = |metadata: Value, ready: &str| {
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            Arc::new(serde_json::from_value::<Pod>(json!({"metadata": metadata, "status": status})).unwrap())
+        };
+        for (original, extra, surplus) in [("True", "True", 1), ("False", "True", 0), ("False", "False", 1)] {
+            let pair = [pod(json!({"name": "a"}), original), pod(json!({"annotations": {REPLACES: "a"}}), extra)];
+            assert_eq!(Slot::all(&pair)[0].surplus().len(), surplus, "{original} {extra}");
+        }
+    }
 }

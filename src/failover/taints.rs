@@ -1,32 +1,98 @@
 //! The taints and conditions that record a node's silence on its Node object and on its pods.
 //!
-//! Pure. The lease table decides whether a node is silent; this module only records and reads the result. Taints and
-//! conditions follow Kubernetes.
+//! Pure. The lease table decides whether a node is silent; this module only records and reads the result.
+//!
+//! Other controllers delete and promote pods because of `Ready` and of the hard taints, so those keep Kubernetes'
+//! timing. Until then, the record is the condition [`SUSPECT`] and a `PreferNoSchedule` taint. That taint has the key
+//! [`UNREACHABLE`], so that a leader of an earlier version understands and removes it. Unlike a condition, it cannot be
+//! overwritten by a late report of the node, which fencing relies on.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, PodCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use phalanx_api::meta::{KILLED, OUT_OF_SERVICE};
+use phalanx_api::meta::{KILLED, OUT_OF_SERVICE, STARTED_BY, SUSPECT};
+use phalanx_api::runtime_class::DEFAULT_LABEL;
 use phalanx_pods as pods;
-use phalanx_pods::failover::{DISPLACED, Doubt, is_displaced};
+use phalanx_pods::failover::{DISPLACED, Doubt, POD_ANSWERS, is_displaced};
+
+use crate::verdict::Marks;
 
 /// The key of the taints of a silent node.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 pub const NO_SCHEDULE: &str = "NoSchedule";
 pub const NO_EXECUTE: &str = "NoExecute";
+const PREFER_NO_SCHEDULE: &str = "PreferNoSchedule";
+/// The value of the `PreferNoSchedule` taint once the node's lease is over.
+const LOST: &str = "lost";
+const SILENCE: &str = "Node stopped renewing its lease.";
 
 /// The conditions that become `Unknown` when a node is away or lost.
 const CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
-/// Returns the node marked as lost, or `None` if it already is.
-pub fn marked_lost(node: &Node, now: Timestamp) -> Option<Node> {
-    marked_silent(node, &[NO_SCHEDULE, NO_EXECUTE], "Node stopped renewing its lease.", now)
+/// Returns the node marked as suspect, and as lost if its lease is over, or `None` if it already is.
+pub fn marked_suspect(node: &Node, is_lease_over: bool, now: Timestamp) -> Option<Node> {
+    let mut marked = node.clone();
+    let taints = marked.spec.get_or_insert_default().taints.get_or_insert_default();
+    let taint = Taint {
+        key: UNREACHABLE.to_owned(),
+        effect: PREFER_NO_SCHEDULE.to_owned(),
+        time_added: Some(Time(now)),
+        value: is_lease_over.then(|| LOST.to_owned()),
+    };
+    match taints.iter_mut().find(|known| known.key == taint.key && known.effect == taint.effect) {
+        Some(known) if is_lease_over && known.value != taint.value => *known = taint,
+        Some(_) => {}
+        None => taints.push(taint),
+    }
+
+    if !has_suspect_condition(node) {
+        marked.status.get_or_insert_default().conditions.get_or_insert_default().push(NodeCondition {
+            type_: SUSPECT.to_owned(),
+            status: "True".to_owned(),
+            reason: Some("NodeSuspect".to_owned()),
+            message: Some(SILENCE.to_owned()),
+            last_heartbeat_time: None,
+            last_transition_time: Some(Time(now)),
+        });
+    }
+
+    if reports_early(node) {
+        marked = marked_not_ready(&marked, now).unwrap_or(marked);
+    }
+    (marked != *node).then_some(marked)
 }
 
-/// Returns the node marked as away, or `None` if it already is. Such a node gets no new pods and keeps those that it
-/// has.
+/// Returns a suspect node with the taints and conditions that Kubernetes gives an unreachable one, or `None` if it has
+/// them or is not suspect.
+pub fn marked_not_ready(node: &Node, now: Timestamp) -> Option<Node> {
+    // A returning node loses the condition before the taint.
+    if !is_silent(node) || !has_suspect_condition(node) {
+        return None;
+    }
+    if is_lost(node) { marked_lost(node, now) } else { marked_away(node, now) }
+}
+
+/// Whether a suspect node, and those of its pods that get an extra replica, are not Ready at once. That is so in local
+/// and embedded clusters, where released programs inject a fault and then wait for `Ready` to change.
+pub fn reports_early(node: &Node) -> bool {
+    node.metadata.labels.as_ref().is_some_and(|labels| {
+        labels.contains_key(STARTED_BY) || labels.get(DEFAULT_LABEL).is_some_and(|name| name == pods::tasks::RUNTIME)
+    })
+}
+
+fn has_suspect_condition(node: &Node) -> bool {
+    node.status.iter().flat_map(|status| status.conditions.iter().flatten()).any(|known| known.type_ == SUSPECT)
+}
+
+/// Returns the node marked as lost and not Ready, or `None` if it already is.
+pub fn marked_lost(node: &Node, now: Timestamp) -> Option<Node> {
+    marked_silent(node, &[NO_SCHEDULE, NO_EXECUTE], SILENCE, now)
+}
+
+/// Returns the node marked as away and not Ready, or `None` if it already is. Such a node gets no new pods and keeps
+/// those that it has.
 pub fn marked_away(node: &Node, now: Timestamp) -> Option<Node> {
-    marked_silent(node, &[NO_SCHEDULE], "Node stopped renewing its lease.", now)
+    marked_silent(node, &[NO_SCHEDULE], SILENCE, now)
 }
 
 /// Returns a lost node marked as proven dead, or `None` if it already is or is not lost.
@@ -91,7 +157,10 @@ pub fn marked_back(node: &Node, now: Timestamp) -> Option<Node> {
             spec.taints = None;
         }
     }
-    let conditions = marked.status.as_mut().and_then(|status| status.conditions.as_mut());
+    let mut conditions = marked.status.as_mut().and_then(|status| status.conditions.as_mut());
+    if let Some(conditions) = &mut conditions {
+        conditions.retain(|condition| condition.type_ != SUSPECT);
+    }
     for condition in conditions.into_iter().flatten() {
         if condition.status != "Unknown" || !CONDITIONS.contains(&condition.type_.as_str()) {
             continue;
@@ -105,38 +174,72 @@ pub fn marked_back(node: &Node, now: Timestamp) -> Option<Node> {
     (marked != *node).then_some(marked)
 }
 
-/// Returns the pod with `doubt` in its Ready condition and with or without the `displaced` annotation, or `None` if
-/// nothing changes. When its node is back, a pod regains its previous readiness until the node reports otherwise,
-/// unless it was fenced.
-pub fn judged(pod: &Pod, doubt: Option<Doubt>, displaced: bool, now: Timestamp) -> Option<Pod> {
-    let was = Doubt::of(pod);
-    let is_open = !pods::is_finished(pod) && (pods::is_ready(pod) || was.is_some_and(|was| was != Doubt::Fenced));
-    let is_misjudged = is_open && was != doubt;
-    if !is_misjudged && displaced == is_displaced(pod) {
+/// Returns the pod with these marks, or `None` if nothing changes. When its node is back, a pod regains its previous
+/// readiness until the node reports otherwise, unless it was fenced.
+pub fn judged(pod: &Pod, marks: Marks, now: Timestamp) -> Option<Pod> {
+    if marks == Marks::default() && !is_marked(pod) {
         return None;
     }
+
     let mut judged = pod.clone();
-    let annotations = judged.metadata.annotations.get_or_insert_default();
-    match displaced {
-        true => annotations.insert(DISPLACED.to_owned(), "true".to_owned()),
-        false => annotations.remove(DISPLACED),
-    };
-    judged.metadata.annotations.take_if(|annotations| annotations.is_empty());
-    let conditions = judged.status.as_mut().and_then(|status| status.conditions.as_mut());
-    for ready in conditions.into_iter().flatten().filter(|condition| is_misjudged && condition.type_ == "Ready") {
-        if was.is_some() != doubt.is_some() {
-            ready.last_transition_time = Some(Time(now));
+    if marks.is_displaced != is_displaced(pod) {
+        let annotations = judged.metadata.annotations.get_or_insert_default();
+        if annotations.remove(DISPLACED).is_none() {
+            annotations.insert(DISPLACED.to_owned(), "true".to_owned());
         }
-        ready.status = if doubt.is_some() { "False" } else { "True" }.to_owned();
-        ready.reason = doubt.map(|doubt| doubt.reason().to_owned());
-        ready.message = doubt.map(|doubt| doubt.message().to_owned());
+        judged.metadata.annotations.take_if(|annotations| annotations.is_empty());
     }
-    Some(judged)
+
+    let is_ready = pods::is_ready(pod);
+    let is_open = !pods::is_finished(pod) && (is_ready || Doubt::of(pod).is_some_and(|was| was != Doubt::Fenced));
+    // A new leader restarts its timers, which must not make the pod Ready again.
+    let not_ready = marks.doubt.filter(|_| marks.is_not_ready || !is_ready);
+    if let Some(conditions) = judged.status.as_mut().and_then(|status| status.conditions.as_mut()) {
+        if is_open && (not_ready.is_some() || !is_ready) {
+            set_ready(conditions, not_ready, now);
+        }
+        set_suspect(conditions, marks.doubt.filter(|_| is_open && not_ready.is_none()), marks.answers, now);
+    }
+    (judged != *pod).then_some(judged)
+}
+
+fn set_ready(conditions: &mut [PodCondition], doubt: Option<Doubt>, now: Timestamp) {
+    let Some(ready) = conditions.iter_mut().find(|condition| condition.type_ == "Ready") else { return };
+    let status = if doubt.is_some() { "False" } else { "True" };
+    if ready.status != status {
+        ready.status = status.to_owned();
+        ready.last_transition_time = Some(Time(now));
+    }
+    ready.reason = doubt.map(|doubt| doubt.reason().to_owned());
+    ready.message = doubt.map(|doubt| doubt.message().to_owned());
+}
+
+fn set_suspect(conditions: &mut Vec<PodCondition>, doubt: Option<Doubt>, answers: bool, now: Timestamp) {
+    let position = conditions.iter().position(|condition| condition.type_ == SUSPECT);
+    let since = position.and_then(|at| conditions.remove(at).last_transition_time);
+    let Some(doubt) = doubt else { return };
+
+    let (reason, message) = if answers {
+        (POD_ANSWERS, "Its node does not respond, but the pod accepts connections.")
+    } else {
+        (doubt.reason(), doubt.message())
+    };
+    let suspect = PodCondition {
+        type_: SUSPECT.to_owned(),
+        status: "True".to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        last_transition_time: since.or(Some(Time(now))),
+        ..PodCondition::default()
+    };
+    conditions.insert(position.unwrap_or(conditions.len()), suspect);
 }
 
 /// Whether the pod has a mark from [`judged`] that must be removed when its node returns.
 pub fn is_marked(pod: &Pod) -> bool {
-    is_displaced(pod) || Doubt::of(pod).is_some_and(|doubt| doubt != Doubt::Fenced)
+    is_displaced(pod)
+        || pods::condition(pod, SUSPECT).is_some()
+        || Doubt::of(pod).is_some_and(|doubt| doubt != Doubt::Fenced)
 }
 
 /// The node's NoExecute taints.
@@ -147,7 +250,20 @@ pub fn driving(node: &Node) -> impl Iterator<Item = &Taint> {
 
 /// Whether the node is marked as lost.
 pub fn is_lost(node: &Node) -> bool {
-    driving(node).any(|taint| taint.key == UNREACHABLE)
+    loss(node).is_some()
+}
+
+/// The taint that records the end of the node's lease. An earlier version writes only the NoExecute taint.
+pub(crate) fn loss(node: &Node) -> Option<&Taint> {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    let own = taints.find(|taint| taint.key == UNREACHABLE && taint.value.as_deref() == Some(LOST));
+    own.or_else(|| driving(node).find(|taint| taint.key == UNREACHABLE))
+}
+
+/// Whether the node's silence has made it not Ready.
+pub fn is_not_ready(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    taints.any(|taint| taint.key == UNREACHABLE && taint.effect != PREFER_NO_SCHEDULE)
 }
 
 /// Whether the node is marked as away, but not as lost.
@@ -219,6 +335,9 @@ mod tests {
         let with = |phase: &str, ready: Value| -> Pod {
             serde_json::from_value(json!({"metadata": {}, "status": {"phase": phase, "conditions": [ready]}})).unwrap()
         };
+        let judged = |pod: &Pod, doubt: Option<Doubt>, is_displaced, now| {
+            judged(pod, Marks { doubt, is_displaced, is_not_ready: doubt.is_some(), answers: false }, now)
+        };
         const SUSPECT: Option<Doubt> = Some(Doubt::NodeSuspect);
         let ready = with("Running", json!({"type": "Ready", "status": "True"}));
         let fenced = judged(&ready, Some(Doubt::Fenced), false, at(0)).unwrap();
@@ -243,5 +362,38 @@ mod tests {
             "its node has said so"
         );
         assert_eq!(judged(&with("Succeeded", json!({"type": "Ready", "status": "True"})), SUSPECT, false, at(0)), None);
+    }
+
+    #[test]
+    fn suspicion_leaves_the_kubernetes_signals_of_a_node_alone() {
+        let before = node(json!(null));
+        let away = marked_suspect(&before, false, at(0)).unwrap();
+        let lost = marked_suspect(&away, true, at(1)).unwrap();
+        assert!(is_away(&away) && is_lost(&lost) && !is_not_ready(&lost));
+        assert_eq!([false, true].map(|is_over| marked_suspect(&lost, is_over, at(2))), [None, None]);
+        assert_eq!(marked_back(&lost, at(3)).as_ref(), Some(&before));
+
+        let not_ready = marked_not_ready(&lost, at(50)).unwrap();
+        assert_eq!(driving(&not_ready).count(), 1);
+        assert_eq!(loss(&not_ready), loss(&lost), "no timer restarts");
+        let returning = Node { status: before.status, ..lost };
+        assert_eq!(marked_not_ready(&returning, at(50)), None);
+    }
+
+    #[test]
+    fn a_suspect_pod_stays_ready_and_is_reachable_only_while_it_answers() {
+        let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        let before: Pod = serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
+        let marks = Marks { doubt: Some(Doubt::NodeSuspect), ..Marks::default() };
+        for answers in [false, true] {
+            let suspect = judged(&before, Marks { answers, ..marks }, at(0)).unwrap();
+            assert_eq!(pods::condition(&suspect, "Ready"), pods::condition(&before, "Ready"));
+            assert_eq!(pods::failover::is_reachable(&suspect), answers);
+            assert_eq!(judged(&suspect, Marks { answers, ..marks }, at(1)), None);
+            assert_eq!(judged(&suspect, Marks::default(), at(2)).as_ref(), Some(&before));
+        }
+
+        let not_ready = judged(&before, Marks { is_not_ready: true, ..marks }, at(50)).unwrap();
+        assert_eq!(judged(&not_ready, marks, at(51)), None, "a new leader does not make it Ready");
     }
 }

@@ -1,8 +1,9 @@
 //! What the silence of its node means for one pod.
 //!
 //! ```text
-//!   silent        not Ready; a replica is displaced, so that its ReplicaSet starts an extra one     can be undone
+//!   silent        suspect; a replica is displaced, so that its ReplicaSet starts an extra one       can be undone
 //!   lost          a fenced pod is removed when its lease is over                                    it has stopped
+//!   long silent   not Ready after `notReadyAfter`, as in Kubernetes                                 other controllers act
 //!   long lost     evicted after `evictAfter` or its own toleration, as in Kubernetes                its object stays until its node confirms
 //!   proven dead   removed at once                                                                   it has stopped
 //! ```
@@ -37,12 +38,22 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verdict {
     pub action: Action,
-    /// Why the pod is not Ready, regardless of its node's last report.
-    pub doubt: Option<Doubt>,
-    /// Whether an extra replica should stand in for the pod, if its workload allows that.
-    pub is_displaced: bool,
+    pub marks: Marks,
     /// When the verdict changes without any event.
     pub until: Option<Instant>,
+}
+
+/// What to record on a pod that is kept.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Marks {
+    /// Why its node's last report is in doubt.
+    pub doubt: Option<Doubt>,
+    /// Whether the doubt also makes the pod not Ready. Other controllers act on that, so it cannot be undone.
+    pub is_not_ready: bool,
+    /// Whether an extra replica should stand in for the pod, if its workload allows that.
+    pub is_displaced: bool,
+    /// Whether the pod itself accepts connections. The caller fills this in.
+    pub answers: bool,
 }
 
 /// Compares deadlines with the present, and remembers the earliest that is still ahead.
@@ -61,14 +72,14 @@ impl Clock {
     }
 }
 
-/// Decides on a pod. `settings` are those of its node.
-pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> Verdict {
+/// Decides on a pod. `settings` are those of its node, and `not_ready_after` is the cluster's setting.
+pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: Duration, now: Instant) -> Verdict {
     let mut clock = Clock { now, next: None };
     if node.silent_since.is_none() {
         let wait = if pods::is_ready(pod) { STEADY_AFTER } else { RETURNING };
         let is_displaced =
             is_displaced(pod) && node.back_since.is_some() && !clock.has_passed(node.back_since, Some(wait));
-        return Verdict { action: Action::Keep, doubt: None, is_displaced, until: clock.next };
+        return Verdict { action: Action::Keep, marks: Marks { is_displaced, ..Marks::default() }, until: clock.next };
     }
     let lease = match fencing(pod) {
         Fencing::Off => None,
@@ -80,6 +91,9 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> 
     let toleration = toleration(pod);
     let is_bound_to_stay = toleration == Some(None);
     let is_going = pods::is_terminating(pod);
+    let not_ready_after = pods::failover::not_ready_after(pod).unwrap_or(not_ready_after);
+    let evict_after = toleration.unwrap_or(Some(settings.evict_after)).map(|wait| wait.saturating_add(not_ready_after));
+
     let action = if pods::is_given_up(pod) || pods::is_finished(pod) && !is_going {
         Action::Keep
     } else if node.is_dead && (is_going || !is_bound_to_stay) {
@@ -87,10 +101,7 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> 
     } else if is_fenced {
         let is_due = is_going || clock.has_passed(node.lost_since, toleration.unwrap_or(Some(Duration::ZERO)));
         if is_due { Action::Remove } else { Action::Keep }
-    } else if lease.is_none()
-        && !is_going
-        && clock.has_passed(node.evictable_since, toleration.unwrap_or(Some(settings.evict_after)))
-    {
+    } else if lease.is_none() && !is_going && clock.has_passed(node.evictable_since, evict_after) {
         Action::Evict
     } else {
         Action::Keep
@@ -103,7 +114,9 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, now: Instant) -> 
         Doubt::NodeSuspect
     };
     let is_displaced = pods::is_active(pod) && !is_exclusive(pod) && !is_bound_to_stay;
-    Verdict { action, doubt: Some(doubt), is_displaced, until: clock.next }
+    let is_not_ready = is_fenced || node.is_dead || clock.has_passed(node.silent_since, Some(not_ready_after));
+    let marks = Marks { doubt: Some(doubt), is_not_ready, is_displaced, answers: false };
+    Verdict { action, marks, until: clock.next }
 }
 
 /// How long the pod tolerates an unreachable node: `None` without a matching toleration, `Some(None)` if forever.
@@ -120,6 +133,7 @@ fn toleration(pod: &Pod) -> Option<Option<Duration>> {
 mod tests {
     use jiff::Timestamp;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+    use phalanx_api::failover::NOT_READY_AFTER_DEFAULT;
     use serde_json::{Value, json};
 
     use super::*;
@@ -153,7 +167,7 @@ mod tests {
         change(&mut node);
         let mut now = began;
         loop {
-            match verdict(pod, &node, &Settings::default(), now) {
+            match verdict(pod, &node, &Settings::default(), NOT_READY_AFTER_DEFAULT, now) {
                 Verdict { action: Action::Keep, until, .. } => now = until?,
                 Verdict { action, .. } => return Some((action, (now - began).as_secs())),
             }
@@ -163,8 +177,10 @@ mod tests {
     #[test]
     fn an_unresponsive_node_loses_fenced_pods_and_others_on_the_kubernetes_timeline() {
         let lost = |pod: &Pod| fate(pod, |_| ());
-        assert_eq!(lost(&exclusive("false")), Some((Action::Evict, 300)));
-        assert_eq!(lost(&tolerating(Some(20))), Some((Action::Evict, 20)));
+        assert_eq!(lost(&exclusive("false")), Some((Action::Evict, 350)));
+        assert_eq!(lost(&tolerating(Some(20))), Some((Action::Evict, 70)));
+        let opted_in = pod(json!({"phalanx.dev/not-ready-after": "0s"}), json!([]));
+        assert_eq!(lost(&Pod { spec: tolerating(Some(20)).spec, ..opted_in }), Some((Action::Evict, 20)));
         assert_eq!([lost(&tolerating(None)), lost(&tolerating(Some(i64::MAX)))], [None; 2]);
         assert_eq!(lost(&terminating(exclusive("false"))), None, "it may still run");
         assert_eq!(lost(&exclusive("true")), Some((Action::Remove, 0)));
@@ -192,8 +208,10 @@ mod tests {
     fn a_replica_is_displaced_until_it_is_ready_on_a_node_that_is_steady() {
         let began = Instant::now();
         let after = |pod: &Pod, node: &Contact, seconds: u64| {
-            let verdict = verdict(pod, node, &Settings::default(), began + Duration::from_secs(seconds));
-            (verdict.doubt, verdict.is_displaced)
+            let verdict =
+                verdict(pod, node, &Settings::default(), NOT_READY_AFTER_DEFAULT, began + Duration::from_secs(seconds));
+            assert_eq!(verdict.marks.is_not_ready, node.silent_since.is_some() && seconds >= 50);
+            (verdict.marks.doubt, verdict.marks.is_displaced)
         };
         let silent = Contact { silent_since: Some(began), ..Contact::default() };
         let mut replica = pod(json!({pods::failover::DISPLACED: "true"}), json!([]));

@@ -11,6 +11,7 @@ use super::delete::check;
 use super::{DeleteOptions, Deleted, ListOptions, Registry, Write, WriteOptions, scale};
 use phalanx_api::disruption::{DISRUPTION_TARGET, Member};
 use phalanx_api::kinds::{parse_group_version, pod_has_ended};
+use phalanx_api::replicas::{Candidate, one_each};
 use phalanx_api::webhook::{Asked, Operation};
 use phalanx_api::{Cause, Kind, Object, Status, disruption, meta};
 
@@ -122,7 +123,7 @@ impl Registry {
             }
             let now = Timestamp::now();
             let all = self.list(pods, Some(namespace), &ListOptions::default()).await?.items;
-            let selected: Vec<&Object> = all.iter().filter(|other| disruption::is_for(&budget, other)).collect();
+            let selected = one_each(all.iter().filter(|other| disruption::is_for(&budget, other)), Candidate::of);
             let mut owners = Owners::default();
             for pod in selected.iter().filter(|pod| !pod_has_ended(text(&pod["status"], "phase"))) {
                 let owner = meta::controller(pod).unwrap_or(&Value::Null);

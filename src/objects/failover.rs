@@ -3,6 +3,8 @@
 //! Earlier versions fenced every StatefulSet pod, and a cluster that they founded keeps that default. A cluster founded since has the key
 //! [`UNFENCED_KEY`] in its store. So an upgrade writes nothing, and cannot be interrupted half way.
 
+use std::time::Duration;
+
 use super::{Registry, codec};
 use phalanx_api::failover::{self, Fencing, SETTINGS_NAME, SETTINGS_NAMESPACE, Settings};
 use phalanx_api::{Object, Status};
@@ -19,6 +21,16 @@ impl Registry {
     pub async fn failover_settings(&self) -> Result<Settings, Status> {
         let exclusive = if self.was_founded_unfenced().await? { Fencing::Off } else { Fencing::NodeLease };
         Ok(Settings { exclusive, ..Settings::default() }.with_config_map(&self.failover_config_map().await?))
+    }
+
+    /// The setting `notReadyAfter`, from this server's own replica.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub async fn not_ready_after(&self) -> Result<Duration, Status> {
+        let settings = self.failover_config_map().await?;
+        let configured = settings["data"]["notReadyAfter"].as_str().and_then(failover::not_ready_after);
+        Ok(configured.unwrap_or(failover::NOT_READY_AFTER_DEFAULT))
     }
 
     /// Whether StatefulSet pods are fenced by default only because an earlier version founded the cluster and the

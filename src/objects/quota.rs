@@ -5,7 +5,7 @@
 //! that decreases usage does not: a controller recounts afterwards ([`Registry::recount`]). The quota rules are in
 //! [`phalanx_api::quota`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::{ListOptions, Registry, VersionMatch, codec};
 use phalanx_api::quota::{self, Usage};
+use phalanx_api::replicas::Candidate;
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Compare, Consistency, Op, RangeRequest, Txn, Watch, WatchEvent, WatchEventKind};
 
@@ -23,6 +24,8 @@ const OBJECTS: (&str, &str) = ("/registry/", "/registry0");
 const ENDED: [&[u8]; 2] = [b"\"phase\":\"Succeeded\"", b"\"phase\":\"Failed\""];
 /// A pod that gets this field leaves the scope `NotTerminating`.
 const DEADLINE: &[u8] = b"\"activeDeadlineSeconds\":";
+/// Appears in the stored text of an object that has a controller.
+const CONTROLLED: &[u8] = b"\"controller\":true";
 
 /// Locks, selected by namespace, that serialize writes after a conflict on a quota. Without them, all but one
 /// concurrent write would fail in each round, and creating five hundred pods would flood the log. Evictions use these
@@ -62,6 +65,9 @@ impl Registry {
             return Ok(txn);
         }
         let mut found: Vec<Object> = own.iter().filter_map(|kv| codec::legible(&quotas, kv)).collect();
+        // An extra replica costs only what it needs beyond its original.
+        let original = if old.is_none() { Box::pin(self.original_of(kind, namespace, new)).await } else { None };
+        let old = old.or(original.as_ref());
         let more = increase(kind, old, new);
         let (mut at, mut is_newest) = (0, false);
         while let Some(quota) = found.get_mut(at).map(Value::take) {
@@ -80,6 +86,13 @@ impl Registry {
             }
         }
         Ok(txn)
+    }
+
+    /// The pod for which `new` stands in, if it is an extra replica.
+    async fn original_of(&self, kind: &Kind, namespace: &str, new: &Object) -> Option<Object> {
+        let extra = kind.is("", "Pod").then(|| Candidate::of(new))?;
+        let original = self.get_local(kind, Some(namespace), extra.replaces?).await.ok()?;
+        (Candidate::of(&original).replica() == extra.replica()).then_some(original)
     }
 
     async fn charge_one(
@@ -140,8 +153,8 @@ impl Registry {
                 Some(_) => vec![Value::Null; self.stored_count(kind, meta::namespace(quota), options).await?],
                 None => self.list(kind, Some(meta::namespace(quota)), options).await?.items,
             };
-            for object in objects.iter().filter(|object| quota::is_for(quota, kind, object)) {
-                for (name, amount) in quota::counted(quota, &quota::usage(kind, object)) {
+            for usage in usages(kind, objects.iter().filter(|object| quota::is_for(quota, kind, object))) {
+                for (name, amount) in quota::counted(quota, &usage) {
                     let sum = used.get(&name).map_or(amount, |sum| sum.plus(&amount));
                     used.insert(name, sum);
                 }
@@ -209,6 +222,24 @@ impl Registry {
     }
 }
 
+/// The usage of each object. A pod and its extra replicas count once, with the largest amount of each resource.
+fn usages<'a>(kind: &Kind, objects: impl Iterator<Item = &'a Object>) -> Vec<Usage> {
+    if !kind.is("", "Pod") {
+        return objects.map(|object| quota::usage(kind, object)).collect();
+    }
+
+    let mut replicas: HashMap<(&str, &str), Usage> = HashMap::new();
+    for pod in objects {
+        let largest = replicas.entry(Candidate::of(pod).replica()).or_default();
+        for (name, amount) in quota::usage(kind, pod) {
+            if largest.get(&name).is_none_or(|known| amount > *known) {
+                largest.insert(name, amount);
+            }
+        }
+    }
+    replicas.into_values().collect()
+}
+
 /// The usage that the new state adds to the old one.
 fn increase(kind: &Kind, old: Option<&Object>, new: &Object) -> Usage {
     let before = old.map(|old| quota::usage(kind, old)).unwrap_or_default();
@@ -263,11 +294,15 @@ impl QuotaChanges {
         let ended = |value: &[u8]| ENDED.iter().any(|phase| has(value, phase));
         let got_deadline =
             || has(&event.kv.value, DEADLINE) && event.prev.as_ref().is_some_and(|prev| !has(&prev.value, DEADLINE));
+        // A pod that leaves its controller may leave a pair, and then counts separately.
+        let was_released = || {
+            event.prev.as_ref().is_some_and(|prev| has(&prev.value, CONTROLLED) && !has(&event.kv.value, CONTROLLED))
+        };
         let less = || match plural {
             // No quota counts Events, and thousands expire at a time.
             "events" if is_core => false,
             _ if event.kind == WatchEventKind::Delete => true,
-            "pods" => is_core && (ended(&event.kv.value) || got_deadline()),
+            "pods" => is_core && (ended(&event.kv.value) || got_deadline() || was_released()),
             // An update may have removed ports or lowered a request.
             "services" | "persistentvolumeclaims" => is_core && event.prev.is_some(),
             _ => false,

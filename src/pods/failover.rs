@@ -2,17 +2,21 @@
 //!
 //! Pure. The node controller writes the annotations and reasons named here; ReplicaSets, Services and `why` read them.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::state::condition;
+use crate::state::{condition, is_ready, is_terminating};
 pub use phalanx_api::failover::{Fencing, STATEFUL_NAME};
-pub use phalanx_api::meta::DISPLACED;
-use phalanx_api::meta::EXCLUSIVE;
+pub use phalanx_api::meta::{DISPLACED, REPLACES};
+use phalanx_api::meta::{EXCLUSIVE, NOT_READY_AFTER, SUSPECT};
+use phalanx_api::replicas::{self, Candidate};
 
-/// The annotation of an extra pod that stands in for a [`DISPLACED`] one: the name of the original.
-pub const REPLACES: &str = "phalanx.dev/replaces";
+/// The reason of the [`SUSPECT`] condition of a pod that accepts connections although its node is silent.
+pub const POD_ANSWERS: &str = "PodAnswers";
 
-/// Why the control plane, and not the pod's node, has set `Ready` to false.
+/// Why the control plane doubts a pod that its node has reported as Ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
     /// The node has been silent briefly. The pod still serves where no other can.
@@ -24,9 +28,11 @@ pub enum Doubt {
 }
 
 impl Doubt {
-    /// The doubt that a pod's `Ready` condition records.
+    /// The doubt that a pod's conditions record.
     pub fn of(pod: &Pod) -> Option<Self> {
-        let reason = condition(pod, "Ready").filter(|ready| ready.status == "False")?.reason.as_deref()?;
+        let ready = condition(pod, "Ready")?;
+        let record = if ready.status == "True" { condition(pod, SUSPECT)? } else { ready };
+        let reason = record.reason.as_deref()?;
         [Self::NodeSuspect, Self::NodeNotReady, Self::Fenced].into_iter().find(|doubt| doubt.reason() == reason)
     }
 
@@ -72,6 +78,29 @@ pub fn is_fenced_by_default(pod: &Pod) -> bool {
 /// Whether two copies of a pod must never run at once, by fencing or by waiting for proof.
 pub fn must_run_once(pod: &Pod) -> bool {
     is_stateful(pod) || is_exclusive(pod)
+}
+
+/// Whether a pod is Ready, and either it or its node responds.
+pub fn is_reachable(pod: &Pod) -> bool {
+    is_ready(pod) && Doubt::of(pod).is_none()
+}
+
+/// The pod's own value of the setting `notReadyAfter`.
+pub fn not_ready_after(pod: &Pod) -> Option<Duration> {
+    annotation(pod, NOT_READY_AFTER).and_then(phalanx_api::failover::not_ready_after)
+}
+
+/// Returns one pod of each replica, see [`replicas::one_each`]. A terminating pod is never healthy.
+pub fn one_each<'a>(pods: impl IntoIterator<Item = &'a Arc<Pod>>, is_healthy: fn(&Pod) -> bool) -> Vec<&'a Arc<Pod>> {
+    replicas::one_each(pods, |pod| {
+        let owner = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
+        Candidate {
+            name: pod.metadata.name.as_deref().unwrap_or_default(),
+            replaces: replaces(pod),
+            owner: owner.map_or("", |owner| &owner.uid),
+            is_healthy: is_healthy(pod) && !is_terminating(pod),
+        }
+    })
 }
 
 /// See [`DISPLACED`].

@@ -108,7 +108,7 @@ pub fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> bool {
 /// lose theirs first.
 pub fn to_delete(pods: &[Arc<Pod>], related: &[Arc<Pod>], count: usize) -> Vec<Arc<Pod>> {
     let mut crowd: HashMap<&str, usize> = HashMap::new();
-    for pod in related.iter().filter(|pod| is_active(pod)) {
+    for pod in crate::failover::one_each(related.iter().filter(|pod| is_active(pod)), |_| true) {
         if let Some(node) = node_name(pod) {
             *crowd.entry(node).or_default() += 1;
         }

@@ -46,5 +46,6 @@ mod reports;
 pub mod state;
 mod strategy;
 pub mod successors;
+mod suspects;
 
 pub use phalanx_pods::{needs, peers, requests, volumes};

@@ -251,6 +251,9 @@ impl Snapshot {
         if self.promises.trials >= TRIALS_MAX {
             return Err(Fruitless::Busy);
         }
+        if self.suspect_has_room_for(pod) {
+            return Err(Fruitless::Nowhere);
+        }
         self.prepare(pod);
         let nodes = self.admitting(pod);
         let known = self.promises.searches.iter().position(|search| search.pod.is_like(pod));

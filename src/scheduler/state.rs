@@ -515,7 +515,7 @@ impl NodeFacts {
         let spec = node.spec.as_ref();
         let taints = spec.and_then(|spec| spec.taints.as_deref()).unwrap_or_default().iter();
         let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-        NodeFacts {
+        let facts = NodeFacts {
             name,
             present: true,
             ready: conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True"),
@@ -526,7 +526,8 @@ impl NodeFacts {
                 .collect(),
             lacks: Need::lacking(conditions),
             notes: BTreeMap::new(),
-        }
+        };
+        super::suspects::closed(facts)
     }
 }
 

@@ -143,6 +143,11 @@ pub fn named(object: &Value) -> String {
     format!("{}/{}", str_at(object, "/kind").to_lowercase(), text::name(object))
 }
 
+/// Whether a node or pod is Ready and not suspect.
+pub(crate) fn is_responsive(object: &Value) -> bool {
+    is_ready(object) && !phalanx_api::failover::is_suspect(object)
+}
+
 /// Whether a node or pod has the condition `Ready=True`.
 pub fn is_ready(object: &Value) -> bool {
     condition(object, "Ready").is_some()

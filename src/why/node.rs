@@ -51,6 +51,10 @@ pub fn findings(object: &Value) -> Vec<Finding> {
             )),
         };
         found.push(finding.by(ready.map(written)));
+    } else if let Some(suspect) = condition(object, meta::SUSPECT) {
+        let finding = Finding::new("It is suspect: it does not respond, so it gets no new pods.")
+            .helped_by("check that its machine and agent are running and can reach the servers");
+        found.push(finding.by([written(suspect)]));
     }
     for (kind, help) in [
         ("MemoryPressure", "remove pods from the node, or add memory"),

@@ -11,7 +11,7 @@ use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, condition, is_ready, stated, written};
+use crate::facts::{Facts, Finding, condition, is_ready, is_responsive, stated, written};
 use crate::text::{self, because, counted, list_at, str_at};
 use crate::{conditions, container, deadlock, ending, events, limits, node, placement, storage};
 
@@ -20,7 +20,7 @@ pub fn is_well(pod: &Value) -> bool {
     match str_at(pod, "/status/phase") {
         _ if pod["metadata"]["deletionTimestamp"].is_string() => false,
         "Succeeded" => true,
-        "Running" => is_ready(pod),
+        "Running" => is_responsive(pod),
         _ => false,
     }
 }
@@ -156,7 +156,7 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
         return Finding::new(format!("It is terminating, with {left} of its grace period left."));
     }
     let late = human_duration(late_s);
-    match facts.node(node).is_some_and(|node| !is_ready(node)) {
+    match facts.node(node).is_some_and(|node| !is_responsive(node)) {
         true => Finding::new(format!("It should have terminated {late} ago, but its node {node} is not responding."))
             .helped_by(format!("{}; or {}", node::return_of(node, facts.node(node)), node::proof_of_death(node))),
         false => Finding::new(format!("It should have terminated {late} ago, but {node} has not confirmed it."))
@@ -216,7 +216,11 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
             Some(_) => finding,
         });
     }
-    let node = facts.node(name).filter(|node| !is_ready(node))?;
+    let node = facts.node(name).filter(|node| !is_responsive(node))?;
+    if is_ready(node) {
+        let finding = on_silent_node(pod, &format!("Its node {name} is not responding."), facts);
+        return Some(finding.by(stated(pod, meta::SUSPECT).or(stated(node, meta::SUSPECT)).map(written)));
+    }
     let ready = stated(node, "Ready");
     let why = ready.map_or("", |condition| str_at(condition, "/message"));
     let not_ready = because(&format!("Its node {name} is not ready"), why);
@@ -246,8 +250,18 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
                 meta::EXCLUSIVE
             )),
         Fencing::Off => {
-            stays("It may still be running there, so it is kept until it is evicted, by default after five minutes.")
-                .helped_by(node::proof_of_death(node))
+            let mut help = node::proof_of_death(node);
+            if matches!(kind, Some("ReplicaSet" | "ReplicationController")) {
+                help += &format!(
+                    ". If two copies may run at once, annotate its workload with {}=true; that has no effect with \
+                     the Recreate strategy or a ReadWriteOnce claim",
+                    meta::EXTRA_REPLICA
+                );
+            }
+            stays(
+                "It may still be running there, so it is kept until it is evicted, by default after about six minutes.",
+            )
+            .helped_by(help)
         }
         _ => stays("It is fenced: it will be replaced when its lease and tolerations expire."),
     }

@@ -431,6 +431,10 @@ pub fn is_installed(program: &str) -> bool {
 }
 
 pub fn condition(object: &Value, kind: &str) -> bool {
+    // `Ready` alone stays true for 50 seconds after a node has died.
+    if kind == "Ready" && condition(object, "phalanx.dev/Suspect") {
+        return false;
+    }
     let conditions = object["status"]["conditions"].as_array();
     conditions.is_some_and(|all| all.iter().any(|of| of["type"] == kind && of["status"] == "True"))
 }

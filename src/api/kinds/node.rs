@@ -170,6 +170,7 @@ fn cells(row: &Row<'_>) -> Vec<Value> {
     let status = &object["status"];
     let ready = items(&status["conditions"]).iter().find(|condition| condition["type"] == "Ready");
     let mut state = match ready.map(|condition| text_or(&condition["status"], "")) {
+        Some("True") if crate::failover::is_suspect(object) => "Suspect",
         Some("True") => "Ready",
         Some(_) => "NotReady",
         None => "Unknown",

@@ -33,7 +33,7 @@ impl PodSeen {
             uid: text::str_at(pod, "/metadata/uid").to_owned(),
             name: text::name(pod).to_owned(),
             node: text::str_at(pod, "/spec/nodeName").to_owned(),
-            ready: condition(pod, "Ready"),
+            ready: is_responsive(pod),
             terminating: pod["metadata"]["deletionTimestamp"].is_string(),
             phase: text::str_at(pod, "/status/phase").to_owned(),
             ip: text::str_at(pod, "/status/podIP").to_owned(),
@@ -47,6 +47,11 @@ impl PodSeen {
             version: version(pod),
         }
     }
+}
+
+/// Whether a pod or node is Ready and not suspect. `Ready` alone stays true for 50 seconds after a death.
+pub(super) fn is_responsive(object: &Value) -> bool {
+    condition(object, "Ready") && !phalanx_api::failover::is_suspect(object)
 }
 
 /// Whether a condition is `True`.

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::board::{Change, PodSeen, condition, version};
+use super::board::{Change, PodSeen, is_responsive, version};
 use super::{APP, NAMESPACE};
 
 /// Capacity of the change queue. Observers wait while it is full.
@@ -99,5 +99,5 @@ pub async fn once(
 }
 
 fn node(object: &Value) -> Change {
-    Change::Node { name: text::name(object).to_owned(), ready: condition(object, "Ready"), version: version(object) }
+    Change::Node { name: text::name(object).to_owned(), ready: is_responsive(object), version: version(object) }
 }

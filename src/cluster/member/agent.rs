@@ -39,8 +39,9 @@ pub(crate) async fn start(
     let host_ip = address.ok().filter(|ip| !ip.is_unspecified()).unwrap_or(base.host_ip);
     // `kubectl get nodes` shows the first label as ROLES.
     let of_servers = ["node-role.kubernetes.io/control-plane", SERVER_LABEL].map(|key| (key.to_owned(), String::new()));
-    let of_up = config.of_up.then(|| (STARTED_BY.to_owned(), "up".to_owned()));
     let is_given = matches!(config.containers, Containers::Given(_));
+    let starter = if config.of_up { Some("up") } else { is_given.then_some("program") };
+    let started_by = starter.map(|starter| (STARTED_BY.to_owned(), starter.to_owned()));
     let allows_process = config.of_up || is_given || settings.allows_process_runtime(dir)?;
     let Isolation { runtimes, privileges, network } =
         containers::prepare(config, node, host_ip).await.map_err(MemberError::Agent)?;
@@ -61,7 +62,7 @@ pub(crate) async fn start(
     let agent_config = AgentConfig {
         host_ip,
         inner_ip: near.and_then(|network| network.isolated.network.inner_ip()),
-        labels: member.server.iter().flat_map(|_| of_servers.clone()).chain(of_up).collect(),
+        labels: member.server.iter().flat_map(|_| of_servers.clone()).chain(started_by).collect(),
         taints: settings.taints(),
         pods_max: settings.pods_max(),
         eviction: config.eviction.clone(),

@@ -12,6 +12,7 @@
 pub mod adapters;
 pub mod core;
 pub mod metrics;
+pub(crate) mod pairs;
 mod reconciler;
 
 pub use adapters::{Adapters, Answer, Question};

@@ -18,6 +18,7 @@ use tokio::sync::OnceCell;
 use super::adapters::{self, Adapters, Answer};
 use super::core::{self, Finding, History};
 use super::metrics::{Usages, propose};
+use super::pairs::counted_once;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods;
@@ -239,9 +240,11 @@ impl Autoscalers {
         let (usages, answers) = join(self.measure(measured), join_all(answers)).await;
         let now = Timestamp::now();
         let tolerance = core::tolerance(spec);
-        let proposals = metrics.into_iter().zip(answers).map(|(metric, answer)| match answer {
-            Some(answer) => adapters::propose(metric, answer, &target.pods, (target.replicas, tolerance)),
-            None => propose(metric, &target.pods, &usages, (target.replicas, tolerance, now)),
+        let proposals = metrics.into_iter().zip(answers).map(|(metric, answer)| {
+            counted_once(&target.pods, target.replicas, |pods| match answer {
+                Some(answer) => adapters::propose(metric, answer, pods, (target.replicas, tolerance)),
+                None => propose(metric, pods, &usages, (target.replicas, tolerance, now)),
+            })
         });
         let proposals: Vec<_> = proposals.collect();
         let mut decision = {

@@ -1,7 +1,7 @@
 //! The DaemonSet controller: runs one pod on each selected node.
 
 pub mod core;
-mod placement;
+pub(crate) mod placement;
 mod reconciler;
 pub mod rollback;
 

@@ -9,5 +9,5 @@ pub mod template;
 
 pub use reconciler::Deployments;
 pub use rollback::COMPLETE;
-pub(crate) use rollout::is_recreate;
 pub use rollout::resolve;
+pub(crate) use rollout::{is_recreate, max_surge};

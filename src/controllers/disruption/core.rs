@@ -64,7 +64,8 @@ pub fn plan(budget: &PodDisruptionBudget, pods: &[Arc<Pod>], scale: i64, now: Ti
             plan.overdue.push(Arc::clone(pod));
         }
     }
-    let count = disruption::count(&object, pods.iter().map(|pod| member(pod)), scale, now);
+    let replicas = pods::failover::one_each(pods, pods::is_ready);
+    let count = disruption::count(&object, replicas.iter().map(|pod| member(pod)), scale, now);
     plan.status = changed(budget, disruption::counted(&object, &count, count.allowed(), awaited, now));
     plan
 }

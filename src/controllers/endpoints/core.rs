@@ -2,7 +2,7 @@
 //!
 //! Pure. Conditions, labels and the grouping by ports are those of Kubernetes' EndpointSlice controller.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::topology::{self, Zones};
 use crate::ownership::{Labels, controller_of, controller_reference};
-use crate::pods::failover::Doubt;
+use crate::pods::failover::{Doubt, is_reachable, replaces};
 use crate::pods::{is_finished, is_ready, is_terminating, node_name};
 use phalanx_api::service::Family;
 pub use phalanx_api::service::SERVICE_NAME;
@@ -100,7 +100,7 @@ pub fn shown(pod: &Pod) -> impl PartialEq + use<> {
         (pod.metadata.uid.clone(), pod.metadata.labels.clone()),
         [Family::IPv4, Family::IPv6].map(|family| address(pod, family).map(str::to_owned)),
         node_name(pod).map(str::to_owned),
-        (is_ready(pod), is_suspect(pod), is_terminating(pod), is_finished(pod)),
+        (is_reachable(pod), is_suspect(pod), is_terminating(pod), is_finished(pod)),
         spec.map(|spec| (spec.hostname.clone(), spec.subdomain.clone())),
     )
 }
@@ -173,7 +173,7 @@ fn endpoint(
     let hostname = spec.and_then(|spec| spec.hostname.clone()).filter(|name| !name.is_empty());
     let hostname = hostname.filter(|_| subdomain.is_some() && subdomain == service.metadata.name.as_deref());
     let is_irreplaceable = !has_ready || hostname.is_some() && is_headless(service);
-    let (serving, terminating) = (is_ready(pod) || is_suspect(pod) && is_irreplaceable, is_terminating(pod));
+    let (serving, terminating) = (is_reachable(pod) || is_suspect(pod) && is_irreplaceable, is_terminating(pod));
     Endpoint {
         addresses: vec![address.to_owned()],
         conditions: Some(EndpointConditions {
@@ -288,12 +288,18 @@ fn plan_family(
 ) -> Plan {
     let is_auto = topology::is_auto(service);
     let mut groups: BTreeMap<Ports, BTreeMap<&str, Endpoint>> = BTreeMap::new();
-    let has_ready = pods.iter().any(|pod| is_ready(pod) && !is_terminating(pod) && !is_finished(pod));
+    let serving = pods.iter().filter(|pod| is_reachable(pod) && !is_terminating(pod) && !is_finished(pod));
+    let serving: HashSet<&str> = serving.map(|pod| pod.metadata.name.as_deref().unwrap_or_default()).collect();
+    let has_ready = !serving.is_empty();
     for pod in pods.iter().filter(|pod| !is_finished(pod)) {
         let Some(address) = address(pod, family) else { continue };
         let ports = ports_of(service, pod);
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let mut endpoint = endpoint(service, pod, address, has_ready, zone);
+        // An extra replica gets no new traffic while its original serves, so that nothing is lost with it.
+        if replaces(pod).is_some_and(|original| serving.contains(original)) {
+            endpoint.conditions.get_or_insert_default().ready = Some(false);
+        }
         endpoint.hints = hints(service, &endpoint).filter(|_| !is_auto);
         groups.entry(ports).or_default().insert(uid, endpoint);
     }

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, ForZone};
 
 use crate::pods::requests::milli;
+use phalanx_failover::taints::is_silent;
 use phalanx_network::ports::is_ready;
 use phalanx_scheduler::state::ZONE_LABEL;
 
@@ -34,7 +35,7 @@ pub(super) fn capacity(node: &Node) -> Option<Capacity> {
     let is_ready = status.conditions.iter().flatten().any(|of| of.type_ == "Ready" && of.status == "True");
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     let is_server = SERVER_ROLES.into_iter().any(|role| label(role).is_some());
-    if !is_ready || (is_server && taints.any(|taint| taint.effect != "PreferNoSchedule")) {
+    if !is_ready || is_silent(node) || (is_server && taints.any(|taint| taint.effect != "PreferNoSchedule")) {
         return None;
     }
     let cpu = status.allocatable.as_ref().and_then(|all| all.get("cpu")).map_or(0, milli);

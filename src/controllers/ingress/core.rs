@@ -21,7 +21,7 @@ pub fn front(node: &Node) -> Option<Front> {
     let status = node.status.as_ref()?;
     let condition = |kind: &str| status.conditions.iter().flatten().find(|of| of.type_ == kind);
     let open = condition(INGRESS_READY)?;
-    condition("Ready").filter(|of| of.status == "True")?;
+    condition("Ready").filter(|of| of.status == "True" && !phalanx_failover::taints::is_silent(node))?;
     if open.status != "True" {
         return Some(Err(open.message.clone().unwrap_or_default()));
     }

@@ -91,7 +91,7 @@ pub fn needs_annotations(node: &Node) -> bool {
 pub fn can_answer(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let mut holding = conditions.filter(|of| of.status == "True");
-    let ready = holding.clone().any(|of| of.type_ == "Ready");
+    let ready = holding.clone().any(|of| of.type_ == "Ready") && !phalanx_failover::taints::is_silent(node);
     ready && holding.any(|of| of.type_ == "PodsIsolated" && of.reason.as_deref() == Some("Isolated"))
 }
 

@@ -15,7 +15,7 @@ use super::core;
 use crate::ownership::{controller_of, revision_of};
 use crate::pods;
 use phalanx_api::Status;
-use phalanx_api::failover::Settings;
+use phalanx_api::failover::{NOT_READY_AFTER_DEFAULT, Settings};
 use phalanx_failover::outage::Contact;
 use phalanx_failover::verdict::{Action, verdict};
 use phalanx_objects::{Api, DeleteOptions, HISTORY_MAX, Recorder, Registry, WriteOptions};
@@ -35,7 +35,7 @@ pub struct Loss {
     pub evicted: usize,
 }
 
-/// Taints the node, sets its conditions to `Unknown`, and force-deletes those of its `pods` that were fenced by its
+/// Marks the node as suspect and lost, and force-deletes those of its `pods` that were fenced by its
 /// lease, which must be over. [`super::Nodes`] decides on the others. Skips webhooks, which may have run on that node.
 ///
 /// # Errors
@@ -45,25 +45,27 @@ pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> 
     let api: Api<Node> = registry.unasked().api();
     let (mut going, lost) = (pods, Instant::now());
     let contact = Contact { silent_since: Some(lost), lost_since: Some(lost), ..Contact::default() };
-    going.retain(|pod| verdict(pod, &contact, &Settings::default(), lost).action == Action::Remove);
+    going.retain(|pod| {
+        verdict(pod, &contact, &Settings::default(), NOT_READY_AFTER_DEFAULT, lost).action == Action::Remove
+    });
     // Taint first, so that the replacements of these pods are not scheduled there.
-    let tainted = write(&api, node, Part::Spec, |node| core::marked_lost(node, now)).await?;
-    let status = write(&api, node, Part::Status, |node| core::marked_lost(node, now));
+    let tainted = write(&api, node, Part::Spec, |node| core::marked_suspect(node, true, now)).await?;
+    let status = write(&api, node, Part::Status, |node| core::marked_suspect(node, true, now));
     let (written, (evicted, _)) = futures::join!(status, evict(registry, &going, None));
     let marked = written? || tainted;
     Ok(Loss { marked, evicted })
 }
 
-/// Taints the node against new pods and sets its conditions to `Unknown`. It keeps its pods, which [`super::Nodes`]
-/// marks as not Ready. Returns whether anything was written.
+/// Marks the node as suspect, so that it gets no new pods. It keeps its pods, which [`super::Nodes`] marks as
+/// suspect too. Returns whether anything was written.
 ///
 /// # Errors
 /// When the node could not be marked.
 pub async fn node_away(registry: &Registry, node: &str) -> Result<bool, Status> {
     let (api, now) = (registry.unasked().api(), Timestamp::now());
-    let tainted = write(&api, node, Part::Spec, |node| core::marked_away(node, now)).await?;
-    let unknown = write(&api, node, Part::Status, |node| core::marked_away(node, now)).await?;
-    Ok(tainted || unknown)
+    let tainted = write(&api, node, Part::Spec, |node| core::marked_suspect(node, false, now)).await?;
+    let suspect = write(&api, node, Part::Status, |node| core::marked_suspect(node, false, now)).await?;
+    Ok(tainted || suspect)
 }
 
 /// Records the proof that nothing runs on a lost node, provided that `is_dead` still holds after the node was read.
@@ -74,6 +76,15 @@ pub async fn node_away(registry: &Registry, node: &str) -> Result<bool, Status> 
 pub async fn node_dead(registry: &Registry, node: &str, is_dead: impl Fn() -> bool) -> Result<bool, Status> {
     let marked = |node: &Node| core::marked_dead(node, Timestamp::now()).filter(|_| is_dead());
     write(&registry.unasked().api(), node, Part::Spec, marked).await
+}
+
+/// Gives a node that is still suspect the taints and conditions of an unreachable one. Returns whether its conditions
+/// changed.
+pub(super) async fn node_not_ready(registry: &Registry, node: &str) -> Result<bool, Status> {
+    let api = registry.unasked().api();
+    let marked = |node: &Node| core::marked_not_ready(node, Timestamp::now());
+    write(&api, node, Part::Spec, marked).await?;
+    write(&api, node, Part::Status, marked).await
 }
 
 /// Records in the history, for `phalanx why`, which of these pods were removed with their node.
@@ -106,7 +117,7 @@ fn is_removed(pod: &Pod, now: Option<&Pod>) -> bool {
 /// Undoes what [`node_lost`], [`node_away`] or [`node_dead`] wrote on the node. Returns whether anything was written.
 pub async fn node_back(registry: &Registry, node: &str) -> Result<bool, Status> {
     let api = registry.unasked().api();
-    // Remove the taint last. A node that is not Ready gets no pods either way.
+    // Remove the taint last, because it decides whether the node counts as silent.
     let known = write(&api, node, Part::Status, |node| core::marked_back(node, Timestamp::now())).await?;
     let untainted = write(&api, node, Part::Spec, |node| core::marked_back(node, Timestamp::now())).await?;
     Ok(known || untainted)

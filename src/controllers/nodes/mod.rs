@@ -4,11 +4,15 @@
 //! proof of its death. [`Nodes`] watches those records, tracks them in [`phalanx_failover::outage`], and applies
 //! [`phalanx_failover::verdict`] to each pod.
 
+mod answers;
 mod bound;
 pub mod core;
+pub(crate) mod extras;
 mod lost;
 mod reconciler;
 
+#[doc(hidden)]
+pub use answers::Answers;
 pub use bound::Bound;
 pub use lost::{LEFT, Loss, node_away, node_back, node_dead, node_lost, remember_loss};
 pub use reconciler::Nodes;

@@ -5,20 +5,20 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolumeClaim, Pod, Taint};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Taint};
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::bound::Bound;
 use super::core::{self, Seen};
-use super::lost::{Part, evict_from, remember_loss, write};
+use super::extras::may_run_twice;
+use super::lost::{Part, evict_from, node_not_ready, remember_loss, write};
 use crate::index::Index;
-use crate::ownership::{controller_of, key_of};
+use crate::ownership::key_of;
 use crate::pods::failover::is_displaced;
 use crate::pods::{is_terminating, node_name};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
@@ -28,7 +28,10 @@ use phalanx_api::failover::Settings;
 use phalanx_api::{Patch, Status};
 use phalanx_failover::outage::{Contact, Outages};
 use phalanx_failover::verdict::{Action, verdict};
-use phalanx_objects::{ApiObject, DeleteOptions, EventType, InformerEvent};
+use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
+
+/// How often a pod without an extra replica is checked again, because its workload may have opted in.
+const OPT_IN_POLL: Duration = Duration::from_secs(5);
 
 /// The node lifecycle controller.
 pub struct Nodes {
@@ -117,21 +120,29 @@ impl Nodes {
         let (name, annotations) = (key_of(&node.metadata), node.metadata.annotations.as_ref());
         let settings = self.writer.registry().failover_settings().await?;
         let settings = settings.for_node(|key| annotations?.get(key).map(String::as_str));
+        let not_ready_after = self.writer.registry().not_ready_after().await?;
         let (now, time) = (Instant::now(), Timestamp::now());
         let (mut removed, mut evicted, mut marked, mut deadlines) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for pod in pods {
-            let verdict = verdict(pod, contact, &settings, now);
+            let verdict = verdict(pod, contact, &settings, not_ready_after, now);
             deadlines.extend(verdict.until);
             match verdict.action {
                 Action::Remove => removed.push(Arc::clone(pod)),
                 Action::Evict => evicted.push(pod),
                 Action::Keep => {
-                    let mut displaced = verdict.is_displaced;
-                    if displaced && !is_displaced(pod) {
-                        let claim = || self.outages.lock().claim_surge(&name, settings.surge_interval, now);
-                        displaced = self.may_run_twice(pod).await && claim().map_err(|at| deadlines.push(at)).is_ok();
+                    let mut marks = verdict.marks;
+                    if marks.is_displaced && !is_displaced(pod) {
+                        let permission = if may_run_twice(self.writer.registry(), pod).await {
+                            self.outages.lock().claim_surge(&name, settings.surge_interval, now)
+                        } else {
+                            Err(now + OPT_IN_POLL)
+                        };
+                        marks.is_displaced = permission.is_ok();
+                        deadlines.extend(permission.err());
                     }
-                    marked.extend(phalanx_failover::taints::judged(pod, verdict.doubt, displaced, time));
+                    marks.is_not_ready |= marks.is_displaced && core::reports_early(node);
+                    marks.answers = self.watches.answers.contains(&name, pod);
+                    marked.extend(phalanx_failover::taints::judged(pod, marks, time));
                 }
             }
         }
@@ -146,36 +157,21 @@ impl Nodes {
         Ok(deadlines.into_iter().min())
     }
 
-    /// Whether a second copy of a pod may start while the first may still be running. False if in doubt.
-    async fn may_run_twice(&self, pod: &Pod) -> bool {
-        let namespace = pod.metadata.namespace.as_deref();
-        let Some(owner) = controller_of(&pod.metadata) else { return false };
-        if owner.kind == "ReplicaSet" {
-            let Some(set) = self.get::<ReplicaSet>(namespace, &owner.name).await else { return false };
-            if let Some(owner) = controller_of(&set.metadata).filter(|owner| owner.kind == "Deployment") {
-                let deployment = self.get::<Deployment>(namespace, &owner.name).await;
-                if deployment.is_none_or(|deployment| crate::deployment::is_recreate(&deployment)) {
-                    return false;
-                }
-            }
-        } else if owner.kind != "ReplicationController" {
-            return false;
+    /// Makes a node not Ready if it is dead or has been silent for long enough. Otherwise returns when it will have.
+    async fn escalate(&self, node: &Node, contact: &Contact) -> Result<Option<Instant>, Status> {
+        let Some(since) = contact.silent_since else { return Ok(None) };
+        let due = since + self.writer.registry().not_ready_after().await?;
+        if Instant::now() < due && !contact.is_dead && !core::is_not_ready(node) {
+            return Ok(Some(due));
         }
-        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        for claim in volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref()) {
-            if !self
-                .get::<PersistentVolumeClaim>(namespace, &claim.claim_name)
-                .await
-                .is_some_and(|claim| core::is_shared(&claim))
-            {
-                return false;
-            }
-        }
-        true
-    }
 
-    async fn get<K: ApiObject>(&self, namespace: Option<&str>, name: &str) -> Option<K> {
-        self.writer.registry().api::<K>().get_local(namespace, name).await.ok()
+        let name = key_of(&node.metadata);
+        let is_unmarked = core::marked_not_ready(node, Timestamp::now()).is_some();
+        if is_unmarked && node_not_ready(self.writer.registry(), &name).await? {
+            let message = format!("Node {name} status is now: NodeNotReady");
+            self.writer.note(node, EventType::Normal, "NodeNotReady", &message);
+        }
+        Ok(None)
     }
 
     /// Records the reason on a pod, and deletes it with its grace period.
@@ -218,6 +214,7 @@ impl Reconciler for Nodes {
             feed(self.watches.nodes.subscribe(), move |event, keys| nodes.on_node(event, keys)),
             feed(self.watches.pods.subscribe(), move |event, keys| pods.on_pod(event, keys)),
             feed(self.watches.failover_settings.subscribe(), move |event, keys| settings.on_settings(event, keys)),
+            self.watches.answers.feed(),
         ]
     }
 
@@ -241,6 +238,8 @@ impl Reconciler for Nodes {
         let seen = self.first_seen.lock().get(&key).cloned().unwrap_or_default();
         let on_node = self.pods.lock().on(&key);
         let recheck = self.apply_verdicts(&node, &contact, &on_node).await;
+        // After the verdicts, because removals are conditional on the node's revision.
+        let not_ready_at = self.escalate(&node, &contact).await;
         let evictions = core::evictions(&node, &on_node, |taint: &Taint| seen.since(taint).unwrap_or(now), now);
         let writer = if core::is_silent(&node) { self.writer.unasked() } else { self.writer.clone() };
         let mut refusal = None;
@@ -248,7 +247,8 @@ impl Reconciler for Nodes {
             // A webhook that rejects one eviction must not block the others.
             refusal = self.evict(pod, &writer, now).await.err().or(refusal);
         }
-        let recheck = refusal.map_or(recheck, Err)?.map(|at| at.saturating_duration_since(Instant::now()));
+        let recheck = refusal.map_or(recheck, Err)?.into_iter().chain(not_ready_at?);
+        let recheck = recheck.map(|at| at.saturating_duration_since(Instant::now()));
         let next = evictions.next_at.map(|at| until(at, now)).into_iter().chain(recheck).min();
         Ok(next.map_or(Next::Settled, Next::After))
     }

@@ -19,7 +19,7 @@ use phalanx_actors::Backoff;
 
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
-use crate::pods::failover::{DISPLACED, REPLACES, is_displaced, replaces};
+use crate::pods::failover::{DISPLACED, REPLACES, one_each};
 use phalanx_failover::surge::{self, Extra, Slot};
 
 /// The maximum number of pods that one pass creates or deletes for a ReplicaSet, as in Kubernetes.
@@ -83,7 +83,7 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
         if going.contains(&Arc::as_ptr(slot.first())) {
             plan.delete.extend_from_slice(&slot.pods()[1..]);
         } else {
-            plan.delete.extend_from_slice(slot.surplus());
+            plan.delete.extend(slot.surplus());
             plan.extras.extend(slot.missing().filter(|_| !is_pinned(set)));
         }
     }
@@ -97,7 +97,7 @@ fn replaced(owned: &[Arc<Pod>], wanted: usize) -> Vec<Arc<Pod>> {
     let active = || owned.iter().filter(|pod| pods::is_active(pod));
     let is_unschedulable = |pod: &Pod| pods::condition(pod, "PodScheduled").is_some_and(|of| of.status == "False");
     let settled = active().filter(|pod| !pods::is_leaving(pod) && (pods::is_ready(pod) || is_unschedulable(pod)));
-    let needed = wanted.saturating_sub(settled.count());
+    let needed = wanted.saturating_sub(one_each(settled, pods::is_ready).len());
     active().filter(|pod| pods::awaits_replacement(pod)).skip(needed).take(BURST_REPLICAS).cloned().collect()
 }
 
@@ -182,17 +182,10 @@ pub fn status(
     let min_ready_seconds = spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
     let template = spec.and_then(|spec| spec.template.as_ref());
     let template_labels = template.and_then(|template| template.metadata.as_ref()?.labels.clone()).unwrap_or_default();
-    let (mut replicas, mut labelled, mut ready, mut available, mut terminating) = (0, 0, 0, 0, 0);
+    let (mut replicas, mut labelled, mut ready, mut available) = (0, 0, 0, 0);
     let mut next: Option<Timestamp> = None;
-    let replaced: HashSet<&str> =
-        owned.iter().filter(|pod| pods::is_active(pod)).filter_map(|pod| replaces(pod)).collect();
-    // A displaced pod and its stand-in are one replica, or no rollout would complete while a node is silent.
-    let is_replaced = |pod: &Pod| is_displaced(pod) && replaced.contains(surge::original(pod));
-    for pod in owned.iter().filter(|pod| !is_replaced(pod) || !pods::is_active(pod)) {
-        if !pods::is_active(pod) || pods::is_leaving(pod) {
-            terminating += i32::from(pods::is_terminating(pod) && !pods::is_finished(pod));
-            continue;
-        }
+    let terminating = owned.iter().map(|pod| i32::from(pods::is_terminating(pod) && !pods::is_finished(pod))).sum();
+    for pod in one_each(owned.iter().filter(|pod| pods::is_active(pod) && !pods::is_leaving(pod)), pods::is_ready) {
         replicas += 1;
         labelled += i32::from(has_labels(pod, &template_labels));
         ready += i32::from(pods::is_ready(pod));

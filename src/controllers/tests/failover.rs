@@ -1,13 +1,13 @@
 //! Silent nodes, with the scheduler and all controllers.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, ResourceQuota};
 use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
 use phalanx_objects::failover::UNFENCED_KEY;
 use phalanx_store::{Op, Txn};
 
 use super::*;
-use crate::pods::failover::{Fencing, fencing, replaces};
+use crate::pods::failover::{Fencing, fencing, is_reachable, replaces};
 
 async fn set(cluster: &Cluster, data: Value) {
     let settings: ConfigMap =
@@ -58,10 +58,10 @@ async fn a_returning_node_keeps_its_pods_and_only_plain_replicas_had_replacement
     let all = originals.iter().cloned().map(Arc::new).collect();
     assert_eq!(nodes::node_lost(&cluster.registry, "node-0", all).await.unwrap().evicted, 0);
     let is_surged =
-        |pods: &[Pod]| pods.len() == 8 && pods.iter().all(|pod| pods::is_ready(pod) == replaces(pod).is_some());
+        |pods: &[Pod]| pods.len() == 8 && pods.iter().all(|pod| is_reachable(pod) == replaces(pod).is_some());
     let during = cluster.until::<Pod>("two stand-ins are ready", is_surged).await;
     assert!(during.iter().filter_map(replaces).all(|name| name.starts_with("web-")));
-    assert!(during.iter().all(pods::is_active));
+    assert!(during.iter().all(|pod| pods::is_active(pod) && pods::is_ready(pod)));
 
     nodes::node_back(&cluster.registry, "node-0").await.unwrap();
     assert_eq!(uids(&cluster.ready_pods(6).await), uids(&originals));
@@ -72,7 +72,7 @@ async fn a_returning_node_keeps_its_pods_and_only_plain_replicas_had_replacement
 async fn pods_are_evicted_after_the_configured_time() {
     let (cluster, originals) = workloads().await;
     nodes::node_lost(&cluster.registry, "node-0", Vec::new()).await.unwrap();
-    set(&cluster, json!({"evictAfter": "0s"})).await;
+    set(&cluster, json!({"notReadyAfter": "0s", "evictAfter": "0s"})).await;
     let is_evicted = |pods: &[Pod]| {
         pods.iter()
             .filter(|pod| pods::is_active(pod))
@@ -80,6 +80,7 @@ async fn pods_are_evicted_after_the_configured_time() {
     };
     cluster.until::<Pod>("no original is left", is_evicted).await;
     cluster.event("TaintManagerEviction", "default/bare").await;
+    cluster.event("NodeNotReady", "node-0").await;
     cluster.stop().await;
 }
 
@@ -110,5 +111,74 @@ async fn a_cluster_of_an_earlier_version_keeps_fencing_the_pods_that_can_move() 
     set(&cluster, json!({"exclusive": "false"})).await;
     cluster.until::<Pod>("only the pod that asks is fenced", fenced(&["asks-0"])).await;
     assert_eq!(cluster.registry.inherits_fencing().await, Ok(false));
+    cluster.stop().await;
+}
+
+/// Cuts off the node of a Deployment's only pod. Returns that pod.
+async fn suspect_replica(cluster: &Cluster, manifest: Value) -> Pod {
+    cluster.create::<Deployment>(manifest).await;
+    let original = cluster.ready_pods(1).await.remove(0);
+    nodes::node_lost(&cluster.registry, pods::node_name(&original).unwrap(), Vec::new()).await.unwrap();
+    original
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pair_counts_once_in_a_quota_and_in_a_budget() {
+    let cluster = Cluster::start(2).await;
+    cluster.create::<ResourceQuota>(json!({"metadata": {"name": "one"}, "spec": {"hard": {"pods": "1"}}})).await;
+    let budget = json!({"minAvailable": 1, "selector": {}});
+    cluster.create::<PodDisruptionBudget>(json!({"metadata": {"name": "all"}, "spec": budget})).await;
+    let original = suspect_replica(&cluster, deployment("web", 1)).await;
+    let pair = cluster.ready_pods(2).await;
+
+    let used = |count: &'static str| {
+        move |quotas: &[ResourceQuota]| serde_json::to_value(&quotas[0]).unwrap()["status"]["used"]["pods"] == count
+    };
+    cluster.registry.recount("default").await.unwrap();
+    assert!(used("1")(&cluster.list().await));
+    let kind = cluster.registry.api::<Pod>().kind().unwrap().clone();
+    for name in pair.iter().map(|pod| pod.metadata.name.as_deref().unwrap()) {
+        let evicted = cluster.registry.evict(&kind, "default", name, &DeleteOptions::default()).await;
+        assert_eq!(evicted.err().map(|status| status.http_code()), Some(429));
+    }
+
+    let relabel = json!({"metadata": {"labels": {"app": "other"}}});
+    cluster.patch::<Pod>(original.metadata.name.as_deref().unwrap(), relabel).await;
+    cluster.until("a pod that has left its set counts separately", used("2")).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deployment_without_surge_gets_an_extra_replica_only_after_it_opts_in() {
+    let cluster = Cluster::start(2).await;
+    let mut manifest = deployment("web", 1);
+    manifest["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+    suspect_replica(&cluster, manifest).await;
+    let during = cluster.until::<Pod>("a suspect pod", |pods| !pods.iter().all(is_reachable)).await;
+    assert!(!during.iter().any(pods::failover::is_displaced));
+
+    let opt_in = json!({"metadata": {"annotations": {"phalanx.dev/extra-replica": "true"}}});
+    cluster.patch::<Deployment>("web", opt_in).await;
+    cluster.ready_pods(2).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_extra_replica_gets_the_traffic_only_while_its_original_does_not_answer() {
+    let cluster = Cluster::start(2).await;
+    let service = json!({"selector": {"app": "web"}, "ports": [{"port": 80}]});
+    cluster.create::<Service>(json!({"metadata": {"name": "web"}, "spec": service})).await;
+    let original = suspect_replica(&cluster, deployment("web", 1)).await;
+    let node = pods::node_name(&original).unwrap();
+
+    for answers in [false, true, false] {
+        cluster.watches.answers.set(node, original.metadata.uid.as_deref().unwrap(), answers);
+        let is_routed = |slices: &[EndpointSlice]| {
+            let endpoints = slices.iter().flat_map(phalanx_network::catalog::endpoints);
+            let ready = endpoints.filter(|endpoint| phalanx_network::ports::is_ready(endpoint));
+            ready.filter_map(|endpoint| endpoint.node_name.as_deref()).map(|name| name == node).eq([answers])
+        };
+        cluster.until("one pod of the pair is an endpoint", is_routed).await;
+    }
     cluster.stop().await;
 }

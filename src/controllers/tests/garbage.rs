@@ -179,8 +179,9 @@ async fn pods_on_a_lost_node_become_not_ready_even_if_a_node_webhook_is_down() {
     registry.api::<Node>().create(None, &serde_json::from_value(node).unwrap(), &options).await.unwrap();
     let tolerations = json!([{"operator": "Exists"}]);
     let spec = json!({"nodeName": "n1", "containers": [{"name": "c", "image": "x"}], "tolerations": tolerations});
+    let metadata = json!({"name": "log", "annotations": {"phalanx.dev/not-ready-after": "0s"}});
     let pods = registry.api::<Pod>();
-    let pod = serde_json::from_value(json!({"metadata": {"name": "log"}, "spec": spec})).unwrap();
+    let pod = serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
     let mut pod = pods.create(Some("default"), &pod, &options).await.unwrap();
     let ready = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
     pod.status = serde_json::from_value(ready).unwrap();

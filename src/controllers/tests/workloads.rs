@@ -79,11 +79,13 @@ async fn a_new_node_has_its_daemon_and_pods_with_claims_and_replication_controll
     // A daemon pod stays when its node is lost, and gets no Service traffic until the node is back.
     let there = pods.into_iter().filter(|pod| pods::node_name(pod) == Some("node-1")).map(Arc::new).collect();
     nodes::node_lost(&cluster.registry, "node-1", there).await.unwrap();
-    let serves = |pod: &Pod, is_back: bool| pods::is_ready(pod) == (is_back || pods::node_name(pod) != Some("node-1"));
+    let serves = |pod: &Pod, is_back: bool| {
+        pods::failover::is_reachable(pod) == (is_back || pods::node_name(pod) != Some("node-1"))
+    };
     let all_serve = |is_back| move |pods: &[Pod]| pods.len() == 3 && pods.iter().all(|pod| serves(pod, is_back));
-    cluster.until::<Pod>("the daemon of the lost node is not ready", all_serve(false)).await;
+    cluster.until::<Pod>("the daemon of the lost node is suspect", all_serve(false)).await;
     assert!(nodes::node_back(&cluster.registry, "node-1").await.unwrap());
-    cluster.until::<Pod>("it is ready again", all_serve(true)).await;
+    cluster.until::<Pod>("it serves again", all_serve(true)).await;
 
     let mut manifest = deployment("kept", 1);
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});

@@ -3,7 +3,7 @@
 use tokio::sync::mpsc;
 
 use super::{Leading, LeaseEndpoint, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS};
-use crate::lease::{LeaseAction, LeaseEvent, Millis};
+use crate::lease::{LeaseAction, LeaseEvent, LeaseState, Millis};
 use crate::wire::LeaseDatagram;
 
 impl LeaseEndpoint {
@@ -11,6 +11,21 @@ impl LeaseEndpoint {
     /// the last call. For one caller at a time.
     pub async fn node_fell_silent(&self) {
         self.0.fell_silent.notified().await;
+    }
+
+    /// Like [`LeaseEndpoint::node_fell_silent`], for [`LeaseEndpoint::overdue`].
+    pub async fn node_became_overdue(&self) {
+        self.0.became_overdue.notified().await;
+    }
+
+    /// The nodes that are suspect or lost, and those whose heartbeat is late but whose timeout has not expired yet.
+    pub fn overdue(&self) -> Vec<String> {
+        let now = self.0.now();
+        let state = self.0.state.lock();
+        let Some(Leading { table, .. }) = &state.leading else { return Vec::new() };
+        let is_away = |node: &str| table.timeout(node, now).is_some_and(|(_, is_away)| is_away);
+        let overdue = table.iter(now).filter(|(node, state, _)| *state != LeaseState::Held || is_away(node));
+        overdue.map(|(node, ..)| node.to_owned()).collect()
     }
 }
 
@@ -53,6 +68,7 @@ impl Shared {
                             outbox.push((peer, LeaseDatagram::Probe { node: node.clone() }));
                         }
                         own.push(node);
+                        self.became_overdue.notify_one();
                     }
                     LeaseAction::Lost { node, incarnation, silent_ms } => {
                         tracing::warn!(node, incarnation, silent_ms, "node lost");

@@ -57,6 +57,18 @@ fn only_lower_priority_pods_are_preempted_and_as_few_as_needed() {
 }
 
 #[test]
+fn a_pod_that_fits_on_a_suspect_node_preempts_only_once_that_is_not_ready() {
+    let taint = json!({"key": "node.kubernetes.io/unreachable", "effect": "PreferNoSchedule"});
+    let suspect = with(node("b", "4", 9), "/spec/taints", json!([taint]));
+    let not_ready = with(suspect.clone(), "/status/conditions", json!([{"type": "Ready", "status": "Unknown"}]));
+    for (silent, preempts) in [(suspect, false), (not_ready, true)] {
+        let mut snapshot = cluster(&[node("a", "4", 9), silent]);
+        running(&mut snapshot, asking("low", "4"), "a");
+        assert_eq!(preempt(&mut snapshot, &worth(asking("high", "1"), 9)).is_some(), preempts);
+    }
+}
+
+#[test]
 fn static_pod_is_never_preempted() {
     let mut snapshot = cluster(&[node("a", "4", 9)]);
     let mirror = with(asking("static", "4"), "/metadata/annotations", json!({"kubernetes.io/config.mirror": "x"}));

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   held ──▶ no taint, Ready as the agent reports; its Lease object is renewed
-//!   away ──▶ tainted against new pods, unknown, its pods stay (the node controller decides on them)
-//!   lost ──▶ tainted NoExecute as well; the pods that were fenced by its lease are removed
+//!   away ──▶ suspect: it gets no new pods, and its pods stay (the node controller decides on them)
+//!   lost ──▶ suspect and lost; the pods that were fenced by its lease are removed
 //! ```
 //! Never decides whether a node is lost; the lease table does. A restarted actor reads the node's standing again, so a
 //! crash loses nothing. Runs as a child of `control/nodes`.
@@ -28,7 +28,7 @@ use super::pod_history;
 use super::session::WRITE_TRIES;
 use phalanx_api::Status;
 use phalanx_controllers::nodes::{node_away, node_back, node_lost, remember_loss};
-use phalanx_failover::taints::is_away;
+use phalanx_failover::taints::{is_away, is_not_ready};
 use phalanx_objects::{Api, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 use phalanx_pods::{is_finished, is_given_up};
 
@@ -198,6 +198,12 @@ impl NodeDeps {
         remember_loss(&self.registry, &self.recorder, pods).await;
     }
 
+    /// The reason of the events about a silent node.
+    fn silence(&self, node: &str) -> &'static str {
+        let node = self.registry.api::<Node>().get_at_once(None, node);
+        if node.is_some_and(|node| is_not_ready(&node)) { "NodeNotReady" } else { "NodeSuspect" }
+    }
+
     /// Records an event on the node, with the message that the kubelet and the node controller use.
     fn record_event(&self, node: &str, reason: &str) {
         let about = ObjectRef {
@@ -266,18 +272,19 @@ impl NodeActor {
                             metrics::counter!(description: "Pods that were on lost nodes", "phalanx_failover_pods_total")
                                 .increment(active as u64);
                         });
-                        deps.record_event(&node, "NodeNotReady");
+                        let reason = deps.silence(&node);
+                        deps.record_event(&node, reason);
                         for pod in &pods {
                             let about = ObjectRef::of_typed(&**pod);
                             let text = format!("Node {node} is lost");
-                            deps.recorder.record(&about, EventType::Warning, "NodeNotReady", &text, COMPONENT);
+                            deps.recorder.record(&about, EventType::Warning, reason, &text, COMPONENT);
                         }
                     }
                 }
                 Standing::Away => {
                     if node_away(&deps.registry, &node).await? {
                         tracing::info!(node, "a node is suspect: it gets no new pods");
-                        deps.record_event(&node, "NodeNotReady");
+                        deps.record_event(&node, deps.silence(&node));
                     }
                 }
                 Standing::Held => {

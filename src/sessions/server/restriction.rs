@@ -6,6 +6,7 @@
 use serde_json::{Map, Value};
 
 use phalanx_agent_api::references::api_reference;
+use phalanx_api::Status;
 use phalanx_api::{Object, meta};
 use phalanx_network::ingress::INGRESS_LABEL;
 use phalanx_objects::{Guard, TokenOrder, Write};
@@ -208,6 +209,15 @@ fn is_in(domain: &str, of: &str) -> bool {
     domain.strip_suffix(of).is_some_and(|above| above.is_empty() || above.ends_with('.'))
 }
 
+/// Encodes the status that a node reports for itself or a pod, without the condition that only the leader may set.
+pub(super) fn reported_status(status: &impl serde::Serialize) -> Result<serde_json::Value, Status> {
+    let mut status = serde_json::to_value(status).map_err(Status::internal)?;
+    if let Some(conditions) = status.get_mut("conditions").and_then(|conditions| conditions.as_array_mut()) {
+        conditions.retain(|condition| condition["type"] != phalanx_api::meta::SUSPECT);
+    }
+    Ok(status)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -372,5 +382,11 @@ mod tests {
         for other in [elsewhere, mirror, plain] {
             assert!(refusal(&order(&[], "u"), &other).is_some(), "{other}");
         }
+    }
+
+    #[test]
+    fn a_node_cannot_report_suspicion() {
+        let status = json!({"conditions": [{"type": "Ready"}, {"type": "phalanx.dev/Suspect"}]});
+        assert_eq!(reported_status(&status), Ok(json!({"conditions": [{"type": "Ready"}]})));
     }
 }

@@ -358,7 +358,7 @@ impl Desk {
                 // The attach controller owns this field.
                 status.volumes_attached = known.volumes_attached;
             }
-            serde_json::to_value(status).map_err(Status::internal)
+            super::restriction::reported_status(&status)
         });
         written.await.map(drop)
     }
@@ -377,7 +377,7 @@ impl Desk {
             }
             let before = own.get(&report.uid);
             let news = before.map(|pod| (pod, pod_history::of_report(pod, &report)));
-            let status = serde_json::to_value(&report.status).map_err(Status::internal)?;
+            let status = super::restriction::reported_status(&report.status)?;
             written.push(StatusReport { namespace: report.namespace, name: report.name, uid: report.uid, status });
             places.push((place, news));
         }

@@ -71,7 +71,10 @@ fn victims(world: &World) -> Vec<Value> {
     spec["volumes"].as_array_mut().expect("a list").pop();
     spec["containers"][0]["readinessProbe"] =
         json!({"tcpSocket": {"port": PORT}, "periodSeconds": 1, "timeoutSeconds": 30});
-    vec![bare, job, recreate, db, workload(world, "Deployment", "web", 1, json!({}))]
+    // The ledger is a writable `hostPath`.
+    let mut web = workload(world, "Deployment", "web", 1, json!({}));
+    web["metadata"]["annotations"] = json!({"phalanx.dev/extra-replica": "true"});
+    vec![bare, job, recreate, db, web]
 }
 
 impl Cluster {

@@ -15,8 +15,8 @@ use phalanx_controllers::pods::failover::{REPLACES, fencing, is_displaced};
 use phalanx_controllers::pods::{is_ready, is_terminating, must_run_once, node_name};
 use phalanx_failover::endpoint::NodeEvent;
 use phalanx_failover::outage::Outages;
-use phalanx_failover::taints::{is_away, is_lost, judged, marked_away, marked_back, marked_dead, marked_lost};
-use phalanx_failover::verdict::{Action, verdict};
+use phalanx_failover::taints::{is_away, is_lost, judged, marked_back, marked_dead, marked_suspect};
+use phalanx_failover::verdict::{Action, Marks, verdict};
 use phalanx_store::{ReplicatedStore, ServerId};
 use phalanx_transport::Transport;
 use tokio::sync::watch;
@@ -305,8 +305,8 @@ impl<'a> Pass<'a> {
         });
         let mut marked = match lease_state {
             LeaseState::Held => marked_back(node, self.time),
-            LeaseState::Away => marked_away(node, self.time),
-            LeaseState::Lost => marked_lost(node, self.time),
+            LeaseState::Away => marked_suspect(node, false, self.time),
+            LeaseState::Lost => marked_suspect(node, true, self.time),
         };
         if *lease_state != LeaseState::Held && self.boot.cluster.is_proven_dead(id) {
             self.boot.leases.proven_dead(&name);
@@ -320,7 +320,8 @@ impl<'a> Pass<'a> {
     fn apply_verdict(&mut self, pod: &Pod, node: &str) {
         let (name, now, settings) = (name_of(pod), Instant::now().into_std(), *self.boot.cluster.settings.lock());
         let contact = self.outages.contact(node, now);
-        let verdict = verdict(pod, &contact, &settings, now);
+        // The most aggressive value of `notReadyAfter`.
+        let verdict = verdict(pod, &contact, &settings, Duration::ZERO, now);
         self.recheck_at(verdict.until);
         match verdict.action {
             Action::Remove => {
@@ -332,7 +333,7 @@ impl<'a> Pass<'a> {
                 self.next.delete_gracefully(name, self.time);
             }
             Action::Keep => {
-                let mut displaced = verdict.is_displaced;
+                let mut displaced = verdict.marks.is_displaced;
                 if displaced && !is_displaced(pod) {
                     let is_replica = matches!(Workload::numbered(workload_of(pod)).owner, Owner::ReplicaSet(_));
                     let claim = is_replica.then(|| self.outages.claim_surge(node, settings.surge_interval, now));
@@ -340,7 +341,7 @@ impl<'a> Pass<'a> {
                     displaced = claim == Some(Ok(()));
                     self.counts.extend(displaced.then_some("displaced replicas"));
                 }
-                if let Some(judged) = judged(pod, verdict.doubt, displaced, self.time) {
+                if let Some(judged) = judged(pod, Marks { is_displaced: displaced, ..verdict.marks }, self.time) {
                     self.next.change(name, |pod| *pod = judged);
                 } else if let Some(report) = self.snapshot.reports.get(node) {
                     self.take_report(pod, report);

@@ -1,0 +1,129 @@
+//! Checks whether the pods of an overdue node still accept connections: a silent agent is not a dead machine.
+//!
+//! Probing starts when a heartbeat is late, so the result is known when the node's timeout expires. Nothing waits for a
+//! probe: a pod without an answer loses its traffic as soon as its node is suspect.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use phalanx_actors::Backoff;
+use phalanx_controllers::nodes::Answers;
+use phalanx_controllers::pods::{is_ready, node_name, tasks};
+use phalanx_controllers::watches::Watches;
+use phalanx_failover::endpoint::LeaseEndpoint;
+use phalanx_failover::taints::{is_not_ready, is_silent, reports_early};
+use phalanx_network::catalog::endpoints;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_stream::{StreamExt, StreamMap};
+
+/// Most late nodes answer the leader's ping within this time, and their pods are then left alone.
+const GRACE: Duration = Duration::from_millis(15);
+/// How often the set of overdue nodes is read while pods are probed, and while none are.
+const BUSY_POLL: Duration = Duration::from_millis(50);
+const IDLE_POLL: Duration = Duration::from_secs(1);
+/// The pauses between two probes of a pod. They start short, because pods often die just after their agent.
+const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(1));
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// These two bound the open sockets. Further nodes and pods count as not answering.
+const NODES_MAX: usize = 16;
+const PODS_MAX: usize = 128;
+
+/// Keeps [`Watches::answers`] current. Never returns.
+pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
+    let mut probing = StreamMap::new();
+    loop {
+        let poll = if probing.is_empty() { IDLE_POLL } else { BUSY_POLL };
+        tokio::select! {
+            () = leases.node_became_overdue() => sleep(GRACE).await,
+            () = sleep(poll) => {}
+            Some(_) = probing.next() => {}
+        }
+
+        // A returning node is probed until the store says so too, or its pods would lose their traffic in between.
+        let overdue = leases.overdue();
+        let is_due = |name: &String| {
+            watches.nodes.informer().get(name).is_some_and(|node| {
+                // `chaos` simulates faults of such nodes that a probe would not notice.
+                !reports_early(&node) && !is_not_ready(&node) && (is_silent(&node) || overdue.contains(name))
+            })
+        };
+        let ended: Vec<String> = probing.keys().filter(|name| !is_due(name)).cloned().collect();
+        for name in ended {
+            probing.remove(&name);
+        }
+
+        let new = overdue.iter().filter(|name| !probing.contains_key(*name) && is_due(name));
+        let new: Vec<&String> = new.take(NODES_MAX - probing.len()).collect();
+        for (node, pods) in targets(&watches, &new) {
+            let probes = Probes { node: node.clone(), answers: watches.answers.clone() };
+            probing.insert(node, Box::pin(futures::stream::once(probes.run(pods))));
+        }
+    }
+}
+
+/// One address for each pod of a node, by UID.
+type Targets = BTreeMap<String, SocketAddr>;
+
+/// Finds the pods of these nodes that are behind a TCP port of a Service.
+fn targets(watches: &Watches, nodes: &[&String]) -> HashMap<String, Targets> {
+    let mut targets: HashMap<String, Targets> = nodes.iter().map(|node| ((*node).clone(), Targets::new())).collect();
+    if targets.is_empty() {
+        return targets;
+    }
+
+    for slice in watches.endpoint_slices.informer().objects() {
+        let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
+        let mut ports =
+            slice.ports.iter().flatten().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
+        let Some(port) = ports.find_map(|port| u16::try_from(port.port?).ok()) else { continue };
+
+        for endpoint in endpoints(&slice) {
+            let node = endpoint.node_name.as_deref().unwrap_or_default();
+            let Some(pods) = targets.get_mut(node).filter(|pods| pods.len() < PODS_MAX) else { continue };
+            let name = endpoint.target_ref.as_ref().and_then(|target| target.name.as_deref()).unwrap_or_default();
+            // Users can write slices, so the address comes from the pod.
+            let Some(pod) = watches.pods.informer().get(&format!("{namespace}/{name}")) else { continue };
+            pods.extend(pod.metadata.uid.clone().zip(address(&pod, node).map(|ip| SocketAddr::new(ip, port))));
+        }
+    }
+    targets
+}
+
+/// The address of a Ready pod on `node`, if an accepted connection there means that the pod is alive.
+fn address(pod: &Pod, node: &str) -> Option<IpAddr> {
+    // A task runs inside its agent, and the kernel accepts connections for a frozen process.
+    let is_task = pod.spec.as_ref()?.runtime_class_name.as_deref() == Some(tasks::RUNTIME);
+    let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+    (is_ready(pod) && node_name(pod) == Some(node) && !is_task && !ip.is_loopback()).then_some(ip)
+}
+
+/// The probes of one node. Their results are forgotten when they end.
+struct Probes {
+    node: String,
+    answers: Answers,
+}
+
+impl Probes {
+    async fn run(self, pods: Targets) {
+        join_all(pods.iter().map(|(uid, address)| self.probe(uid, *address))).await;
+        std::future::pending().await
+    }
+
+    async fn probe(&self, uid: &str, address: SocketAddr) {
+        for round in 0.. {
+            let answers = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+            self.answers.set(&self.node, uid, answers);
+            sleep(PAUSES.delay(round, 0.0)).await;
+        }
+    }
+}
+
+impl Drop for Probes {
+    fn drop(&mut self) {
+        self.answers.forget(&self.node);
+    }
+}
