@@ -124,6 +124,11 @@ pub struct Record {
 }
 
 impl Record {
+    /// The size up to which the body of a successful response is recorded, if it is at all.
+    pub fn response_bytes_max(&self) -> Option<usize> {
+        (self.verdict.level >= Level::RequestResponse).then_some(ANSWER_BYTES_MAX as usize)
+    }
+
     /// Returns `None` if the policy excludes the request.
     pub fn begin(audit: &Arc<Audit>, came: &Came<'_>) -> Option<Record> {
         let verdict = audit.policy.evaluate(came.by, &came.ask);

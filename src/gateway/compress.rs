@@ -1,8 +1,7 @@
 //! Compresses large responses for clients that accept gzip, as all Go clients do. A list of thousands of objects
 //! shrinks to a tenth.
 //!
-//! Streams (watches, logs, connections) and proxied responses are never compressed. Called by `routes` for each
-//! response.
+//! Watches, logs, connections and proxied responses are never compressed. Called by `routes` for each response.
 
 use std::io::Write;
 
@@ -12,12 +11,13 @@ use axum::response::Response;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use futures::{TryStreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::Body as _;
 use tokio::sync::Semaphore;
 
-use super::protobuf;
+use super::{lists, protobuf};
 
 /// Smaller responses are not compressed. The same as in Kubernetes.
 const LEN_MIN: u64 = 128 << 10;
@@ -44,6 +44,10 @@ pub fn is_read(headers: &HeaderMap) -> bool {
 
 /// Compresses a response if that is worthwhile.
 pub async fn answer(response: Response, places: &Semaphore) -> Response {
+    if response.extensions().get::<lists::Streamed>().is_some() {
+        return labeled(response.map(pack_stream));
+    }
+
     let headers = response.headers();
     let is_object = headers.get(header::CONTENT_TYPE).is_some_and(|of| of.as_bytes().starts_with(b"application/"));
     let is_own = !protobuf::is_of_others(&response) && !headers.contains_key(header::CONTENT_ENCODING);
@@ -52,16 +56,38 @@ pub async fn answer(response: Response, places: &Semaphore) -> Response {
         return response;
     }
     let Ok(_place) = places.try_acquire() else { return response };
-    let (mut head, body) = response.into_parts();
+    let (head, body) = response.into_parts();
     let whole = body.collect().await.map_or_else(|_| Bytes::new(), |whole| whole.to_bytes());
     let text = whole.clone();
     // This takes a few milliseconds per megabyte, and must not block other requests.
     let packed = tokio::task::spawn_blocking(move || pack(&text)).await;
     let Ok(Ok(packed)) = packed else { return Response::from_parts(head, Body::from(whole)) };
-    head.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    head.headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-    head.headers.remove(header::CONTENT_LENGTH);
-    Response::from_parts(head, Body::from(packed))
+    labeled(Response::from_parts(head, Body::from(packed)))
+}
+
+fn labeled(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    headers.remove(header::CONTENT_LENGTH);
+    response
+}
+
+/// Compresses each chunk when the client asks for it. Chunks are small, so this needs no thread of its own.
+fn pack_stream(body: Body) -> Body {
+    let start = Some((body.into_data_stream(), GzEncoder::new(Vec::new(), Compression::fast())));
+    Body::from_stream(stream::try_unfold(start, |state| async move {
+        let Some((mut chunks, mut encoder)) = state else { return std::io::Result::Ok(None) };
+        while let Some(chunk) = chunks.try_next().await.map_err(std::io::Error::other)? {
+            encoder.write_all(&chunk)?;
+            let packed = std::mem::take(encoder.get_mut());
+            if !packed.is_empty() {
+                return Ok(Some((packed, Some((chunks, encoder)))));
+            }
+        }
+
+        Ok(Some((encoder.finish()?, None)))
+    }))
 }
 
 fn pack(text: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -19,7 +19,7 @@ use super::proxy::{self, Asked};
 use super::request::{Query, ResourceRequest, Verb};
 use super::routes::Gate;
 use super::user::User;
-use super::{connect, connect_admission, logs, metrics, protobuf, resources, respond, reviews, watch};
+use super::{connect, connect_admission, lists, logs, metrics, pretty, protobuf, resources, respond, reviews, watch};
 use phalanx_api::Status;
 use phalanx_objects::Registry;
 
@@ -99,7 +99,13 @@ impl Granted {
         if reviews::is_review(&wanted.kind) {
             return Box::pin(reviews::serve(&gate, &registry, &user, &wanted, &head.headers, &query, body)).await;
         }
-        let answer = resources::serve(&registry, &wanted, &head.headers, &query, body).await;
+        // The audit log and indentation need the whole body.
+        let whole_bytes_max = match record.as_ref().and_then(Record::response_bytes_max) {
+            Some(bytes) => bytes,
+            None if pretty::is_wanted(&head.headers, &head.uri) => pretty::LEN_MAX as usize,
+            None => lists::WHOLE_BYTES_MAX,
+        };
+        let answer = resources::serve(&registry, &wanted, &head.headers, &query, body, whole_bytes_max).await;
         if let Some(record) = record {
             record.annotate(registry.audit_annotations());
         }

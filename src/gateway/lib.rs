@@ -84,6 +84,7 @@ mod images;
 mod impersonation;
 mod kubelet;
 mod kubelets;
+mod lists;
 mod logs;
 mod long_running;
 mod messages;

@@ -13,7 +13,7 @@ use super::request::Query;
 use super::{protobuf, respond};
 
 /// Larger responses are not indented.
-const LEN_MAX: u64 = 4 << 20;
+pub const LEN_MAX: u64 = 4 << 20;
 /// Maximum indentation level. Deeply nested JSON would otherwise be mostly spaces.
 const DEPTH_MAX: usize = 16;
 

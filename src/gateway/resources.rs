@@ -6,18 +6,18 @@ use axum::response::Response;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::negotiate::{Encoding, Form, form, head_of_list, tail_of_list};
+use super::lists::Listing;
+use super::negotiate::{Encoding, Form, form};
 use super::request::{self, Query, ResourceRequest, Verb};
-use super::{connect_admission, respond};
+use super::{connect_admission, protobuf, respond};
 use phalanx_api::decode::{decode_as, decode_delete_options};
-use phalanx_api::table::ListMeta;
 use phalanx_api::validate::not_supported;
 use phalanx_api::{
     Cause, Decoded, FieldValidation, Kind, Object, Patch, Reason, Status, check_patch_type, decode, meta, parse_patch,
 };
 use phalanx_objects::{
-    Binding, DeleteOptions, Deleted, ListOptions, ObjectList, Propagation, Registry, VersionMatch, check_continue_age,
-    continue_now, parse_resource_version,
+    Binding, DeleteOptions, Deleted, Propagation, Registry, VersionMatch, check_continue_age, continue_now,
+    parse_resource_version,
 };
 
 /// The options type whose `dryRun` applies to a POST to a subresource.
@@ -43,18 +43,21 @@ fn unsupported_patch() -> Status {
     }
 }
 
-/// `registry` is restricted to what the user may do.
+/// `registry` is restricted to what the user may do. Lists above `whole_bytes_max` are streamed.
 pub async fn serve(
     registry: &Registry,
     wanted: &ResourceRequest,
     headers: &HeaderMap,
     query: &Query,
     body: Body,
+    whole_bytes_max: usize,
 ) -> Result<Response, Status> {
     let form = form(headers, query)?;
+    let listing =
+        || Listing { kind: wanted.kind.clone(), form, as_protobuf: protobuf::is_wanted(headers), whole_bytes_max };
     match wanted.verb {
         Verb::Get => get(registry, wanted, query, &form).await,
-        Verb::List | Verb::Watch => Box::pin(list(registry, wanted, query, &form)).await,
+        Verb::List | Verb::Watch => Box::pin(list(registry, wanted, query, listing())).await,
         Verb::Create if wanted.subresource == "binding" || wanted.kind.is("", "Binding") => {
             Box::pin(bind(registry, wanted, headers, query, body)).await
         }
@@ -68,7 +71,7 @@ pub async fn serve(
         Verb::Update => Box::pin(update(registry, wanted, headers, query, body, &form)).await,
         Verb::Patch => Box::pin(patch(registry, wanted, headers, query, body, &form)).await,
         Verb::Delete => Box::pin(delete(registry, wanted, headers, query, body, &form)).await,
-        Verb::DeleteCollection => Box::pin(delete_collection(registry, wanted, headers, query, body, &form)).await,
+        Verb::DeleteCollection => Box::pin(delete_collection(registry, wanted, headers, query, body, listing())).await,
     }
 }
 
@@ -106,14 +109,19 @@ async fn get(registry: &Registry, wanted: &ResourceRequest, query: &Query, form:
     Ok(object(200, form, wanted, registry.get(kind, namespace, &wanted.name).await?))
 }
 
-async fn list(registry: &Registry, wanted: &ResourceRequest, query: &Query, form: &Form) -> Result<Response, Status> {
+async fn list(
+    registry: &Registry,
+    wanted: &ResourceRequest,
+    query: &Query,
+    listing: Listing,
+) -> Result<Response, Status> {
     let mut options = request::list_options(&wanted.kind, query)?;
     // In Kubernetes, a version together with a limit means exactly that version.
     if options.limit > 0 && options.resource_version.parse::<u64>().is_ok_and(|version| version != 0) {
         options.version_match.get_or_insert(VersionMatch::Exact);
     }
     let answer = match check_continue_age(&options.continue_token, Timestamp::now()) {
-        Ok(()) => listed(registry, wanted, &options, form).await,
+        Ok(()) => listing.read(registry, wanted.namespace.as_deref(), &options).await,
         Err(status) => Err(status),
     };
     if let Err(status) = &answer
@@ -125,30 +133,6 @@ async fn list(registry: &Registry, wanted: &ResourceRequest, query: &Query, form
         return Ok(respond::value(410, Encoding::Json, &status));
     }
     answer
-}
-
-async fn listed(
-    registry: &Registry,
-    wanted: &ResourceRequest,
-    options: &ListOptions,
-    form: &Form,
-) -> Result<Response, Status> {
-    let (kind, namespace) = (&wanted.kind, wanted.namespace.as_deref());
-    if form.is_text(kind) {
-        let mut text = head_of_list(kind).into_bytes();
-        let list = registry.list_text(kind, namespace, options, &mut text).await?;
-        let version = list.resource_version.to_string();
-        text.extend_from_slice(tail_of_list(kind, &metadata_of(&list, &version)).as_bytes());
-        text.push(b'\n');
-        return Ok(respond::of(200, respond::JSON, text));
-    }
-    let mut list = registry.list(kind, namespace, options).await?;
-    let (items, version) = (std::mem::take(&mut list.items), list.resource_version.to_string());
-    Ok(respond::value(200, form.encoding, &form.list(kind, items, &metadata_of(&list, &version))))
-}
-
-fn metadata_of<'a>(list: &'a ObjectList, version: &'a str) -> ListMeta<'a> {
-    ListMeta { resource_version: version, continue_token: &list.continue_token, remaining_item_count: list.remaining }
 }
 
 fn media_type(headers: &HeaderMap) -> Option<&str> {
@@ -484,13 +468,14 @@ async fn delete_collection(
     headers: &HeaderMap,
     query: &Query,
     body: Body,
-    form: &Form,
+    listing: Listing,
 ) -> Result<Response, Status> {
     let list = request::list_options(&wanted.kind, query)?;
     let options = delete_options(headers, query, body).await?;
-    let mut deleted = registry.delete_list(&wanted.kind, wanted.namespace.as_deref(), &list, &options).await?;
-    let (items, version) = (std::mem::take(&mut deleted.items), registry.store().revision().to_string());
-    Ok(respond::value(200, form.encoding, &form.list(&wanted.kind, items, &metadata_of(&deleted, &version))))
+    let (mut page, deleted) =
+        registry.delete_selected(&wanted.kind, wanted.namespace.as_deref(), &list, &options).await?;
+    page.resource_version = registry.store().revision();
+    listing.send(page, deleted).await
 }
 
 #[cfg(test)]

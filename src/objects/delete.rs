@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::admission::Written;
 use super::write::{Current, WRITE_ATTEMPTS, holds_of, is_released};
-use super::{ListOptions, ObjectList, Registry, Write, allocation, codec, spans};
+use super::{ListOptions, ObjectList, Registry, Selection, Write, allocation, codec, selection, spans};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::priority::SYSTEM_CLASSES;
 use phalanx_api::webhook::{Asked, Operation};
@@ -235,27 +235,42 @@ impl Registry {
         list: &ListOptions,
         options: &DeleteOptions,
     ) -> Result<ObjectList, Status> {
-        let mut deleted = Vec::new();
+        let (page, deleted) = self.delete_selected(kind, namespace, list, options).await?;
+        Ok(ObjectList { items: deleted.objects(kind), ..page })
+    }
+
+    /// Like [`Registry::delete_list`], but returns the objects in their stored form, so that it needs little memory.
+    pub async fn delete_selected(
+        &self,
+        kind: &Kind,
+        namespace: Option<&str>,
+        list: &ListOptions,
+        options: &DeleteOptions,
+    ) -> Result<(ObjectList, Selection), Status> {
+        let mut deleted = Selection::default();
         let mut page = ListOptions { limit: if list.limit > 0 { list.limit } else { COLLECTION_PAGE }, ..list.clone() };
         loop {
-            let mut objects = self.list(kind, namespace, &page).await?;
-            objects.items.retain(|object| immortal(kind, meta::name(object)).is_none());
+            let (objects, selected) = self.list_bounded(kind, namespace, &page, 0, None).await?;
+            let stored = selected.unwrap_or_default().stored;
+
             // Concurrently, so that the store can batch many deletions into one log entry.
-            let deletions = futures::stream::iter(objects.items).map(|object| async move {
+            let concurrency = selection::concurrency(&stored, COLLECTION_CONCURRENCY);
+            let deletions = futures::stream::iter(stored).map(|kv| async move {
+                let object = codec::legible(kind, &kv).filter(|object| immortal(kind, meta::name(object)).is_none())?;
                 let own = Some(meta::namespace(&object)).filter(|namespace| !namespace.is_empty());
-                let result = self.delete(kind, own, meta::name(&object), options).await;
-                (object, result)
+                Some(self.delete(kind, own, meta::name(&object), options).await.map(|_| kv))
             });
-            let mut deletions = deletions.buffered(COLLECTION_CONCURRENCY);
-            while let Some((object, result)) = deletions.next().await {
+            let mut deletions = deletions.buffered(concurrency);
+            while let Some(result) = deletions.next().await {
                 match result {
-                    Ok(_) => deleted.push(object),
-                    Err(status) if status.http_code() == 404 => {}
-                    Err(status) => return Err(status),
+                    Some(Ok(kv)) => deleted.stored.push(kv),
+                    Some(Err(status)) if status.http_code() != 404 => return Err(status),
+                    _ => {}
                 }
             }
+
             if list.limit > 0 || objects.continue_token.is_empty() {
-                return Ok(ObjectList { items: deleted, ..objects });
+                return Ok((objects, deleted));
             }
             page.continue_token = objects.continue_token;
             page.resource_version.clear();

@@ -72,6 +72,7 @@ mod read;
 mod requester;
 mod roles;
 mod scale;
+mod selection;
 mod served;
 mod small_cache;
 mod spans;
@@ -104,6 +105,7 @@ pub use keyring::{KEY as ACCOUNT_KEY, forget_secret_tokens, remember_secret_toke
 pub use quota::QuotaChanges;
 pub use read::{ListOptions, ObjectList, VersionMatch, check_continue_age, continue_now, parse_resource_version};
 pub use scale::selector_text;
+pub use selection::Selection;
 pub use spans::{request_step, requested_uid};
 pub use tokens::{AccountToken, AccountUser, Bearer, Tie, TokenOrder};
 pub use typed::{Api, ApiObject, TypedEvent, TypedWatch, from_object, to_object};

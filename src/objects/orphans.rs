@@ -27,6 +27,7 @@ impl Registry {
         let stored = self.store.range(RangeRequest::prefix(&prefix), Consistency::Linearizable).await;
         let stored = stored.map_err(codec::store_status)?.kvs;
         let name_at = prefix.len();
+        let concurrency = super::selection::concurrency(&stored, DELETIONS);
         let deletions = futures::stream::iter(stored).map(|kv| async move {
             let deleted = self.delete(kind, Some(namespace), &kv.key[name_at..], options).await;
             deleted.err().filter(|status| status.http_code() != 404 && codec::legible(kind, &kv).is_some())
@@ -35,7 +36,8 @@ impl Registry {
         let converts = kind.custom.as_ref().is_some_and(|custom| custom.conversion.is_some());
         let calls_webhooks = converts || self.has_webhooks(kind).unwrap_or(true);
         // In order, so that a quick rejection does not cancel the deletions before it.
-        let mut deletions = deletions.buffered(if calls_webhooks { COLLECTION_CONCURRENCY } else { DELETIONS });
+        let mut deletions =
+            deletions.buffered(if calls_webhooks { concurrency.min(COLLECTION_CONCURRENCY) } else { concurrency });
         while let Some(refusal) = deletions.next().await {
             if let Some(status) = refusal {
                 return Err(status);

@@ -75,17 +75,36 @@ impl Registry {
         options: &ListOptions,
         out: &mut Vec<u8>,
     ) -> Result<ObjectList, Status> {
-        self.select(kind, namespace, options, &mut Items { kind, options, start: out.len(), out }).await
+        self.select(kind, namespace, options, &mut Items::new(kind, options, out)).await
     }
 }
 
+/// Returns these objects as the items of a list, separated by commas.
+pub(super) fn joined(kind: &Kind, kvs: &[KeyValue]) -> Vec<u8> {
+    let all = ListOptions::default();
+    let mut out = Vec::new();
+    let mut items = Items::new(kind, &all, &mut out);
+
+    items.reserve(kvs);
+    for kv in kvs {
+        items.offer(kv);
+    }
+    out
+}
+
 /// The text of a list's items.
-struct Items<'a> {
+pub(super) struct Items<'a> {
     kind: &'a Kind,
     options: &'a ListOptions,
     /// Where the first item starts in `out`.
     start: usize,
     out: &'a mut Vec<u8>,
+}
+
+impl<'a> Items<'a> {
+    pub fn new(kind: &'a Kind, options: &'a ListOptions, out: &'a mut Vec<u8>) -> Self {
+        Items { kind, options, start: out.len(), out }
+    }
 }
 
 impl Collector for Items<'_> {

@@ -130,7 +130,7 @@ impl Definitions {
     /// Deletes all objects of a kind. Returns whether none is left.
     async fn sweep(&self, kind: &Kind) -> Result<bool, Status> {
         let (registry, all) = (self.writer.registry(), ListOptions::default());
-        registry.delete_collection(kind, None, &all, &DeleteOptions::default()).await?;
+        registry.delete_selected(kind, None, &all, &DeleteOptions::default()).await?;
         Ok(registry.list(kind, None, &ListOptions { limit: 1, ..all }).await?.items.is_empty())
     }
 
