@@ -52,6 +52,7 @@ pub mod namespace;
 pub mod nodes;
 pub mod orphans;
 pub mod ownership;
+mod pacing;
 mod pauses;
 pub mod policies;
 mod quota_wakeup;

@@ -10,6 +10,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::index::Index;
 use super::ownership::controller_of;
@@ -24,6 +25,11 @@ use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEven
 
 /// When to reconcile a workload again whose writes the informer has not reported, in case it never does.
 pub const AHEAD_CHECK: Duration = Duration::from_secs(6);
+/// The pods that large batches of all workloads may create at once; further batches wait. A creation holds several
+/// copies of its pod before the store can reject it.
+const CREATIONS_MAX: usize = 256;
+/// Batches up to this size never wait, so that a large workload cannot delay a failover.
+const SMALL_BATCH: usize = 16;
 
 /// The cache and the writer of one workload kind's pods.
 pub struct Members {
@@ -32,11 +38,12 @@ pub struct Members {
     owner: &'static str,
     /// Only the pods of this kind of owner, and orphans: a cluster may have a million pods and several workload kinds.
     pods: Mutex<Index<Pod>>,
+    creations: Semaphore,
 }
 
 impl Members {
     pub fn new(writer: Writer, owner: &'static str) -> Members {
-        Members { writer, owner, pods: Mutex::default() }
+        Members { writer, owner, pods: Mutex::default(), creations: Semaphore::new(CREATIONS_MAX) }
     }
 
     /// Applies an informer event. Calls `affected` with each pod whose owner may need reconciling: its new state, and
@@ -157,6 +164,10 @@ impl Members {
         for size in batches(pods.len()) {
             let (batch, rest) = left.split_at(size);
             left = rest;
+            let _permits = match size > SMALL_BATCH {
+                true => self.creations.acquire_many(size.min(CREATIONS_MAX) as u32).await.ok(),
+                false => None,
+            };
             for result in join_all(batch.iter().map(|pod| self.create(pod))).await {
                 match result {
                     Ok(name) => self.writer.note_once(owner, "SuccessfulCreate", format!("Created pod: {name}")),

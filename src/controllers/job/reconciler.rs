@@ -320,9 +320,11 @@ impl Reconciler for Jobs {
         let owned = self.claim(&job).await?;
         self.untrack(&self.strays(&key, Some(&job))).await?;
         let owned = self.certain(&job, owned).await?;
-        let plan = core::plan(&job, &owned, now);
+        let mut plan = core::plan(&job, &owned, now);
+        let (allowed, paced) = crate::pacing::allowance(plan.create.len(), &owned, now);
+        plan.create.truncate(allowed);
         self.carry_out(&job, &plan).await?;
-        Ok(match plan.again_at {
+        Ok(match plan.again_at.into_iter().chain(paced).min() {
             Some(at) => Next::After(until(at, now)),
             None if self.pods.is_ahead() => Next::After(AHEAD_CHECK),
             None => Next::Settled,

@@ -98,13 +98,14 @@ impl<K: Replicated> Reconciler for Replicas<K> {
         self.synced.wait().await;
         let Some((object, set, plan)) = self.plan(&key) else { return Ok(Next::Gone) };
         self.pods.claim(&*object, &plan.adopt, &plan.release).await.map_err(ReconcileError::from)?;
-        let creates = plan.create > 0 || !plan.extras.is_empty();
+        let (allowed, paced) = crate::pacing::allowance(plan.create, &plan.owned, Timestamp::now());
+        let creates = allowed > 0 || !plan.extras.is_empty();
         let held = if creates { core::held_until(&set, &plan.owned, Timestamp::now()) } else { None };
         let mut failure = None;
         if creates && held.is_none() {
             let pod = core::new_pod(&set, controller_reference(K::API_VERSION, K::KIND, object.metadata()));
             let extras: Vec<Pod> = plan.extras.iter().map(|extra| extra.apply(pod.clone())).collect();
-            let pods: Vec<&Pod> = std::iter::repeat_n(&pod, plan.create).chain(&extras).collect();
+            let pods: Vec<&Pod> = std::iter::repeat_n(&pod, allowed).chain(&extras).collect();
             failure = self.pods.create_all(&*object, &pods).await;
         }
         let failure = self.pods.delete_all(&*object, &plan.delete).await.or(failure);
@@ -118,7 +119,7 @@ impl<K: Replicated> Reconciler for Replicas<K> {
         if let Some(failure) = failure {
             return Err(failure.into());
         }
-        Ok(match next.into_iter().chain(held).min() {
+        Ok(match next.into_iter().chain(held).chain(paced).min() {
             Some(at) => Next::After(until(at, now)),
             None if self.pods.is_ahead() => Next::After(AHEAD_CHECK),
             None => Next::Settled,

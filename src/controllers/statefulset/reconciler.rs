@@ -271,6 +271,9 @@ impl Reconciler for StatefulSets {
         let mut plan = self.plan(&set, spec).await?;
         let later = self.hold_back(&key, &mut plan.delete);
         let replaceable = super::replacement::check(&self.writer, &set, spec, &mut plan).await;
+        let owned = self.pods.owned_by(&set.metadata);
+        let (allowed, paced) = crate::pacing::allowance(plan.create.len(), &owned, Timestamp::now());
+        plan.create.truncate(allowed);
         let done = self.carry_out(&set, &plan).await.and(replaceable);
         if set.status.as_ref() != Some(&plan.status) {
             let update = StatefulSet { status: Some(plan.status.clone()), ..(*set).clone() };
@@ -282,7 +285,7 @@ impl Reconciler for StatefulSets {
             self.revisions.go_back(&self.sets, &set, back, put).await?;
         }
         done?;
-        Ok(match plan.again_at.into_iter().chain(later).min() {
+        Ok(match plan.again_at.into_iter().chain(later).chain(paced).min() {
             Some(at) => Next::After(until(at, Timestamp::now())),
             None if self.pods.is_ahead() => Next::After(AHEAD_CHECK),
             None => Next::Settled,
