@@ -9,6 +9,7 @@
 mod boot;
 pub mod errors;
 pub mod files;
+pub mod footprint;
 mod inherited;
 pub mod landlock;
 mod memory;

@@ -14,7 +14,9 @@ pub fn observe(nodefs: &Path, imagefs: Option<&Path>) -> Observations {
     let mut seen = Observations::new();
     let memory = meminfo().unwrap_or_default();
     if let (Some(available), Some(capacity)) = (bytes_in(&memory, "MemAvailable"), bytes_in(&memory, "MemTotal")) {
-        seen.insert(Signal::MemoryAvailable, Observed { available, capacity });
+        // A node in a container shares that container's limit with its pods.
+        let (left, capacity) = phalanx_sys::footprint::of_container(capacity).unwrap_or((available, capacity));
+        seen.insert(Signal::MemoryAvailable, Observed { available: available.min(left), capacity });
     }
     let disks = [
         (Some(nodefs), Signal::NodefsAvailable, Signal::NodefsInodesFree),
