@@ -170,6 +170,10 @@ fn render(status: &Value) -> String {
             state.push_str(",ReadOnly");
             remarks.push(format!("{name} is read-only: {reason}"));
         }
+        if let Some(problem) = node["lowMemory"].as_str() {
+            state.push_str(",LowMemory");
+            remarks.push(problem.to_owned());
+        }
         if node["diskFilled"] == true {
             remarks.push(format!("{name} has a simulated full disk; `phalanx chaos heal {name}` removes it"));
         }

@@ -15,6 +15,7 @@ pub mod containers;
 mod error;
 pub mod identity;
 pub mod images;
+mod memory;
 pub(crate) mod metrics;
 pub mod node_settings;
 mod permissions;
@@ -436,6 +437,7 @@ impl Member {
         let dir = &self.shared.me.dir;
         let _ = std::fs::remove_file(dir.admin_socket());
         let _ = std::fs::remove_file(dir.api_socket());
+        let _ = std::fs::remove_file(memory::marker_file(&self.shared));
         let _ = std::fs::remove_file(dir.run_file());
     }
 

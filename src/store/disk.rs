@@ -19,7 +19,7 @@ pub const RESERVE_BYTES: u64 = 32 * 1024 * 1024;
 /// Below this much free space, only deletions are allowed.
 pub const LAST_RESERVE_BYTES: u64 = 16 * 1024 * 1024;
 /// How much an existing value may grow when space is low: enough for a deletion timestamp or a condition.
-const GROWTH_BYTES_MAX: usize = 1_024;
+pub const GROWTH_BYTES_MAX: usize = 1_024;
 
 /// Which writes the free space allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

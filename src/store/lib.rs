@@ -371,7 +371,7 @@ pub enum StoreError {
     TooLarge { what: String, actual: usize, limit: usize },
     #[error("the transaction is not valid: {reason}")]
     Invalid { reason: String },
-    /// The leader's disk is full, and writes are rejected until space is freed. `reason` includes the server's name.
+    /// The leader lacks disk space or memory, and rejects the write. `reason` includes the server's name.
     #[error("{reason}")]
     DiskFull { server: ServerId, reason: String },
     /// The store of a server has stopped. `reason` includes the server's name.
@@ -476,7 +476,7 @@ pub use faults::StoreFaults;
 pub use memory::{MemoryNetwork, store_of_one};
 pub use network::{RaftService, RaftTransport, SnapshotBody, TransportError};
 pub use pace::{ROUND_TRIP_MS_MAX, sync_time};
-pub use raft::{Encryption, ReplicatedStore, Witness};
+pub use raft::{Budget, Encryption, ReplicatedStore, Witness};
 pub use raft_runtime::chance_from;
 pub use start::{ElectionTimings, StartError, StoreConfig};
 pub use state::HistoryLimits;

@@ -12,6 +12,7 @@
 //! moves leadership to another server.
 
 mod batching;
+mod budget;
 mod changes;
 mod clock;
 mod crash;
@@ -42,6 +43,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+pub use self::budget::Budget;
 pub use self::rewrite::Encryption;
 pub use self::witness::Witness;
 use super::agreement::Ends;
@@ -109,6 +111,7 @@ pub(super) struct Inner {
     request_deadline: Duration,
     lease: Duration,
     room: Mutex<Room>,
+    budget: Mutex<Option<Arc<dyn Budget>>>,
     /// Free disk space; the maximum value if it is unknown.
     free_bytes: AtomicU64,
     /// The running query for free space.
@@ -240,6 +243,7 @@ impl ReplicatedStore {
             request_deadline: config.request_deadline,
             lease: Duration::from_millis(config.leader_silence_ms.unwrap_or(timings.max_ms)),
             room: Mutex::default(),
+            budget: Mutex::default(),
             free_bytes: AtomicU64::new(u64::MAX),
             space_query: tokio::sync::Mutex::default(),
             seeks_heir: AtomicBool::new(false),
@@ -453,6 +457,7 @@ impl Inner {
                 false => Refusal::NotLeader { leader: None },
             });
         }
+        self.check_budget(&command)?;
         let written = match term {
             None => self.write_here(command).await?,
             Some(term) => self.write_in(term, command).await?,

@@ -18,6 +18,7 @@ mod ingress;
 mod joining;
 mod lifecycle;
 mod load_balancer;
+mod memory;
 mod neighbours;
 mod networks;
 mod outages;

@@ -224,6 +224,8 @@ impl Shared {
             "leader": lease.leader.as_ref().map(|(name, _)| name),
             "fenced": self.leases.is_cut_off(),
             "store": store,
+            "controlPaused": server.is_some_and(|server| server.memory.is_paused()),
+            "lowMemory": server.and_then(|server| server.memory.problem()),
             "backups": server.and_then(|server| server.backups.lock().clone()),
             "encryption": server.and_then(|server| server.encryption.lock().clone()),
             "lacksKey": server.map_or(Value::Null, |server| encryption::lacks_key(&server.store)),

@@ -129,6 +129,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "timeoutMs": lease["timeoutMs"],
                 "incarnation": field("incarnation"),
                 "readOnly": node.answer.as_ref().map_or(Value::Null, |a| a["store"]["readOnly"].clone()),
+                "lowMemory": field("lowMemory"),
                 "links": field("links"),
                 "cutOff": field("cutOff"),
                 "diskFilled": field("diskFilled"),
@@ -163,6 +164,9 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "neverConnected": knows.and_then(|answer| crate::addresses::reachability::never_connected(&answer["members"], nodes)),
     });
     merged["clones"] = crate::member::clones::merge(nodes);
+    if nodes.iter().filter_map(|node| node.answer.as_ref()).any(|answer| answer["controlPaused"] == true) {
+        merged["servers"]["paused"] = true.into();
+    }
     merged["virtualIp"] = crate::api_server::virtual_ip::merge(nodes);
     merged["advice"] = json!(advice(&merged));
     merged

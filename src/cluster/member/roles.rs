@@ -313,7 +313,12 @@ impl Leadership {
         }
         if self.ahead.is_none() {
             let ahead = watches::read_ahead();
-            let reading = spawn_linked(&self.runtime, ahead.clone().follow(self.server.registry()));
+            let server = self.server.clone();
+            let follow = ahead.clone().follow(server.registry());
+            let reading = spawn_linked(&self.runtime, async move {
+                server.memory.resumed().await;
+                follow.await;
+            });
             self.ahead = Some((ahead, AbortOnDropHandle::new(reading)));
         }
     }
@@ -364,6 +369,7 @@ impl Leadership {
             if let Some(control) = ending {
                 control.stop().await;
             }
+            server.memory.may_lead(&server.store).await;
             // After this read, local reads and new watches include every acknowledged write.
             let members = membership.members(Consistency::Linearizable).await;
             // Only during the startup grace period, because this reads all Nodes.

@@ -71,6 +71,7 @@ pub struct Server {
     metrics_reader: Arc<MetricsReader>,
     /// The member's metrics registry.
     pub(crate) metrics: Metrics,
+    pub(crate) memory: super::memory::Memory,
     /// The current problem with scheduled backups, if any.
     pub(crate) backups: Mutex<Option<String>>,
     /// The current problem with `encryption.yaml`, if any.
@@ -183,6 +184,7 @@ impl Server {
             webhooks,
             metrics_reader,
             metrics,
+            memory: Default::default(),
             backups,
             encryption: Mutex::default(),
             audits: std::sync::OnceLock::new(),

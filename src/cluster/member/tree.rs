@@ -7,6 +7,7 @@
 //! ├── removal               notices that this node was removed from the cluster
 //! ├── takeover              tracks whether the leader works, for refusing restored copies of the cluster
 //! ├── clones (S)            notices nodes that run twice
+//! ├── memory (S)            limits the store's growth when memory is low
 //! ├── service-feed (S)      Services and endpoints, for all agents
 //! ├── api-server (S)        listeners, the audit monitor, and `tasks`: RBAC, flow control, aggregation ...
 //! ├── fencing (P)           stops and resumes exclusive pods with the lease
@@ -84,6 +85,7 @@ pub(super) fn infra(member: &Shared, removal_watcher: &RemovalWatcher, supervisi
             async move { store.crashed().await }
         }));
         children.push(task("clones", member.clone(), super::clones::observe));
+        children.push(task("memory", member.clone(), super::memory::follow));
         children.push(task("service-feed", server.clone(), |server| server.feed()).backoff(Backoff::default()));
     }
     escalating(INFRA, children)

@@ -224,6 +224,8 @@ pub fn advice(stand: &Value) -> Vec<String> {
                 "nothing can be written: {own} lacks writes that only {whole} has; {start}. Only if {whole} is permanently lost, stop {witness} and {own}, and run `phalanx recover` on {own}"
             ));
         }
+        // A leader that is paused for lack of memory grants no leases, but accepts writes.
+        Some(_) if !can_write && stand["paused"] == true => {}
         Some(_) if !can_write => lines.push(
             "nothing can be written without a leader: servers that can reach each other elect one within seconds. If this persists, check the network between them".into(),
         ),
