@@ -135,6 +135,11 @@ fn nodes_follow_their_machines_to_other_addresses_and_host_names() {
     lease(&world, 0, "10.20.0.11");
     wait_until_ready_at(&world, "h1", "10.20.0.11");
     reaches_the_api(&world);
+    // If both moved without knowing the other's new address, they could not meet again.
+    world.wait_for("the server's new address saved by the agent", |_| {
+        let members = phalanx::cluster::layout::NodeDir(dir.clone()).members().expect("the member list");
+        members.iter().any(|member| member.transport.starts_with("10.20.0.11:"))
+    });
 
     stop(&world, 1, &dir, agent);
     lease(&world, 1, "10.20.0.23");

@@ -3,6 +3,8 @@
 //!
 //! Both rebuild their state from the store, the transport and the disk, so a restart loses nothing.
 
+mod refresh;
+
 use std::collections::BTreeSet;
 use std::mem;
 use std::net::SocketAddr;
@@ -14,23 +16,22 @@ use phalanx_actors::{
     SupervisorSpec, TaskRef, TimerRef, spawn_linked,
 };
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::refresh::HELLO_RETRY;
+pub use self::refresh::Refresh;
 use super::metrics::{note, note_leader};
 use super::server::Server;
 use crate::failover::Detector;
 use crate::layout::NodeDir;
-use crate::membership::list::{ChangesSince, Known, patched};
-use crate::membership::roster::{Hello, MEMBERSHIP_PATH, Roster, Whereabouts, is_among};
+use crate::membership::roster::{Roster, is_among};
 use crate::membership::{MEMBERS_PREFIX, Membership, MembershipError};
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_controllers::watches::{self, Watches};
 use phalanx_controllers::{ControlDeps, Profile, control_children};
 use phalanx_failover::endpoint::{LeaseEndpoint, NodeEvent};
-use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_failover::lost_nodes::Marks;
 use phalanx_objects::{ReadAhead, Recorder};
 use phalanx_security::join::MemberRecord;
@@ -38,135 +39,6 @@ use phalanx_sessions::server::assignments::Assignments;
 use phalanx_sessions::server::node::{Look, NodeActor, NodeDeps, Standing, Standings, found_away, node_child};
 use phalanx_sessions::server::session::{Desk, Registered};
 use phalanx_store::{Consistency, Leadership as Office, Store, prefix_end};
-
-/// How often a member polls a server for the member list.
-const HELLO_EVERY: Duration = Duration::from_secs(2);
-/// The retry delay after a failure.
-const HELLO_RETRY: Duration = Duration::from_millis(100);
-/// The timeout of a poll.
-const HELLO_DEADLINE: Duration = Duration::from_secs(2);
-/// The timeout without a connection, which is also how often an agent asks its peers for the servers' addresses.
-const SEEK_DEADLINE: Duration = Duration::from_millis(500);
-
-/// The actor that periodically reports this member's addresses to a server and fetches the member list.
-pub struct Refresh {
-    me: MemberRecord,
-    roster: Arc<Roster>,
-    transport: Transport,
-    leases: LeaseEndpoint,
-    next: usize,
-    /// The checksum of the roster's list.
-    known: Known,
-}
-
-impl Refresh {
-    /// Creates the actor for one member.
-    pub fn new(me: MemberRecord, roster: Arc<Roster>, transport: Transport, leases: LeaseEndpoint) -> Self {
-        let known = Known::new(roster.members());
-        Self { me, roster, transport, leases, next: 0, known }
-    }
-
-    /// In a large cluster that knows this member's addresses, asks the leader only for changes. That also spares the
-    /// leader the linearizable read of a [`Hello`].
-    fn poll(&mut self, ctx: &mut Ctx<Self>) {
-        let is_me = |one: &MemberRecord| {
-            one.name == self.me.name && one.transport == self.me.transport && one.api == self.me.api
-        };
-        let members = self.roster.members();
-        let is_enough = self.next == 0 && members.borrow().len() > MESH_NODES_MAX && members.borrow().iter().any(is_me);
-        let leader = self.leases.status().borrow().leader.clone();
-        let Some((leader, _)) = leader.filter(|(name, _)| is_enough && self.transport.is_connected(name)) else {
-            return self.hello(ctx);
-        };
-        let known = self.known.checksum();
-        let answer = self.transport.ask(&leader, MEMBERSHIP_PATH, &ChangesSince(known.clone()), HELLO_DEADLINE);
-        ctx.pipe(answer, move |this, answer, ctx| {
-            let Ok(Some(difference)) = answer else { return this.hello(ctx) };
-            // A server's list also follows its own store.
-            if !difference.is_empty() && this.known.checksum() == known {
-                let members = patched(&members.borrow(), difference);
-                this.roster.learn(members);
-            }
-            ctx.send_after(HELLO_EVERY, Again);
-        });
-    }
-
-    fn hello(&mut self, ctx: &mut Ctx<Self>) {
-        let servers = self.roster.servers().borrow().clone();
-        let leader = self.leases.status().borrow().leader.clone().map(|(name, _)| name);
-        // Prefer the leader, which is most up to date. After a failure, alternate between it and the other servers.
-        let server = match leader.filter(|_| self.next.is_multiple_of(2)) {
-            Some(leader) => leader,
-            None if servers.is_empty() => return,
-            None => servers[self.next.div_ceil(2) % servers.len()].clone(),
-        };
-        let (transport, api, knows) = (self.me.transport.clone(), self.me.api.clone(), Some(self.known.checksum()));
-        // A witness sends no index, so that a restored cluster does not readmit it as an agent.
-        let hello = Hello { transport, api, index: self.me.agent.then_some(self.me.index), knows };
-        let is_near = self.transport.is_connected(&server);
-        if !is_near {
-            self.seek(ctx);
-        }
-        let deadline = if is_near { HELLO_DEADLINE } else { SEEK_DEADLINE };
-        let answer = self.transport.ask(&server, MEMBERSHIP_PATH, &hello, deadline);
-        ctx.pipe(answer, move |this, answer, ctx| {
-            let pause = match answer {
-                Ok(news) => {
-                    this.next = 0;
-                    if let Some(members) = news {
-                        this.roster.learn(members);
-                    }
-                    HELLO_EVERY
-                }
-                Err(error) => {
-                    tracing::debug!(server, %error, "cannot fetch the member list");
-                    this.next += 1;
-                    HELLO_RETRY
-                }
-            };
-            ctx.send_after(pause, Again);
-        });
-    }
-
-    /// Asks another agent for the servers' addresses. A restored server may have moved, and contacts only the agents in
-    /// its backup.
-    fn seek(&self, ctx: &mut Ctx<Self>) {
-        let neighbours = self.roster.neighbours();
-        if neighbours.is_empty() || self.me.server_id.is_some() || !self.me.agent {
-            return;
-        }
-        let neighbour = &neighbours[self.next % neighbours.len()];
-        let answer = self.transport.ask(neighbour, MEMBERSHIP_PATH, &Whereabouts, HELLO_DEADLINE);
-        let roster = self.roster.clone();
-        ctx.spawn(async move {
-            match answer.await {
-                Ok(places) => roster.look_at(&places),
-                // Older versions do not know this request.
-                Err(error) => tracing::debug!(%error, "cannot get the servers' addresses from another agent"),
-            }
-        });
-    }
-}
-
-struct Again;
-
-impl Message for Again {
-    type Reply = ();
-}
-
-impl Actor for Refresh {
-    fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        self.hello(ctx);
-        Ok(())
-    }
-}
-
-impl Handler<Again> for Refresh {
-    fn handle(&mut self, _: Again, ctx: &mut Ctx<Self>) -> Reply<()> {
-        self.poll(ctx);
-        ().into()
-    }
-}
 
 /// The retry delay for recording lost nodes. A full disk rejects each attempt at once.
 const MARKS_RETRY: Duration = Duration::from_secs(1);
