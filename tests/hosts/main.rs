@@ -11,6 +11,7 @@ mod debug;
 mod dual_stack;
 mod ends;
 mod events;
+mod false_alarm;
 mod faults;
 mod fencing;
 mod images;
@@ -241,7 +242,7 @@ fn partitioned_machine_keeps_pod_and_stops_it_after_eviction() {
     // The partitioned node keeps its pod running, because it may be the only replica left.
     assert_eq!(sandboxes(&world), b"1\n");
     assert_eq!(world.list("pods").len(), 3, "its pod is deleted only when it is evicted");
-    faults::configure(&world, &json!({"evictAfter": "1s"}));
+    faults::configure(&world, &json!({"notReadyAfter": "0s", "evictAfter": "1s"}));
     world.wait_for("evicted", |world| {
         let is_kept = |pod: &Value| pod["spec"]["nodeName"] == "h2" && pod["metadata"]["deletionTimestamp"].is_null();
         !world.list("pods").iter().any(is_kept)
