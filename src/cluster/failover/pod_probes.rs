@@ -43,7 +43,7 @@ pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
             Some(_) = probing.next() => {}
         }
 
-        // A returning node is probed until the store says so too, or its pods would lose their traffic in between.
+        // A returning node is probed until its return is stored, or its pods would lose their traffic in between.
         let overdue = leases.overdue();
         let is_due = |name: &String| {
             watches.nodes.informer().get(name).is_some_and(|node| {
