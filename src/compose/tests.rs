@@ -197,6 +197,12 @@ fn objects_that_only_inherit_the_labels_are_not_the_projects() {
 }
 
 #[test]
+fn only_a_service_with_several_replicas_asks_for_extra_ones() {
+    let choice = |keys| web(keys).unwrap().last()["metadata"]["annotations"]["phalanx.dev/extra-replica"].clone();
+    assert_eq!(["scale: 1", "scale: 2"].map(choice), [Value::Null, json!("true")]);
+}
+
+#[test]
 fn a_changed_secret_changes_the_pod_and_nothing_else_does() {
     let file = "services: {web: {image: a, secrets: [{source: key, mode: 0440}]}}\nsecrets: {key: {file: key}}";
     let with = |key: &str| project(&[("compose.yaml", file), ("key", key)]).unwrap();

@@ -105,6 +105,10 @@ pub(crate) fn objects(
         deploy.get("update_config").get("failure_action");
         annotations["phalanx.dev/auto-rollback"] = "true".into();
     }
+    // `maxSurge: 0` only stands for the order of an update here, and these replicas store nothing.
+    if kind == "Deployment" && replicas > Some(1) {
+        annotations["phalanx.dev/extra-replica"] = "true".into();
+    }
     prune(&mut annotations);
     workload["metadata"]["annotations"] = annotations;
     describe(&deploy.get("labels"), &mut workload["metadata"])?;

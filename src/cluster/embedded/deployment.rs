@@ -1,5 +1,6 @@
 //! A short builder for the Deployment of a task, and its Service.
 
+use phalanx_api::meta::EXTRA_REPLICA;
 use phalanx_runtime::task::REPORTS_READINESS;
 use serde_json::{Value, json};
 
@@ -159,6 +160,8 @@ impl TaskDeployment {
             objects[0]["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
             // A new pod cannot start beside the old one, which has the port.
             objects[0]["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+            // On another node it can.
+            objects[0]["metadata"]["annotations"][EXTRA_REPLICA] = json!("true");
         }
         if !self.ports.is_empty() {
             let port = |port: &u16| json!({"name": format!("tcp-{port}"), "port": port});

@@ -11,8 +11,6 @@ use super::core::is_shared;
 use crate::deployment::{is_recreate, max_surge};
 use crate::ownership::controller_of;
 
-const COMPOSE_PROJECT: &str = "phalanx.dev/compose-project";
-
 /// Whether a second copy of a pod may start while the first may still be running. False if in doubt.
 pub(super) async fn may_run_twice(registry: &Registry, pod: &Pod) -> bool {
     let Some(mut workload) = workload(registry, pod).await else { return false };
@@ -52,15 +50,7 @@ async fn workload(registry: &Registry, pod: &Pod) -> Option<Workload> {
 
 pub(crate) fn of_deployment(deployment: &Deployment) -> Option<Workload> {
     let spec = deployment.spec.as_ref().filter(|_| !is_recreate(deployment))?;
-    let workload = plain(&deployment.metadata, spec.replicas);
-
-    // In these two cases Phalanx has written `maxSurge: 0`, for the order of an update or for a port.
-    let pod = spec.template.spec.as_ref()?;
-    let is_task = pod.runtime_class_name.as_deref() == Some(phalanx_pods::tasks::RUNTIME);
-    let is_compose = deployment.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_PROJECT));
-    let is_generated = (is_task && pod.host_network == Some(true)) || (is_compose && workload.replicas > 1);
-
-    Some(Workload { forbids_surge: max_surge(deployment) == 0 && !is_generated, ..workload })
+    Some(Workload { forbids_surge: max_surge(deployment) == 0, ..plain(&deployment.metadata, spec.replicas) })
 }
 
 fn plain(metadata: &ObjectMeta, replicas: Option<i32>) -> Workload {
