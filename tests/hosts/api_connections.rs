@@ -1,5 +1,5 @@
 //! Pods' connections to the Service `kubernetes` when a server falls silent.
-use crate::faults::{declare_dead, freeze};
+use crate::faults::freeze;
 use crate::world::World;
 use crate::{client, ready};
 
@@ -41,7 +41,7 @@ fn has_ended(world: &World, name: &str) -> bool {
 }
 
 #[test]
-fn idle_connections_to_a_silent_server_end_but_requests_wait_for_proof_of_death() {
+fn idle_connections_to_a_silent_server_end_first_and_waiting_ones_later() {
     let Some(mut world) = World::with(&["openssl", "ss"], 3) else { return };
     world.found(3);
     world.load_busybox();
@@ -62,9 +62,8 @@ fn idle_connections_to_a_silent_server_end_but_requests_wait_for_proof_of_death(
     world.cable(2, false);
     world.wait_for("the end of the idle connection", |world| has_ended(world, "idle"));
     world.wait_for("the log line", |world| world.log(0).contains("ended=1"));
-    assert!(!has_ended(&world, "busy"), "the server may still return");
 
-    declare_dead(&world, 2);
     world.wait_for("the end of the request", |world| has_ended(world, "busy"));
+    world.wait_for("a separate, later abort", |world| world.log(0).matches("ended=1").count() == 2);
     drop(frozen);
 }

@@ -3,7 +3,7 @@
 //!
 //! The server must have left the Service, and its port must be silent from this node too. A stalled process or a
 //! partition elsewhere therefore ends nothing. Even so the machine may return, so a connection that seems to wait for
-//! a response is kept until that is too late, or until the machine is proven dead.
+//! a response is kept a little longer.
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -27,8 +27,9 @@ use super::Shared;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server's kernel has to accept or refuse a connection, in addition to two round trips.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
-/// Kubernetes' request timeout. A response that takes longer is not expected any more.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request waits for a silent server. An operator must renew its lease within ten seconds by default, and
+/// can reach another server only after this.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a server may have been silent before this node noticed.
 const DETECTION: Duration = Duration::from_secs(1);
 /// What a client sends this soon after receiving may be HTTP/2 flow control instead of a request.
@@ -111,7 +112,7 @@ impl Withdrawn {
         }
 
         let since = *self.silent_since.get_or_insert(now);
-        let ends_all = since.elapsed() >= REQUEST_TIMEOUT || is_proven_dead(route.server, member, agent);
+        let ends_all = since.elapsed() >= REQUEST_TIMEOUT;
         let is_due = move |activity| ends_all || !awaits_response(activity, since.elapsed());
         let namespaces = namespaces_of(&connections, agent).await;
         let work = spawn_blocking(move || {
@@ -138,14 +139,6 @@ async fn is_silent(server: SocketAddr, member: &Shared) -> bool {
 
     let result = spawn_blocking(move || TcpStream::connect_timeout(&server, timeout).map_err(|error| error.kind()));
     matches!(result.await, Ok(Err(ErrorKind::TimedOut | ErrorKind::HostUnreachable)))
-}
-
-fn is_proven_dead(server: SocketAddr, member: &Shared, agent: &Agent) -> bool {
-    let lost = agent.services().look(Catalog::lost_ranges);
-    member.roster.members().borrow().iter().any(|record| {
-        let is_there = record.transport.parse::<SocketAddr>().is_ok_and(|address| address.ip() == server.ip());
-        is_there && member.me.node.network.node(record.index).is_some_and(|pods| lost.contains(&pods.into()))
-    })
 }
 
 /// The network namespaces of the pods that may be the clients of `connections`.
