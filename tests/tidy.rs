@@ -53,7 +53,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/scheduler/", 1, "per batch of bindings"),
     ("src/security/", 1, "per connection"),
     ("src/sessions/", 5, "per session or write"),
-    ("src/store/", 16, "Raft and its log, monitored by infra/store; per request or election"),
+    ("src/store/", 17, "Raft and its log, monitored by infra/store; per request or election"),
     ("transport/src/", 37, "its thread and main loops, monitored by infra/transport; per peer, connection or request"),
 ];
 /// Code that may spawn freely: the supervisor itself, and commands, which do not run a node's loops.

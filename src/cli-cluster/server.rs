@@ -94,7 +94,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub encrypt_pod_traffic: Option<bool>,
 
-    /// Round-trip time between servers in milliseconds, for distant servers. Set it on every server
+    /// Round-trip time between servers in milliseconds. Not needed, because servers measure it
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=ROUND_TRIP_MS_MAX))]
     pub round_trip: u64,
 

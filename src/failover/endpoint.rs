@@ -11,7 +11,8 @@
 //! A lease is only as good as the server that grants it. Nodes therefore accept news of the leader only from servers,
 //! and a leader grants leases only while the store confirms, at that moment and on this thread, that its quorum
 //! responds. No actor sits in between, so a slow disk cannot delay the check. The lease that a leader grants to its own
-//! node counts from the quorum's last response.
+//! node counts from the quorum's last response. If the servers are so far apart that this response is older than the
+//! leader's own lease, it still tracks the nodes, but its grants extend no lease.
 //!
 //! A node that cannot reach the leader renews through a server that can. Without a leader, a majority of servers
 //! extends the lease (`promises`).
@@ -21,6 +22,7 @@
 //!
 //! Must never block: handlers run inline on the transport's thread. `phalanx-cluster` starts one endpoint per member.
 
+mod grants;
 mod leading;
 mod promises;
 mod returns;
@@ -132,6 +134,7 @@ struct Shared {
     epoch: Instant,
     sleep: Sleep,
     status: watch::Sender<LeaseStatus>,
+    in_touch: watch::Sender<bool>,
     keeper: Mutex<Option<Keeper>>,
     /// See [`LeaseEndpoint::node_fell_silent`].
     fell_silent: Notify,
@@ -221,6 +224,7 @@ impl LeaseEndpoint {
             epoch: Instant::now(),
             sleep: Sleep::begin(),
             status: watch::Sender::default(),
+            in_touch: watch::Sender::default(),
             keeper: Mutex::default(),
             fell_silent: Notify::new(),
             became_overdue: Notify::new(),
@@ -301,15 +305,16 @@ impl LeaseEndpoint {
         until.map_or(0, |until| until.saturating_sub(self.0.lease_time()))
     }
 
-    /// How long this node has been without its lease, in milliseconds; 0 while it is held. Before the first grant,
-    /// counts from the start.
+    /// How long this node has had neither its lease nor an answer from a leader, in milliseconds; 0 while it has one.
+    /// Before the first grant, counts from the start.
     pub fn lapsed_ms(&self) -> Millis {
         // Called for every client request, so avoid contending with the transport's thread.
-        if !self.0.status.borrow().fenced {
+        if !self.0.status.borrow().fenced || *self.0.in_touch.borrow() {
             return 0;
         }
-        let until = self.0.state.lock().renewal.held_until();
-        self.0.lease_time().saturating_sub(until.unwrap_or(0))
+        let now = self.0.lease_time();
+        let state = self.0.state.lock();
+        now.saturating_sub(state.renewal.held_until().max(state.renewal.answered_until()).unwrap_or(0))
     }
 
     /// Sets whether all servers are suspended together with this machine. If so, the lease does not lapse during a
@@ -329,6 +334,17 @@ impl LeaseEndpoint {
     #[allow(deprecated)]
     pub fn await_leader(&self, awaits: bool) {
         self.0.state.lock().renewal.await_leader(awaits);
+    }
+
+    /// Subscribes to whether a leader with a quorum answers this node. Over long distances that can be so without a
+    /// lease.
+    pub fn in_touch(&self) -> watch::Receiver<bool> {
+        self.0.in_touch.subscribe()
+    }
+
+    /// Whether this node has pods that cannot run, because its leader is too far from its quorum to grant leases.
+    pub fn is_denied(&self) -> bool {
+        self.0.state.lock().renewal.is_denied(self.0.lease_time())
     }
 
     /// Whether this node has lost contact with the leader, or has pods that cannot run because its lease has lapsed.
@@ -369,7 +385,7 @@ impl LeaseEndpoint {
                 }
             }
             // This node has had no lease since it started, not even from itself, so no server has led.
-            if state.renewal.since().is_none() {
+            if state.renewal.first_answered().is_none() {
                 table.await_restart(&mut state.leaving, now);
             }
             state.known = Some((me.clone(), term));
@@ -645,60 +661,6 @@ impl Shared {
         self.renewal(RenewalEvent::Granted { leader, term, seq, heard });
     }
 
-    fn renewed(&self, peer: &Peer, seq: u64) {
-        let may_grant = self.ask_quorum();
-        let (answer, lapsed) = {
-            let state = self.state.lock();
-            let lapsed = state.leading.as_ref().map(|leading| (leading.term, leading.table.losses(&peer.node)));
-            let answer = match (&state.leading, &state.known) {
-                (Some(_), _) if !(may_grant && state.quorum) => None,
-                (Some(leading), _) => Some(LeaseDatagram::Grant { term: leading.term, seq }),
-                (None, Some((leader, term))) => Some(LeaseDatagram::Leader { leader: leader.clone(), term: *term }),
-                (None, None) => None,
-            };
-            (answer, lapsed)
-        };
-        let granted = matches!(answer, Some(LeaseDatagram::Grant { .. }));
-        if let Some((term, times)) = lapsed.filter(|(_, times)| granted && *times > 0) {
-            self.send(&peer.node, &LeaseDatagram::Lapsed { term, times });
-        }
-        if let Some(LeaseDatagram::Leader { leader, .. }) = &answer
-            && *leader != *peer.node
-        {
-            // A node asks all servers when the leader is silent, so its link to the leader may be down.
-            let (node, incarnation) = (peer.node.to_string(), peer.incarnation);
-            self.send(leader, &LeaseDatagram::RenewFor { node, incarnation, seq });
-        }
-        if let Some(answer) = answer {
-            self.send(&peer.node, &answer);
-        }
-        if granted {
-            let (node, incarnation) = (peer.node.to_string(), peer.incarnation);
-            self.lease(LeaseEvent::Renewed { node, incarnation });
-        }
-    }
-
-    /// On the leader, handles a renewal that another server has relayed.
-    fn renewed_for(&self, server: &str, node: String, incarnation: u64, seq: u64) {
-        if !self.ask_quorum() {
-            return;
-        }
-        let now = self.now();
-        let (term, times) = {
-            let state = self.state.lock();
-            let Some(leading) = state.leading.as_ref().filter(|_| state.quorum) else { return };
-            if leading.table.state(&node, now).is_none() {
-                return;
-            }
-            (leading.term, leading.table.losses(&node))
-        };
-        if times > 0 {
-            self.send(server, &LeaseDatagram::LapsedFor { node: node.clone(), term, times });
-        }
-        self.send(server, &LeaseDatagram::GrantFor { node: node.clone(), term, seq });
-        self.lease(LeaseEvent::Renewed { node, incarnation });
-    }
-
     fn tick(&self) {
         self.ask_quorum();
         self.renewal(RenewalEvent::Tick);
@@ -760,7 +722,13 @@ impl Shared {
     /// Feeds an event to the node's core and performs the resulting actions.
     fn renewal(&self, event: RenewalEvent) {
         let now = self.lease_time();
-        let actions = self.state.lock().renewal.on_event(event, now);
+        let actions = {
+            let mut state = self.state.lock();
+            let actions = state.renewal.on_event(event, now);
+            let in_touch = state.renewal.is_in_touch(now);
+            self.in_touch.send_if_modified(|known| std::mem::replace(known, in_touch) != in_touch);
+            actions
+        };
         self.notify_keeper();
         for action in actions {
             match action {

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 
 use crate::lease::{EARLY_MS, LeaseTimes, Millis, VOUCHED_MS};
 use crate::promise::BRIDGE_MS;
+use crate::wire::NO_LEASE;
 
 /// The number of unanswered requests to remember. Covers 1.3 s at one request every [`EAGER_MS`], and otherwise more
 /// than a whole lease.
@@ -139,8 +140,12 @@ pub struct Renewal {
     noticed: bool,
     /// Until when promises hold the lease, regardless of grants.
     promised_until: Millis,
+    /// When the first grant arrived, even if it extended no lease.
+    first_answered: Option<Millis>,
     /// When the last grant arrived, however late.
     answered: Option<Millis>,
+    /// The newest grant shows that the leader is too far from its quorum, not this node from the leader.
+    is_leader_far: bool,
     /// The newest grant was relayed by another server.
     is_passed: bool,
     /// Set only by the deprecated [`Renewal::await_leader`].
@@ -169,7 +174,9 @@ impl Renewal {
             lapsed: (0, 0),
             noticed: true,
             promised_until: 0,
+            first_answered: None,
             answered: None,
+            is_leader_far: false,
             is_passed: false,
             awaits_leader: false,
             leader_alone_until: 0,
@@ -202,7 +209,28 @@ impl Renewal {
     /// harmless while no pod needs the lease.
     pub fn is_cut_off(&self, now: Millis) -> bool {
         self.fenced
-            && (self.is_needed || self.answered.is_none_or(|at| now.saturating_sub(at) >= self.times.suspect_ms))
+            && ((self.is_needed && !self.is_leader_far)
+                || self.answered.is_none_or(|at| now.saturating_sub(at) >= self.times.suspect_ms))
+    }
+
+    /// Whether a leader with a quorum answers this node. Over long distances it may do so without granting a lease.
+    pub(crate) fn is_in_touch(&self, now: Millis) -> bool {
+        self.leader.is_some() && (!self.fenced || self.answered_until().is_some_and(|until| now < until))
+    }
+
+    /// Until when the last grant shows that there is a leader.
+    pub(crate) fn answered_until(&self) -> Option<Millis> {
+        self.answered.map(|at| at.saturating_add(self.lasts_ms()))
+    }
+
+    /// Whether the node has pods that cannot run, because its leader is too far from its quorum to grant leases.
+    pub(crate) fn is_denied(&self, now: Millis) -> bool {
+        self.fenced && self.is_needed && self.is_leader_far && self.is_in_touch(now)
+    }
+
+    /// When a leader first answered this incarnation of the node, if ever.
+    pub(crate) fn first_answered(&self) -> Option<Millis> {
+        self.first_answered
     }
 
     /// The leader, as far as this node knows.
@@ -244,7 +272,7 @@ impl Renewal {
     pub fn rest_ms(&self, now: Millis) -> Millis {
         let Some(sent) = self.last_sent else { return 0 };
         let eager = sent.saturating_add(EAGER_MS);
-        let mut due = if self.since.is_some() { sent.saturating_add(self.period_ms()) } else { eager };
+        let mut due = if self.first_answered.is_some() { sent.saturating_add(self.period_ms()) } else { eager };
         if !self.fenced {
             due = due.min(self.held_until().unwrap_or_default());
         }
@@ -293,6 +321,8 @@ impl Renewal {
             RenewalEvent::Granted { leader, term, seq, heard } => {
                 self.follow(leader, term, &mut out);
                 (self.granted_term, self.answered, self.is_passed) = (term, Some(now), false);
+                self.first_answered.get_or_insert(now);
+                self.is_leader_far = seq == NO_LEASE || heard.is_some_and(|at| at + self.times.renew_ms < now);
                 self.leader_alone_until = 0;
                 if let Some(at) = self.sent.iter().find(|(s, _)| *s == seq).map(|(_, at)| *at) {
                     self.granted = self.granted.max(heard.map_or(at, |heard| heard.min(at)));
@@ -339,7 +369,7 @@ impl Renewal {
             }
             RenewalEvent::Tick => {
                 // A node that is starting probably has no connection yet.
-                let is_eager = self.since.is_none() || self.is_late(now);
+                let is_eager = self.first_answered.is_none() || self.is_late(now);
                 let period = if is_eager { EAGER_MS } else { self.period_ms() };
                 if self.last_sent.is_none_or(|at| now.saturating_sub(at) >= period) {
                     self.renew(now, &mut out);

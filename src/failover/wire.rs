@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 /// The transport's path of these datagrams.
 pub const LEASE_PATH: &str = "lease";
 
+/// The sequence number of a grant that only confirms the leader, and extends no lease. No renewal has this number, so
+/// all versions treat it that way.
+pub(crate) const NO_LEASE: u64 = 0;
+
 /// One datagram. Variants are encoded by name, so that a later version can add more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseDatagram {

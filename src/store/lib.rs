@@ -248,7 +248,8 @@ pub struct Leadership {
     /// Raft considers this server the leader, and an entry of its own term is applied. It may be partitioned and
     /// unaware of a successor.
     pub in_office: bool,
-    /// It is `in_office` *and* a quorum responded recently, so no other server can be the leader.
+    /// It is `in_office` *and* a quorum responded recently, so no other server can be the leader. With distant servers
+    /// that is only likely; [`ReplicatedStore::heard_ago`] gives proof.
     pub is_self: bool,
 }
 
@@ -437,6 +438,12 @@ pub trait Store: Send + Sync + 'static {
 
     /// Subscribes to leadership changes.
     fn leadership(&self) -> tokio::sync::watch::Receiver<Leadership>;
+
+    /// Subscribes to the reason why this server has stopped applying the log, if it has. By default it never does, and
+    /// the channel is closed.
+    fn staleness(&self) -> tokio::sync::watch::Receiver<Option<Stale>> {
+        tokio::sync::watch::channel(None).1
+    }
 }
 
 mod agreement;
@@ -448,6 +455,7 @@ mod faults;
 mod interval;
 mod io_executor;
 mod log;
+mod lost_entries;
 mod machine;
 mod memory;
 mod network;
@@ -476,7 +484,7 @@ pub use faults::StoreFaults;
 pub use memory::{MemoryNetwork, store_of_one};
 pub use network::{RaftService, RaftTransport, SnapshotBody, TransportError};
 pub use pace::{ROUND_TRIP_MS_MAX, sync_time};
-pub use raft::{Budget, Encryption, ReplicatedStore, Witness};
+pub use raft::{Budget, Encryption, ReplicatedStore, Stale, Witness};
 pub use raft_runtime::chance_from;
 pub use start::{ElectionTimings, StartError, StoreConfig};
 pub use state::HistoryLimits;

@@ -48,6 +48,8 @@ struct Links {
     cut: HashSet<(ServerId, ServerId)>,
     /// The one-way latency.
     one_way: Duration,
+    /// The additional one-way latency of distant servers.
+    away: HashMap<ServerId, Duration>,
 }
 
 impl MemoryNetwork {
@@ -81,6 +83,12 @@ impl MemoryNetwork {
     pub fn delay(&self, one_way: Duration) {
         self.state.lock().one_way = one_way;
     }
+
+    /// Delays what `id` sends and receives by this much more.
+    #[cfg(test)]
+    pub(crate) fn move_away(&self, id: ServerId, one_way: Duration) {
+        self.state.lock().away.insert(id, one_way);
+    }
 }
 
 struct MemoryTransport {
@@ -93,8 +101,14 @@ impl MemoryTransport {
         self.network.upgrade().is_some_and(|network| !network.lock().cut.contains(&(from, to)))
     }
 
-    async fn travel(&self) {
-        let one_way = self.network.upgrade().map_or(Duration::ZERO, |network| network.lock().one_way);
+    fn one_way(&self, peer: &Peer) -> Duration {
+        let Some(network) = self.network.upgrade() else { return Duration::ZERO };
+        let links = network.lock();
+        links.one_way + [self.id, peer.id].iter().filter_map(|id| links.away.get(id)).sum::<Duration>()
+    }
+
+    async fn travel(&self, peer: &Peer) {
+        let one_way = self.one_way(peer);
         if !one_way.is_zero() {
             tokio::time::sleep(one_way).await;
         }
@@ -119,9 +133,9 @@ impl MemoryTransport {
             if !self.passes(self.id, peer.id) {
                 return std::future::pending().await;
             }
-            self.travel().await;
+            self.travel(peer).await;
             let answer = exchange.await;
-            self.travel().await;
+            self.travel(peer).await;
             if !self.passes(peer.id, self.id) {
                 return std::future::pending().await;
             }
@@ -164,10 +178,14 @@ impl RaftTransport for MemoryTransport {
         self.exchange(peer, deadline, service.snapshot(header, body)).await
     }
 
+    fn round_trip(&self, peer: &Peer) -> Option<Duration> {
+        Some(2 * self.one_way(peer))
+    }
+
     async fn is_gone(&self, peer: &Peer) -> bool {
-        self.travel().await;
+        self.travel(peer).await;
         let is_gone = self.passes(self.id, peer.id) && self.service(peer).is_err();
-        self.travel().await;
+        self.travel(peer).await;
         is_gone && self.passes(peer.id, self.id)
     }
 }

@@ -31,6 +31,7 @@ use tokio::io::AsyncRead;
 use super::agreement::{Agreement, Ends, Search};
 use super::disk::Room;
 use super::log::LogStore;
+use super::lost_entries::{LACKS_ENTRIES, LostEntries};
 use super::raft_runtime::RESPONSE_TIMEOUT;
 use super::snapshot::{SnapshotDir, SnapshotFile};
 use super::state::{Command, Response};
@@ -73,6 +74,11 @@ pub trait RaftTransport: Send + Sync + 'static {
         deadline: Duration,
     ) -> Result<Bytes, TransportError>;
 
+    /// The measured round-trip time to the peer; `None` if it is unknown.
+    fn round_trip(&self, _peer: &Peer) -> Option<Duration> {
+        None
+    }
+
     /// Whether nothing listens at the peer's address, which suggests that its process has exited. False if that cannot
     /// be determined at once. The result is only a hint.
     async fn is_gone(&self, _peer: &Peer) -> bool {
@@ -114,6 +120,10 @@ pub enum Request {
     },
     /// How fit the server is to lead. Earlier versions do not support this.
     Fitness,
+    /// The server has lost entries up to this one. Earlier versions do not support this.
+    Lost(LogId),
+    /// Whether a quorum is near the server. Earlier versions do not support this.
+    IsNear,
 }
 
 impl Request {
@@ -139,7 +149,9 @@ impl Request {
             | Request::TransferLeader(_)
             | Request::SnapshotKept(_)
             | Request::SnapshotRoom { .. }
-            | Request::Fitness => None,
+            | Request::Fitness
+            | Request::Lost(_)
+            | Request::IsNear => None,
         }
     }
 }
@@ -166,6 +178,8 @@ pub enum Answer {
     SnapshotKept(u64),
     SnapshotRoom(bool),
     Fitness(Fitness),
+    Lost,
+    IsNear(bool),
 }
 
 /// How suitable a server is as the leader. Greater is better, and earlier fields weigh more.
@@ -287,6 +301,7 @@ pub struct Network {
     pub log: LogStore,
     pub snapshots: SnapshotDir,
     pub ends: Ends,
+    pub lost: LostEntries,
 }
 
 pub struct Connection {
@@ -301,6 +316,7 @@ pub struct Connection {
     log: LogStore,
     snapshots: SnapshotDir,
     ends: Ends,
+    lost: LostEntries,
     agreement: Agreement,
 }
 
@@ -321,6 +337,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             log: self.log.clone(),
             snapshots: self.snapshots.clone(),
             ends: self.ends.clone(),
+            lost: self.lost.clone(),
             agreement: Agreement::default(),
         }
     }
@@ -347,7 +364,8 @@ impl Connection {
     /// Resends a heartbeat while it is unanswered, and returns the first response, because one may be lost or late.
     /// Raft dates it from the first request, so the leader's lease is never too long.
     async fn beat(&self, request: &Request, pause: Duration) -> Result<Answer, RPCError<TypeConfig>> {
-        let (peer, deadline) = (self.peer(), pause * BEATS);
+        let peer = self.peer();
+        let deadline = pause.max(self.transport.round_trip(&peer).unwrap_or_default()) * BEATS;
         let mut first = ask(&*self.transport, &peer, request, deadline).boxed();
         // Usually the response arrives in time, and no set of requests is needed.
         if let Ok(answer) = tokio::time::timeout(pause, &mut first).await {
@@ -361,6 +379,49 @@ impl Connection {
                 return answer.map_err(rpc_error);
             }
         }
+    }
+
+    /// Sends a heartbeat or entries.
+    async fn append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return match self.beat(&Request::Append(rpc), option.hard_ttl()).await? {
+                Answer::Append(answer) => Ok(answer),
+                _ => Err(self.unexpected()),
+            };
+        };
+        if self.log.withholds(rpc.prev_log_id) {
+            // openraft retains the log for any follower that is reading it, however slowly. An error makes it
+            // reevaluate what the follower needs.
+            let text = format!("{} is too far behind for the log, and needs a snapshot", self.first.name);
+            return Err(RPCError::Network(NetworkError::from_string(text)));
+        }
+        // Send entries only once: a retry would add to the load of a slow disk.
+        let option = RPCOption::new(option.hard_ttl().max(APPEND_TIMEOUT));
+        let known = self.search(&rpc, last, &option).await?;
+        let answer = match known {
+            Some(answer) => answer,
+            None => match self.send_entries(rpc, &option).await? {
+                Answer::Append(answer) => answer,
+                _ => return Err(self.unexpected()),
+            },
+        };
+        if answer.is_success() {
+            self.agreement.mark_reported(last);
+        }
+        Ok(answer)
+    }
+
+    /// Tells the peer that it has lost entries up to `last`. Raft must not send them again before the peer knows.
+    async fn report_loss(&mut self, last: LogId) -> Result<(), RPCError<TypeConfig>> {
+        self.ask_before(&Request::Lost(last)).await?;
+        tracing::warn!(server = self.first.name, index = last.index, "a server has lost entries; sending them again");
+        self.lost.forget(self.first.id);
+        self.agreement.forget();
+        Ok(())
     }
 
     /// Sends entries. A witness gets them encrypted, unless its version does not support that.
@@ -416,7 +477,7 @@ impl Connection {
         }
     }
 
-    /// Sends a query that precedes a snapshot; `None` if the peer does not support it.
+    /// Sends a request that precedes a snapshot or a repair; `None` if the peer does not support it.
     async fn ask_before(&self, request: &Request) -> Result<Option<Answer>, RPCError<TypeConfig>> {
         match ask(&*self.transport, &self.peer(), request, KEPT_TIMEOUT).await {
             Ok(answer) => Ok(Some(answer)),
@@ -533,30 +594,17 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return match self.beat(&Request::Append(rpc), option.hard_ttl()).await? {
-                Answer::Append(answer) => Ok(answer),
-                _ => Err(self.unexpected()),
-            };
-        };
-        if self.log.withholds(rpc.prev_log_id) {
-            // openraft retains the log for any follower that is reading it, however slowly. An error makes it
-            // reevaluate what the follower needs.
-            let text = format!("{} is too far behind for the log, and needs a snapshot", self.first.name);
-            return Err(RPCError::Network(NetworkError::from_string(text)));
-        }
-        // Send entries only once: a retry would add to the load of a slow disk.
-        let option = RPCOption::new(option.hard_ttl().max(APPEND_TIMEOUT));
-        let known = self.search(&rpc, last, &option).await?;
-        let answer = match known {
-            Some(answer) => answer,
-            None => match self.send_entries(rpc, &option).await? {
-                Answer::Append(answer) => answer,
-                _ => return Err(self.unexpected()),
-            },
-        };
-        if answer.is_success() {
-            self.agreement.mark_reported(last);
+        let leader = rpc.vote;
+        let prev = rpc.prev_log_id;
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
+        // Read before sending, because responses can overtake each other.
+        let confirmed = self.lost.confirmed(self.first.id, leader);
+
+        let answer = self.append(rpc, option).await?;
+        match (&answer, last, confirmed) {
+            (AppendEntriesResponse::Success, Some(last), _) => self.lost.confirm(self.first.id, leader, last),
+            (AppendEntriesResponse::Conflict, _, Some(lost)) if prev <= confirmed => self.report_loss(lost).await?,
+            _ => {}
         }
         Ok(answer)
     }
@@ -566,6 +614,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.lost.rules_out(rpc.last_log_id) {
+            return Err(RPCError::Network(NetworkError::from_string(LACKS_ENTRIES)));
+        }
         match self.ask_with_long_timeout(&Request::Vote(rpc), &option).await? {
             Answer::Vote(answer) => {
                 self.ends.note(self.first.id, answer.last_log_id);
@@ -583,7 +634,10 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         if self.log.awaits_election() {
             return Err(RPCError::Network(NetworkError::from_string(ELECTION_RUNNING)));
         }
+        // Ask anyway, because that prompts a witness with the lost entries to lead.
+        let is_ruled_out = self.lost.rules_out(rpc.last_log_id);
         match self.ask_with_long_timeout(&Request::PreVote(rpc), &option).await? {
+            _ if is_ruled_out => Err(RPCError::Network(NetworkError::from_string(LACKS_ENTRIES))),
             Answer::Vote(answer) => Ok(answer),
             _ => Err(self.unexpected()),
         }
@@ -631,8 +685,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
 /// Why a pre-vote is neither sent nor granted; see [`LogStore::awaits_election`].
 pub const ELECTION_RUNNING: &str = "the previous election is still waiting for slow disks";
 
-/// How often a heartbeat is sent, one interval apart, before it counts as lost. A later response would be older than
-/// the leader's lease.
+/// The number of intervals, or of round trips if they are longer, after which a heartbeat counts as lost. A later
+/// response would be older than the leader's lease.
 pub const BEATS: u32 = 3;
 /// How often to yield to Raft so that it processes a response before the next request is built.
 const ANSWER_TURNS: usize = 2;
@@ -695,8 +749,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = LogStore::open(&dir.path().join("log"), faults.clone()).unwrap();
         let snapshots = SnapshotDir::open(&dir.path().join("snapshots"), faults.clone()).unwrap();
-        let mut network =
-            Network { transport, addresses: known, of_witness, backoff_ms: 1, faults, log_keys, log, snapshots, ends };
+        let lost = LostEntries::default();
+        let mut network = Network {
+            transport,
+            addresses: known,
+            of_witness,
+            backoff_ms: 1,
+            faults,
+            log_keys,
+            log,
+            snapshots,
+            ends,
+            lost,
+        };
         let at = |addr: &str| Peer { id: 3, name: "s3".to_owned(), addr: addr.to_owned() };
         let mut connection = network.new_client(3, &at("old")).await;
         let vote = || VoteRequest::new(Vote::new(1, 1), None);

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use super::ElectionTimings;
 
-/// The longest supported round-trip time between servers, in milliseconds. A leader needs a quorum's response within
-/// the longest timeout of [`ElectionTimings::default`], and sends heartbeats at least that often.
+/// The longest round-trip time that [`ElectionTimings::for_pace`] allows for, in milliseconds. A running store adapts
+/// to longer ones by itself.
 pub const ROUND_TRIP_MS_MAX: u64 = 50;
 /// The cap for the measured sync time. A server withholds its vote for the whole leader timeout, so one slow
 /// measurement at startup must not delay all elections until the next restart.

@@ -1,5 +1,5 @@
-//! [`ReplicatedStore`]: one server of the store. Contains startup and shutdown, the loop that forwards a request to the
-//! leader, and the [`Store`] implementation.
+//! [`ReplicatedStore`]: one server of the store. Contains startup and shutdown, and the loop that forwards a request to
+//! the leader.
 //!
 //! ```text
 //!   txn ─► batched with others ─► ticket (request id) ─► leader? ── this server ─► raft.client_write ─► applied here
@@ -16,10 +16,13 @@ mod budget;
 mod changes;
 mod clock;
 mod crash;
+mod distance;
 mod fitness;
 mod handover;
+mod health;
 mod heartbeat;
 mod members;
+mod operations;
 mod reads;
 mod rewrite;
 mod succession;
@@ -27,12 +30,10 @@ mod term;
 mod upkeep;
 mod witness;
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::ClientWriteResponse;
@@ -44,31 +45,30 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 pub use self::budget::Budget;
+pub use self::health::Stale;
 pub use self::rewrite::Encryption;
 pub use self::witness::Witness;
 use super::agreement::Ends;
-use super::check::check;
 use super::copy::StoreCopy;
 use super::disk::{self, Room};
 use super::encryption;
 use super::encryption::envelope::SecretKey;
 use super::log::LogStore;
+use super::lost_entries::LostEntries;
 use super::machine::Machine;
 use super::network::{self, AddressBook, Answer, Network, Proposed, RaftTransport, Refusal, Request, TransportError};
+use super::raft_runtime::RaftClock;
 use super::requests::Requests;
 use super::retry::{Miss, Tries};
 use super::service::Service;
 use super::start::{self, StartError, StoreConfig};
 use super::state::{Command, Response, State};
-use super::types::{Peer, SnapshotMeta, TypeConfig, log_index, position, votes_alone};
-use super::watch::{Replica, Watch};
+use super::types::{Peer, SnapshotMeta, TypeConfig, log_index, votes_alone};
+use super::watch::Replica;
 use super::witness_log::LogKeys;
-use super::{
-    Consistency, KeyValue, Leadership, Member, RangeRequest, RangeResult, Revision, Role, ServerId, Store, StoreError,
-    StoreStatus, Txn, TxnResult, is_witness,
-};
+use super::{Leadership, ServerId, StoreError, Txn, TxnResult, is_witness};
 
-/// The maximum bytes in one log entry. [`Store::txn_many`] splits a larger batch into several entries.
+/// The maximum bytes in one log entry. [`crate::Store::txn_many`] splits a larger batch into several entries.
 const ENTRY_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// The maximum number of transactions in one log entry.
 const ENTRY_TXNS_MAX: usize = 4_096;
@@ -109,7 +109,11 @@ pub(super) struct Inner {
     transport: Arc<dyn RaftTransport>,
     addresses: AddressBook,
     request_deadline: Duration,
-    lease: Duration,
+    /// See [`Inner::lease`].
+    usual_lease: Duration,
+    distance: distance::Distance,
+    health: health::Health,
+    pub lost: LostEntries,
     room: Mutex<Room>,
     budget: Mutex<Option<Arc<dyn Budget>>>,
     /// Free disk space; the maximum value if it is unknown.
@@ -173,6 +177,8 @@ impl ReplicatedStore {
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: 2 * config.snapshot_entries,
             max_payload_entries: 1_024,
+            // See `lost_entries`.
+            allow_log_reversion: Some(true),
             ..Config::default()
         };
         let raft_config = raft_config.validate().map_err(|error| StartError::Timings(error.into()))?;
@@ -196,6 +202,7 @@ impl ReplicatedStore {
         let (transport, addresses, faults) = (config.transport.clone(), AddressBook::default(), config.faults.clone());
         let (of_witness, backoff_ms) = (is_witness(config.server_id), timings.heartbeat_ms);
         let log_keys = Arc::new(LogKeys::new(config.log_keys));
+        let lost = LostEntries::default();
         let network = Network {
             transport,
             addresses: addresses.clone(),
@@ -206,9 +213,11 @@ impl ReplicatedStore {
             log: log.clone(),
             snapshots: snapshots.clone(),
             ends: Ends::default(),
+            lost: lost.clone(),
         };
-        let raft = Raft::new(config.server_id, Arc::new(raft_config), network, log.clone(), machine).await;
-        let raft = match raft {
+        let raft_clock = RaftClock::default();
+        let raft = Raft::new(config.server_id, Arc::new(raft_config), network, log.clone(), machine);
+        let raft = match raft_clock.clone().scope(raft).await {
             Ok(raft) => raft,
             Err(error) => return Err(start::give_up(log, &config.dir, error.into()).await),
         };
@@ -241,7 +250,10 @@ impl ReplicatedStore {
             transport: config.transport,
             addresses,
             request_deadline: config.request_deadline,
-            lease: Duration::from_millis(config.leader_silence_ms.unwrap_or(timings.max_ms)),
+            usual_lease: Duration::from_millis(config.leader_silence_ms.unwrap_or(timings.max_ms)),
+            distance: distance::Distance::new(timings, raft_clock),
+            health: health::Health::default(),
+            lost,
             room: Mutex::default(),
             budget: Mutex::default(),
             free_bytes: AtomicU64::new(u64::MAX),
@@ -263,7 +275,7 @@ impl ReplicatedStore {
         });
         inner.transport.serve(Arc::new(Service { inner: Arc::downgrade(&inner) }));
         tokio::spawn(upkeep::supervise(inner.clone(), leadership_to, timings));
-        tokio::spawn(inner.log.panics().monitor(clock::drive(inner.clone(), timings)));
+        tokio::spawn(inner.log.panics().monitor(inner.clone().run_timers()));
         Ok(ReplicatedStore { inner, term: None, groups: Arc::default() })
     }
 
@@ -274,7 +286,7 @@ impl ReplicatedStore {
     }
 
     /// The age of the last quorum-acknowledged message, if [`ReplicatedStore::is_heard`]. No other leader is elected
-    /// within [`StoreConfig::leader_silence_ms`] after it was sent.
+    /// within [`StoreConfig::leader_silence_ms`] after it was sent. With distant servers, it can be older than that.
     pub fn heard_ago(&self) -> Option<Duration> {
         let ago = {
             let metrics = self.inner.raft.metrics();
@@ -352,6 +364,21 @@ impl ReplicatedStore {
 }
 
 impl Inner {
+    /// Runs Raft's timer and the periodic checks until Raft stops.
+    async fn run_timers(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            () = clock::drive(self.clone()) => {}
+            never = self.follow_distance() => match never {},
+            never = self.leave_if_distant() => match never {},
+            never = self.check_self() => match never {},
+            never = self.check_followers() => match never {},
+        }
+        if self.log.failure().is_some() {
+            self.set_stale(Some(Stale::Disk));
+        }
+    }
+
     async fn stop(&self, abruptly: bool) {
         self.stopped.store(true, Ordering::SeqCst);
         self.transport.stop();
@@ -474,7 +501,7 @@ impl Inner {
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) if to.reason == ForwardReason::LeaseExpired
         );
         if is_early {
-            let (mut metrics, lease) = (self.raft.metrics(), self.lease);
+            let (mut metrics, lease) = (self.raft.metrics(), self.lease());
             let answered =
                 metrics.wait_until(|now| now.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < lease));
             if matches!(tokio::time::timeout(RETRY_PAUSE, answered).await, Ok(Ok(_))) {
@@ -569,7 +596,7 @@ impl Inner {
         let attempt = match request {
             // A new server may need a long time to catch up.
             Request::Admin(_) => left,
-            _ => time_limit,
+            _ => left.min(time_limit + self.distance.timeout()),
         };
         // These metrics change only with the leader or the membership, and close when Raft stops. The full metrics
         // would wake hundreds of waiters for each entry.
@@ -613,7 +640,7 @@ impl Inner {
             leader.term == metrics.current_term && leader.node_id == self.me.id
         });
         let alone = votes_alone(&metrics.membership_config, self.me.id);
-        let heard = alone || metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.lease);
+        let heard = alone || metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.lease());
         // Raft cannot report that it was replaced while it waits for the log. A single server is never replaced.
         let gives_away = self.handing_over.load(Ordering::SeqCst)
             || self.given_away_in.load(Ordering::SeqCst) == metrics.current_term;
@@ -638,136 +665,6 @@ fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Refusa
             | openraft::errors::ChangeMembershipError::UncommittedLeaderLog(_),
         )) => Refusal::Undecided,
         RaftError::APIError(error) => Refusal::Final(StoreError::Invalid { reason: error.to_string() }),
-    }
-}
-
-#[async_trait]
-impl Store for ReplicatedStore {
-    async fn get(&self, key: &str, consistency: Consistency) -> Result<(Option<KeyValue>, Revision), StoreError> {
-        self.inner.prepare_read(consistency).await?;
-        let (mut found, revision) = {
-            let state = self.inner.replica.state();
-            (state.get(key).map(KeyValue::from), state.revision())
-        };
-        self.inner.replica.reveal(&mut found)?;
-        Ok((found, revision))
-    }
-
-    async fn range(&self, request: RangeRequest, consistency: Consistency) -> Result<RangeResult, StoreError> {
-        self.inner.prepare_read(consistency).await?;
-        let mut found = self.inner.replica.state().range(&request)?;
-        self.inner.replica.reveal(&mut found.kvs)?;
-        Ok(found)
-    }
-
-    async fn txn(&self, mut txn: Txn) -> Result<TxnResult, StoreError> {
-        let size = check(&txn)?;
-        self.inner.replica.keys().seal_all(&mut txn)?;
-        let mut result = self.write_with_others(txn, size).await?;
-        self.inner.reveal_answer(&mut result);
-        Ok(result)
-    }
-
-    async fn txn_many(&self, txns: Vec<Txn>) -> Result<Vec<TxnResult>, StoreError> {
-        let mut batches: Vec<Vec<Txn>> = Vec::new();
-        let mut bytes = usize::MAX;
-        let (total, keys) = (txns.len(), self.inner.replica.keys());
-        for mut txn in txns {
-            let size = check(&txn)?;
-            keys.seal_all(&mut txn)?;
-            match batches.last_mut() {
-                Some(batch) if bytes + size <= ENTRY_BYTES_MAX && batch.len() < ENTRY_TXNS_MAX => {
-                    batch.push(txn);
-                    bytes += size;
-                }
-                _ => {
-                    batches.push(vec![txn]);
-                    bytes = size;
-                }
-            }
-        }
-        let mut results = Vec::with_capacity(total);
-        for batch in batches {
-            results.extend(self.write(batch.into()).await?);
-        }
-        results.iter_mut().for_each(|result| self.inner.reveal_answer(result));
-        Ok(results)
-    }
-
-    fn watch(&self, start: String, end: String, from: Revision) -> Result<Watch, StoreError> {
-        self.inner.replica.watch(start, end, from)
-    }
-
-    async fn compact(&self, upto: Revision) -> Result<(), StoreError> {
-        match self.inner.propose(Command::Compact { upto }, self.term).await?.response {
-            Response::Compacted(result) => result,
-            _ => Err(self.inner.unknown()),
-        }
-    }
-
-    fn revision(&self) -> Revision {
-        self.inner.replica.state().revision()
-    }
-
-    fn status(&self) -> StoreStatus {
-        let inner = &self.inner;
-        let leadership = inner.leadership_now();
-        let (refusal, is_over) = (inner.refusal(), inner.end_of_raft().is_some());
-        // Clone the metrics. Borrowing them twice can deadlock with Raft, which waits for the first borrow to end.
-        let metrics = inner.raft.metrics().borrow_watched().clone();
-        let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<ServerId> = membership.voter_ids().collect();
-        let members: Vec<Member> = membership
-            .nodes()
-            .map(|(id, peer)| Member {
-                id: *id,
-                name: peer.name.clone(),
-                addr: peer.addr.clone(),
-                voter: voters.contains(id),
-            })
-            .collect();
-        let role = match metrics.state {
-            _ if matches!(refusal, Some(StoreError::Closed)) || is_over => Role::Stopped,
-            ServerState::Leader => Role::Leader,
-            ServerState::Candidate => Role::Candidate,
-            ServerState::Follower => Role::Follower,
-            ServerState::Learner if members.is_empty() => Role::Uninitialized,
-            ServerState::Learner => Role::Learner,
-            ServerState::Shutdown => Role::Stopped,
-        };
-        let low_disk = (*inner.room.lock() != Room::Enough).then(|| inner.low_disk_reason());
-        let applied_index = *inner.applied.borrow();
-        let behind = inner.snapshots.lacks_room(applied_index);
-        let is_stuck = refusal.is_some() || behind.is_some();
-        // Prefer the bare reason, because the status already names this server.
-        let failure = inner.log.failure().map(|failure| failure.reason);
-        let failure = failure.or_else(|| refusal.map(|refusal| refusal.to_string()));
-        let [log_begins, log_ends] = inner.log.ends().map(position);
-        let state = inner.replica.state();
-        StoreStatus {
-            server_id: inner.me.id,
-            name: inner.me.name.clone(),
-            role,
-            term: metrics.current_term,
-            leader: leadership.leader,
-            applied_index,
-            last_log_index: metrics.last_log_index.unwrap_or(0),
-            snapshot_index: log_index(metrics.snapshot).unwrap_or(0),
-            revision: state.revision(),
-            oldest_revision: state.oldest_revision(),
-            keys: state.keys(),
-            bytes: state.bytes(),
-            members,
-            read_only: failure.or(low_disk).or(behind),
-            is_stuck,
-            free_bytes: Some(inner.free_bytes.load(Ordering::Relaxed)).filter(|free| *free < u64::MAX),
-            log_begins,
-            log_ends,
-        }
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.inner.leadership.clone()
     }
 }
 

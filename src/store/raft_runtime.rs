@@ -8,12 +8,17 @@
 //!
 //! In simulations, Raft's randomness is derived from a seed.
 
+mod time;
+
 use std::cell::Cell;
 use std::time::Duration;
 
 use futures::FutureExt;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::{AsyncRuntime, OptionalSend};
+
+pub use self::time::RaftClock;
+use self::time::RaftInstant;
 
 /// The maximum timeout for Raft's short requests.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,7 +48,7 @@ impl AsyncRuntime for RaftRuntime {
     type JoinError = <Tokio as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <Tokio as AsyncRuntime>::Sleep;
-    type Instant = <Tokio as AsyncRuntime>::Instant;
+    type Instant = RaftInstant;
     type TimeoutError = <Tokio as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <Seeded as AsyncRuntime>::ThreadLocalRng;
@@ -57,7 +62,10 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        <Tokio as AsyncRuntime>::spawn(future)
+        match RaftClock::current() {
+            Some(clock) => <Tokio as AsyncRuntime>::spawn(clock.scope(future)),
+            None => <Tokio as AsyncRuntime>::spawn(future),
+        }
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -65,7 +73,7 @@ impl AsyncRuntime for RaftRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        <Tokio as AsyncRuntime>::sleep_until(deadline)
+        tokio::time::sleep_until(deadline.deadline())
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
@@ -73,7 +81,7 @@ impl AsyncRuntime for RaftRuntime {
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        <Tokio as AsyncRuntime>::timeout_at(deadline, future)
+        tokio::time::timeout_at(deadline.deadline(), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

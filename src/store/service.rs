@@ -8,6 +8,7 @@ use openraft::storage::Snapshot;
 use phalanx_sys::errors::in_one_line;
 use tokio::time::{Instant, timeout};
 
+use super::lost_entries::LACKS_ENTRIES;
 use super::network::{
     Answer, ELECTION_RUNNING, HAS_ALL, KEPT_TIMEOUT, Proposed, RaftService, Request, SnapshotBody, SnapshotHeader,
     decode, encode,
@@ -70,6 +71,9 @@ impl RaftService for Service {
             // An election that the leader itself requested cannot violate its lease.
             Request::Vote(rpc) if !rpc.leadership_transfer && !inner.has_vote() => return Err(SILENT.to_owned()),
             Request::PreVote(_) if !inner.has_vote() => return Err(SILENT.to_owned()),
+            Request::Vote(rpc) | Request::PreVote(rpc) if inner.lost.rules_out(rpc.last_log_id) => {
+                return Err(LACKS_ENTRIES.to_owned());
+            }
             Request::Vote(rpc) => Answer::Vote(inner.raft.vote(rpc).await.map_err(|e| in_one_line(&e))?),
             Request::PreVote(rpc) => {
                 let has = rpc.last_log_id;
@@ -112,6 +116,11 @@ impl RaftService for Service {
                 Answer::SnapshotRoom(takes.map_err(|error| error.to_string())?)
             }
             Request::Fitness => Answer::Fitness(inner.fitness_now().await),
+            Request::IsNear => Answer::IsNear(inner.is_near_quorum().await),
+            Request::Lost(last) => {
+                inner.lost.lose(last);
+                Answer::Lost
+            }
         };
         if let (Some(leader), Answer::Append(answer)) = (leader, &answer)
             && answer.is_success()

@@ -140,6 +140,10 @@ impl RaftTransport for QuicTransport {
         Ok(Bytes::from(answer))
     }
 
+    fn round_trip(&self, peer: &Peer) -> Option<Duration> {
+        self.transport.round_trip(&peer.name)
+    }
+
     async fn is_gone(&self, peer: &Peer) -> bool {
         match peer.addr.parse::<SocketAddr>() {
             Ok(addr) => self.transport.is_refused(addr).await,

@@ -23,7 +23,7 @@ impl LeaseEndpoint {
     /// How many more milliseconds machines may have to boot after a power failure. The first leader, which grants that
     /// time, began no later than this node's first lease. Returns 0 before the first lease.
     pub fn start_left_ms(&self) -> Millis {
-        let since = self.0.state.lock().renewal.since();
+        let since = self.0.state.lock().renewal.first_answered();
         since.map_or(0, |since| since.saturating_add(RESTART_MS).saturating_sub(self.0.lease_time()))
     }
 

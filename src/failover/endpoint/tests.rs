@@ -429,6 +429,27 @@ async fn the_leader_lease_counts_from_the_quorum_ack_and_is_released_before_lead
     end(members).await;
 }
 
+#[tokio::test]
+async fn a_leader_with_a_distant_quorum_keeps_nodes_in_touch_but_extends_no_lease() {
+    let ago = Arc::new(Mutex::new(Duration::from_millis(leader_silence_ms())));
+    let reported = ago.clone();
+    let members = members_with(2, Some(Arc::new(move || Some(*reported.lock())))).await;
+    let node = &members[1].leases;
+    let mut events = members[0].leases.lead(1, names(&members).into_iter().map(|(node, _)| (node, 0)), &[]);
+
+    while !matches!(event(&mut events).await, NodeEvent::Back { node, .. } if node == "n2") {}
+    node.need(true);
+    until(|| *node.in_touch().borrow() && node.is_denied() && !node.is_cut_off() && node.lapsed_ms() == 0).await;
+    assert_eq!(node.left_ms(), 0);
+    assert_eq!(*node.status().borrow(), LeaseStatus { leader: Some(("n1".into(), 1)), fenced: true, lapses: 0 });
+
+    *ago.lock() = Duration::ZERO;
+    follows(&members[1], "n1", 1).await;
+    members[0].leases.step_down();
+    until(|| !*node.in_touch().borrow()).await;
+    end(members).await;
+}
+
 #[test]
 fn a_loss_event_dropped_by_a_full_queue_is_not_counted_as_pending() {
     let (events, _heard) = mpsc::channel(1);

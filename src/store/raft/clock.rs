@@ -16,8 +16,8 @@
 //! died and the only other voter is a witness, no server would ever start one. The old leader therefore starts a new
 //! term itself after a delay, and then runs for election like any other server.
 //!
-//! Must never prevent an election: the timer restarts after the leader timeout ([`ElectionTimings::max_ms`], possibly
-//! extended by `changes`), and Raft's own timeout is longer. Started by [`super::ReplicatedStore::start`].
+//! Must never prevent an election: the timer restarts after the leader timeout ([`crate::ElectionTimings::max_ms`],
+//! extended by `changes` and `distance`), and Raft's own timeout is longer. Started by [`super::ReplicatedStore::start`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,9 +35,9 @@ use tokio::time::{Instant, timeout};
 
 use super::Inner;
 use super::changes::LEADER_TIMEOUT_MAX;
+use crate::ServerId;
 use crate::network::{self, BEATS, Request};
 use crate::types::{Vote, votes_alone};
-use crate::{ElectionTimings, ServerId};
 
 /// The number of slots over which servers stagger their elections, when an extended timeout has outlasted Raft's own
 /// randomized one.
@@ -158,8 +158,8 @@ async fn is_answered(inner: Arc<Inner>, time_limit: Duration) -> bool {
 }
 
 /// Starts and stops the timer until the server stops.
-pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
-    let (beat, max) = (Duration::from_millis(timings.heartbeat_ms.max(1)), Duration::from_millis(timings.max_ms));
+pub async fn drive(inner: Arc<Inner>) {
+    let beat = Duration::from_millis(inner.distance.timings().heartbeat_ms.max(1));
     // Stagger servers that time out together, so that they do not all become candidates at once.
     let later = beat * u32::try_from(inner.me.id % TURNS).unwrap_or(0);
     let mut server = inner.raft.server_metrics();
@@ -172,6 +172,7 @@ pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
     // When this server started a transfer that no server has completed yet.
     let mut given_away: Option<Instant> = None;
     loop {
+        let max = Duration::from_millis(inner.distance.timings().max_ms);
         let (leader, leads_others) = {
             let server = server.borrow_watched();
             // A single voter has no quorum to wait for, and joining servers must receive its heartbeats.
@@ -231,7 +232,7 @@ pub async fn drive(inner: Arc<Inner>, timings: ElectionTimings) {
             keeps_quiet(unanswered.min(unheard), time_limit, beat)
         };
         if quiet && listening.is_none() {
-            listening = Some(tokio::spawn(is_answered(inner.clone(), beat * BEATS)));
+            listening = Some(tokio::spawn(is_answered(inner.clone(), inner.distance.timeout().max(beat * BEATS))));
         }
         inner.keeps_quiet.store(quiet, Ordering::Relaxed);
         if leads_others && !quiet {
@@ -253,7 +254,7 @@ mod tests {
 
     use super::*;
     use crate::tests::simulation::three;
-    use crate::{MemoryNetwork, StoreFaults};
+    use crate::{ElectionTimings, MemoryNetwork, StoreFaults};
 
     #[test]
     fn clock_pauses_only_while_following_a_leader() {

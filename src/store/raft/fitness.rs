@@ -30,7 +30,7 @@ const SHORTAGE_PAUSE: Duration = Duration::from_secs(60);
 const DISK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The best fitness. It is assumed for earlier versions, which do not report theirs.
-const FITTEST: Fitness = Fitness { writes: true, has_key: true, room: Room::Enough, is_quick: true };
+pub(super) const FITTEST: Fitness = Fitness { writes: true, has_key: true, room: Room::Enough, is_quick: true };
 
 /// The state of a server's searches for a fitter leader.
 #[derive(Default)]

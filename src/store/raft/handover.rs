@@ -133,7 +133,7 @@ impl Inner {
         // Accept any leader of a later term. If it is this server, it performs no leader duties until this function
         // returns.
         let moved = metrics.wait_until(|now| now.current_term > term && now.current_leader.is_some());
-        match tokio::time::timeout(self.lease * 10, moved).await {
+        match tokio::time::timeout(self.usual_lease * 10 + self.distance.timeout(), moved).await {
             Ok(Ok(now)) if now.current_leader == Some(to) => Ok(()),
             Ok(Err(_)) => Err(Refusal::Undecided),
             Ok(Ok(_)) | Err(_) => Err(invalid(format!("{name} did not take over"))),
@@ -161,7 +161,7 @@ impl Inner {
         let asked = others.filter_map(|id| self.peer(id)).map(|peer| {
             let request = &request;
             // The result is ignored, because Raft sends its own request.
-            async move { drop(network::ask(&*self.transport, &peer, request, self.lease).await) }
+            async move { drop(network::ask(&*self.transport, &peer, request, self.lease()).await) }
         });
         join_all(asked).await;
     }
@@ -188,7 +188,7 @@ impl Inner {
     /// Whether a server has responded to this leader recently.
     pub(super) fn has_answered(&self, metrics: &RaftMetrics<TypeConfig>, id: ServerId) -> bool {
         let last = metrics.heartbeat.as_ref().and_then(|heartbeat| heartbeat.get(&id)).and_then(|last| last.as_ref());
-        last.is_some_and(|at| at.elapsed() < self.lease)
+        last.is_some_and(|at| at.elapsed() < self.lease())
     }
 
     /// The best successor that is not in `gone`, and whether it has responded recently.

@@ -50,14 +50,18 @@ impl Inner {
             None => self.request_deadline,
         };
         let deadline = Instant::now() + time_limit;
+        let index = self.read_index(deadline).await?;
+        let applied = tokio::time::timeout_at(deadline, self.wait_applied(index)).await;
+        applied.unwrap_or_else(|_| Err(StoreError::Unavailable { reason: "this server is far behind".to_owned() }))
+    }
+
+    /// Asks the leader for the position of everything that was acknowledged before the call.
+    pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, StoreError> {
         let read = |answer| match answer {
             Answer::ReadIndex(index) => Some(index),
             _ => None,
         };
-        let (tries, request) = (Tries::of_repeatable(), Request::ReadIndex);
-        let index = self.by_leader(deadline, tries, &request, || self.read_index_here(), read).await?;
-        let applied = tokio::time::timeout_at(deadline, self.wait_applied(index)).await;
-        applied.unwrap_or_else(|_| Err(StoreError::Unavailable { reason: "this server is far behind".to_owned() }))
+        self.by_leader(deadline, Tries::of_repeatable(), &Request::ReadIndex, || self.read_index_here(), read).await
     }
 
     /// Whether this server is the only member, and has applied everything from earlier terms and memberships.

@@ -94,8 +94,8 @@ fn turn(voters: impl Iterator<Item = ServerId>, leader: ServerId, me: ServerId) 
 }
 
 /// One server's state while its leader is silent.
+#[derive(Default)]
 pub struct Succession {
-    timings: ElectionTimings,
     /// When the silent leader's last message arrived.
     since: Option<Instant>,
     is_gone: bool,
@@ -106,22 +106,19 @@ pub struct Succession {
 }
 
 impl Succession {
-    pub fn new(timings: ElectionTimings) -> Succession {
-        Succession { timings, since: None, is_gone: false, asked: None, stood: None }
-    }
-
     /// Performs the step that is due, and returns the time until the next one.
     pub async fn check(&mut self, inner: &Arc<Inner>) -> Duration {
         let heard = *inner.last_word.lock();
         if heard != self.since {
             // A leader is alive, so earlier probes are obsolete.
-            *self = Succession { since: heard, ..Succession::new(self.timings) };
+            *self = Succession { since: heard, ..Succession::default() };
         }
         if let Some(asked) = self.asked.take_if(|asked| asked.is_finished()) {
             self.is_gone |= asked.await.unwrap_or(false);
         }
         let silent = heard.map_or(Duration::ZERO, |at| at.elapsed());
-        let times = Times::new(self.timings);
+        let timings = inner.distance.timings();
+        let times = Times::new(timings);
         if silent < times.probe {
             return times.probe - silent;
         }
@@ -132,7 +129,7 @@ impl Succession {
             let Some(leader) = metrics.current_leader.filter(|_| follows) else { return times.probe };
             (leader, turn(metrics.membership_config.membership().voter_ids(), leader, inner.me.id))
         };
-        let usual = Duration::from_millis(self.timings.max_ms);
+        let usual = Duration::from_millis(timings.max_ms);
         let has_time = !self.is_gone && inner.changes.lock().leader_timeout(usual, Instant::now()) > usual;
         match times.step(silent, turn, self.is_gone, has_time) {
             Step::Rest(rest) => rest,

@@ -1,11 +1,17 @@
 //! One and three servers over a network in memory: what was acknowledged is never lost and never applied twice.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
+use async_trait::async_trait;
+
+use crate::KeyValue;
 use crate::start::FORMAT;
 use crate::types::{SnapshotMeta, Vote};
-use crate::{MemoryNetwork, Remains, StoreFaults, TXN_BYTES_MAX, WatchEventKind};
+use crate::{
+    Consistency, MemoryNetwork, RangeRequest, Remains, Revision, Role, Store, StoreFaults, TXN_BYTES_MAX,
+    WatchEventKind,
+};
 
 use super::*;
 
@@ -13,7 +19,9 @@ mod together;
 mod witness;
 
 mod behind;
+mod contracts;
 mod disks;
+mod lost_entries;
 
 /// Longest wait for anything; only a failing test waits so long.
 const SOON: Duration = Duration::from_secs(60);

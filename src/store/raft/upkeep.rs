@@ -47,7 +47,7 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
     let elections_start = inner.silent_until + tick * u32::try_from(inner.me.id % ELECTION_STEPS).unwrap_or(0);
     // A witness starts elections only on demand (see `witness`).
     let mut election_delay_over = inner.is_witness();
-    let mut succession = Succession::new(timings);
+    let mut succession = Succession::default();
     loop {
         if !election_delay_over && Instant::now() >= elections_start {
             inner.raft.runtime_config().elect(true);

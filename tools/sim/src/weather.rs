@@ -261,6 +261,13 @@ impl RaftTransport for Link {
         self.exchange(peer.id, |service| async move { service.snapshot(header, body).await }).await
     }
 
+    fn round_trip(&self, peer: &Peer) -> Option<Duration> {
+        let state = self.weather.state.lock();
+        let slower = state.slow.get(&self.id).max(state.slow.get(&peer.id)).copied().unwrap_or(0);
+        let mean_ms = state.way_ms.start() + state.way_ms.end() + slower;
+        state.services.contains_key(&peer.id).then(|| Duration::from_millis(mean_ms))
+    }
+
     /// The peer's machine reports that the process is gone, unless that machine is unreachable.
     async fn is_gone(&self, peer: &Peer) -> bool {
         self.weather.travel(self.id, peer.id).await
