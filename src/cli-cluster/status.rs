@@ -155,6 +155,9 @@ fn render(status: &Value) -> String {
         if node["fenced"] == true {
             state.push_str(",Fenced");
         }
+        if node["stale"].is_string() {
+            state.push_str(",Stale");
+        }
         if node["shutDown"] == true {
             state.push_str(",ShutDown");
         }

@@ -8,6 +8,7 @@ pub mod logs;
 mod security;
 pub(crate) mod shared_address;
 pub mod streams;
+pub(crate) mod usable;
 pub(crate) mod virtual_ip;
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -29,6 +30,7 @@ use super::addresses::ports;
 use super::admin::ANSWER_DEADLINE;
 use super::admin::status::{NodeAnswer, merge};
 use super::api_server::shared_address::Sockets;
+use super::api_server::usable::Usable;
 use super::backup::takeover;
 use super::failover::fencing;
 use super::member::images;
@@ -203,8 +205,8 @@ pub(super) fn open(
             let shared = SharedAddress { address, serving: serving.subscribe(), sockets: sockets.clone() };
             essential.push(task(
                 "shared-address",
-                (member.leases.status(), serving, sockets),
-                |(lease, serving, sockets)| fencing::withdraw_while_isolated(lease, serving, sockets),
+                (Usable::new(member, &server.store), serving, sockets),
+                |(usable, serving, sockets)| fencing::withdraw_while_unusable(usable, serving, sockets),
             ));
             shared
         }),
@@ -455,9 +457,8 @@ impl ClusterView for View {
 
     /// Resolves when this server holds its lease, which implies a leader with a quorum.
     async fn in_touch(&self) {
-        let mut lease = self.leases.status();
         // Fails only if the member has stopped.
-        let _ = lease.wait_for(fencing::is_in_touch).await;
+        let _ = self.leases.in_touch().wait_for(|in_touch| *in_touch).await;
     }
 
     /// Returns `None` while this member is still starting.

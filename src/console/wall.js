@@ -58,6 +58,7 @@ function noteOf(node) {
   if (node.cutOff) return 'partitioned';
   if (node.fenced && node.state === 'Ready') return 'lease expired';
   if (node.readOnly) return 'read-only';
+  if (node.stale) return 'stale';
   return node.answers === false ? 'not responding' : '';
 }
 

@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use phalanx_api::Status;
-use phalanx_store::Leadership;
+use phalanx_store::{Leadership, Stale};
 use phalanx_sys::metrics::MEDIA_TYPE;
 use tokio::sync::watch::Receiver;
 
@@ -30,6 +30,8 @@ const ELECTION: Duration = Duration::from_millis(500);
 /// The reasons why a server is not ready.
 const LEADER: &str = "no leader can be reached (one needs more than half of the servers)";
 const PAST: &str = "this server has just started, and has not caught up with earlier writes yet";
+const BEHIND: &str = "this server is several seconds behind the leader";
+const DISK: &str = "the disk of this server hangs or fails";
 
 pub async fn answer(State(gate): State<Arc<Gate>>, uri: Uri) -> Response {
     let of = ["livez", "healthz"].into_iter().find(|of| uri.path().trim_start_matches('/').starts_with(of));
@@ -69,7 +71,14 @@ async fn check(gate: &Gate, of: &'static str) -> Option<&'static str> {
     if of == "livez" {
         return None;
     }
-    let lacks = lacks(gate.registry.store().leadership(), gate.cluster_view.in_touch(), gate.has_caught_up()).await;
+    let store = gate.registry.store();
+    let stale = *store.staleness().borrow();
+    let lacks = match stale {
+        None => lacks(store.leadership(), gate.cluster_view.in_touch(), gate.has_caught_up()).await,
+        Some(Stale::Leaderless) => Some(LEADER),
+        Some(Stale::Disk) => Some(DISK),
+        Some(_) => Some(BEHIND),
+    };
     record("store", lacks.is_none());
     lacks
 }

@@ -106,6 +106,7 @@ mod respond;
 mod reviews;
 mod routes;
 mod server;
+mod stale;
 mod state;
 mod unread;
 mod user;

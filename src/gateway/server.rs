@@ -28,6 +28,7 @@ use hyper::{Request, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use phalanx_store::Stale;
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::open_files::{self, Purpose};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -66,6 +67,8 @@ const TCP_KEEPALIVE_PROBES: u32 = 6;
 const SHARED_BACKLOG: u32 = 1_024;
 /// How often a gateway checks for further sockets of a shared address, and retries after a failure to listen.
 const SHARED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before a server without a leader tries again to catch up.
+const CATCH_UP_RETRY: Duration = Duration::from_secs(1);
 /// The grace period for requests in flight at shutdown.
 const DRAIN: Duration = Duration::from_secs(2);
 /// How long a draining server waits for its clients to disconnect. Idle connections are then closed, as they eventually
@@ -197,7 +200,8 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
     gate.join_timeout = extras.patience.join;
     let gate = Arc::new(gate);
     let (patience, floating) = (extras.patience, watch::Sender::default());
-    let end = End { leaving: leaving.clone(), stopping: stopping.clone(), patience, floating };
+    let staleness = gate.registry.store().staleness();
+    let end = End { leaving: leaving.clone(), stopping: stopping.clone(), staleness, patience, floating };
     let kubelets = Kubelets { gate: Arc::clone(&gate), tls: tls.clone(), end: end.clone(), room: room() };
     let listeners = TaskTracker::new();
     // From now on `wait` returns whenever no listener loop is running.
@@ -213,7 +217,7 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
             leaving: leaving.clone(),
         });
     };
-    add("rbac", false, Box::new(|gate| Box::pin(async move { gate.authorizer.follow_roles().await })));
+    add("rbac", false, Box::new(|gate| Box::pin(follow_permissions(gate))));
     add("aggregation", false, Box::new(|gate| Box::pin(aggregation::follow(gate))));
     add(
         "flow-control",
@@ -264,6 +268,21 @@ pub fn prepare(config: GatewayConfig, clock: Clock, extras: Extras) -> Result<(G
     ))
 }
 
+/// Catches up with the store's permissions, and follows them. A health check does not wait long enough for the first
+/// step if the leader is distant.
+async fn follow_permissions(gate: Arc<Gate>) {
+    let catch_up = async {
+        while !gate.has_caught_up().await {
+            tokio::time::sleep(CATCH_UP_RETRY).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = gate.authorizer.follow_roles() => {}
+        () = catch_up => {}
+    }
+}
+
 /// What an accept loop needs to serve a connection.
 #[derive(Clone)]
 struct Acceptor {
@@ -293,11 +312,12 @@ struct Sharing {
     sockets: Vec<Arc<Mutex<Socket>>>,
 }
 
-/// What ends a connection: draining, shutdown, or the timeout for unauthenticated clients.
+/// What ends a connection: draining, shutdown, a stale store, or the timeout for unauthenticated clients.
 #[derive(Clone)]
 pub(super) struct End {
     leaving: CancellationToken,
     stopping: CancellationToken,
+    staleness: watch::Receiver<Option<Stale>>,
     patience: Patience,
     /// The floating address that this machine holds.
     floating: watch::Sender<Option<IpAddr>>,
@@ -490,7 +510,7 @@ pub(super) async fn connection(
     address: SocketAddr,
     tls: Certificates,
     router: Router,
-    End { leaving, stopping, patience, .. }: End,
+    End { leaving, stopping, staleness, patience, .. }: End,
 ) -> Result<(), Cause> {
     let (acceptor, by, clients) = tls.acceptor();
     let client = tokio::time::timeout(patience.handshake, acceptor.accept(client)).await??;
@@ -501,6 +521,8 @@ pub(super) async fn connection(
     let peer = Peer { address, client: known.clone(), vouched: Arc::clone(&vouched) };
     let clock = tls.clock();
     let router = TowerToHyperService::new(router);
+    // This connection alone drains once a stale server has responded on it.
+    let leaving = leaving.child_token();
     let (leaves, multiplexes) = (leaving.clone(), Arc::new(AtomicBool::new(false)));
     let multiplexed = Arc::clone(&multiplexes);
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
@@ -515,7 +537,11 @@ pub(super) async fn connection(
             Some(refused) => Either::Left(ready(Ok::<_, Infallible>(refused))),
             None => Either::Right(hyper::service::Service::call(&router, request)),
         };
+        let staleness = staleness.clone();
         answer.map_ok(move |mut answer| {
+            if staleness.borrow().is_some() {
+                leaves.cancel();
+            }
             // An upgrade response needs its own `Connection` header.
             if is_one_by_one && leaves.is_cancelled() && !answer.status().is_informational() {
                 answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -541,13 +567,18 @@ pub(super) async fn connection(
             std::future::pending::<()>().await;
         }
     };
+    let drained = async {
+        tokio::select! {
+            ended = serving.as_mut() => return ended,
+            () = draining_http2 => serving.as_mut().graceful_shutdown(),
+            () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
+        }
+        serving.await
+    };
     tokio::select! {
-        ended = serving.as_mut() => return ended,
-        () = unknown, if is_anonymous => return Ok(()),
+        ended = drained => ended,
+        () = unknown, if is_anonymous => Ok(()),
         // Close immediately, including requests in flight.
-        () = tls.removed(known.as_deref(), clients), if !is_anonymous => return Ok(()),
-        () = draining_http2 => serving.as_mut().graceful_shutdown(),
-        () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
+        () = tls.removed(known.as_deref(), clients), if !is_anonymous => Ok(()),
     }
-    serving.await
 }

@@ -9,6 +9,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use rand::Rng;
 use serde_json::{Value, json};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -19,7 +20,7 @@ use super::messages::Messages;
 use super::negotiate::{Form, View, form};
 use super::request::{self, Query, ResourceRequest};
 use super::routes::Gate;
-use super::{protobuf, respond};
+use super::{protobuf, respond, stale};
 use phalanx_api::{Cause, Status};
 use phalanx_objects::{ObjectEvent, ObjectWatch, VersionMatch, WatchOptions};
 
@@ -36,6 +37,7 @@ struct Stream {
     form: Form,
     timeout: Pin<Box<Sleep>>,
     stopping: CancellationToken,
+    stale: BoxFuture<'static, ()>,
     bookmarks: bool,
     /// An object has been sent, and with it a table's column definitions.
     has_columns: bool,
@@ -69,6 +71,7 @@ pub async fn serve(
     };
     let until = Instant::now() + Duration::from_secs(seconds.min(u64::from(u32::MAX)));
     let bookmarks = options.bookmarks;
+    let stale = stale::until_stale(&**gate.registry.store())?;
     let (watch, first) = match gate.registry.watch(&wanted.kind, wanted.namespace.as_deref(), &options).await {
         Ok(watch) => (Some(watch), None),
         // Clients expect a 410 as an event, after which they list again.
@@ -85,6 +88,7 @@ pub async fn serve(
         form,
         timeout: Box::pin(sleep_until(until)),
         stopping,
+        stale,
         bookmarks,
         has_columns: false,
         ended: false,
@@ -163,6 +167,10 @@ impl Stream {
         let mut next = tokio::select! {
             biased;
             () = self.stopping.cancelled() => None,
+            () = &mut self.stale => {
+                self.ended = true;
+                None
+            }
             next = next => next,
             () = &mut self.timeout => {
                 self.ended = true;

@@ -5,8 +5,9 @@
 //!   (a server's own        ▲                                          │
 //!    replica)              └───────── "applied up to revision R" ◀────┘
 //! ```
-//! Unlike assignments, the feed needs no leader: stale Services do no harm, as long as an agent never goes back to an
-//! older revision. So a server that is behind an agent sends it nothing. Servers track which revision each node has
+//! Unlike assignments, the feed needs no leader: old Services are better than none, as long as an agent never goes back
+//! to an older revision. So a server that is behind an agent sends it nothing. A server that does not keep up with the
+//! leader's revision reports that, and its agents change servers. Servers track which revision each node has
 //! applied, so that the leader can determine when no node sends traffic to a pod any more (`server::feed`).
 //!
 //! Objects are sent as JSON, reduced to the fields that nodes use.
@@ -49,7 +50,7 @@ pub(super) enum Frame<O> {
     /// Everything up to this revision has been sent. The agent applies it atomically.
     Upto {
         revision: u64,
-        /// The server has a leader. Without one, its data may be stale.
+        /// The server has a leader and applies its log. Otherwise its data may be stale.
         led: bool,
         /// Identifies the resulting state, see [`Hello::checksum`]. Older versions omit and ignore it.
         #[serde(default)]

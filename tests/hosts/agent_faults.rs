@@ -11,10 +11,10 @@ fn status(world: &World) -> String {
 }
 
 /// A frozen file system. Its helper thaws it when its input closes, so also if the test is killed.
-struct Frozen(Child);
+pub struct Frozen(Child);
 
 impl Frozen {
-    fn new(world: &World, machine: usize) -> Self {
+    pub fn new(world: &World, machine: usize) -> Self {
         // Outside the machine's PID namespace, which cannot end while one of its processes waits for the disk.
         let script = "exec 3< $0 && fsfreeze -f $0 && echo && read _; fsfreeze -u /proc/self/fd/3";
         // This directory exists only on the test's file system, so no other can be frozen by mistake.

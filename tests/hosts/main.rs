@@ -35,6 +35,7 @@ mod shop_history;
 mod shop_probe;
 mod short;
 mod shutdown;
+mod sick_servers;
 mod storage;
 mod switch;
 mod virtual_ip;

@@ -70,7 +70,13 @@ impl Watch {
                 }
                 return Some(event);
             }
-            let lost = match self.pieces.next().await? {
+            let Some(piece) = self.pieces.next().await else {
+                match self.resume_after_end().await? {
+                    Ok(()) => continue,
+                    Err(error) => return Some(Err(error)),
+                }
+            };
+            let lost = match piece {
                 Ok(piece) if self.lines.push(&piece) => continue,
                 Ok(_) => return Some(Err(CliError::new("the server sent an event that is too long"))),
                 Err(lost) => lost,
@@ -81,6 +87,24 @@ impl Watch {
             tracing::debug!(error = %lost, %path, "resuming the watch on another server");
             match self.client.pieces(&path, &self.accept).await {
                 Ok(pieces) => (self.pieces, self.lines) = (pieces, Lines::default()),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+    }
+
+    /// Resumes a watch that its server has ended, as a stale one does. Waits out a lost quorum, during which all
+    /// servers refuse watches. Returns `None` if the watch is meant to end, or cannot be resumed.
+    async fn resume_after_end(&mut self) -> Option<Result<(), CliError>> {
+        let path = from(&self.path, &self.version).filter(|path| !path.contains("timeoutSeconds="))?;
+        loop {
+            tokio::time::sleep(PAUSE).await;
+            match self.client.pieces(&path, &self.accept).await {
+                Ok(pieces) => {
+                    self.pieces = pieces;
+                    self.lines = Lines::default();
+                    return Some(Ok(()));
+                }
+                Err(CliError::Server { code: 503, .. }) => {}
                 Err(error) => return Some(Err(error)),
             }
         }

@@ -278,6 +278,7 @@ fn note(node: &Value) -> String {
         (is_ready && node["fenced"] == true, "lease expired"),
         // This is the reason, or null.
         (node["readOnly"].is_string(), "read-only"),
+        (node["stale"].is_string(), "stale"),
         (node["answers"] == false, "not responding"),
     ]
     .into_iter()

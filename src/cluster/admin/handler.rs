@@ -15,12 +15,10 @@ use tokio::sync::watch;
 use super::status::links;
 use super::{ANSWER_DEADLINE, AdminRequest, AdminResponse};
 use crate::api_server::StatusRequest;
-use crate::failover::fencing::is_in_touch;
 use crate::member::Shared;
 use crate::membership::roster::MEMBERSHIP_PATH;
 use crate::pki::{ca_rotation, token_key};
 use crate::{backup, encryption};
-use phalanx_failover::endpoint::LeaseStatus;
 use phalanx_failover::lease::LeaseState;
 use phalanx_node::Agent;
 use phalanx_store::Store;
@@ -63,7 +61,7 @@ impl Administration {
             AdminRequest::Halt { at_once } => {
                 let left = self.agent.halt(&self.system, at_once);
                 if left.is_empty() {
-                    await_report(self.agent.halt_told(&self.system), self.member.leases.status()).await;
+                    await_report(self.agent.halt_told(&self.system), self.member.leases.in_touch()).await;
                 }
                 serde_json::to_value(left).map_err(|e| e.to_string())?
             }
@@ -140,10 +138,10 @@ pub(crate) fn crash_actor(system: &System, path: &str) -> Result<(), String> {
 
 /// Waits until the pods' final status has been `reported`, because the client stops all servers next. Gives up after a
 /// short time, or if there is no leader.
-async fn await_report(reported: impl Future<Output = ()>, mut lease: watch::Receiver<LeaseStatus>) {
+async fn await_report(reported: impl Future<Output = ()>, mut in_touch: watch::Receiver<bool>) {
     tokio::select! {
         () = reported => {}
-        _ = lease.wait_for(|status| !is_in_touch(status)) => {}
+        _ = in_touch.wait_for(|in_touch| !in_touch) => {}
         () = tokio::time::sleep(REPORT_TIMEOUT) => {}
     }
 }
@@ -223,7 +221,9 @@ impl Shared {
             "api": node.member.api,
             "leader": lease.leader.as_ref().map(|(name, _)| name),
             "fenced": self.leases.is_cut_off(),
+            "leaseDenied": self.leases.is_denied(),
             "store": store,
+            "stale": server.and_then(|server| server.store.staleness().borrow().map(|stale| stale.to_string())),
             "controlPaused": server.is_some_and(|server| server.memory.is_paused()),
             "lowMemory": server.and_then(|server| server.memory.problem()),
             "backups": server.and_then(|server| server.backups.lock().clone()),
@@ -305,7 +305,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_reports_no_pods_left_once_the_leader_has_their_final_status() {
-        let lease = watch::Sender::new(LeaseStatus { leader: Some(("n1".into(), 1)), fenced: false, lapses: 0 });
+        let lease = watch::Sender::new(true);
         let (tell, reported) = oneshot::channel::<()>();
         let mut heard = pin!(await_report(reported.map(drop), lease.subscribe()));
         assert!(heard.as_mut().now_or_never().is_none(), "the leader has not heard it");
@@ -317,7 +317,7 @@ mod tests {
         await_report(pending(), lease.subscribe()).await;
         let waited = began.elapsed();
         assert!(waited >= REPORT_TIMEOUT && waited < ANSWER_DEADLINE);
-        lease.send_replace(LeaseStatus::default());
+        lease.send_replace(false);
         await_report(pending(), lease.subscribe()).await;
         assert_eq!(began.elapsed(), waited);
     }

@@ -70,6 +70,8 @@ impl NodeAnswer {
 ///
 /// - `links`: see [`links`].
 /// - `cutOff`, `diskFilled`, `delayMs`: injected faults.
+/// - `stale`: why a server does not apply the log.
+/// - `leaseDenied`: its fenced pods cannot run, because the servers are too far apart.
 /// - `podsWait`: why no new pods are scheduled on the node.
 /// - `diskFault`: how the disk of its pods hangs or fails.
 /// - `podsPlain`: why its pods run as plain processes although they should be isolated.
@@ -129,6 +131,8 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "timeoutMs": lease["timeoutMs"],
                 "incarnation": field("incarnation"),
                 "readOnly": node.answer.as_ref().map_or(Value::Null, |a| a["store"]["readOnly"].clone()),
+                "stale": field("stale"),
+                "leaseDenied": field("leaseDenied"),
                 "lowMemory": field("lowMemory"),
                 "links": field("links"),
                 "cutOff": field("cutOff"),
@@ -284,6 +288,18 @@ pub fn advice(status: &Value) -> Vec<String> {
     lines.extend(nodes().filter_map(|node| {
         let (name, why) = (node["name"].as_str()?, node["keptOut"].as_str()?);
         Some(format!("{name} is kept out of the cluster: {why}"))
+    }));
+    // Without a quorum all servers are stale, for the reason above.
+    lines.extend(nodes().filter(|_| can_write(status)).filter_map(|node| {
+        let name = node["name"].as_str()?;
+        let why = node["stale"].as_str()?;
+        Some(format!("{name} sends its clients to other servers: {why}; check its log, its disk and its network"))
+    }));
+    lines.extend(nodes().filter(|node| node["leaseDenied"] == true).filter_map(|node| {
+        let name = node["name"].as_str()?;
+        Some(format!(
+            "fenced pods cannot run on {name}: the servers are too far apart for a lease of 450 ms; set the pods' annotation phalanx.dev/exclusive to a duration, such as 30s"
+        ))
     }));
     lines.extend(status["clones"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
     lines.extend(nodes().filter_map(|node| {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use phalanx_store::{
-    Consistency, KeyValue, Leadership, RangeRequest, RangeResult, ReplicatedStore, Revision, Store, StoreError,
+    Consistency, KeyValue, Leadership, RangeRequest, RangeResult, ReplicatedStore, Revision, Stale, Store, StoreError,
     StoreStatus, Txn, TxnResult, Watch,
 };
 use tokio::sync::watch::Receiver;
@@ -95,6 +95,10 @@ impl Store for FailFastStore {
 
     fn leadership(&self) -> Receiver<Leadership> {
         self.store.leadership()
+    }
+
+    fn staleness(&self) -> Receiver<Option<Stale>> {
+        self.store.staleness()
     }
 }
 

@@ -24,6 +24,7 @@ use phalanx_network::load_balancer::VirtualIp;
 use phalanx_objects::{Informer, InformerOptions, Registry};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::{GivenCertificate, NodeRequest};
+use phalanx_store::ElectionTimings;
 use phalanx_sys::errors::in_one_line;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -220,7 +221,10 @@ impl Holder {
             gateway.set_held(holds.then_some(ip.into()));
             *server.virtual_ip.holds.lock() = Some(Ok(holds));
         };
-        let holding = virtual_ip.hold(member.me.node.member.index, || server.store.heard_ago().is_some(), held);
+        // Only then can no other server be the leader.
+        let lease = Duration::from_millis(ElectionTimings::default().max_ms);
+        let leads = || server.store.heard_ago().is_some_and(|ago| ago < lease);
+        let holding = virtual_ip.hold(member.me.node.member.index, leads, held);
         tokio::select! {
             ended = holding => ended.map_err(|error| format!("cannot announce {ip}: {error}")),
             never = listener => match never {},

@@ -18,13 +18,13 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const CALL_RETRY: Duration = Duration::from_millis(20);
 
 impl Inner {
-    /// Returns a running server, starting from the preferred one. Fenced servers are the last resort.
+    /// Returns a running server, starting from the preferred one. Unusable servers are the last resort.
     pub(super) fn server(&self) -> Option<Access> {
         let preferred = *self.preferred.lock();
         let (before, after) = self.nodes.split_at(preferred.min(self.nodes.len()));
         let servers = after.iter().chain(before).filter(|node| node.server).filter_map(Node::access);
         let servers: Vec<Access> = servers.collect();
-        servers.iter().find(|server| !server.fenced()).or(servers.first()).cloned()
+        servers.iter().find(|server| server.is_usable()).or(servers.first()).cloned()
     }
 
     /// Directs the next request to another server.
@@ -110,15 +110,11 @@ impl Inner {
         }
     }
 
-    /// Resolves when `server` is fenced and another server is not.
+    /// Resolves when `server` is unusable and another server is not.
     async fn better_than(&self, server: &Access) {
-        let mut lease = server.shared.leases.status();
         loop {
-            if lease.wait_for(|lease| lease.fenced).await.is_err() {
-                // The server is stopping, which also cancels the request.
-                std::future::pending::<()>().await;
-            }
-            if self.server().is_some_and(|other| !other.fenced()) {
+            server.unusable().await;
+            if self.server().is_some_and(|other| other.is_usable()) {
                 return;
             }
             tokio::time::sleep(CALL_RETRY).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
 use phalanx_runtime::task::TaskRuntime;
+use phalanx_store::{Stale, Store};
 use tokio::sync::watch;
 
 use super::member::Role;
@@ -29,7 +30,7 @@ pub(super) type Leader = watch::Receiver<Option<String>>;
 pub enum Health {
     /// The member is in contact with a leader that has a quorum.
     Healthy,
-    /// The member has a leader, but tasks cannot start until an administrator acts. The text has the cause and the
+    /// The member has a leader, but its tasks cannot start or its store does not keep up. The text has the cause and the
     /// remedy.
     Degraded(String),
     /// The member is partitioned, or too many servers are down. It recovers by itself.
@@ -73,7 +74,8 @@ pub(super) async fn publish(
     let with_leader = Mutex::new(Health::NoQuorum);
     let refresh = || {
         update(members, list(member));
-        update(health, working_leader(member).map_or(Health::NoQuorum, |_| with_leader.lock().clone()));
+        let led = || store_health(member).unwrap_or_else(|| with_leader.lock().clone());
+        update(health, working_leader(member).map_or(Health::NoQuorum, |_| led()));
     };
     let checked = |result| {
         *with_leader.lock() = result;
@@ -84,6 +86,15 @@ pub(super) async fn publish(
         never = on_change(member, &refresh) => never,
         never = check_tokens(member, checked) => never,
     }
+}
+
+/// The health of a server whose store is stale.
+fn store_health(member: &Shared) -> Option<Health> {
+    let stale = (*member.server.as_ref()?.store.staleness().borrow())?;
+    Some(match stale {
+        Stale::Leaderless => Health::NoQuorum,
+        _ => Health::Degraded(format!("this member's store is outdated: {stale}; check its disk and its network")),
+    })
 }
 
 /// Checks periodically that the member's tasks can get tokens.

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use super::app;
 use super::builder::Settings;
 use super::{ClusterError, NodeFailure};
+use crate::api_server::usable::Usable;
 use crate::launcher::restart::BACKOFF;
 use crate::layout::{ClusterFile, ClusterNode, NodeDir};
 use crate::member::containers::{Containers, DefaultRuntime};
@@ -132,9 +133,20 @@ impl Access {
         }
     }
 
-    /// Returns whether the node's lease has expired.
-    pub fn fenced(&self) -> bool {
-        self.shared.leases.status().borrow().fenced
+    /// Returns whether the node is a server that has a leader and applies its log.
+    pub fn is_usable(&self) -> bool {
+        self.usable().is_some_and(|usable| usable.get())
+    }
+
+    /// Resolves when [`Access::is_usable`] is false.
+    pub async fn unusable(&self) {
+        if let Some(mut usable) = self.usable() {
+            usable.becomes(false).await;
+        }
+    }
+
+    fn usable(&self) -> Option<Usable> {
+        Some(Usable::new(&self.shared, &self.shared.server.as_ref()?.store))
     }
 
     /// Returns the Raft term if the node is the leader.

@@ -131,7 +131,7 @@ pub(super) async fn watch<K: ApiObject>(
 impl<K: ApiObject> Follow<K> {
     async fn run(mut self) {
         loop {
-            let Some(server) = self.inner.server().filter(|server| !server.fenced()) else {
+            let Some(server) = self.inner.server().filter(Access::is_usable) else {
                 tokio::time::sleep(SERVER_RETRY).await;
                 continue;
             };
@@ -161,18 +161,17 @@ impl<K: ApiObject> Follow<K> {
         }
     }
 
-    /// Forwards one server's events until its watch fails or the server is fenced.
+    /// Forwards one server's events until its watch fails or the server is unusable.
     async fn follow(&mut self, server: &Access) -> Next {
         let mut watch = match self.open(server).await {
             Ok(watch) => watch,
             Err(turn) => return turn,
         };
-        let mut lease = server.shared.leases.status();
         loop {
             let event = tokio::select! {
                 event = watch.next() => event,
                 // A partitioned server's watch would stay silent instead of failing.
-                _ = lease.wait_for(|lease| lease.fenced) => return Next::Elsewhere,
+                () = server.unusable() => return Next::Elsewhere,
             };
             let delivered = match event {
                 Some(ObjectEvent::Added(object) | ObjectEvent::Modified(object)) => self.present(object).await,

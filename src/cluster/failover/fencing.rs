@@ -14,6 +14,7 @@ use phalanx_actors::System;
 use tokio::sync::watch;
 
 use crate::api_server::shared_address::Sockets;
+use crate::api_server::usable::Usable;
 use phalanx_failover::endpoint::{LeaseEndpoint, LeaseStatus};
 use phalanx_node::{Fence, SyncActor, Unfence};
 use phalanx_runtime::shim::bound::LeaseFile;
@@ -116,27 +117,13 @@ fn are_all_voters_local(me: &str, members: &[MemberRecord]) -> bool {
     voters.peek().is_some() && voters.all(is_here)
 }
 
-/// Whether this node is in contact with a leader that has a quorum.
-pub(crate) fn is_in_touch(status: &LeaseStatus) -> bool {
-    !status.fenced && status.leader.is_some()
-}
-
-/// Sets `serving` to false while this node has had no lease for [`LEADERLESS_MS`], as during a partition, and another
-/// server that has a leader answers on the shared address.
-pub(crate) async fn withdraw_while_isolated(
-    mut lease: watch::Receiver<LeaseStatus>,
-    serving: watch::Sender<bool>,
-    sockets: Arc<Sockets>,
-) {
+/// Sets `serving` to false while this server has been unusable for [`LEADERLESS_MS`], as during a partition, and a
+/// usable one answers on the shared address.
+pub(crate) async fn withdraw_while_unusable(mut usable: Usable, serving: watch::Sender<bool>, sockets: Arc<Sockets>) {
     // Begins with the current state: after a restart of this loop, `serving` may be false although the lease is back.
     loop {
         let mut timeout_ms = LEADERLESS_MS;
-        loop {
-            match tokio::time::timeout(Duration::from_millis(timeout_ms), lease.wait_for(is_in_touch)).await {
-                Ok(Ok(_)) => break,
-                Ok(Err(_)) => return,
-                Err(_) => {}
-            }
+        while tokio::time::timeout(Duration::from_millis(timeout_ms), usable.becomes(true)).await.is_err() {
             // Before asking the others: if two servers lose their leader together, at least one then sees that the
             // other has none either, and keeps serving.
             sockets.set_can_serve(false);
@@ -145,9 +132,7 @@ pub(crate) async fn withdraw_while_isolated(
         }
         sockets.set_can_serve(true);
         serving.send_replace(true);
-        if lease.wait_for(|status| !is_in_touch(status)).await.is_err() {
-            return;
-        }
+        usable.becomes(false).await;
     }
 }
 
@@ -193,13 +178,19 @@ mod tests {
         std::fs::create_dir_all(root.path().join("nodes/n2")).unwrap();
         for (dir, stays) in [("nodes/n1", true), ("one-server/nodes/n1", true), ("others-are-elsewhere", false)] {
             let sockets = Sockets::new(&NodeDir(root.path().join(dir)), SocketAddr::from(([127, 0, 0, 1], 1)));
-            let (lease, serving) = (watch::Sender::new(LeaseStatus::default()), watch::Sender::new(true));
+            let (lease, serving) = (watch::Sender::new(false), watch::Sender::new(true));
+            let stale = watch::Sender::new(None);
+            let usable = Usable { in_touch: lease.subscribe(), stale: stale.subscribe() };
             let mut served = serving.subscribe();
-            let keeping = tokio::spawn(withdraw_while_isolated(lease.subscribe(), serving, sockets));
+            let keeping = tokio::spawn(withdraw_while_unusable(usable, serving, sockets));
             tokio::time::sleep(Duration::from_millis(2 * LEADERLESS_MS)).await;
             assert_eq!(*served.borrow(), stays, "{dir}");
-            lease.send_replace(LeaseStatus { leader: Some(("n2".into(), 1)), fenced: false, lapses: 0 });
+            lease.send_replace(true);
             assert!(served.wait_for(|served| *served).await.is_ok());
+
+            stale.send_replace(Some(phalanx_store::Stale::Disk));
+            tokio::time::sleep(Duration::from_millis(2 * LEADERLESS_MS)).await;
+            assert_eq!(*served.borrow(), stays, "{dir}, stale");
             keeping.abort();
         }
     }

@@ -60,7 +60,7 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
         leases(&member.figures, &own, &member.leases.leases());
         links(&member.transport.peers());
         if let Some(server) = &member.server {
-            store(&server.store.status(), own.fenced);
+            store(&server.store.status(), !*member.leases.in_touch().borrow());
         }
     });
     member.figures.text() + &process_metrics()
@@ -127,10 +127,10 @@ fn links(peers: &[PeerInfo]) {
         .absolute(sum(|peer| peer.dropped_messages));
 }
 
-fn store(status: &StoreStatus, is_fenced: bool) {
+fn store(status: &StoreStatus, is_cut_off: bool) {
     // The store keeps reporting the last leader after the quorum is lost.
     gauge!(description: "Whether this server is in contact with a leader that has a quorum", "etcd_server_has_leader")
-        .set(number(status.leader.is_some() && !is_fenced));
+        .set(number(status.leader.is_some() && !is_cut_off));
     gauge!(description: "Whether this server is the leader", "etcd_server_is_leader")
         .set(number(status.role == Role::Leader));
     gauge!(description: "Whether this server is a non-voting learner", "etcd_server_is_learner")

@@ -169,14 +169,15 @@ impl PodNetwork {
     async fn hold_addresses(self: Arc<Self>) {
         let running = self.load_balancer.lock().clone().filter(|ended| !ended.is_cancelled());
         let ended = running.unwrap_or_else(|| {
-            let (ended, lease) = (CancellationToken::new(), self.member.leases.status());
+            let ended = CancellationToken::new();
+            let in_touch = self.member.leases.in_touch();
             // The thread owns the closure, and so drops the guard when it ends.
             let guard = ended.clone().drop_guard();
-            let holds_lease = move || {
+            let is_in_touch = move || {
                 let _guard = &guard;
-                !lease.borrow().fenced
+                *in_touch.borrow()
             };
-            if let Err(error) = load_balancer::hold(self.agent.host_ip(), self.agent.services().balanced(), holds_lease)
+            if let Err(error) = load_balancer::hold(self.agent.host_ip(), self.agent.services().balanced(), is_in_touch)
             {
                 tracing::warn!(%error, "this node cannot hold load balancer addresses");
             }

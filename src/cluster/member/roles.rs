@@ -86,7 +86,7 @@ pub struct Leadership {
     ahead: Option<(ReadAhead, AbortOnDropHandle<()>)>,
     /// The supervisor of the previous term, which may still be stopping.
     ending: Option<SupervisorRef>,
-    /// The API addresses of the servers that hold their lease: the endpoints of the Service `default/kubernetes`.
+    /// The API addresses of the servers that hold their lease and keep up: the endpoints of the Service `default/kubernetes`.
     apis: watch::Sender<BTreeSet<SocketAddr>>,
     /// Whether this leader has ensured that the initial objects exist.
     is_made: watch::Receiver<bool>,
@@ -367,7 +367,9 @@ impl Leadership {
         let Some(term) = &self.term else { return };
         let held =
             |member: &&MemberRecord| member.server_id.is_some() && term.standings.is(&member.name) == Standing::Held;
-        let stays = |member: &&MemberRecord| held(member) && !term.leaving.contains(&member.name);
+        let lagging = self.server.store.lagging().borrow().clone();
+        let keeps_up = |member: &MemberRecord| member.server_id.is_none_or(|id| !lagging.contains(&id));
+        let stays = |member: &&MemberRecord| held(member) && keeps_up(member) && !term.leaving.contains(&member.name);
         let mut apis = api_addresses(members.iter().filter(stays));
         if apis.is_empty() {
             apis = api_addresses(members.iter().filter(held));
@@ -554,6 +556,9 @@ impl Actor for Leadership {
                 }
             }
         });
+        let mut lagging = self.server.store.lagging();
+        let me = ctx.self_ref();
+        ctx.spawn(async move { while lagging.changed().await.is_ok() && me.send(LagChanged).await.is_ok() {} });
         // Servers see new members as soon as they are written.
         let (store, membership) = (self.server.store.clone(), self.server.membership());
         let (roster, me) = (self.roster.clone(), ctx.self_ref());
@@ -603,6 +608,20 @@ impl Handler<Learned> for Leadership {
         self.publish_apis(&self.roster.members().borrow());
         self.forget_departed(ctx);
         self.follow_moved(ctx);
+        ().into()
+    }
+}
+
+/// A server has fallen behind this leader, or has caught up.
+struct LagChanged;
+
+impl Message for LagChanged {
+    type Reply = ();
+}
+
+impl Handler<LagChanged> for Leadership {
+    fn handle(&mut self, _: LagChanged, _: &mut Ctx<Self>) -> Reply<()> {
+        self.publish_apis(&self.roster.members().borrow());
         ().into()
     }
 }

@@ -167,8 +167,10 @@ fn start(silent: &[&str], frozen: &[String], is_startable: bool) -> String {
 /// Returns the advice for servers that cannot write their log.
 fn unwritable(stuck: &[&str]) -> String {
     match stuck {
-        [one] => format!("the disk of {one} rejects writes: free up space there, or repair it"),
-        several => format!("the disks of {} reject writes: free up space there, or repair them", several.join(", ")),
+        [one] => format!("the disk of {one} hangs or rejects writes: free up space there, or repair it"),
+        several => {
+            format!("the disks of {} hang or reject writes: free up space there, or repair them", several.join(", "))
+        }
     }
 }
 
@@ -319,9 +321,10 @@ mod tests {
             (stand["spare"].as_i64(), advice(&stand).join("\n"))
         };
         let too_few = "nothing can be written: 1 of 3 voting servers can write, and a quorum needs more than half";
-        let room = "the disks of n1, n2 reject writes: free up space there, or repair them";
+        let room = "the disks of n1, n2 hang or reject writes: free up space there, or repair them";
         assert_eq!(standing(&["n1", "n2"], &[]), (Some(-1), format!("{too_few}; {room}")));
-        let next = "losing one more server would stop all writes: the disk of n2 rejects writes: free up space there";
+        let next =
+            "losing one more server would stop all writes: the disk of n2 hangs or rejects writes: free up space there";
         let (spare, says) = standing(&["n2"], &[]);
         assert!(spare == Some(0) && says.starts_with(next), "{says}");
         let (spare, says) = standing(&["n2"], &["n3"]);

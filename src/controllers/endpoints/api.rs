@@ -1,6 +1,6 @@
 //! The Service `default/kubernetes`, through which pods reach the API at a stable address.
 //!
-//! Its endpoints are the servers that hold their lease, and are updated whenever those change.
+//! Its endpoints are the servers that hold their lease and apply the log, and are updated whenever those change.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

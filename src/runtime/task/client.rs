@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request, Response, StatusCode};
 use kube::client::Body;
 use kube::{Client, Config};
 use parking_lot::Mutex;
@@ -78,13 +78,20 @@ impl Servers {
         order.sort_by_key(|address| current.as_ref().is_none_or(|current| current.address != *address));
         let (head, mut body) = request.into_parts();
         let mut failure: BoxError = ClientError::NoServer.into();
+        let last = order.last().copied();
         for address in order {
             let client = match &current {
                 Some(current) if current.address == address => current.client.clone(),
                 _ => connect(&self.account, address)?,
             };
             let copy = body.try_clone();
+            let may_go_on = head.method == Method::GET && copy.is_some() && Some(address) != last;
             let error = match client.send(Request::from_parts(head.clone(), body)).await {
+                // A stale server refuses watches.
+                Ok(response) if may_go_on && response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                    body = copy.unwrap_or_else(Body::empty);
+                    continue;
+                }
                 Ok(response) => {
                     *self.current.lock() = Some(Current { among, credentials, address, client });
                     return Ok(response);

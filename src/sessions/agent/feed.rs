@@ -1,7 +1,7 @@
 //! The agent's end of the feed: picks a server, reads its stream, and acknowledges what has been applied.
 //!
 //! Any server will do, and the one in the agent's own process is preferred. The stream ends when its server is gone, or
-//! has no leader while the cluster has one, because another server is then more up to date. Must never call back into
+//! does not follow the cluster's leader, because another server is then more up to date. Must never call back into
 //! the agent. Used by `agent::session`.
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -26,6 +26,8 @@ use phalanx_network::objects::{Change, Object, ObjectKey};
 const OPEN_MS: u64 = 1_000;
 /// How long a server may lack a leader that other servers have, in milliseconds. Longer than any election.
 const LEADERLESS_MS: u64 = 1_000;
+/// The same while this node holds no lease, and so cannot tell whether there is a leader.
+const UNCERTAIN_MS: u64 = 5_000;
 /// The capacity of the agent's event queue. When it is full, the server waits, and then sends only the last versions.
 const QUEUE_EVENTS: usize = 256;
 /// The network latency allowed on top of a request's own timeout, in milliseconds.
@@ -146,6 +148,7 @@ async fn follow(
     let mut frames = FramedRead::new(recv, codec);
     let mut gathering = Gathering::Changes(Vec::new());
     let mut unled: Option<Instant> = None;
+    let mut unled_ms = 0;
     loop {
         let leaderless = async {
             match unled {
@@ -172,8 +175,10 @@ async fn follow(
             () = events.closed() => return Ok(()),
             () = leaderless => {
                 let status = lease.borrow().clone();
-                if !status.fenced && status.leader.is_some_and(|(leader, _)| leader != server) {
-                    return Err(std::io::Error::other("the server has lost contact with the leader"));
+                let has_other_leader = !status.fenced && status.leader.is_some_and(|(leader, _)| leader != server);
+                unled_ms += LEADERLESS_MS;
+                if has_other_leader || unled_ms >= UNCERTAIN_MS {
+                    return Err(std::io::Error::other("the server does not follow the leader"));
                 }
                 unled = Some(Instant::now());
                 continue;
@@ -205,6 +210,9 @@ async fn follow(
             Frame::Upto { revision, led, checksum } => {
                 *position = checksum.map(|checksum| Position { revision, checksum });
                 unled = if led { None } else { unled.or_else(|| Some(Instant::now())) };
+                if led {
+                    unled_ms = 0;
+                }
                 let event = match std::mem::replace(&mut gathering, Gathering::Changes(Vec::new())) {
                     Gathering::Snapshot(objects) => FeedEvent::Snapshot { objects, revision },
                     Gathering::Changes(changes) => FeedEvent::Changed { changes, revision },

@@ -302,6 +302,7 @@ struct Watched {
 
 async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::Infallible, Status> {
     let mut leadership = registry.store().leadership();
+    let mut staleness = registry.store().staleness();
     let mut watched: Vec<Watched> = Vec::new();
     // The event that ended the last wait.
     let mut first: Option<(&'static Followed, ObjectEvent)> = None;
@@ -326,7 +327,9 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
                     // The revision that every watch has delivered; later events count for none.
                     let progressed = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
                     state.revision = progressed.unwrap_or_default().max(state.revision);
-                    (state.led, state.is_complete) = (is_led(&leadership.borrow_and_update()), true);
+                    let is_stale = staleness.borrow_and_update().is_some();
+                    state.led = is_led(&leadership.borrow_and_update()) && !is_stale;
+                    state.is_complete = true;
                     break ((state.journal.position(), state.led), state.revision);
                 };
                 missing
@@ -360,6 +363,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
             changed = leadership.changed() => if changed.is_err() {
                 return Err(Status::service_unavailable("the store is closed", 0));
             },
+            Ok(()) = staleness.changed() => {}
             () = shared.poll.notified() => {}
         }
     }
