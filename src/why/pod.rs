@@ -216,6 +216,10 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
             Some(_) => finding,
         });
     }
+    // An account that may not read nodes still sees the pod's own condition.
+    if let Some(suspect) = condition(pod, meta::SUSPECT).filter(|_| !facts.knows_nodes && facts.node(name).is_none()) {
+        return Some(on_silent_node(pod, &format!("Its node {name} is not responding."), facts).by([written(suspect)]));
+    }
     let node = facts.node(name).filter(|node| !is_responsive(node))?;
     if is_ready(node) {
         let finding = on_silent_node(pod, &format!("Its node {name} is not responding."), facts);

@@ -41,6 +41,15 @@ fn why(object: Value, events: &[Value]) -> String {
 }
 
 #[test]
+fn an_account_that_may_not_read_nodes_learns_of_a_silent_node_from_the_pod() {
+    let mut pod = pod(json!({"name": "c", "ready": true, "state": {"running": {}}}));
+    pod["status"]["conditions"] =
+        json!([{"type": "Ready", "status": "True"}, {"type": meta::SUSPECT, "status": "True"}]);
+    let said = why(pod, &[event("NodeSuspect", "Node n1 is lost")]);
+    assert!(said.contains("It may still be running there") && !said.contains("cannot start"), "{said}");
+}
+
+#[test]
 fn pod_on_unresponsive_node_reports_wait_reason_and_remedy() {
     let ready = json!({"type": "Ready", "status": "Unknown", "message": "Node stopped renewing its lease."});
     let node = json!({"metadata": {"name": "n2"}, "status": {"conditions": [ready]}});
