@@ -223,6 +223,7 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
     };
     let exclusive = |text: &str| Fencing::parse(text).map(drop).map_err(|error| error.to_string());
     let boolean = |text: &str| text.parse::<bool>().map(drop).map_err(|_| r#"must be "true" or "false""#.to_owned());
+    let misplaced = |_: &str| Err("has no effect here; set it on a pod or in a pod template".to_owned());
 
     let mut of_pods = None;
     match (kind.group.as_str(), kind.kind.as_str()) {
@@ -245,6 +246,11 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
         _ => {}
     }
 
+    if of_pods.is_some_and(|annotations| annotations.starts_with("/spec"))
+        || (kind.group.is_empty() && kind.kind == "Node")
+    {
+        check("/metadata/annotations", NOT_READY_AFTER, &misplaced);
+    }
     if let Some(annotations) = of_pods {
         check(annotations, EXCLUSIVE, &exclusive);
         check(annotations, EXTRA_REPLICA, &boolean);
@@ -315,6 +321,10 @@ mod tests {
         let node = json!({"annotations": {"phalanx.dev/evict-after": "-1s"}});
         for (object, field) in [
             (pod(false, json!({NOT_READY_AFTER: "soon"})), "metadata.annotations[phalanx.dev/not-ready-after]"),
+            (
+                json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"annotations": {NOT_READY_AFTER: "0s"}}}),
+                "metadata.annotations[phalanx.dev/not-ready-after]",
+            ),
             (pod(false, json!({EXTRA_REPLICA: "yes"})), "metadata.annotations[phalanx.dev/extra-replica]"),
             (pod(false, json!({EXCLUSIVE: "100ms"})), "metadata.annotations[phalanx.dev/exclusive]"),
             (
