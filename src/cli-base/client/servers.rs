@@ -287,6 +287,13 @@ impl Servers {
         }
     }
 
+    /// Tells the user why a command waits, if this client shows notices.
+    pub fn notify(&self, notice: &str) {
+        if let Some(notifier) = &self.notifier {
+            notifier(notice);
+        }
+    }
+
     /// Never resolves.
     async fn explain<T>(&self, notifier: &Notifier) -> T {
         let begun = Instant::now();

@@ -96,6 +96,7 @@ impl Watch {
     /// servers refuse watches. Returns `None` if the watch is meant to end, or cannot be resumed.
     async fn resume_after_end(&mut self) -> Option<Result<(), CliError>> {
         let path = from(&self.path, &self.version).filter(|path| !path.contains("timeoutSeconds="))?;
+        let mut is_reported = false;
         loop {
             tokio::time::sleep(PAUSE).await;
             match self.client.pieces(&path, &self.accept).await {
@@ -104,7 +105,11 @@ impl Watch {
                     self.lines = Lines::default();
                     return Some(Ok(()));
                 }
-                Err(CliError::Server { code: 503, .. }) => {}
+                Err(CliError::Server { code: 503, message, .. }) => {
+                    if !std::mem::replace(&mut is_reported, true) {
+                        self.client.servers.notify(&format!("{message}; waiting ..."));
+                    }
+                }
                 Err(error) => return Some(Err(error)),
             }
         }
