@@ -10,7 +10,7 @@ use clap::{CommandFactory, FromArgMatches};
 use phalanx_cli_machine::config;
 
 use super::reach::{self, Reach};
-use super::{Cli, Output};
+use super::{Cli, Output, help};
 
 /// The verbosity level from which kubectl logs requests and responses.
 const VERY_VERBOSE: u8 = 6;
@@ -44,8 +44,18 @@ pub fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
         match rewrite_flag(&error, &words) {
             Some((at, Some(switch))) => words[at] = switch.into(),
             Some((at, None)) => drop(words.remove(at)),
-            None => return Err(error),
+            None => return Err(with_groups(error, &words)),
         }
+    }
+}
+
+/// Renders a help text again, with the commands in groups. Other command lines do not pay for that.
+fn with_groups(error: clap::Error, words: &[OsString]) -> clap::Error {
+    match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            help::grouped(command()).try_get_matches_from(words).err().unwrap_or(error)
+        }
+        _ => error,
     }
 }
 

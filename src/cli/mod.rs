@@ -5,6 +5,7 @@
 //! never panic on input from a user, a file or a server. A failure becomes one line on standard error
 //! ([`error::report`]).
 
+mod help;
 mod line;
 #[cfg(all(test, feature = "demo"))]
 mod reference;
