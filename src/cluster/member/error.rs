@@ -195,7 +195,7 @@ impl MemberError {
     pub(crate) fn of_store(source: store::StartError, servers: usize) -> Self {
         let advice = match (&source, servers) {
             (store::StartError::Damaged { .. }, 0 | 1) => Some(
-                "it was the only server, so there is no other copy of the cluster's state: restore a backup, see `phalanx restore`, or put back a copy of the whole directory that was made while the server was stopped. Later writes are lost",
+                "it was the only server, so no other has the cluster's state: restore a backup, see `phalanx restore`. Writes after the backup are lost",
             ),
             (store::StartError::Damaged { .. }, _) => Some(
                 "as long as more than half of all servers run without it, nothing is lost: replace it, see `phalanx node remove --help`. Otherwise keep this directory and start the others; only if too few of them are left, see `phalanx recover`",
@@ -223,10 +223,11 @@ mod tests {
                 "{text}"
             );
             assert!(!text.contains('\n'), "{text}");
+            assert_eq!(text.matches("copy").count(), 1, "only the warning mentions a copy: {text}");
         }
-        assert!(of(3).contains("replace it") && !of(3).contains("put back"), "an old copy may vote");
+        assert!(of(3).contains("replace it") && !of(3).contains("restore"), "the others have every write");
         assert!(of(3).contains("Otherwise keep this directory"), "it may have what the others lack");
-        assert!(of(1).contains("put back a copy") && !of(1).contains("replace"), "nobody else has anything");
+        assert!(of(1).contains("restore a backup") && !of(1).contains("replace"), "nobody else has anything");
         let taken = || StartError::InUse { dir: "/d/store".into() };
         assert_eq!(in_one_line(&MemberError::of_store(taken(), 3)), taken().to_string());
     }
