@@ -1,12 +1,13 @@
 //! Operating system helpers and small utilities for every layer: atomic file replacement, user IDs, the boot ID,
 //! Landlock rules, error formatting, percent-encoding, bounded durations, allocator tuning, file descriptors, process
-//! priorities and the metrics recorder.
+//! priorities, the metrics recorder, and the syntax of quantities and DNS names.
 //!
 //! This is the lowest crate. It must never refer to nodes, pods or clusters, nor add a dependency that is slow to
 //! build.
 #![deny(unsafe_code)]
 
 mod boot;
+pub mod dns_names;
 pub mod errors;
 pub mod files;
 pub mod footprint;
@@ -17,6 +18,7 @@ pub mod metrics;
 pub mod open_files;
 pub mod percent;
 pub mod priority;
+pub mod quantity;
 mod seconds;
 mod users;
 

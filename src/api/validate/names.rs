@@ -1,20 +1,13 @@
 //! Validates the formats of names, keys and values, with Kubernetes' messages.
 
+use phalanx_sys::dns_names::{self, LABEL_LEN_MAX, SUBDOMAIN_LEN_MAX, is_label};
+
 fn is_alphanumeric(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-const LABEL_LEN_MAX: usize = 63;
-const SUBDOMAIN_LEN_MAX: usize = 253;
-
 fn too_long(max: usize) -> String {
     format!("must be no more than {max} bytes")
-}
-
-fn is_label(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    let ends = |byte: Option<&u8>| byte.is_some_and(|&b| is_alphanumeric(b));
-    ends(bytes.first()) && ends(bytes.last()) && bytes.iter().all(|&b| is_alphanumeric(b) || b == b'-')
 }
 
 /// A DNS-1123 label, such as a namespace's name.
@@ -28,7 +21,7 @@ pub fn dns_label(text: &str) -> Result<(), String> {
     if is_label(text) {
         return Ok(());
     }
-    Err("a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')".to_owned())
+    Err(dns_names::LABEL_RULE.to_owned())
 }
 
 /// A DNS-1123 subdomain, such as most objects' name.
@@ -39,10 +32,10 @@ pub fn dns_subdomain(text: &str) -> Result<(), String> {
     if text.len() > SUBDOMAIN_LEN_MAX {
         return Err(too_long(SUBDOMAIN_LEN_MAX));
     }
-    if !text.is_empty() && text.split('.').all(is_label) {
+    if dns_names::is_subdomain(text) {
         return Ok(());
     }
-    Err("a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')".to_owned())
+    Err(dns_names::SUBDOMAIN_RULE.to_owned())
 }
 
 fn is_name_part(text: &str) -> bool {
@@ -255,8 +248,8 @@ pub fn dns_1035_label(text: &str) -> Result<(), String> {
     if text.len() > LABEL_LEN_MAX {
         return Err(too_long(LABEL_LEN_MAX));
     }
-    if is_label(text) && text.as_bytes()[0].is_ascii_lowercase() {
+    if dns_names::is_1035_label(text) {
         return Ok(());
     }
-    Err("a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')".to_owned())
+    Err(dns_names::LABEL_1035_RULE.to_owned())
 }

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use phalanx_sys::dns_names::{self, LABEL_LEN_MAX, SUBDOMAIN_LEN_MAX};
 
 use super::super::eval::no_overload;
 use super::super::value::{Opaque, Value};
@@ -24,8 +25,6 @@ const FORMATS: [(&str, usize); 13] = [
     ("date", 160),
     ("datetime", 160),
 ];
-const LABEL_MAX: usize = 63;
-const SUBDOMAIN_MAX: usize = 253;
 
 pub(super) fn length(format: &str) -> usize {
     FORMATS.iter().find(|(name, _)| *name == format).map_or(0, |(_, length)| *length)
@@ -48,7 +47,6 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>]) -> Option<Done<'a>> {
 }
 
 fn faults(format: &str, text: &str) -> Vec<String> {
-    let is_lower = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let (format, text) = match format.strip_suffix("Prefix") {
         // A name prefix gets a suffix later, so it may end with a dash.
         Some(format) => {
@@ -57,9 +55,6 @@ fn faults(format: &str, text: &str) -> Vec<String> {
         None => (format, text.to_owned()),
     };
     let text = &*text;
-    let is_label = |label: &str| {
-        label.starts_with(is_lower) && label.ends_with(is_lower) && label.chars().all(|c| is_lower(c) || c == '-')
-    };
     let mut faults = vec![];
     let mut long = |most: usize| {
         if text.len() > most {
@@ -68,24 +63,20 @@ fn faults(format: &str, text: &str) -> Vec<String> {
     };
     let fault = match format {
         "dns1123Label" => {
-            long(LABEL_MAX);
-            (!is_label(text)).then_some(
-                "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')",
-            )
+            long(LABEL_LEN_MAX);
+            (!dns_names::is_label(text)).then_some(dns_names::LABEL_RULE)
         }
         "dns1035Label" => {
-            long(LABEL_MAX);
-            (!is_label(text) || text.starts_with(|c: char| c.is_ascii_digit())).then_some(
-                "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')",
-            )
+            long(LABEL_LEN_MAX);
+            (!dns_names::is_1035_label(text)).then_some(dns_names::LABEL_1035_RULE)
         }
         "dns1123Subdomain" => {
-            long(SUBDOMAIN_MAX);
-            (!text.split('.').all(is_label)).then_some(SUBDOMAIN)
+            long(SUBDOMAIN_LEN_MAX);
+            (!dns_names::is_subdomain(text)).then_some(dns_names::SUBDOMAIN_RULE)
         }
         "qualifiedName" => return qualified_name(text),
         "labelValue" => {
-            long(LABEL_MAX);
+            long(LABEL_LEN_MAX);
             (!(text.is_empty() || is_name(text))).then_some(
                 "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')",
             )
@@ -105,8 +96,6 @@ fn faults(format: &str, text: &str) -> Vec<String> {
     faults.extend(fault.map(str::to_owned));
     faults
 }
-
-const SUBDOMAIN: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
 
 fn is_name(text: &str) -> bool {
     let is_end = |c: char| c.is_ascii_alphanumeric();
@@ -135,8 +124,8 @@ fn qualified_name(text: &str) -> Vec<String> {
     };
     if name.is_empty() {
         found.push("name part must be non-empty".to_owned());
-    } else if name.len() > LABEL_MAX {
-        found.push(format!("name part must be no more than {LABEL_MAX} characters"));
+    } else if name.len() > LABEL_LEN_MAX {
+        found.push(format!("name part must be no more than {LABEL_LEN_MAX} characters"));
     }
     if !is_name(name) {
         found.push(format!("name part {FORM}"));

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use phalanx_api::kinds::pod_has_ended;
+use phalanx_api::quantity::Quantity;
 use phalanx_cli_base::text::{self, NONE};
 use serde_json::Value;
 
@@ -105,27 +106,7 @@ fn of_pod(pod: &Value, resource: &str, what: &str) -> f64 {
 
 /// Parses a quantity for display. An invalid one is 0.
 fn quantity(text: &str) -> f64 {
-    const SUFFIXES: [(&str, f64); 13] = [
-        ("Ki", 1024.0),
-        ("Mi", 1_048_576.0),
-        ("Gi", 1_073_741_824.0),
-        ("Ti", 1_099_511_627_776.0),
-        ("Pi", 1_125_899_906_842_624.0),
-        ("n", 1e-9),
-        ("u", 1e-6),
-        ("m", 1e-3),
-        ("k", 1e3),
-        ("M", 1e6),
-        ("G", 1e9),
-        ("T", 1e12),
-        ("P", 1e15),
-    ];
-    for (suffix, factor) in SUFFIXES {
-        if let Some(number) = text.strip_suffix(suffix) {
-            return number.parse::<f64>().unwrap_or(0.0) * factor;
-        }
-    }
-    text.parse().unwrap_or(0.0)
+    Quantity::parse(text).map_or(0.0, |quantity| quantity.as_f64())
 }
 
 fn show(amount: f64, resource: &str) -> String {
