@@ -1,4 +1,6 @@
 //! Label selectors and field selectors, which filter lists and watches and determine what a controller owns.
+//!
+//! [`Operator`] is the only definition of what a selector's operators mean, for labels and for node selectors.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +10,87 @@ use super::kinds::Rules;
 use super::schema::Shape;
 use super::{Kind, Object, Status, validate};
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Operator {
-    In(Vec<String>),
-    NotIn(Vec<String>),
+/// How a requirement compares a label's value with its own values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Operator {
+    In,
+    NotIn,
     Exists,
     DoesNotExist,
-    GreaterThan(i64),
-    LessThan(i64),
+    Gt,
+    Lt,
+    /// An operator of a later version: matches nothing rather than everything.
+    Unknown,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Requirement {
-    key: String,
-    operator: Operator,
+impl Operator {
+    /// The operator with this name in a node selector.
+    pub fn named(name: &str) -> Operator {
+        match name {
+            "Gt" => Operator::Gt,
+            "Lt" => Operator::Lt,
+            name => Operator::in_label_selector(name),
+        }
+    }
+
+    /// The operator with this name in a `metav1.LabelSelector`, which cannot compare numbers.
+    fn in_label_selector(name: &str) -> Operator {
+        match name {
+            "In" => Operator::In,
+            "NotIn" => Operator::NotIn,
+            "Exists" => Operator::Exists,
+            "DoesNotExist" => Operator::DoesNotExist,
+            _ => Operator::Unknown,
+        }
+    }
+
+    #[inline]
+    fn holds(self, actual: Option<&str>, values: &[String]) -> bool {
+        let is_listed = |actual: &str| values.iter().any(|value| value == actual);
+        let numbers = || Some((actual?.parse::<i64>().ok()?, values.first()?.parse::<i64>().ok()?));
+
+        match self {
+            Operator::In => actual.is_some_and(is_listed),
+            Operator::NotIn => !actual.is_some_and(is_listed),
+            Operator::Exists => actual.is_some(),
+            Operator::DoesNotExist => actual.is_none(),
+            Operator::Gt => numbers().is_some_and(|(actual, bound)| actual > bound),
+            Operator::Lt => numbers().is_some_and(|(actual, bound)| actual < bound),
+            Operator::Unknown => false,
+        }
+    }
+}
+
+/// A condition on one label or field.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Requirement {
+    pub key: String,
+    pub operator: Operator,
+    pub values: Vec<String>,
+}
+
+impl Requirement {
+    /// Whether the value of the label or field satisfies this requirement.
+    #[inline]
+    pub fn holds(&self, actual: Option<&str>) -> bool {
+        self.operator.holds(actual, &self.values)
+    }
+}
+
+/// Whether `labels` satisfy the two parts of a typed `metav1.LabelSelector`. Does not allocate.
+///
+/// Each expression is a key, an operator and its values. An empty selector matches everything, and an unknown operator
+/// nothing.
+pub fn satisfies<'a>(
+    labels: &BTreeMap<String, String>,
+    match_labels: Option<&BTreeMap<String, String>>,
+    mut match_expressions: impl Iterator<Item = (&'a String, &'a String, Option<&'a [String]>)>,
+) -> bool {
+    match_labels.into_iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
+        && match_expressions.all(|(key, operator, values)| {
+            let actual = labels.get(key).map(String::as_str);
+            Operator::in_label_selector(operator).holds(actual, values.unwrap_or_default())
+        })
 }
 
 /// `a=b,c!=d,e in (f,g),!h`, or a `metav1.LabelSelector`.
@@ -58,22 +127,24 @@ impl LabelSelector {
             .flatten()
             .map(|(key, value)| Requirement {
                 key: key.clone(),
-                operator: Operator::In(vec![value.as_str().unwrap_or_default().to_owned()]),
+                operator: Operator::In,
+                values: vec![value.as_str().unwrap_or_default().to_owned()],
             })
             .collect();
         for expression in selector.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
-            let values = || {
-                let list = expression["values"].as_array().into_iter().flatten();
-                list.filter_map(Value::as_str).map(str::to_owned).collect::<Vec<_>>()
+            let name = expression["operator"].as_str().unwrap_or_default();
+            let operator = Operator::in_label_selector(name);
+            let listed = match operator {
+                Operator::In | Operator::NotIn => expression["values"].as_array(),
+                Operator::Unknown => {
+                    return Err(Status::bad_request(format!("{name:?} is not a valid label selector operator")));
+                }
+                _ => None,
             };
-            let operator = match expression["operator"].as_str().unwrap_or_default() {
-                "In" => Operator::In(values()),
-                "NotIn" => Operator::NotIn(values()),
-                "Exists" => Operator::Exists,
-                "DoesNotExist" => Operator::DoesNotExist,
-                other => return Err(Status::bad_request(format!("{other:?} is not a valid label selector operator"))),
-            };
-            requirements.push(Requirement { key: expression["key"].as_str().unwrap_or_default().to_owned(), operator });
+
+            let key = expression["key"].as_str().unwrap_or_default().to_owned();
+            let values = listed.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
+            requirements.push(Requirement { key, operator, values });
         }
         Ok(LabelSelector { requirements, nothing: false })
     }
@@ -101,36 +172,25 @@ impl std::fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut requirements: Vec<&Requirement> = self.requirements.iter().collect();
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
-        for (at, Requirement { key, operator }) in requirements.into_iter().enumerate() {
+        for (at, Requirement { key, operator, values }) in requirements.into_iter().enumerate() {
             if at > 0 {
                 f.write_str(",")?;
             }
+            let list = values.join(",");
             match operator {
-                Operator::In(values) if values.len() == 1 => write!(f, "{key}={}", values[0])?,
-                Operator::In(values) => write!(f, "{key} in ({})", values.join(","))?,
-                Operator::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", values[0])?,
-                Operator::NotIn(values) => write!(f, "{key} notin ({})", values.join(","))?,
+                Operator::In if values.len() == 1 => write!(f, "{key}={list}")?,
+                Operator::In => write!(f, "{key} in ({list})")?,
+                Operator::NotIn if values.len() == 1 => write!(f, "{key}!={list}")?,
+                Operator::NotIn => write!(f, "{key} notin ({list})")?,
                 Operator::Exists => f.write_str(key)?,
                 Operator::DoesNotExist => write!(f, "!{key}")?,
-                Operator::GreaterThan(n) => write!(f, "{key}>{n}")?,
-                Operator::LessThan(n) => write!(f, "{key}<{n}")?,
+                Operator::Gt => write!(f, "{key}>{list}")?,
+                Operator::Lt => write!(f, "{key}<{list}")?,
+                // Both constructors reject it.
+                Operator::Unknown => {}
             }
         }
         Ok(())
-    }
-}
-
-impl Requirement {
-    fn holds(&self, value: Option<&str>) -> bool {
-        let number = || value.and_then(|v| v.parse::<i64>().ok());
-        match &self.operator {
-            Operator::In(values) => value.is_some_and(|v| values.iter().any(|w| w == v)),
-            Operator::NotIn(values) => value.is_none_or(|v| values.iter().all(|w| w != v)),
-            Operator::Exists => value.is_some(),
-            Operator::DoesNotExist => value.is_none(),
-            Operator::GreaterThan(n) => number().is_some_and(|v| v > *n),
-            Operator::LessThan(n) => number().is_some_and(|v| v < *n),
-        }
     }
 }
 
@@ -215,23 +275,25 @@ impl Parser {
             return Err(format!("<nil>: Invalid value: {key:?}: {why}"));
         }
         if negated {
-            return Ok(Requirement { key, operator: Operator::DoesNotExist });
+            return Ok(Requirement { key, operator: Operator::DoesNotExist, values: Vec::new() });
         }
         let operator = match self.tokens.get(self.at) {
-            None | Some(Token::Symbol(",")) => return Ok(Requirement { key, operator: Operator::Exists }),
+            None | Some(Token::Symbol(",")) => {
+                return Ok(Requirement { key, operator: Operator::Exists, values: Vec::new() });
+            }
             Some(token) => token.text().to_owned(),
         };
         self.at += 1;
-        let operator = match operator.as_str() {
-            "=" | "==" => Operator::In(vec![self.value()?]),
-            "!=" => Operator::NotIn(vec![self.value()?]),
-            "in" => Operator::In(self.set()?),
-            "notin" => Operator::NotIn(self.set()?),
-            ">" => Operator::GreaterThan(self.number()?),
-            "<" => Operator::LessThan(self.number()?),
+        let (operator, values) = match operator.as_str() {
+            "=" | "==" => (Operator::In, vec![self.value()?]),
+            "!=" => (Operator::NotIn, vec![self.value()?]),
+            "in" => (Operator::In, self.set()?),
+            "notin" => (Operator::NotIn, self.set()?),
+            ">" => (Operator::Gt, vec![self.number()?.to_string()]),
+            "<" => (Operator::Lt, vec![self.number()?.to_string()]),
             other => return Err(format!("found '{other}', expected: in, notin, =, ==, !=, gt, lt")),
         };
-        Ok(Requirement { key, operator })
+        Ok(Requirement { key, operator, values })
     }
 
     /// A value after `=`; it may be empty.
@@ -486,6 +548,21 @@ mod tests {
         assert!(!selector.matches(json!({"a": "x", "b": "2", "c": ""}).as_object()));
         assert!(!LabelSelector::from_object(&Value::Null).expect("null").matches(None));
         assert!(LabelSelector::from_object(&json!({})).expect("empty").matches(None));
+    }
+
+    #[test]
+    fn only_node_selectors_compare_numbers() {
+        let key = "cores".to_owned();
+        let labels = BTreeMap::from([(key.clone(), "8".to_owned())]);
+        let values = vec!["4".to_owned()];
+        let is_selected = |operator: &str| {
+            let operator = operator.to_owned();
+            satisfies(&labels, None, [(&key, &operator, Some(values.as_slice()))].into_iter())
+        };
+
+        assert_eq!(["NotIn", "In", "Gt", "Near"].map(is_selected), [true, false, false, false]);
+        assert!(satisfies(&labels, None, std::iter::empty()));
+        assert!(Operator::named("Gt").holds(Some("8"), &values));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+use phalanx_api::selector::satisfies;
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -33,23 +34,9 @@ pub fn controller_reference(api_version: &str, kind: &str, owner: &ObjectMeta) -
 
 /// Whether labels satisfy a selector. An empty selector selects nothing here: no controller may claim everything.
 pub fn selects(selector: &LabelSelector, labels: Option<&Labels>) -> bool {
-    let none = Labels::new();
-    let labels = labels.unwrap_or(&none);
-    let mut wanted = selector.match_labels.iter().flatten();
-    let expressions = selector.match_expressions.as_deref().unwrap_or_default();
-    !is_empty(selector)
-        && wanted.all(|(key, value)| labels.get(key) == Some(value))
-        && expressions.iter().all(|expression| {
-            let actual = labels.get(&expression.key);
-            let listed = |value: &String| expression.values.as_deref().unwrap_or_default().contains(value);
-            match expression.operator.as_str() {
-                "In" => actual.is_some_and(listed),
-                "NotIn" => !actual.is_some_and(listed),
-                "Exists" => actual.is_some(),
-                "DoesNotExist" => actual.is_none(),
-                _ => false,
-            }
-        })
+    let expressions = selector.match_expressions.iter().flatten();
+    let expressions = expressions.map(|term| (&term.key, &term.operator, term.values.as_deref()));
+    !is_empty(selector) && satisfies(labels.unwrap_or(&Labels::new()), selector.match_labels.as_ref(), expressions)
 }
 
 /// Whether a selector is empty. For some kinds that means everything.

@@ -17,6 +17,7 @@ use super::peers::Peer;
 use super::pod_level;
 use super::volumes::{VolumeNeeds, claims_in_use};
 use phalanx_api as api;
+pub use phalanx_api::selector::{Operator, Requirement};
 
 /// What a container without a request counts for when nodes are scored (never when they are filtered), as in
 /// Kubernetes.
@@ -106,25 +107,6 @@ pub struct Constraints {
 pub struct Term {
     pub labels: Vec<Requirement>,
     pub fields: Vec<Requirement>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Requirement {
-    pub key: String,
-    pub operator: Operator,
-    pub values: Vec<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Operator {
-    In,
-    NotIn,
-    Exists,
-    DoesNotExist,
-    Gt,
-    Lt,
-    /// An operator of a later version: matches nothing rather than everything.
-    Unknown,
 }
 
 /// A toleration; `None` fields match everything.
@@ -485,7 +467,7 @@ impl Constraints {
 impl Term {
     pub fn of(term: &NodeSelectorTerm) -> Term {
         let parse = |list: &Option<Vec<NodeSelectorRequirement>>| {
-            list.as_deref().unwrap_or_default().iter().map(Requirement::of).collect()
+            list.as_deref().unwrap_or_default().iter().map(requirement).collect()
         };
         Term { labels: parse(&term.match_expressions), fields: parse(&term.match_fields) }
     }
@@ -512,41 +494,9 @@ impl Term {
     }
 }
 
-impl Requirement {
-    fn of(requirement: &NodeSelectorRequirement) -> Requirement {
-        let operator = Operator::named(&requirement.operator);
-        let values = requirement.values.clone().unwrap_or_default();
-        Requirement { key: requirement.key.clone(), operator, values }
-    }
-
-    /// Whether the value of a label or field satisfies this requirement.
-    pub fn holds(&self, actual: Option<&str>) -> bool {
-        let listed = |actual: &str| self.values.iter().any(|value| value == actual);
-        let numbers = || Some((actual?.parse::<i64>().ok()?, self.values.first()?.parse::<i64>().ok()?));
-        match self.operator {
-            Operator::In => actual.is_some_and(listed),
-            Operator::NotIn => !actual.is_some_and(listed),
-            Operator::Exists => actual.is_some(),
-            Operator::DoesNotExist => actual.is_none(),
-            Operator::Gt => numbers().is_some_and(|(actual, bound)| actual > bound),
-            Operator::Lt => numbers().is_some_and(|(actual, bound)| actual < bound),
-            Operator::Unknown => false,
-        }
-    }
-}
-
-impl Operator {
-    pub fn named(name: &str) -> Operator {
-        match name {
-            "In" => Operator::In,
-            "NotIn" => Operator::NotIn,
-            "Exists" => Operator::Exists,
-            "DoesNotExist" => Operator::DoesNotExist,
-            "Gt" => Operator::Gt,
-            "Lt" => Operator::Lt,
-            _ => Operator::Unknown,
-        }
-    }
+fn requirement(typed: &NodeSelectorRequirement) -> Requirement {
+    let values = typed.values.clone().unwrap_or_default();
+    Requirement { key: typed.key.clone(), operator: Operator::named(&typed.operator), values }
 }
 
 impl Tolerates {

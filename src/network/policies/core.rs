@@ -417,19 +417,9 @@ fn number(protocol: Option<&str>) -> Option<u8> {
 
 /// Whether labels match a selector. An empty selector matches everything, and an unknown operator nothing.
 fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
-    let equal = selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value));
-    equal
-        && selector.match_expressions.iter().flatten().all(|expression| {
-            let label = labels.get(&expression.key);
-            let listed = label.is_some_and(|label| expression.values.iter().flatten().any(|value| value == label));
-            match expression.operator.as_str() {
-                "In" => listed,
-                "NotIn" => !listed,
-                "Exists" => label.is_some(),
-                "DoesNotExist" => label.is_none(),
-                _ => false,
-            }
-        })
+    let expressions = selector.match_expressions.iter().flatten();
+    let expressions = expressions.map(|term| (&term.key, &term.operator, term.values.as_deref()));
+    phalanx_api::selector::satisfies(labels, selector.match_labels.as_ref(), expressions)
 }
 
 /// A name derived from the content. It must be stable only within this process, because the next agent rewrites the
