@@ -34,11 +34,11 @@ const MACHINE_PATHS: [&str; 2] = ["/tmp/", "/root/"];
 const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/cluster/embedded/", 8, "supervises embedded nodes, and runs calls on their threads"),
     ("src/cluster/", 4, "per connection, request or child process"),
-    ("src/containerd/", 7, "per container or stream; the poll of the optional containerd runtime"),
+    ("src/containerd/", 6, "per container or stream; the poll of the optional containerd runtime"),
     ("src/failover/", 1, "lease renewal, monitored by infra/leases"),
     (
         "src/gateway/",
-        14,
+        11,
         "per connection or request; the audit writer, which is monitored; the loops of a gateway without a node",
     ),
     ("src/image/mock.rs", 1, "a registry for tests"),

@@ -10,14 +10,12 @@ use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
 use reqwest::Url;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::redirect::Policy;
 
 use crate::manifest::INPUT_BYTES_MAX;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the whole download.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
 /// Returns whether a source is an HTTP or HTTPS URL.
 pub fn is_url(source: &str) -> bool {
@@ -74,25 +72,16 @@ fn may_follow(first: &Url, next: &Url) -> Result<(), SendError> {
 }
 
 async fn download(url: Url) -> Result<Vec<u8>, CliError> {
-    // reqwest needs a process-wide provider. The binary has already installed one.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = match url.scheme() {
         // Plain HTTP needs no CA certificates, and a minimal host may have none.
-        "http" => reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new()).no_proxy(),
+        "http" => redirects::client_builder(None).tls_certs_only(Vec::<reqwest::Certificate>::new()),
         _ => {
             let proxies = Proxies::from_env().map_err(CliError::new)?;
-            reqwest::Client::builder()
-                .proxy(reqwest::Proxy::custom(move |url| proxies.select(url)))
+            redirects::client_builder(Some(proxies))
                 .tls_backend_preconfigured(Trust::system().client_config().map_err(CliError::new)?)
         }
     };
-    let client = builder
-        .connect_timeout(CONNECT_TIMEOUT)
-        .timeout(TIMEOUT)
-        .redirect(Policy::none())
-        .user_agent(USER_AGENT)
-        .build()
-        .map_err(CliError::new)?;
+    let client = builder.connect_timeout(CONNECT_TIMEOUT).timeout(TIMEOUT).build().map_err(CliError::new)?;
     // The caller's message already names the URL.
     let plain = |error: reqwest::Error| CliError::new(error.without_url());
     let mut answer = redirects::send(client.get(url), may_follow).await.map_err(|error| match error {

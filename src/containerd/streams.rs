@@ -52,9 +52,6 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Send + u
     let uri: Uri = url.parse().map_err(io::Error::other)?;
     let authority = uri.authority().ok_or_else(|| io::Error::other(format!("{url} has no host")))?.to_string();
     let stream = TcpStream::connect(&authority).await?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    tokio::spawn(connection.with_upgrades());
     let request = Request::post(uri.path())
         .header(HOST, authority)
         .header(CONNECTION, "Upgrade")
@@ -62,7 +59,7 @@ async fn connect(url: &str) -> io::Result<impl AsyncRead + AsyncWrite + Send + u
         .header("X-Stream-Protocol-Version", PROTOCOL)
         .body(Empty::<Bytes>::new())
         .map_err(io::Error::other)?;
-    let response = sender.send_request(request).await.map_err(io::Error::other)?;
+    let (response, _connection) = phalanx_security::http::send(stream, request).await.map_err(io::Error::other)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(io::Error::other(format!("containerd rejected the stream request: {}", response.status())));
     }

@@ -7,32 +7,25 @@ use std::time::Duration;
 
 use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
-use rustls::crypto::ring::{default_provider, sign::any_supported_type};
+use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use super::ImageError;
 use super::failure::root_cause;
+use super::redirects::client_builder;
 use super::registries::Endpoint;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The read timeout, after which a request is retried.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
 /// Builds the client for an endpoint. Redirects are left to [`crate::redirects::send`].
 pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError> {
-    // reqwest uses the process-wide crypto provider, and this program has only one.
-    let _ = default_provider().install_default();
     let unusable = |why: String| ImageError::Setting { what: format!("registry {}", endpoint.host), why };
     let proxies = Proxies::from_env().map_err(unusable)?;
-    let builder = reqwest::Client::builder()
-        .proxy(reqwest::Proxy::custom(move |url| proxies.select(url)))
-        .redirect(reqwest::redirect::Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
-        .user_agent(USER_AGENT);
+    let builder = client_builder(Some(proxies)).connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
     let trust = match endpoint.unverified {
         true => Ok(Trust::none()),
         false => Trust::system_reloaded().with_bundle(endpoint.authorities.as_deref().unwrap_or_default()),

@@ -1,13 +1,16 @@
 //! Follows HTTP redirects without passing credentials on to another origin.
 //!
 //! reqwest's own policy compares each hop only with the one before, and restores the headers of the first request at each hop: after
-//! A → B → B, the second request to B carries A's `Authorization`. So clients are built with `Policy::none()` and send through [`send`].
+//! A → B → B, the second request to B carries A's `Authorization`. So clients start from [`client_builder`] and send
+//! through [`send`].
 
+use phalanx_security::proxy::Proxies;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION};
-use reqwest::{Method, RequestBuilder, Response, Url};
+use reqwest::{ClientBuilder, Method, Proxy, RequestBuilder, Response, Url};
 
 /// As many as Go's client follows.
 const REDIRECTS_MAX: usize = 10;
+const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
 /// The reason why a request has no final response.
 #[derive(Debug, thiserror::Error)]
@@ -17,6 +20,19 @@ pub enum SendError {
     /// A redirect was rejected for this reason.
     #[error("{0}")]
     Redirect(String),
+}
+
+/// Starts a client that follows no redirect by itself, and uses only the given proxies. The caller sets its timeouts
+/// and its TLS configuration.
+pub fn client_builder(proxies: Option<Proxies>) -> ClientBuilder {
+    // reqwest uses the process-wide crypto provider. This fails harmlessly if one is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+
+    let builder = ClientBuilder::new().redirect(reqwest::redirect::Policy::none()).user_agent(USER_AGENT);
+    match proxies {
+        Some(proxies) => builder.proxy(Proxy::custom(move |url| proxies.select(url))),
+        None => builder.no_proxy(),
+    }
 }
 
 /// Sends a request and follows its redirects. `Authorization` is dropped permanently once a redirect changes the

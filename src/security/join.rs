@@ -24,7 +24,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use serde::{Deserialize, Serialize};
 
 use super::renewal::{Clock, system_clock};
-use super::{JoinToken, TokenRole, fingerprint};
+use super::{JoinToken, TokenRole, fingerprint, http};
 
 /// The path of the endpoint.
 pub const JOIN_PATH: &str = "/phalanx/v1/join";
@@ -237,18 +237,13 @@ pub async fn answers(token: &JoinToken, clock: &Clock) -> bool {
 pub async fn server_time(token: &JoinToken, clock: &Clock) -> Result<Option<jiff::Timestamp>, JoinError> {
     let address = token.address.as_str();
     let ask = async {
-        let stream = hyper_util::rt::TokioIo::new(connect(token, clock).await?);
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(stream).await.map_err(unreachable(address))?;
+        let stream = connect(token, clock).await?;
         let request = hyper::Request::get("/livez").header("host", address).body(Full::new(Bytes::new()));
         let request = request.map_err(nonsense(address))?;
-        // The connection ends once the sender and the response are dropped.
-        let date = async move {
-            let response = sender.send_request(request).await.map_err(unreachable(address))?;
-            let date = response.headers().get("date").map(|date| date.as_bytes());
-            Ok(date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok()))
-        };
-        tokio::join!(date, connection).0
+        let (response, _connection) = http::send(stream, request).await.map_err(unreachable(address))?;
+
+        let date = response.headers().get("date").map(|date| date.as_bytes());
+        Ok(date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok()))
     };
     let late = format!("no answer within {} s", GREETING_DEADLINE.as_secs());
     tokio::time::timeout(GREETING_DEADLINE, ask).await.unwrap_or_else(|_| Err(unreachable(address)(late)))
@@ -286,21 +281,16 @@ async fn exchange(
     }
     let address = token.address.clone();
     let tls = connect(token, clock).await?;
-    let stream = hyper_util::rt::TokioIo::new(tls);
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(stream).await.map_err(unreachable(&address))?;
-    let driver = tokio::spawn(connection);
     let body = serde_json::to_vec(&Body { request, returning, reads_domain: true }).map_err(nonsense(&address))?;
-    let http = hyper::Request::post(JOIN_PATH)
+    let post = hyper::Request::post(JOIN_PATH)
         .header("host", &address)
         .header("content-type", "application/json")
         .body(Full::new(Bytes::from(body)))
         .map_err(nonsense(&address))?;
-    let response = sender.send_request(http).await.map_err(unreachable(&address))?;
+    let (response, _connection) = http::send(tls, post).await.map_err(unreachable(&address))?;
     let status = response.status();
     let body =
         Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(nonsense(&address))?.to_bytes();
-    driver.abort();
     if !status.is_success() {
         let message = serde_json::from_slice::<serde_json::Value>(&body)
             .ok()

@@ -7,6 +7,7 @@
 //! service_account         service account tokens; `account_keys`: rotation of their keys
 //! at_rest, sealed         configuration of encryption at rest, and files encrypted with a passphrase
 //! trust, proxy            the CAs and the proxy that a client of an outside service uses
+//! http                    one HTTP request over a connection that the caller has verified
 //! unverified              the exception to verification, for pods and insecure registries
 //! aws                     AWS Signature Version 4 (deprecated)
 //! files                   writing secrets to disk
@@ -20,6 +21,7 @@ pub mod at_rest;
 mod authority;
 pub mod aws;
 mod files;
+pub mod http;
 mod issued;
 pub mod join;
 mod keys;

@@ -35,11 +35,9 @@ impl Collector {
     pub fn new(url: Url, env: Env<'_>) -> Result<Self, String> {
         let proxies = Proxies::from_env()?;
         let timeout_ms = setting(env, "TIMEOUT").and_then(|(_, value)| value.parse::<u64>().ok());
-        let client = reqwest::Client::builder()
+        let client = redirects::client_builder(Some(proxies))
             .tls_backend_preconfigured(tls(env)?)
-            .proxy(reqwest::Proxy::custom(move |url| proxies.select(url)))
             .timeout(timeout_ms.filter(|ms| *ms > 0).map_or(EXPORT_TIMEOUT, Duration::from_millis))
-            .redirect(reqwest::redirect::Policy::none())
             .build();
         Ok(Self { client: client.map_err(|error| in_one_line(&error))?, url, is_failing: AtomicBool::new(false) })
     }

@@ -19,13 +19,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{Request, Response, StatusCode, Uri, header};
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use phalanx_security::http;
 use phalanx_sys::errors::{in_one_line, root_cause};
 use rustls_pki_types::ServerName;
 use tokio::sync::Semaphore;
 use tokio_util::either::Either;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::{NodeAccess, Streams, endpoints};
 use phalanx_api::webhook::{Client, Target};
@@ -79,13 +78,10 @@ impl Callout {
             Target::Service { namespace, name, port, .. } => direct(self.connect(namespace, name, *port).await?),
         };
         let stream = connector.connect(name, stream).await.map_err(|error| trust::in_words(&error, &host))?;
-        let stream = TokioIo::new(stream);
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(stream).await.map_err(|error| in_one_line(&error))?;
-        // The connection is closed when this call ends, for any reason.
-        let _driving = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
+
         let request = request(&uri, within, review)?;
-        read(sender.send_request(request).await.map_err(|error| in_one_line(&error))?).await
+        let (response, _connection) = http::send(stream, request).await.map_err(|error| in_one_line(&error))?;
+        read(response).await
     }
 
     async fn connect(&self, namespace: &str, name: &str, port: u16) -> Result<Streams, String> {

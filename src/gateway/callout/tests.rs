@@ -3,6 +3,7 @@ use std::net::SocketAddr;
 use async_trait::async_trait;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use phalanx_agent_api::usage::NodeUsage;
 use phalanx_api::{Kinds, Object, Status};
 use phalanx_objects::WriteOptions;
@@ -11,6 +12,7 @@ use phalanx_store::{ReplicatedStore, store_of_one};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 use crate::{ByteStream, Destination, LogRequest, Streams, Way};

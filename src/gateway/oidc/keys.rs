@@ -10,14 +10,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::{Request, Response, Uri, header};
-use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
+use phalanx_security::http;
 use phalanx_sys::errors::in_one_line;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_util::task::AbortOnDropHandle;
 use url::{Position, Url};
 
 use super::groups::Groups;
@@ -195,11 +194,7 @@ async fn get_once(url: &str, authorities: &str, bearer: Option<&str>) -> Result<
         None => TcpStream::connect((host.as_str(), port)).await.map_err(|error| error.to_string())?,
     };
     let stream = connector.connect(name, stream).await.map_err(|error| trust::in_words(&error, &host))?;
-    let stream = TokioIo::new(stream);
-    let connected = hyper::client::conn::http1::handshake::<_, Empty<Bytes>>(stream).await;
-    let (mut sender, connection) = connected.map_err(|error| in_one_line(&error))?;
-    // The connection is closed when this request ends, for any reason.
-    let _driving = AbortOnDropHandle::new(tokio::spawn(async move { drop(connection.await) }));
+
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let mut request = Request::get(path)
         .header(header::HOST, authority.as_str())
@@ -209,8 +204,10 @@ async fn get_once(url: &str, authorities: &str, bearer: Option<&str>) -> Result<
     if let Some(token) = bearer {
         request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
     }
-    let request = request.body(Empty::new()).map_err(|error| error.to_string())?;
-    let (head, body) = sender.send_request(request).await.map_err(|error| in_one_line(&error))?.into_parts();
+    let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
+
+    let (response, _connection) = http::send(stream, request).await.map_err(|error| in_one_line(&error))?;
+    let (head, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| in_one_line(&*error))?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }

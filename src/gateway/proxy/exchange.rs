@@ -6,7 +6,6 @@ use axum::body::Body;
 use axum::http::{Request, Response, header};
 use hyper::Version;
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use phalanx_network::ingress::headers::end_with_connection;
@@ -42,15 +41,9 @@ async fn send(
     way: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Body>,
 ) -> Result<Response<Incoming>, String> {
-    let (mut sender, connection) =
-        http1::handshake::<_, Body>(TokioIo::new(way)).await.map_err(|error| in_one_line(&error))?;
-    // This task ends when the response is complete or dropped.
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(error = in_one_line(&error), "a connection to a proxy backend failed");
-        }
-    });
-    let mut answer = sender.send_request(request).await.map_err(|error| in_one_line(&error))?;
+    let (mut answer, connection) =
+        phalanx_security::http::send(way, request).await.map_err(|error| in_one_line(&error))?;
+    connection.detach();
     *answer.version_mut() = Version::HTTP_11;
     Ok(answer)
 }
