@@ -80,6 +80,7 @@ mod recipient;
 mod refs;
 mod registry;
 mod remote_pid;
+mod retry;
 mod schedule;
 mod shell;
 mod singleton;
@@ -112,6 +113,7 @@ pub use refs::{Named, Ref};
 #[allow(deprecated)]
 pub use remote_pid::StandIn;
 pub use remote_pid::{Proxy, RemotePid};
+pub use retry::Retry;
 pub use singleton::{
     Grant, Lease, LeaseError, SINGLETON_ANSWER_MS, SINGLETON_MARGIN_MS, SINGLETON_RETRY_MS, SINGLETON_STOP_MS,
     Singleton, SingletonSettings, SingletonState, SingletonStatus, StandDown,

@@ -148,7 +148,7 @@ impl<F: Future> Future for Scoped<F> {
 }
 
 /// Returns an id that is almost certainly unique but not secret: splitmix64, randomly seeded on each thread.
-fn random() -> NonZeroU64 {
+pub(crate) fn random() -> NonZeroU64 {
     IDS.with(|state| {
         loop {
             let next = state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);

@@ -33,6 +33,9 @@ use super::workqueue_metrics::{Passes, Waiting};
 
 /// The backoff after consecutive failed passes. An event ends the wait, and so does [`Room`] after a rejection.
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::from_secs(30));
+/// The backoff of a [`Feed`] that cannot start its watch.
+pub(crate) const WATCH_BACKOFF: Backoff =
+    Backoff { jitter: 0.25, ..Backoff::doubling(Duration::from_millis(100), Duration::from_secs(2)) };
 /// The minimum requeue delay, so that a controller that always requeues at once cannot spin.
 const SOONEST: Duration = Duration::from_millis(5);
 /// The maximum requeue delay, because timers do not notice a clock change or a suspend.

@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use phalanx_actors::{Backoff, spawn_linked};
+use phalanx_actors::{Backoff, Retry, spawn_linked};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
@@ -433,10 +433,10 @@ impl Driver {
     }
 
     async fn run(self) {
-        let mut failures = 0_u32;
+        let mut retry = Retry::new(&PAUSES);
         loop {
-            let followed = self.follow(&mut failures).await;
-            let pause = PAUSES.delay(failures, 0.0);
+            let followed = self.follow(&mut retry).await;
+            let pause = retry.next_delay();
             match followed {
                 // Expected errors: the history was compacted, which the next list fixes, or this server is shutting
                 // down.
@@ -449,12 +449,11 @@ impl Driver {
                 Ok(()) => {}
             }
             tokio::time::sleep(pause).await;
-            failures = failures.saturating_add(1);
         }
     }
 
-    /// Lists and watches once. The first event resets the count of consecutive `failures`.
-    async fn follow(&self, failures: &mut u32) -> Result<(), Status> {
+    /// Lists and watches once. The first event resets `retry`.
+    async fn follow(&self, retry: &mut Retry) -> Result<(), Status> {
         let Shared { kind, model, .. } = &*self.follower.shared;
         let kind = served_now(&self.registry, kind.as_ref(), model.name())?;
         let kind = &*kind;
@@ -462,7 +461,7 @@ impl Driver {
         self.replace(kind, present).await;
         let mut news = self.news(kind, from).await?;
         while let Some(first) = news.next().await {
-            *failures = 0;
+            retry.reset();
             let (mut changes, mut next, mut end) = (Vec::new(), Some(first), None);
             while let Some(some) = next {
                 match some {

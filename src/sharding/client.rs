@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use phalanx_actors::{Handler, Message};
+use phalanx_actors::{Backoff, Handler, Message};
 use phalanx_transport::{AskError, Packed, Remote, RemoteActor, RemoteRef, Transport};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -29,9 +29,8 @@ pub const KEY_BYTES_MAX: usize = 128;
 /// the calls that hold the others may be waiting for them.
 const CALLS_IN_FLIGHT_MAX: usize = 128;
 
-/// The first and the longest delay before a refused call is repeated. A new table ends the delay.
-const RETRY_MIN: Duration = Duration::from_millis(1);
-const RETRY_MAX: Duration = Duration::from_millis(100);
+/// The backoff before a refused call is repeated. A new table ends the delay.
+const RETRY: Backoff = Backoff::doubling(Duration::from_millis(1), Duration::from_millis(100));
 /// How long a call still waits after its node's session has ended. The last replies of a node that leaves can arrive
 /// after that news.
 const LAST_REPLY_WAIT: Duration = Duration::from_millis(100);
@@ -264,7 +263,9 @@ impl Target {
             return Err(CallError::KeyTooLong(self.key.len()));
         }
         let deadline = Instant::now() + limit.min(TIMEOUT_MAX);
-        let (mut routes, mut delay, mut waiting) = (self.actors.routes(), RETRY_MIN, None);
+        let mut routes = self.actors.routes();
+        let mut full_delays = 0_u32;
+        let mut waiting = None;
         let mut turn = self.actors.shared.turn.fetch_add(usize::from(self.mode == Mode::Replicated), Ordering::Relaxed);
         loop {
             let route = self.route(&routes.borrow_and_update(), turn);
@@ -297,12 +298,13 @@ impl Target {
                 Err(Attempt::Failed(error)) => return Err(error),
                 Err(Attempt::Retry(reason)) => reason,
             };
-            if Instant::now() + delay + RETRY_MIN >= deadline {
+            let delay = RETRY.delay(full_delays, 0.0);
+            if Instant::now() + delay + RETRY.initial >= deadline {
                 return Err(CallError::Unavailable { actor: self.to_string(), reason });
             }
             self.begin_waiting(&mut waiting)?;
             if timeout(delay, routes.changed()).await.is_err() {
-                delay = (delay * 2).min(RETRY_MAX);
+                full_delays = full_delays.saturating_add(1);
             }
             turn = turn.wrapping_add(1);
         }

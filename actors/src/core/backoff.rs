@@ -6,8 +6,8 @@ use crate::spec::Backoff;
 use std::time::Duration;
 
 impl Backoff {
-    /// Creates a backoff that starts at `first` and doubles up to `max`. The caller counts the failures and resets the
-    /// count after a success.
+    /// Creates a backoff that starts at `first` and doubles up to `max`. [`Retry`](crate::Retry) counts the failures
+    /// of a loop that uses it.
     /// ```
     /// use phalanx_actors::Backoff;
     /// use std::time::Duration;

@@ -12,24 +12,23 @@ use kube::runtime::controller::{Action, Controller, Error};
 use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt};
 use parking_lot::Mutex;
-use phalanx_actors::{Actor, Ctx, Exit, spawn_linked};
+use phalanx_actors::{Actor, Backoff, Ctx, Exit, Retry, spawn_linked};
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::member::Shared;
 
-/// The first and the longest delay before a failed reconcile is repeated.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// The backoff before a failed reconcile is repeated.
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(300));
 /// The delay before a controller that has ended is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a controller with a client.
 pub(super) type Run = Arc<dyn Fn(Client) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// The next delay for each object whose last reconcile has failed, by namespace and name.
-type Delays = Mutex<HashMap<(Option<String>, String), Duration>>;
+/// The retry state of each object whose last reconcile has failed, by namespace and name.
+type Delays = Mutex<HashMap<(Option<String>, String), Retry>>;
 
 /// The singleton that owns a controller. The controller and its reconciles are canceled when it stops or is killed.
 pub(super) struct ControllerActor {
@@ -107,8 +106,6 @@ where
 
 fn back_off<K: Resource>(object: Arc<K>, _: &Failed, delays: Arc<Delays>) -> Action {
     let mut delays = delays.lock();
-    let next = delays.entry((object.namespace(), object.name_any())).or_insert(BACKOFF_MIN);
-    let delay = *next;
-    *next = (delay * 2).min(BACKOFF_MAX);
-    Action::requeue(delay)
+    let retry = delays.entry((object.namespace(), object.name_any())).or_insert(Retry::new(&BACKOFF));
+    Action::requeue(retry.next_delay())
 }

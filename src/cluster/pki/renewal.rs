@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Reply};
+use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Reply, Retry};
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Identity, IdentityEvent, Remote, Transport};
 use serde::{Deserialize, Serialize};
@@ -201,7 +201,7 @@ pub struct Renewal {
     /// Records warning events. A witness has no agent.
     agent: Option<Arc<Agent>>,
     /// The number of consecutive failed checks.
-    failures: u32,
+    retry: Retry,
     checking: bool,
     /// Whether another check was requested during the current one.
     again: bool,
@@ -210,7 +210,7 @@ pub struct Renewal {
 impl Renewal {
     /// Creates the actor for one member.
     pub(crate) fn new(renewing: Arc<Renewing>, agent: Option<Arc<Agent>>) -> Self {
-        Self { renewing, agent, failures: 0, checking: false, again: false }
+        Self { renewing, agent, retry: Retry::new(&RETRIES), checking: false, again: false }
     }
 
     fn check(&mut self, ctx: &mut Ctx<Self>) {
@@ -223,10 +223,9 @@ impl Renewal {
             this.checking = false;
             if let Err(error) = &done {
                 tracing::warn!(error = in_one_line(error), "cannot update certificates; retrying");
-                ctx.send_after(RETRIES.delay(this.failures, 0.0), Check);
-                this.failures = this.failures.saturating_add(1);
+                ctx.send_after(this.retry.next_delay(), Check);
             } else {
-                this.failures = 0;
+                this.retry.reset();
             }
             if this.again {
                 this.check(ctx);

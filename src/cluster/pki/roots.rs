@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_actors::Backoff;
+use phalanx_actors::{Backoff, Retry};
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Remote, Transport};
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ use phalanx_store::{Consistency, Revision};
 /// How often agents and witnesses poll. Urgent changes are pushed (`ca_rotation`), and routine ones take years.
 const POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The backoff after failed polls.
-const RETRIES: Backoff = Backoff::doubling(Duration::from_secs(1), POLL_INTERVAL);
+const RETRIES: Backoff = Backoff { jitter: 0.25, ..Backoff::doubling(Duration::from_secs(1), POLL_INTERVAL) };
 
 /// A snapshot of the cluster's roots, for signing.
 pub(crate) struct RootsNow {
@@ -82,18 +82,16 @@ pub(crate) fn serve(transport: &Transport, credentials: &Arc<Credentials>, membe
 
 /// Polls the roots on an agent or witness, which catches changes made while it was down.
 pub(crate) async fn follow(member: &Renewing) {
-    let mut failures: u32 = 0;
+    let mut retry = Retry::new(&RETRIES);
     loop {
         let pause = match fetch(member).await {
             Ok(()) => {
-                failures = 0;
+                retry.reset();
                 POLL_INTERVAL
             }
             Err(error) => {
                 tracing::debug!(error = in_one_line(&error), "cannot fetch the cluster's trusted roots; retrying");
-                let pause = RETRIES.delay(failures, 0.0);
-                failures = failures.saturating_add(1);
-                pause
+                retry.next_delay()
             }
         };
         tokio::time::sleep(pause).await;

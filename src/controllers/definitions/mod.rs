@@ -10,9 +10,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use phalanx_actors::Retry;
 use serde_json::json;
 
-use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler, WATCH_BACKOFF};
 use super::writer::Writer;
 use phalanx_api::custom::stored_kind_of;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
@@ -22,8 +23,6 @@ use phalanx_objects::{DeleteOptions, ListOptions, ObjectEvent, ObjectWatch, Watc
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 /// The interval between checks for objects that wait for their finalizers.
 const SWEEP_AGAIN: Duration = Duration::from_millis(500);
-/// The delay before a failed watch is restarted.
-const WATCH_AGAIN: Duration = Duration::from_millis(100);
 
 /// The controller of definitions.
 pub struct Definitions {
@@ -46,17 +45,19 @@ impl Definitions {
         kind.cloned().ok_or_else(Status::unknown_resource)
     }
 
-    async fn step(&self, watch: Option<ObjectWatch>) -> (Vec<Key>, Option<ObjectWatch>) {
+    async fn step(&self, watch: Option<ObjectWatch>, retry: &mut Retry) -> (Vec<Key>, Option<ObjectWatch>) {
         let Some(mut watch) = watch else {
             return match self.begin().await {
                 Ok((keys, watch)) => (keys, Some(watch)),
                 Err(status) => {
                     tracing::warn!(%status, "cannot watch CustomResourceDefinitions");
-                    tokio::time::sleep(WATCH_AGAIN).await;
+                    tokio::time::sleep(retry.next_delay()).await;
                     (Vec::new(), None)
                 }
             };
         };
+        retry.reset();
+
         match watch.next().await {
             Some(ObjectEvent::Added(object) | ObjectEvent::Modified(object)) => {
                 let name = Key::from(meta::name(&object));
@@ -74,7 +75,7 @@ impl Definitions {
             }
             Some(ObjectEvent::Bookmark(_)) => (Vec::new(), Some(watch)),
             Some(ObjectEvent::Error(_)) | None => {
-                tokio::time::sleep(WATCH_AGAIN).await;
+                tokio::time::sleep(WATCH_BACKOFF.initial).await;
                 (Vec::new(), None)
             }
         }
@@ -166,10 +167,10 @@ impl Reconciler for Definitions {
     const NAME: &'static str = "definitions";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let state = (Arc::clone(self), None::<ObjectWatch>);
-        let feed = futures::stream::unfold(state, |(this, watch)| async move {
-            let (keys, watch) = this.step(watch).await;
-            Some((keys, (this, watch)))
+        let state = (Arc::clone(self), None::<ObjectWatch>, Retry::new(&WATCH_BACKOFF));
+        let feed = futures::stream::unfold(state, |(this, watch, mut retry)| async move {
+            let (keys, watch) = this.step(watch, &mut retry).await;
+            Some((keys, (this, watch, retry)))
         });
         vec![feed.boxed_local()]
     }

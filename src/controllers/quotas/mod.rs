@@ -6,20 +6,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
 use parking_lot::Mutex;
+use phalanx_actors::Retry;
 
 use super::quota_wakeup::leaves_more;
-use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler, WATCH_BACKOFF};
 use super::watches::{Watches, feed};
 use super::writer::Writer;
 use phalanx_objects::QuotaChanges;
-
-/// The delay before a failed watch is restarted.
-const WATCH_AGAIN: Duration = Duration::from_millis(100);
 
 pub struct Quotas {
     writer: Writer,
@@ -32,17 +29,19 @@ impl Quotas {
         Quotas { writer, watches, namespaces: Mutex::default() }
     }
 
-    async fn next(&self, changes: &mut Option<QuotaChanges>) -> Vec<Key> {
+    async fn next(&self, changes: &mut Option<QuotaChanges>, retry: &mut Retry) -> Vec<Key> {
         if changes.is_none() {
             match self.writer.registry().quota_changes().await {
                 Ok(found) => *changes = Some(found),
                 Err(status) => {
                     tracing::warn!(%status, "the quota controller cannot start a watch");
-                    tokio::time::sleep(WATCH_AGAIN).await;
+                    tokio::time::sleep(retry.next_delay()).await;
                 }
             }
         }
         let Some(watch) = changes else { return Vec::new() };
+        retry.reset();
+
         let Some(found) = watch.next().await else {
             *changes = None;
             return Vec::new();
@@ -57,10 +56,10 @@ impl Reconciler for Quotas {
     const NAME: &'static str = "quotas";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let state = (Arc::clone(self), None);
-        let changes = futures::stream::unfold(state, |(this, mut changes)| async move {
-            let keys = this.next(&mut changes).await;
-            Some((keys, (this, changes)))
+        let state = (Arc::clone(self), None, Retry::new(&WATCH_BACKOFF));
+        let changes = futures::stream::unfold(state, |(this, mut changes, mut retry)| async move {
+            let keys = this.next(&mut changes, &mut retry).await;
+            Some((keys, (this, changes, retry)))
         });
         let (of_quotas, of_ranges) = (self.watches.room.clone(), self.watches.room.clone());
         vec![

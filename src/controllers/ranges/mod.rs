@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use phalanx_actors::Retry;
 use serde_json::{Value, json};
 
-use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler, WATCH_BACKOFF};
 use super::writer::{Writer, until};
 use phalanx_api::lifecycle::SERVICE_CIDR_PROTECTION;
 use phalanx_api::{Kind, Object, Patch, Status, meta};
@@ -21,8 +22,6 @@ use phalanx_objects::{ObjectEvent, ObjectWatch, WatchOptions};
 const KNOWN_AFTER: Duration = Duration::from_secs(2);
 /// The interval between checks whether Services still depend on a terminating range.
 const CHECK_AGAIN: Duration = Duration::from_secs(1);
-/// The delay before a failed watch is restarted.
-const WATCH_AGAIN: Duration = Duration::from_millis(100);
 
 /// The controller of ServiceCIDRs.
 pub struct Ranges {
@@ -46,7 +45,7 @@ impl Ranges {
     }
 
     /// Returns the keys of the next event, starting a watch if there is none.
-    async fn step(&self, watch: Option<ObjectWatch>) -> (Vec<Key>, Option<ObjectWatch>) {
+    async fn step(&self, watch: Option<ObjectWatch>, retry: &mut Retry) -> (Vec<Key>, Option<ObjectWatch>) {
         let Some(mut watch) = watch else {
             return match self.watch().await {
                 Ok(watch) => {
@@ -56,11 +55,13 @@ impl Ranges {
                 }
                 Err(status) => {
                     tracing::warn!(%status, "cannot watch ServiceCIDRs");
-                    tokio::time::sleep(WATCH_AGAIN).await;
+                    tokio::time::sleep(retry.next_delay()).await;
                     (Vec::new(), None)
                 }
             };
         };
+        retry.reset();
+
         match watch.next().await {
             Some(ObjectEvent::Added(range) | ObjectEvent::Modified(range)) => {
                 let name = Key::from(meta::name(&range));
@@ -74,7 +75,7 @@ impl Ranges {
             }
             Some(ObjectEvent::Bookmark(_)) => (Vec::new(), Some(watch)),
             Some(ObjectEvent::Error(_)) | None => {
-                tokio::time::sleep(WATCH_AGAIN).await;
+                tokio::time::sleep(WATCH_BACKOFF.initial).await;
                 (Vec::new(), None)
             }
         }
@@ -113,10 +114,10 @@ impl Reconciler for Ranges {
     const NAME: &'static str = "servicecidrs";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let state = (Arc::clone(self), None::<ObjectWatch>);
-        let feed = futures::stream::unfold(state, |(this, watch)| async move {
-            let (keys, watch) = this.step(watch).await;
-            Some((keys, (this, watch)))
+        let state = (Arc::clone(self), None::<ObjectWatch>, Retry::new(&WATCH_BACKOFF));
+        let feed = futures::stream::unfold(state, |(this, watch, mut retry)| async move {
+            let (keys, watch) = this.step(watch, &mut retry).await;
+            Some((keys, (this, watch, retry)))
         });
         vec![feed.boxed_local()]
     }
