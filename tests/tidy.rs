@@ -4,7 +4,6 @@
 //! This file must have no dependencies, so that a contributor who breaks a rule can easily read it. Each rule is also
 //! tested with a deliberate violation. The order of the layers comes only from the code map in `ARCHITECTURE.md`.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The maximum number of lines in a source file, unless its header justifies more.
@@ -33,7 +32,7 @@ const MACHINE_PATHS: [&str; 2] = ["/tmp/", "/root/"];
 /// The first matching prefix applies. Any other loop is a `ChildSpec::task`, a `ctx.spawn` or a `spawn_linked`.
 const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/cluster/embedded/", 8, "supervises embedded nodes, and runs calls on their threads"),
-    ("src/cluster/", 4, "per connection, request or child process"),
+    ("src/cluster/", 3, "per connection, request or child process"),
     ("src/containerd/", 6, "per container or stream; the poll of the optional containerd runtime"),
     ("src/failover/", 1, "lease renewal, monitored by infra/leases"),
     (
@@ -42,6 +41,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
         "per connection or request; the audit writer, which is monitored; the loops of a gateway without a node",
     ),
     ("src/image/mock.rs", 1, "a registry for tests"),
+    ("src/local/", 1, "per connection"),
     (
         "src/network/",
         16,
@@ -58,6 +58,16 @@ const SPAWNS: &[(&str, usize, &str)] = &[
 ];
 /// Code that may spawn freely: the supervisor itself, and commands, which do not run a node's loops.
 const SPAWNS_FREELY: [&str; 2] = ["actors/", "src/cli"];
+
+/// Crates of `src/` that must not depend on certain others, even indirectly: the rule, the crates, and those others.
+const INDEPENDENT: [(&str, &[&str], &[&str]); 2] = [
+    ("the API server knows no controller", &["gateway", "sessions"], &["controllers", "scheduler"]),
+    (
+        "a client knows no server",
+        &["cli-base", "cli-check", "cli-kubectl", "cli-ui"],
+        &["cluster", "controllers", "gateway", "node", "scheduler", "sessions"],
+    ),
+];
 
 /// The file that marks a crate's root directory.
 const MANIFEST: &str = "Cargo.toml";
@@ -92,38 +102,19 @@ fn spawn_allowances_match_actual_counts() {
     assert_eq!(counted.collect::<Vec<(&str, usize)>>(), listed.collect::<Vec<_>>(), "update `SPAWNS`");
 }
 
-#[test]
-fn behavior_table_names_existing_tests() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut sources = Vec::new();
-    walk(root, root, &mut sources);
-    let table = sources.iter().find(|source| source.path == "tests/README.md").expect("the table");
-    let names =
-        table.text.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`').skip(1).step_by(2));
-    let code = sources.iter().filter(|source| source.path.ends_with(".rs"));
-    let functions: BTreeSet<&str> = code
-        .flat_map(|source| lines_with(&source.text, "fn "))
-        .filter_map(|(_, line)| Some(line.split_once("fn ")?.1.split_once('(')?.0))
-        .collect();
-    let missing = names.filter(|name| !functions.contains(name));
-    assert_eq!(missing.collect::<Vec<_>>(), Vec::<&str>::new(), "tests/README.md lists tests that do not exist");
-}
-
-/// Cargo's test autodiscovery is off: most files share a test binary, because each binary links all of Phalanx.
+/// Cargo's test autodiscovery is off: a suite that `tests/main.rs` does not declare would never run.
 #[test]
 fn every_test_file_belongs_to_a_test_binary() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
     walk(root, &root.join("tests"), &mut sources);
-    let manifest = std::fs::read_to_string(root.join(MANIFEST)).expect("the manifest");
-    let is_program = |name: &str| manifest.contains(&format!("[[test]]\nname = \"{name}\"\n"));
-    let is_module = |name: &str| sources.iter().any(|source| source.text.contains(&format!("{name}.rs\"]\nmod ")));
+    let main = std::fs::read_to_string(root.join("tests/main.rs")).expect("the root of the test binary");
+
     let files = sources.iter().filter_map(|source| source.path.strip_prefix("tests/")?.strip_suffix(".rs"));
-    let lost = files.filter(|file| match file.strip_suffix("/main") {
-        Some(folder) => !is_program(folder),
-        None => !file.contains('/') && !is_program(file) && !is_module(file),
-    });
-    assert_eq!(lost.collect::<Vec<_>>(), Vec::<&str>::new(), "these files are in no test binary of Cargo.toml");
+    let modules = files.map(|file| file.trim_end_matches("/mod").trim_end_matches("/main"));
+    let suites = modules.filter(|name| !name.contains('/') && !["main", "tidy"].contains(name));
+    let lost = suites.filter(|name| !main.contains(&format!("\nmod {name};")));
+    assert_eq!(lost.collect::<Vec<_>>(), Vec::<&str>::new(), "tests/main.rs does not declare these modules");
 }
 
 fn walk(root: &Path, folder: &Path, sources: &mut Vec<Source>) {
@@ -169,6 +160,7 @@ fn check(sources: &[Source]) -> Vec<String> {
         spawned.extend(spawns(source, &code).into_iter().map(|line| (source.path.as_str(), line)));
     }
     supervision(&spawned, &mut found);
+    independence(sources, &mut found);
     found
 }
 
@@ -332,6 +324,42 @@ fn layering(source: &Source, code: &str, layers: &[String], crates: &[&str], fou
             report(found, &source.path, line, what);
         }
     }
+}
+
+/// Checks [`INDEPENDENT`]. A violation is reported at the direct dependency that causes it.
+fn independence(sources: &[Source], found: &mut Vec<String>) {
+    for (rule, crates, forbidden) in INDEPENDENT {
+        for name in crates {
+            for (line, direct) in dependencies(sources, name) {
+                if let Some(reached) = forbidden.iter().find(|other| reaches(sources, direct, other)) {
+                    let what = format!("`{name}` depends on `{reached}`, but {rule}");
+                    report(found, &format!("src/{name}/{MANIFEST}"), line, what);
+                }
+            }
+        }
+    }
+}
+
+/// Whether the crate `from` is `to` or depends on it. Cargo rejects cycles.
+fn reaches(sources: &[Source], from: &str, to: &str) -> bool {
+    from == to || dependencies(sources, from).iter().any(|(_, next)| reaches(sources, next, to))
+}
+
+/// The workspace crates that `src/<name>` needs outside its tests, with their lines in its manifest.
+fn dependencies<'a>(sources: &'a [Source], name: &str) -> Vec<(usize, &'a str)> {
+    let path = format!("src/{name}/{MANIFEST}");
+    let manifest = sources.iter().find(|source| source.path == path).map_or("", |source| &source.text);
+
+    let mut found = Vec::new();
+    let mut is_needed = false;
+    for (n, line) in manifest.lines().enumerate() {
+        if line.starts_with('[') {
+            is_needed = line.ends_with("dependencies]") && !line.ends_with("dev-dependencies]");
+        } else if is_needed && let Some(rest) = line.strip_prefix("phalanx-") {
+            found.extend(rest.split(['.', ' ']).next().map(|other| (n + 1, other)));
+        }
+    }
+    found
 }
 
 /// The folders of `src/` from the top layer to the lowest, as the table in `ARCHITECTURE.md` lists them.
@@ -601,6 +629,21 @@ fn tidy_detects_layering_violation() {
     );
     finds("src/api/x.rs", "//! X.\n#[cfg(test)]\nmod tests {}\nuse crate::store::Store;\n", 4, "`api` uses `store`");
     finds("src/api/x.rs", "//! X.\n#[cfg(test)]\nmod x_test;\nuse crate::store::Store;\n", 4, "`api` uses `store`");
+}
+
+#[test]
+fn tidy_detects_forbidden_dependency() {
+    let gateway = "src/gateway/Cargo.toml";
+    finds(gateway, "[dependencies]\nphalanx-controllers.workspace = true\n", 2, "knows no controller");
+    passes(gateway, "[dependencies]\nphalanx-node-control.workspace = true\n");
+    passes(gateway, "[dev-dependencies]\nphalanx-controllers.workspace = true\n");
+
+    let manifest = |name: &str, other: &str| Source {
+        path: format!("src/{name}/Cargo.toml"),
+        text: format!("[dependencies]\nphalanx-{other} = {{ workspace = true }}\n"),
+    };
+    let indirect = check(&[manifest("cli-base", "why"), manifest("why", "scheduler")]);
+    assert_eq!(indirect, ["src/cli-base/Cargo.toml:2: `cli-base` depends on `scheduler`, but a client knows no server"]);
 }
 
 #[test]

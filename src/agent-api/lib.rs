@@ -84,6 +84,15 @@ pub struct PodId {
     pub uid: String,
 }
 
+/// The time that a machine's pods have to stop, in seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShutdownGrace {
+    /// The total for all pods (`shutdownGracePeriod`).
+    pub total_s: u64,
+    /// The part of the total that is reserved for critical pods (`shutdownGracePeriodCriticalPods`).
+    pub critical_s: u64,
+}
+
 /// Kubernetes' event types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum EventType {

@@ -5,6 +5,9 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use serde::{Deserialize, Serialize};
 
+/// The name prefix of the VolumeAttachments that the control plane creates.
+pub const ATTACHMENT_PREFIX: &str = "csi-";
+
 /// A CSI driver on a node, as it describes itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -54,4 +57,15 @@ pub struct DrivenVolume {
 /// The name of a volume in a node's status.
 pub fn volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
+}
+
+/// Whether a driver's volumes must be attached before they are mounted. True unless its CSIDriver says otherwise.
+pub fn is_attachable(about: Option<&CSIDriverSpec>) -> bool {
+    about.is_none_or(|about| about.attach_required != Some(false))
+}
+
+/// The name of the VolumeAttachment of a volume and a node. It stays the same if a live node's object is deleted and
+/// recreated.
+pub fn attachment_name(volume: &PersistentVolume, node: &str) -> String {
+    format!("{ATTACHMENT_PREFIX}{}-{node}", volume.metadata.uid.as_deref().unwrap_or_default())
 }

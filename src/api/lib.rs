@@ -37,6 +37,7 @@ pub mod lifecycle;
 pub mod limits;
 pub mod managed;
 pub mod meta;
+pub mod names;
 pub mod openapi;
 mod openapi_v2;
 #[doc(hidden)]

@@ -37,9 +37,9 @@ use http_body_util::BodyExt;
 use kube::client::Body;
 use kube::config::{AuthInfo, Context, Kubeconfig};
 pub use phalanx_api::patch::{APPLY_PATCH, JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH as STRATEGIC_PATCH};
-use phalanx_cluster::installed;
-use phalanx_cluster::kubeconfig::{self, Merged};
-use phalanx_cluster::layout::NodeDir;
+use phalanx_local::installed;
+use phalanx_local::kubeconfig::{self, Merged};
+use phalanx_local::layout::NodeDir;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Life, now_s, system_clock};
 use phalanx_security::{certificate_life, certificates, ended_advice};
@@ -734,7 +734,7 @@ contexts: [{name: mine, context: {cluster: here, user: eve}}]
 clusters: [{name: here, cluster: {server: 'https://h:1'}}, {name: there, cluster: {certificate-authority: /nowhere/ca.crt}}]
 users: [{name: eve, user: {client-certificate: /nowhere/eve.crt, client-key: /nowhere/eve.key}}]
 ";
-        let mut config = phalanx_cluster::kubeconfig::parse(text).expect("a kubeconfig");
+        let mut config = phalanx_local::kubeconfig::parse(text).expect("a kubeconfig");
         let missing = |config: &Kubeconfig| check_files_exist(config).expect_err("missing").to_string();
         let said = missing(&config);
         assert!(said.starts_with("unable to read client-cert /nowhere/eve.crt for eve: "), "{said}");

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use clap::builder::{EnumValueParser, NonEmptyStringValueParser, PossibleValue, TypedValueParser};
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, ValueEnum};
-use phalanx_cluster::installed;
-use phalanx_cluster::layout::{ClusterDir, NodeDir};
+use phalanx_local::installed;
+use phalanx_local::layout::{ClusterDir, NodeDir};
 
 use crate::reach::Reach;
 use crate::template::{FORMATS, Template};

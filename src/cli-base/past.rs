@@ -3,10 +3,9 @@
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use phalanx_api::names::{ACCOUNT_TOKEN_TYPE, AUTOSCALER};
 use phalanx_api::service::{BALANCED, BALANCED_BY, is_headless};
-use phalanx_controllers::autoscaler::COMPONENT as AUTOSCALER;
-use phalanx_controllers::serviceaccounts::SECRET_TYPE;
-use phalanx_scheduler::volumes::MADE;
+use phalanx_pods::volumes::MADE;
 use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
 
@@ -155,7 +154,7 @@ fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
 
 /// Returns the name of the service account that a token Secret belongs to.
 pub fn account_of(object: &Value) -> Option<&str> {
-    let has_token = object["apiVersion"] == "v1" && object["kind"] == "Secret" && object["type"] == SECRET_TYPE;
+    let has_token = object["apiVersion"] == "v1" && object["kind"] == "Secret" && object["type"] == ACCOUNT_TOKEN_TYPE;
     has_token.then(|| annotation(object, ACCOUNT)).filter(|name| !name.is_empty())
 }
 
@@ -336,7 +335,7 @@ mod tests {
     fn a_secret_keeps_the_token_of_the_current_service_account() {
         let secret = |uid: &str, data: Value| {
             let metadata = json!({"name": "a", "annotations": {ACCOUNT: "robot", ACCOUNT_UID: uid}});
-            json!({"apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE, "metadata": metadata, "data": data})
+            json!({"apiVersion": "v1", "kind": "Secret", "type": ACCOUNT_TOKEN_TYPE, "metadata": metadata, "data": data})
         };
         let then = secret("old", json!({"token": "b2xk", "own": "YQ=="}));
         let now = secret("new", json!({"token": "bmV3"}));

@@ -374,7 +374,7 @@ impl Reach {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use phalanx_cluster::kubeconfig;
+    use phalanx_local::kubeconfig;
 
     const FILE: &str = "
 current-context: mine

@@ -2,6 +2,8 @@
 //!
 //! Each command is a module with an argument struct and a `run` function. The commands only parse flags and print
 //! results: `phalanx-cluster` does the work.
+//!
+//! [`config`] and [`service`] turn the flags of `server` and `agent` into a configuration file and systemd units.
 #![forbid(unsafe_code)]
 
 pub mod addresses;
@@ -9,6 +11,7 @@ pub mod agent;
 pub mod authority;
 pub mod backup;
 pub mod chaos;
+pub mod config;
 pub mod down;
 pub mod encryption;
 #[cfg(target_os = "linux")]
@@ -17,6 +20,7 @@ pub mod kubeconfig;
 pub mod node;
 pub mod rehearse;
 pub mod server;
+pub mod service;
 pub mod shutdown;
 pub mod simulate;
 pub mod status;

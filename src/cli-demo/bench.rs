@@ -197,7 +197,7 @@ fn remove(dir: TempDir) -> Result<(), CliError> {
 type Samples = Vec<(Kind, Vec<Duration>)>;
 
 async fn measure(cluster: &LocalCluster, args: &FailoverArgs, progress: &Progress) -> Result<Samples, CliError> {
-    let clients = clients(cluster).await?;
+    let clients = clients(&cluster.view()).await?;
     let (sender, receiver) = mpsc::channel(CHANGES_QUEUE);
     let _observers = observe(&clients, sender);
     let replicas = args.replicas as usize;
@@ -310,7 +310,7 @@ impl Bench<'_> {
     }
 
     async fn node(&mut self) -> Result<Duration, CliError> {
-        let leader = leader(self.cluster, None).await?;
+        let leader = leader(&self.cluster.view(), None).await?;
         let others = self.nodes.iter().filter(|n| **n != leader).map(String::as_str);
         let victim = self.board.busiest(others).map(str::to_owned);
         let victim = victim.ok_or_else(|| CliError::new("no node to kill: only the leader runs pods"))?;
@@ -322,7 +322,7 @@ impl Bench<'_> {
     }
 
     async fn leader(&mut self) -> Result<Duration, CliError> {
-        let old = leader(self.cluster, None).await?;
+        let old = leader(&self.cluster.view(), None).await?;
         let survivors: Vec<ApiClient> =
             self.clients.iter().filter(|(name, _)| *name != old).map(|(_, c)| c.clone()).collect();
         let begun = self.kill(&old).await?;

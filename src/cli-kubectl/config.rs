@@ -629,7 +629,7 @@ mod tests {
         assert_eq!(delete(&mut config, "user", "u", file).expect("there"), "deleted user u from file");
         let again = delete(&mut config, "user", "u", file).expect_err("gone").to_string();
         assert_eq!(again, "cannot delete user u, not in file");
-        assert!(phalanx_cluster::kubeconfig::parse(NEW).is_ok());
+        assert!(phalanx_local::kubeconfig::parse(NEW).is_ok());
     }
 
     #[test]

@@ -3,12 +3,12 @@
 //! [`config`] and [`service`] define what an installed machine has, without changing one.
 #![forbid(unsafe_code)]
 
-pub mod config;
 pub mod doctor;
 pub mod install;
 mod installed;
 mod node;
-pub mod service;
 mod sudo_link;
 mod systemd;
 pub mod uninstall;
+
+pub use phalanx_cli_cluster::{config, service};

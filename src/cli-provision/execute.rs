@@ -7,7 +7,7 @@ use phalanx_cli_base::CliError;
 use phalanx_cli_base::error::remark;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{counted, harmless};
-use phalanx_cli_machine::service;
+use phalanx_cli_cluster::service;
 use phalanx_security::TokenRole as Role;
 use phalanx_sys::files::{Survives, replace};
 use tokio::io::BufReader;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use phalanx_cli_base::CliError;
-use phalanx_cli_machine::config::{self, Settings};
+use phalanx_cli_cluster::config::{self, Settings};
 use phalanx_cluster::membership::check_name;
 use phalanx_security::TokenRole as Role;
 use serde::Deserialize;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::text::{list_at, name, str_at};
-use phalanx_cli_machine::config::DIR;
-use phalanx_cli_machine::service;
+use phalanx_cli_cluster::config::DIR;
+use phalanx_cli_cluster::service;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use phalanx_cli_machine::config::{DIR, Settings};
-use phalanx_cli_machine::service;
+use phalanx_cli_cluster::config::{DIR, Settings};
+use phalanx_cli_cluster::service;
 use phalanx_cluster::layout::NodeFile;
 use phalanx_security::TokenRole as Role;
 use phalanx_security::join::MemberRecord;
@@ -297,7 +297,7 @@ fn has_flag(help: &str, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_cli_machine::config::Role;
+    use phalanx_cli_cluster::config::Role;
 
     use super::has_flag;
 

@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::text::harmless;
-use phalanx_cli_machine::service;
+use phalanx_cli_cluster::service;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
-use phalanx_cli_machine::config;
+use phalanx_cli_cluster::config;
 
 use super::reach::{self, Reach};
 use super::{Cli, Output, help};

@@ -5,6 +5,8 @@
 //! never panic on input from a user, a file or a server. A failure becomes one line on standard error
 //! ([`error::report`]).
 
+#[cfg(feature = "ui")]
+pub mod failover;
 mod help;
 mod line;
 #[cfg(all(test, feature = "demo"))]
@@ -39,7 +41,7 @@ use phalanx_cli_machine::{doctor, install, uninstall};
 #[cfg(feature = "kubectl")]
 pub use phalanx_cli_provision as provision;
 #[cfg(feature = "ui")]
-pub use phalanx_cli_ui::{console, failover, watch};
+pub use phalanx_cli_ui::{console, watch};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::DefaultRuntime;
 use tracing_subscriber::Layer as _;

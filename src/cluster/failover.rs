@@ -9,8 +9,6 @@ pub(crate) mod fencing;
 mod pod_probes;
 
 use std::collections::HashMap;
-use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
@@ -28,31 +26,6 @@ use phalanx_objects::{InformerEvent, Registry};
 
 /// How often the directories of silent nodes are checked for proof.
 const PROOF_POLL: Duration = Duration::from_millis(50);
-
-impl NodeDir {
-    /// Records that the node's process and all of its containers are dead.
-    pub(super) fn mark_killed(&self) {
-        if let Err(error) = std::fs::write(self.killed_file(), "") {
-            tracing::warn!(
-                dir = %self.0.display(),
-                %error,
-                "cannot record that the node is dead; replacing its pods may be delayed"
-            );
-        }
-    }
-
-    /// Removes that record. Called before the node starts anything.
-    pub(super) fn unmark_killed(&self) -> io::Result<()> {
-        match std::fs::remove_file(self.killed_file()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    fn killed_file(&self) -> PathBuf {
-        self.0.join("killed")
-    }
-}
 
 /// The actor `control/detector`.
 #[derive(Clone)]

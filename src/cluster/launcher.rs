@@ -25,11 +25,12 @@ pub use self::leftovers::Ended;
 use super::admin::{self, AdminError, AdminRequest};
 use super::launcher::node_set::{Impossible, Turn, starts};
 pub use super::launcher::node_set::{NODES_MAX, SERVERS_MAX};
-use super::layout::{ClusterDir, ClusterFile, ClusterNode, FORMAT, LayoutError, NodeDir, NodeFile, make_directory};
+use super::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError, NodeDir, NodeFile, make_directory};
 use super::member::containers::DefaultRuntime;
 use super::member::identity;
 use super::pki::credentials::write_kubeconfig;
 use super::retry::retry;
+pub use phalanx_local::LocalNode;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
@@ -116,21 +117,6 @@ pub enum UpProgress {
         /// The node's name.
         node: String,
     },
-}
-
-/// One node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalNode {
-    /// The node's name.
-    pub name: String,
-    /// Whether the node is part of the control plane.
-    pub server: bool,
-    /// The node's process ID, if it is running.
-    pub pid: Option<i32>,
-    /// The node's directory.
-    pub dir: PathBuf,
-    /// `https://host:port`, servers only.
-    pub api_url: Option<String>,
 }
 
 /// An error from a local cluster.
@@ -329,7 +315,7 @@ impl LocalCluster {
 
     /// Returns the API URL (`https://host:port`) that all servers share.
     pub fn shared_api_url(&self) -> Option<String> {
-        self.file.api.map(|api| format!("https://{api}"))
+        self.view().shared_api_url()
     }
 
     /// Returns the path of the cluster's kubeconfig.
@@ -344,12 +330,12 @@ impl LocalCluster {
 
     /// Returns all nodes, according to the directory and the process table.
     pub fn nodes(&self) -> Vec<LocalNode> {
-        self.file.nodes.iter().map(|node| self.local(node)).collect()
+        self.view().nodes()
     }
 
     /// Returns the node with this name.
     pub fn node(&self, name: &str) -> Result<LocalNode, LocalError> {
-        let found = self.file.nodes.iter().find(|n| n.name == name).map(|n| self.local(n));
+        let found = self.file.nodes.iter().find(|n| n.name == name).map(|n| LocalNode::of(&self.dir, n));
         found.ok_or_else(|| {
             let names: Vec<&str> = self.file.nodes.iter().map(|n| n.name.as_str()).collect();
             LocalError::Other(format!("there is no node {name} in this cluster; its nodes are {}", names.join(", ")))
@@ -430,18 +416,6 @@ impl LocalCluster {
         };
         if tokio::time::timeout(SETTLE_DEADLINE, settled).await.is_err() {
             tracing::warn!("not every node holds its lease yet");
-        }
-    }
-
-    fn local(&self, node: &ClusterNode) -> LocalNode {
-        let dir = self.dir.node(&node.name);
-        let known = dir.load(&node.name).ok().flatten();
-        LocalNode {
-            name: node.name.clone(),
-            server: node.server,
-            pid: running(&dir).map(|(pid, _)| pid),
-            api_url: known.and_then(|k| k.member.api).map(|api| format!("https://{api}")),
-            dir: dir.0,
         }
     }
 

@@ -3,19 +3,19 @@
 //! ```text
 //! member        one server or agent: start-up, its supervision tree (`member::tree`), shutdown; `member::witness` only votes
 //! api_server    connects the HTTPS gateway to the node: joins, logs, exec streams, the shared address, the kubelet port
-//! admin         the local control socket, and the data behind `phalanx status`
-//! membership    member records, joining, votes and quorum, removal
+//! admin         answers on the local control socket
+//! membership    member records, joining, votes, removal
 //! pki           node certificates and their renewal, CA rotation, CSR signing, the service account key
 //! addresses     ports, advertised addresses, and following an address change
 //! failover      fencing on this node; on the leader, the detector's settings and the record of lost nodes
 //! encryption    encryption at rest: loads keys and re-encrypts
 //! backup        backup, restore and scheduled backups
-//! kubeconfig    the kubeconfig files that servers write
-//! layout        the files of a node or cluster on disk
 //! launcher      a cluster of local processes: `phalanx up`, `down` and `chaos`
 //! embedded      a node, or a whole cluster, inside the calling process
 //! retry         retries with a deadline
 //! ```
+//! The files on disk and the socket's protocol, which clients need too, are in [`phalanx_local`].
+//!
 //! How a node ends:
 //! ```text
 //! SIGTERM, SIGINT        its containers keep running and the next start adopts them. Without a start within ten seconds, its pods are replaced
@@ -37,15 +37,15 @@ pub mod backup;
 pub mod embedded;
 mod encryption;
 mod failover;
-#[doc(hidden)]
-pub mod installed;
-pub mod kubeconfig;
 pub mod launcher;
-pub mod layout;
 pub mod member;
 pub mod membership;
 pub mod pki;
 mod retry;
+
+#[doc(hidden)]
+pub use phalanx_local::installed;
+pub use phalanx_local::{kubeconfig, layout};
 
 #[cfg(test)]
 mod tests;

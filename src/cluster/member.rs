@@ -12,6 +12,7 @@ pub(crate) mod agent;
 mod api_connections;
 pub(crate) mod clones;
 pub mod containers;
+mod contexts;
 mod error;
 pub mod identity;
 pub mod images;

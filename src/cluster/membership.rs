@@ -16,7 +16,6 @@ pub(super) mod departed;
 pub(crate) mod domain;
 pub(crate) mod enroll;
 pub(super) mod list;
-pub(crate) mod quorum;
 mod readmission;
 pub(crate) mod removal;
 pub mod roster;

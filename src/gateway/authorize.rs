@@ -24,11 +24,10 @@ use super::user::User;
 use phalanx_agent_api::references::{Referred, references};
 use phalanx_api::rbac::{Ask, GROUP, PolicyRule, full_authority, missing};
 use phalanx_api::{FieldSelector, Status};
-use phalanx_controllers::volumes::core::refers_to;
-use phalanx_controllers::watches::Hub;
-use phalanx_objects::Registry;
-use phalanx_sessions::restriction::NodeRestriction;
-use phalanx_sessions::session::assignments::Assignments;
+use phalanx_node_control::assignments::Assignments;
+use phalanx_node_control::restriction::NodeRestriction;
+use phalanx_node_control::volumes::refers_to;
+use phalanx_objects::{Hub, Registry};
 
 /// How long the first node request waits for the pod cache to sync.
 const PODS_DEADLINE: Duration = Duration::from_secs(10);

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_actors::System;
+pub use phalanx_agent_api::ShutdownGrace;
 use phalanx_sys::seconds;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Agent;
@@ -39,15 +39,6 @@ const CRITICAL_CLASSES: [&str; 2] = ["system-cluster-critical", "system-node-cri
 /// Kubernetes' reason and message for a pod that is stopped by a node shutdown.
 const REASON: &str = "Terminated";
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
-
-/// The time that a machine's pods have to stop, in seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShutdownGrace {
-    /// The total for all pods (`shutdownGracePeriod`).
-    pub total_s: u64,
-    /// The part of the total that is reserved for critical pods (`shutdownGracePeriodCriticalPods`).
-    pub critical_s: u64,
-}
 
 fn is_critical(pod: &Pod) -> bool {
     let spec = pod.spec.as_ref();

@@ -29,7 +29,7 @@
 //! - `bootstrap` and `roles` create the objects that every cluster has.
 //! - `followed`, `small_cache` and `decoded` cache the few objects that each request needs.
 //! - An [`Informer`] caches all objects of a kind. [`ReadAhead`] warms it up before a failover, and `cached` lets it
-//!   hold a million objects.
+//!   hold a million objects. A [`Hub`] shares one among many subscribers.
 //!
 //! This crate must not know about HTTP. It contains rules for a single kind only where Kubernetes' own registry does:
 //! pod grace periods, the namespace finalizer, scale, binding and Service addresses.
@@ -45,6 +45,7 @@ use phalanx_api::{FieldValidation, Kinds, Object};
 use phalanx_store::Store;
 use phalanx_sys::metrics::Metrics;
 
+pub mod adapters;
 mod admission;
 mod allocation;
 mod binding;
@@ -61,6 +62,7 @@ mod evict;
 pub mod failover;
 mod followed;
 mod guard;
+mod hub;
 mod informer;
 mod inheritance;
 mod keyring;
@@ -100,6 +102,7 @@ pub use events::history::{HISTORY, KEPT_MAX as HISTORY_MAX};
 pub use events::{EventType, ObjectRef, Recorder};
 pub use evict::Owners;
 pub use guard::{Guard, Write};
+pub use hub::{Hub, Synced};
 pub use informer::{AnyEvent, AnyInformer, Informer, InformerEvent, InformerEvents, InformerOptions, object_key};
 pub use keyring::{KEY as ACCOUNT_KEY, forget_secret_tokens, remember_secret_token};
 pub use quota::QuotaChanges;

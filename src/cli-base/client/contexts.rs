@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use kube::config::Kubeconfig;
-use phalanx_cluster::kubeconfig::{self, Merged};
+use phalanx_local::kubeconfig::{self, Merged};
 
 use super::servers::own_authority;
 use crate::Global;

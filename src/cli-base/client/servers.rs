@@ -24,9 +24,8 @@ use hyper_util::client::legacy;
 use kube::client::Body;
 use kube::config::{Cluster, Kubeconfig};
 use parking_lot::RwLock;
-use phalanx_cluster::launcher::LocalCluster;
-use phalanx_cluster::layout::NodeDir;
-use phalanx_cluster::member::roles::api_address;
+use phalanx_local::ClusterView;
+use phalanx_local::layout::{NodeDir, api_address};
 use phalanx_security::{certificates, is_cluster_root};
 use phalanx_sys::errors::root_cause;
 use serde_json::Value;
@@ -470,17 +469,17 @@ pub fn own_authority(cluster: &Cluster) -> Option<&String> {
 /// Returns the servers known to the kubeconfig's directory, which may be that of a local cluster or of a server.
 pub fn neighbours(kubeconfig: &Path, named: &[Uri]) -> Vec<Uri> {
     let Some(dir) = kubeconfig.parent() else { return Vec::new() };
-    match LocalCluster::open(dir) {
-        Ok(cluster) => local(&cluster, named),
+    match ClusterView::open(dir) {
+        Ok(Some(cluster)) => local(&cluster, named),
         // Users may keep their own kubeconfigs in that directory, under other names.
-        Err(_) if kubeconfig.ends_with("kubeconfig") => members(&NodeDir(dir.to_owned()), named),
-        Err(_) => Vec::new(),
+        _ if kubeconfig.ends_with("kubeconfig") => members(&NodeDir(dir.to_owned()), named),
+        _ => Vec::new(),
     }
 }
 
 /// Returns each server's own address if the kubeconfig refers to this cluster. Stopped servers come last, since they
 /// may start while a command waits.
-fn local(cluster: &LocalCluster, named: &[Uri]) -> Vec<Uri> {
+fn local(cluster: &ClusterView, named: &[Uri]) -> Vec<Uri> {
     let mut nodes = cluster.nodes();
     let all = nodes.iter().filter_map(|node| node.api_url.clone()).chain(cluster.shared_api_url());
     let all: Vec<Uri> = all.filter_map(|url| url.parse().ok()).collect();

@@ -134,7 +134,7 @@ async fn measure(dir: &Path, args: &ScaleArgs, progress: &Progress, report: &mut
     options.network = Some(ClusterNetwork::parse(Some(POD_RANGE), None).map_err(CliError::new)?);
     let cluster = LocalCluster::up(options, |_| ()).await.map_err(CliError::new)?;
     let mut servers = Vec::new();
-    for (name, client) in clients(&cluster).await? {
+    for (name, client) in clients(&cluster.view()).await? {
         servers.push(Server::new(&cluster, name, client)?);
     }
     let (nodes, pods) = (args.nodes as usize, args.pods as usize);

@@ -220,8 +220,8 @@ async fn stop(cluster: &LocalCluster) -> Result<(), CliError> {
 async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError> {
     let nodes: Vec<Node> = cluster.nodes().into_iter().map(|n| Node { name: n.name, server: n.server }).collect();
     stage.emit(Event::Nodes(nodes.clone()));
-    stage.emit(Event::Leader(Some(leader(cluster, None).await?)));
-    let clients = clients(cluster).await?;
+    stage.emit(Event::Leader(Some(leader(&cluster.view(), None).await?)));
+    let clients = clients(&cluster.view()).await?;
     let (sender, receiver) = mpsc::channel(CHANGES_QUEUE);
     let _observers = observe(&clients, sender);
     let _listener = listen(stage.clone(), receiver);
@@ -244,7 +244,7 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError
     stage.until("recovery from the node's death", RECOVERY_LIMIT, Show::all_stopped).await?;
     stage.breathe().await?;
 
-    let old = leader(cluster, None).await?;
+    let old = leader(&cluster.view(), None).await?;
     stage.emit(Event::Leader(Some(old.clone())));
     stage.emit(Event::Act(format!("Killing the leader {old}")));
     kill(stage, cluster, &old, true).await?;
@@ -255,7 +255,7 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError
         () = stage.quit.cancelled() => return Err(stage.interrupted()),
     };
     stage.emit(Event::Written);
-    stage.emit(Event::Leader(Some(leader(cluster, Some(&old)).await?)));
+    stage.emit(Event::Leader(Some(leader(&cluster.view(), Some(&old)).await?)));
     stage.until("recovery from the leader's death", RECOVERY_LIMIT, Show::all_stopped).await?;
     stage.breathe().await?;
 

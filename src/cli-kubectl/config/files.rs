@@ -9,7 +9,7 @@ use phalanx_api::yaml;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::error::warn;
 use phalanx_cli_base::text::{self, list_at, str_at};
-use phalanx_cluster::kubeconfig;
+use phalanx_local::kubeconfig;
 use phalanx_security::write_secret;
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! The planner's cases. A node's role follows from the first letter of its name, and its address from the digit.
 
-use phalanx_cli_machine::service::HEADER;
+use phalanx_cli_cluster::service::HEADER;
 use serde_json::json;
 
 use super::*;

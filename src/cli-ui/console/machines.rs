@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use phalanx_api::Status;
 use phalanx_cli_base::{CliError, Global, own};
-use phalanx_cluster::launcher::LocalCluster;
+use phalanx_local::ClusterView;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -28,7 +28,7 @@ impl Machines {
         let beside = kubeconfigs.iter().filter_map(|file| file.parent()).map(Path::to_owned);
         let dirs = beside.chain([global.directory()]);
         let is_its = |dir: &PathBuf| {
-            LocalCluster::open(dir).is_ok_and(|cluster| {
+            ClusterView::open(dir).ok().flatten().is_some_and(|cluster| {
                 let own = cluster.nodes().into_iter().filter_map(|node| node.api_url);
                 own.chain(cluster.shared_api_url()).any(|url| url == server.trim_end_matches('/'))
             })
@@ -37,9 +37,15 @@ impl Machines {
         Self { dir: dirs.filter_map(|dir| std::path::absolute(dir).ok()).find(is_its) }
     }
 
-    fn cluster(&self) -> Result<LocalCluster, Status> {
+    fn cluster(&self) -> Result<ClusterView, Status> {
         let dir = self.dir.as_ref().ok_or_else(Status::unknown_resource)?;
-        LocalCluster::open(dir).map_err(|error| Status::service_unavailable(CliError::new(error).to_string(), 1))
+        let unavailable = |why: String| Status::service_unavailable(why, 1);
+
+        let cluster = ClusterView::open(dir).map_err(|error| unavailable(CliError::new(error).to_string()))?;
+        cluster.ok_or_else(|| {
+            let dir = dir.display();
+            unavailable(format!("there is no cluster in {dir}; create one with `phalanx up --dir {dir}`"))
+        })
     }
 
     /// Returns the result of `phalanx status` and the available faults.

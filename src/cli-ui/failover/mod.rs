@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
-use phalanx_cluster::kubeconfig;
-use phalanx_cluster::launcher::{LocalCluster, LocalNode};
+use phalanx_local::{ClusterView, LocalNode, kubeconfig};
 use phalanx_sys::errors::root_cause;
 use serde_json::{Value, json};
 
@@ -62,8 +61,8 @@ pub fn workload(replicas: usize) -> Value {
 }
 
 /// Returns a client for each server, with the node's name.
-pub async fn clients(cluster: &LocalCluster) -> Result<Vec<(String, ApiClient)>, CliError> {
-    let path = cluster.kubeconfig_path();
+pub async fn clients(cluster: &ClusterView) -> Result<Vec<(String, ApiClient)>, CliError> {
+    let path = cluster.dir.kubeconfig();
     let failed = |why: String| CliError::new(format!("{}: {why}", path.display()));
     let kubeconfig = kubeconfig::read(&path).map_err(|e| failed(e.to_string()))?;
     let mut clients = Vec::new();
@@ -108,7 +107,7 @@ pub async fn any<T>(
 }
 
 /// Waits for a leader other than `not`, and returns its name.
-pub async fn leader(cluster: &LocalCluster, not: Option<&str>) -> Result<String, CliError> {
+pub async fn leader(cluster: &ClusterView, not: Option<&str>) -> Result<String, CliError> {
     let deadline = tokio::time::Instant::now() + ANSWER_DEADLINE;
     loop {
         let status = cluster.status().await;

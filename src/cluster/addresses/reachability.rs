@@ -14,10 +14,8 @@ use phalanx_actors::{Actor, Ctx, Exit};
 use phalanx_security::join::{MemberRecord, answers};
 use phalanx_security::{JoinToken, TokenRole, certificates, fingerprint};
 use phalanx_transport::Transport;
-use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::admin::status::NodeAnswer;
 use crate::member::identity::NodeIdentity;
 use crate::member::roles::api_address;
 use crate::membership::roster::Roster;
@@ -105,24 +103,4 @@ impl Reachability {
         pins.roots_sha256 = roots.iter().map(|root| fingerprint(root)).collect();
         answers(&pins, &credentials.clock).await
     }
-}
-
-/// Returns the `status` advice for members that joined but never reported their address. `members` is a server's member
-/// list.
-pub(crate) fn never_connected(members: &Value, nodes: &[NodeAnswer]) -> Option<String> {
-    let is_silent =
-        |name: &str| nodes.iter().any(|node| node.name == name && node.running.is_none() && node.answer.is_none());
-    let all = || members.as_array().into_iter().flatten();
-    let unreported = all().filter(|member| member["transport"] == "").filter_map(|member| member["name"].as_str());
-    let names: Vec<&str> = unreported.filter(|name| is_silent(name)).collect();
-    let servers =
-        all().filter(|member| !member["serverId"].is_null()).filter_map(|member| member["transport"].as_str());
-    let servers: Vec<&str> = servers.filter(|at| !at.is_empty()).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "{} joined over HTTPS but never connected over UDP: if it is running, allow UDP between it and {}",
-            names.join(", "),
-            servers.join(", ")
-        )
-    })
 }

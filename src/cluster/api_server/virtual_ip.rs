@@ -30,7 +30,6 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::admin::status::NodeAnswer;
 use crate::layout::{self, NodeDir};
 use crate::member::identity::NodeIdentity;
 use crate::member::server::Server;
@@ -62,20 +61,6 @@ impl State {
         let (address, holds) = (*self.address.borrow(), self.holds.lock().clone().unwrap_or(Ok(false)));
         address.map_or(Value::Null, |at| json!({"address": at, "holds": holds == Ok(true), "problem": holds.err()}))
     }
-}
-
-/// Merges the servers' reports into `{address, holder, problems}`. Null without a virtual IP.
-pub(crate) fn merge(nodes: &[NodeAnswer]) -> Value {
-    let reports = nodes.iter().filter_map(|node| Some((&node.name, node.answer.as_ref()?)));
-    let reports: Vec<_> = reports.filter(|(_, answer)| !answer["virtualIp"].is_null()).collect();
-    // A server that is cut off from the others may believe that it holds the address too.
-    let best = reports.iter().max_by_key(|(_, of)| (of["virtualIp"]["holds"] == true, of["fenced"] == false));
-    let Some((name, answer)) = best else { return Value::Null };
-    let problems = reports.iter().filter_map(|(name, of)| {
-        Some(format!("{name} cannot hold the virtual IP: {}", of["virtualIp"]["problem"].as_str()?))
-    });
-    let holder = (answer["virtualIp"]["holds"] == true).then_some(name);
-    json!({"address": answer["virtualIp"]["address"], "holder": holder, "problems": problems.collect::<Vec<_>>()})
 }
 
 /// Rejects a flag with a new address that this server could not hold. A known one does not prevent a start, because

@@ -1,55 +1,20 @@
-//! Collects the status of a local cluster from its nodes and from its leader, which may be on another machine.
-//!
-//! A node that was not queried is never reported as unresponsive.
+//! The read-only side of a local cluster, which [`ClusterView`] provides.
 
-use serde_json::{Value, json};
+use phalanx_local::ClusterView;
+use serde_json::Value;
 
 use super::super::admin::{self, AdminError, AdminRequest};
-use super::{LocalCluster, LocalError, running};
-use crate::admin::status::{NodeAnswer, advice, led_from_elsewhere, merge};
+use super::{LocalCluster, LocalError};
 
 impl LocalCluster {
-    /// Returns the status of the local nodes and of the members on other machines; see [`merge`].
-    ///
-    /// Nodes that the current user may not query are marked `hidden`. If no node is running, `start` holds the command
-    /// that starts them.
+    /// Returns the cluster as a client sees it.
+    pub fn view(&self) -> ClusterView {
+        ClusterView { dir: self.dir.clone(), file: self.file.clone() }
+    }
+
+    /// Returns the status of the local nodes and of the members on other machines; see [`ClusterView::status`].
     pub async fn status(&self) -> Value {
-        let queries = self.nodes().into_iter().map(|node| async move {
-            let dir = self.dir.node(&node.name);
-            let (mut pid, mut answer, mut is_hidden) = (node.pid, None, false);
-            if pid.is_some() {
-                let response = admin::call(&dir, &AdminRequest::Status).await;
-                is_hidden = matches!(response, Err(AdminError::Refused(_)));
-                answer = response.ok();
-            }
-            if answer.is_none() {
-                // The node may have exited in the meantime.
-                pid = pid.filter(|pid| running(&dir).is_some_and(|(now, _)| now == *pid));
-            }
-            let node = NodeAnswer {
-                name: node.name,
-                server: node.server,
-                running: (!is_hidden).then_some(pid.is_some()),
-                pid: pid.map(i64::from),
-                answer,
-            };
-            (node, is_hidden)
-        });
-        let (mut nodes, hidden): (Vec<_>, Vec<_>) = futures::future::join_all(queries).await.into_iter().unzip();
-        let leader = self.remote_leader(&nodes).await;
-        nodes.extend(leader);
-        // Use `cluster.json`, not the directories: a removed node's directory remains, and its name may be reused.
-        let is_elsewhere = |name: &str| self.file.nodes.iter().all(|node| node.name != name);
-        let mut status = merge(&self.file.cluster, &nodes, is_elsewhere);
-        for (row, _) in status["nodes"].as_array_mut().into_iter().flatten().zip(hidden).filter(|(_, hidden)| *hidden) {
-            // It is unknown whether a hidden node would respond.
-            (row["answers"], row["hidden"]) = (Value::Null, true.into());
-        }
-        if nodes.iter().all(|node| node.running == Some(false)) {
-            status["start"] = format!("phalanx up --dir {}", self.dir.0.display()).into();
-            status["advice"] = json!(advice(&status));
-        }
-        status
+        self.view().status().await
     }
 
     /// Returns the error for starting a node whose process is already running. A frozen or hung one must be killed
@@ -65,20 +30,13 @@ impl LocalCluster {
             _ => format!("{name} is running already"),
         })
     }
-
-    /// Queries a leader on another machine through a local node. Returns `None` if there is no such leader.
-    async fn remote_leader(&self, nodes: &[NodeAnswer]) -> Option<NodeAnswer> {
-        let relay = self.dir.node(led_from_elsewhere(nodes)?);
-        let answer = admin::call(&relay, &AdminRequest::Leader).await.ok()?;
-        // A local node may have become the leader in the meantime.
-        let name = answer["name"].as_str().filter(|name| nodes.iter().all(|node| node.name != *name))?.to_owned();
-        Some(NodeAnswer { name, server: true, running: None, pid: None, answer: Some(answer) })
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+
+    use serde_json::json;
 
     use super::super::{UpOptions, plan};
     use super::*;

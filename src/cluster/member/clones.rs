@@ -7,11 +7,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use phalanx_transport::{PeerEvent, Refusal};
-use serde_json::Value;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::Shared;
-use crate::admin::status::NodeAnswer;
 
 /// Fewer conflicts may come from a delayed handshake, or from a change of address.
 const CONFLICTS_MIN: u32 = 3;
@@ -96,12 +94,6 @@ pub(super) async fn observe(member: Shared) {
             Err(RecvError::Closed) => return std::future::pending().await,
         }
     }
-}
-
-/// Merges the warnings of all servers into one for each node.
-pub(crate) fn merge(nodes: &[NodeAnswer]) -> Value {
-    let warnings = nodes.iter().filter_map(|node| node.answer.as_ref()?["clones"].as_object());
-    warnings.flatten().collect::<BTreeMap<_, _>>().into_values().cloned().collect()
 }
 
 #[cfg(test)]

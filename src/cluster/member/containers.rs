@@ -12,12 +12,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 pub(crate) use self::isolated::forget;
 use super::predecessors::owner;
 use super::{MemberConfig, MemberError};
 use crate::layout::NodeFile;
+pub use phalanx_local::DefaultRuntime;
 use phalanx_network::pods::{self, NetworkError, PodReach};
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::services::ServiceFilter;
@@ -29,31 +28,6 @@ use phalanx_runtime::process::ProcessRuntime;
 
 /// The default gateway on every pod's interface.
 pub(crate) const GATEWAY: [u8; 4] = [169, 254, 1, 1];
-
-/// The runtime for pods without a runtime class.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
-#[serde(rename_all = "lowercase")]
-pub enum DefaultRuntime {
-    /// Isolated containers from images if this user is allowed to, otherwise plain processes
-    #[default]
-    Auto,
-    /// Containers from images, each pod with its own network, file system and limits
-    Oci,
-    /// Plain processes on this machine
-    Process,
-}
-
-impl DefaultRuntime {
-    /// Returns the value for `--runtime`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Auto => "auto",
-            Self::Oci => "oci",
-            Self::Process => "process",
-        }
-    }
-}
 
 /// Returns the pod and Service ranges of a new cluster: the configured ones, or else the first free defaults.
 ///

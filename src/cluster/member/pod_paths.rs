@@ -13,7 +13,6 @@ use phalanx_network::pods::{NodeRoute, Overlay, PodInterfaces};
 use phalanx_node::Agent;
 use phalanx_security::join::MemberRecord;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 
 use super::Shared;
@@ -25,8 +24,6 @@ const PATH: &str = "/pod-paths";
 const INBOX_MAX: usize = 1_024;
 /// Longer messages are dropped.
 const MESSAGE_BYTES_MAX: usize = 1_024;
-/// The maximum number of nodes listed individually in `status`.
-const ADVICE_LINES_MAX: usize = 5;
 /// The valid values of `--mtu`: the tunnel's headers must leave room for the 576 bytes that IPv4 requires.
 const MTU_RANGE: RangeInclusive<u32> = 626..=65_535;
 
@@ -168,18 +165,6 @@ impl Control for Datagrams<'_> {
     fn adapted(&self, nodes: &[String]) {
         self.0.roster.note_adapted_paths(nodes);
     }
-}
-
-/// The lines of `status` for the nodes that cannot carry pod traffic.
-pub(crate) fn advice(status: &Value) -> Vec<String> {
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    let line = |node: &Value| Some(format!("{}: {}", node["name"].as_str()?, node["podNetwork"].as_str()?));
-    let mut lines: Vec<String> = nodes.filter_map(line).collect();
-    if lines.len() > ADVICE_LINES_MAX {
-        let more = lines.split_off(ADVICE_LINES_MAX).len();
-        lines.push(format!("{more} more nodes have the condition {}=False", paths::POD_NETWORK_READY));
-    }
-    lines
 }
 
 #[cfg(test)]

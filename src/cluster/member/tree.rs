@@ -44,7 +44,6 @@ use crate::addresses::reachability::Reachability;
 use crate::admin::{self, AdminRequest, AdminResponse};
 use crate::api_server::kubelet_port;
 use crate::failover::fencing::{self, Fencer};
-use crate::kubeconfig::contexts;
 use crate::membership::removal::{self, RemovalWatcher};
 use crate::pki::csr_signer::Signing;
 use crate::pki::renewal::Renewal;
@@ -142,7 +141,7 @@ pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
     if member.server.is_some() {
         children.push(task("encryption", member.clone(), encryption::follow));
         children.push(task("backups", member.clone(), backup::schedule::follow));
-        children.push(task("kubeconfig", member.clone(), contexts::follow));
+        children.push(task("kubeconfig", member.clone(), super::contexts::follow));
     }
     if let Some(witness) = &member.witness {
         let follow = task("follower", (member.clone(), witness.leadership()), |(member, leadership)| {

@@ -7,13 +7,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use k8s_openapi::api::autoscaling::v2::{
     CrossVersionObjectReference, ExternalMetricStatus, MetricIdentifier, MetricSpec, MetricStatus, MetricTarget,
     MetricValueStatus, ObjectMetricStatus, PodsMetricStatus,
 };
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::quantity::Quantity;
+pub use phalanx_objects::adapters::{Adapters, Answer, Question};
 use phalanx_objects::selector_text;
 use phalanx_sys::percent;
 use serde_json::Value;
@@ -21,26 +21,8 @@ use serde_json::Value;
 use super::metrics::{Known, Proposal, Tolerance, Unknown, counts, quantity, times};
 use crate::pods::{is_ready, requests::milli};
 
-/// The response of an extension API server, or its error. `None` if no such server is registered.
-pub type Answer = Result<Option<Value>, String>;
-
-/// Queries the registered extension API servers, with a timeout.
-pub type Adapters = Arc<dyn Fn(Question) -> BoxFuture<'static, Answer> + Send + Sync>;
-
-/// A request to a metrics API.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
-    pub group: &'static str,
-    /// The first of these versions that is served is used.
-    pub versions: &'static [&'static str],
-    /// The path below the version, with its query.
-    pub path: String,
-}
-
-impl Question {
-    fn custom(path: String) -> Question {
-        Question { group: "custom.metrics.k8s.io", versions: &["v1beta2", "v1beta1"], path }
-    }
+fn custom(path: String) -> Question {
+    Question { group: "custom.metrics.k8s.io", versions: &["v1beta2", "v1beta1"], path }
 }
 
 /// The request for a metric; `None` for a metric that nodes measure. `selector` selects the target's pods.
@@ -61,7 +43,7 @@ pub fn question(
     let labels = labels.as_str();
     if pods.is_some() {
         let query = [("labelSelector", selector), ("metricLabelSelector", labels)];
-        return Some(Ok(Question::custom(path(&[namespace, "pods", "*", name], &query))));
+        return Some(Ok(custom(path(&[namespace, "pods", "*", name], &query))));
     }
     let Some(object) = metric.object.as_ref().map(|of| &of.described_object) else {
         let path = path(&[namespace, name], &[("labelSelector", labels)]);
@@ -71,10 +53,10 @@ pub fn question(
     let is_core = !object.api_version.as_deref().unwrap_or_default().contains('/');
     if object.kind == "Namespace" && is_core {
         // Always the autoscaler's own namespace, whatever the reference names.
-        return Some(Ok(Question::custom(path(&[namespace, "metrics", name], &query))));
+        return Some(Ok(custom(path(&[namespace, "metrics", name], &query))));
     }
     Some(match resource_of(object) {
-        Some(resource) => Ok(Question::custom(path(&[namespace, &resource, &object.name, name], &query))),
+        Some(resource) => Ok(custom(path(&[namespace, &resource, &object.name, name], &query))),
         None => Err(format!("no matches for kind {:?}", object.kind)),
     })
 }

@@ -16,10 +16,8 @@ pub(crate) mod pairs;
 mod reconciler;
 
 pub use adapters::{Adapters, Answer, Question};
+pub use phalanx_api::names::AUTOSCALER as COMPONENT;
 pub use reconciler::{Autoscalers, Meter};
-
-/// The controller's field manager. A workload's managed fields thus show who set its replica count.
-pub const COMPONENT: &str = "horizontal-pod-autoscaler";
 
 #[cfg(test)]
 mod tests;

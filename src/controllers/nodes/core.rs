@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::pods;
 pub use phalanx_failover::taints::*;
-use phalanx_scheduler::requests::{MEMORY_PRESSURE, Tolerates};
+use phalanx_pods::requests::{MEMORY_PRESSURE, Tolerates};
 
 /// The pressure conditions of a node, each with the taint that keeps new pods away.
 const PRESSURES: [(&str, &str); 4] = [

@@ -8,11 +8,10 @@ mod answers;
 mod bound;
 pub mod core;
 pub(crate) mod extras;
-mod lost;
 mod reconciler;
 
 #[doc(hidden)]
 pub use answers::Answers;
 pub use bound::Bound;
-pub use lost::{LEFT, Loss, node_away, node_back, node_dead, node_lost, remember_loss};
+pub use phalanx_node_control::liveness::{LEFT, Loss, node_away, node_back, node_dead, node_lost, remember_loss};
 pub use reconciler::Nodes;

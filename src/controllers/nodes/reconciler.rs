@@ -16,7 +16,6 @@ use serde_json::json;
 use super::bound::Bound;
 use super::core::{self, Seen};
 use super::extras::may_run_twice;
-use super::lost::{Part, evict_from, node_not_ready, remember_loss, write};
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::failover::is_displaced;
@@ -28,6 +27,7 @@ use phalanx_api::failover::Settings;
 use phalanx_api::{Patch, Status};
 use phalanx_failover::outage::{Contact, Outages};
 use phalanx_failover::verdict::{Action, verdict};
+use phalanx_node_control::liveness::{Part, evict_from, node_not_ready, remember_loss, write};
 use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
 
 /// How often a pod without an extra replica is checked again, because its workload may have opted in.

@@ -21,12 +21,8 @@ use super::writer::{Writer, is_namespace_terminating};
 use phalanx_api::Status;
 use phalanx_objects::{ApiObject, InformerEvent};
 
-pub use tokens::{AccountTokens, SECRET_TYPE};
-
-/// The account of pods that name none.
-pub const DEFAULT: &str = "default";
-/// The ConfigMap with the root certificate of the API, under `ca.crt`.
-pub const ROOT_CERTIFICATE: &str = "kube-root-ca.crt";
+pub use phalanx_api::names::{ACCOUNT_TOKEN_TYPE as SECRET_TYPE, DEFAULT_ACCOUNT as DEFAULT, ROOT_CERTIFICATE};
+pub use tokens::AccountTokens;
 
 /// The controller of default ServiceAccounts and CA ConfigMaps.
 pub struct ServiceAccounts {

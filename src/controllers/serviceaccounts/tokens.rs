@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::SECRET_TYPE;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
@@ -21,8 +22,6 @@ use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, forget_secret_tokens, remember_secret_token};
 
-/// The type of these Secrets.
-pub const SECRET_TYPE: &str = "kubernetes.io/service-account-token";
 /// The annotations that name the account. The UID may be added later.
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";

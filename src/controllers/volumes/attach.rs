@@ -6,32 +6,20 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{AttachedVolume, Node, PersistentVolume};
-use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
+use k8s_openapi::api::storage::v1::{VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::writer::until;
-use phalanx_agent_api::storage::volume_name;
+use phalanx_agent_api::storage::{ATTACHMENT_PREFIX, volume_name};
+pub use phalanx_agent_api::storage::{attachment_name, is_attachable};
 use phalanx_failover::taints::is_out_of_service;
 
 /// After a node has not been ready for this long, its volumes are detached without waiting for it to unmount them.
 const SILENT_MAX: Duration = Duration::from_secs(6 * 60);
-/// The name prefix of the attachments that this controller creates.
-const PREFIX: &str = "csi-";
-
-/// Whether a driver's volumes must be attached before they are mounted. True unless its CSIDriver says otherwise.
-pub fn is_attachable(about: Option<&CSIDriverSpec>) -> bool {
-    about.is_none_or(|about| about.attach_required != Some(false))
-}
-
-/// The name of the VolumeAttachment of a volume and a node. It stays the same if a live node's object is deleted and
-/// recreated.
-pub fn attachment_name(volume: &PersistentVolume, node: &str) -> String {
-    format!("{PREFIX}{}-{node}", volume.metadata.uid.as_deref().unwrap_or_default())
-}
 
 /// Whether this controller created an attachment. It never deletes others.
 pub fn is_own(attachment: &VolumeAttachment) -> bool {
-    attachment.metadata.name.as_deref().is_some_and(|name| name.starts_with(PREFIX))
+    attachment.metadata.name.as_deref().is_some_and(|name| name.starts_with(ATTACHMENT_PREFIX))
 }
 
 /// The VolumeAttachment to create; `None` if the volume is not a CSI volume.
@@ -88,6 +76,8 @@ pub fn attached(mut names: Vec<String>) -> Option<Vec<AttachedVolume>> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+
+    use k8s_openapi::api::storage::v1::CSIDriverSpec;
 
     use super::*;
 

@@ -24,7 +24,7 @@ use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
-use phalanx_scheduler::volumes::claims_of;
+use phalanx_pods::volumes::claims_of;
 
 /// The retry interval for a claim that is not bound in the cache yet, and for a volume that is attached to another
 /// node.

@@ -21,7 +21,7 @@ use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_api::lifecycle::PVC_PROTECTION;
 use phalanx_objects::{EventType, InformerEvent, ListOptions};
-use phalanx_scheduler::volumes::claims_of;
+use phalanx_pods::volumes::claims_of;
 
 /// The maximum number of steps in one pass: provisioning, binding, and retries.
 const STEPS_MAX: usize = 4;

@@ -16,18 +16,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::ownership::key_of;
 use crate::pods::{is_finished, node_name};
 use phalanx_api::lifecycle::PV_PROTECTION;
-use phalanx_scheduler::requests::whole;
-use phalanx_scheduler::volumes::{
-    LOCAL_PATH, MADE, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE, capacity, fits_node, is_block, is_late, is_made,
-    is_provisioned, suits,
+use phalanx_node_control::volumes::HOSTNAME;
+pub use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, node_of, refers_to, released, with_bound_status};
+use phalanx_pods::requests::whole;
+use phalanx_pods::volumes::{
+    LOCAL_PATH, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE, capacity, fits_node, is_block, is_late, is_provisioned,
+    suits,
 };
 
 /// The directory of local-path volumes, unless the class has a parameter `path`.
 const LOCAL_PATH_BASE: &str = "/var/lib/phalanx/volumes";
-/// The finalizer that keeps a local-path volume until its node has removed the directory. Added when the node first
-/// requests the volume.
-pub const DIRECTORY: &str = "phalanx.dev/local-path";
-const HOSTNAME: &str = "kubernetes.io/hostname";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The annotations that name a claim's provisioner: the current one and the legacy one.
 const PROVISIONERS: [&str; 2] =
@@ -95,14 +93,6 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaimSpec) -> Opt
     } else {
         Some("volumeAttributesClassName does not match")
     }
-}
-
-/// Whether a volume is reserved for this claim. A reference without a UID matches any claim with the name.
-pub fn refers_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let Some(reference) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
-    let meta = &claim.metadata;
-    (&reference.namespace, &reference.name) == (&meta.namespace, &meta.name)
-        && reference.uid.as_deref().is_none_or(|uid| uid.is_empty() || Some(uid) == meta.uid.as_deref())
 }
 
 /// Whether a pod keeps the claim from being deleted: it has a node and has not ended.
@@ -372,20 +362,6 @@ pub fn bound_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
     bound
 }
 
-/// The claim's status once it is bound.
-pub fn with_bound_status(mut claim: PersistentVolumeClaim, volume: &PersistentVolume) -> PersistentVolumeClaim {
-    let status = claim.status.get_or_insert_default();
-    if status.phase.as_deref() != Some("Bound") {
-        // Later changes are written by the driver's sidecars, which modify the volume.
-        let class = volume.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.clone());
-        status.current_volume_attributes_class_name = class;
-    }
-    status.phase = Some("Bound".to_owned());
-    status.access_modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.clone());
-    status.capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.clone());
-    claim
-}
-
 /// Whether a local-path volume must be expanded, or has been and the claim's status lags. Other volumes are expanded by
 /// their drivers.
 fn grows(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
@@ -426,56 +402,12 @@ fn is_foreign(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some()) || made_by.is_some_and(|by| by != LOCAL_PATH)
 }
 
-/// Metadata without one finalizer.
-pub fn released(meta: &ObjectMeta, finalizer: &str) -> ObjectMeta {
-    let mut meta = meta.clone();
-    if let Some(finalizers) = &mut meta.finalizers {
-        finalizers.retain(|own| own != finalizer);
-    }
-    meta
-}
-
-/// The node of a local-path volume.
-pub fn node_of(volume: &PersistentVolume) -> Option<&str> {
-    let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
-    let mut terms = required.node_selector_terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
-    terms.find(|term| term.key == HOSTNAME)?.values.as_ref()?.first().map(String::as_str)
-}
-
-/// The volume marked as possibly having a directory on its node, so that it is kept until that is removed; with `made`,
-/// as having one. `None` if it is already marked.
-pub fn held(volume: &PersistentVolume, made: bool) -> Option<PersistentVolume> {
-    let is_held = volume.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == DIRECTORY);
-    let is_marked = !made || is_made(volume);
-    if !is_provisioned(volume) || (is_held && is_marked) || volume.metadata.deletion_timestamp.is_some() {
-        return None;
-    }
-    let mut held = volume.clone();
-    if !is_held {
-        held.metadata.finalizers.get_or_insert_default().push(DIRECTORY.to_owned());
-    }
-    if made {
-        held.metadata.annotations.get_or_insert_default().insert(MADE.to_owned(), "true".to_owned());
-    }
-    Some(held)
-}
-
 /// The metadata of an unbound volume that is being deleted. It keeps waiting for its directory's removal only if its
 /// data is deleted with it and its node still exists (`has_node`).
 pub fn released_volume(volume: &PersistentVolume, has_node: bool) -> ObjectMeta {
     let free = released(&volume.metadata, PV_PROTECTION);
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     if policy == Some("Delete") && has_node { free } else { released(&free, DIRECTORY) }
-}
-
-/// Whether a node is to remove the directory of a volume now.
-pub fn is_doomed(volume: &PersistentVolume, node: &str) -> bool {
-    let finalizers = volume.metadata.finalizers.as_deref().unwrap_or_default();
-    volume.metadata.deletion_timestamp.is_some()
-        && is_provisioned(volume)
-        && node_of(volume) == Some(node)
-        && finalizers.iter().any(|finalizer| finalizer == DIRECTORY)
-        && finalizers.iter().all(|finalizer| finalizer != PV_PROTECTION)
 }
 
 /// What a volume needs next.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use futures::future::BoxFuture;
 use phalanx_api::Status;
-use phalanx_controllers::autoscaler::{Adapters, Answer, Question};
+use phalanx_objects::adapters::{Adapters, Answer, Question};
 use phalanx_objects::{AccountUser, Registry};
 use phalanx_security::ClientIdentity;
 use phalanx_sys::errors::in_one_line;

@@ -13,8 +13,8 @@ use crate::user::User;
 use phalanx_api::rbac::{self, Ask, PolicyRule, described, full_authority, missing, quoted};
 use phalanx_api::{Object, Status, meta};
 use phalanx_cel::{Decision, Question};
+use phalanx_node_control::restriction::NodeRestriction;
 use phalanx_objects::{Guard, Registry, TokenOrder, Write};
-use phalanx_sessions::restriction::NodeRestriction;
 
 /// The API group of CertificateSigningRequests.
 const SIGNING: &str = "certificates.k8s.io";

@@ -20,8 +20,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use phalanx_api::{Status, rbac};
-use phalanx_controllers::watches::Synced;
-use phalanx_objects::{ApiObject, Informer, InformerEvent, InformerOptions, ListOptions, Registry};
+use phalanx_objects::{ApiObject, Informer, InformerEvent, InformerOptions, ListOptions, Registry, Synced};
 
 pub use guard::{RoleGuard, Trusted};
 pub use index::Index;

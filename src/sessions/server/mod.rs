@@ -6,11 +6,9 @@
 //! relay         forwards the sessions of agents that cannot reach the leader; on each server
 //! pod_history   the events that record why pods restarted or left; on the leader
 //! feed, hub     the objects that every node's networking needs, with `journal`; on each server
-//! restriction   what a node may write, in its session and over HTTPS; on each server
 //! ```
 //! Must never share state with `agent`: the two communicate only over the network.
 
-pub mod assignments;
 mod certificates;
 mod devices;
 pub mod feed;
@@ -20,9 +18,9 @@ mod labels;
 pub mod node;
 mod pod_history;
 pub mod relay;
-pub mod restriction;
 pub mod session;
 mod storage;
 mod volumes;
 
 pub use phalanx_failover::lease;
+pub use phalanx_node_control::{assignments, restriction};

@@ -27,8 +27,8 @@ use super::assignments::Assignments;
 use super::pod_history;
 use super::session::WRITE_TRIES;
 use phalanx_api::Status;
-use phalanx_controllers::nodes::{node_away, node_back, node_lost, remember_loss};
 use phalanx_failover::taints::{is_away, is_not_ready};
+use phalanx_node_control::liveness::{node_away, node_back, node_lost, remember_loss};
 use phalanx_objects::{Api, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 use phalanx_pods::{is_finished, is_given_up};
 
@@ -422,7 +422,7 @@ mod tests {
 
     use super::*;
     use phalanx_api::Kinds;
-    use phalanx_controllers::watches::Hub;
+    use phalanx_objects::Hub;
     use phalanx_store::store_of_one;
 
     #[test]

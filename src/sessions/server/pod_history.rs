@@ -6,7 +6,7 @@
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition, PodStatus};
 use phalanx_agent_api::PodReport;
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
-pub use phalanx_controllers::nodes::LEFT;
+pub use phalanx_node_control::liveness::LEFT;
 use phalanx_pods::{disruption, is_finished, is_leaving, is_terminating, node_name};
 
 /// A container was restarted.

@@ -34,14 +34,14 @@ use phalanx_agent_api::{
     AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, SourceKind, keep_extended,
     keep_transitions,
 };
+use phalanx_api::names::{DEFAULT_ACCOUNT, ROOT_CERTIFICATE};
 use phalanx_api::{Status, typed, typed_of, typed_text};
-use phalanx_controllers::pods::is_active;
-use phalanx_controllers::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE};
 use phalanx_failover::taints::is_lost;
 use phalanx_objects::{
     self as registry, Api, ApiObject, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder,
     Registry, StatusReport, TokenOrder, WriteOptions,
 };
+use phalanx_pods::is_active;
 use phalanx_pods::tasks::{self, NodeTasks};
 use phalanx_pods::{is_given_up, must_run_once};
 
@@ -570,7 +570,8 @@ impl Desk {
             // The node created this pod itself, and must not choose its service account.
             return Ok(None);
         }
-        let account = found.spec.and_then(|spec| spec.service_account_name).unwrap_or_else(|| DEFAULT.to_owned());
+        let account =
+            found.spec.and_then(|spec| spec.service_account_name).unwrap_or_else(|| DEFAULT_ACCOUNT.to_owned());
         let order = TokenOrder {
             audiences: audience.into_iter().collect(),
             seconds,
@@ -640,7 +641,7 @@ mod tests {
     use phalanx_api::Kinds;
     use phalanx_api::meta::STARTED_BY;
     use phalanx_api::webhook::Client;
-    use phalanx_controllers::watches::Hub;
+    use phalanx_objects::Hub;
     use phalanx_objects::{Caller, InformerOptions, Webhooks};
     use phalanx_store::store_of_one;
 
@@ -788,7 +789,7 @@ mod tests {
         for (node, tells) in [("n2", false), ("n1", true)] {
             desk.claimed_volume(node, "default", "data", true).await.unwrap();
             let volume: PersistentVolume = registry.api().get(None, "pv").await.unwrap();
-            assert_eq!(phalanx_scheduler::volumes::is_made(&volume), tells, "{node} has it");
+            assert_eq!(phalanx_pods::volumes::is_made(&volume), tells, "{node} has it");
         }
         store.shutdown().await;
     }

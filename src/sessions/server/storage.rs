@@ -14,14 +14,12 @@ use serde_json::{Map, Value, json};
 
 use super::session::{Desk, WRITE_TRIES, is_on, options};
 use phalanx_agent_api::references::is_mirror;
-use phalanx_agent_api::storage::{DrivenVolume, StorageDriver, VolumeOf, volume_name};
+use phalanx_agent_api::storage::{DrivenVolume, StorageDriver, VolumeOf, attachment_name, is_attachable, volume_name};
 use phalanx_api::Status;
-use phalanx_controllers::serviceaccounts::DEFAULT;
-use phalanx_controllers::volumes::attach::{attachment_name, is_attachable};
-use phalanx_controllers::volumes::core::{refers_to, with_bound_status};
+use phalanx_api::names::DEFAULT_ACCOUNT;
+use phalanx_node_control::volumes::{refers_to, with_bound_status};
 use phalanx_objects::TokenOrder;
-use phalanx_pods::volumes::claim_of;
-use phalanx_scheduler::volumes::capacity;
+use phalanx_pods::volumes::{capacity, claim_of};
 
 /// The annotation with each driver's ID for the node, as JSON.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
@@ -212,7 +210,7 @@ impl Desk {
         let (namespace, ends_with) =
             (text(&pod.metadata.namespace), (text(&pod.metadata.name), text(&pod.metadata.uid)));
         let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.clone());
-        let account = account.filter(|name| !name.is_empty()).unwrap_or_else(|| DEFAULT.to_owned());
+        let account = account.filter(|name| !name.is_empty()).unwrap_or_else(|| DEFAULT_ACCOUNT.to_owned());
         let mut tokens = Map::new();
         for request in asked {
             let order = TokenOrder {

@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use super::session::{Desk, WRITE_TRIES, options};
 use phalanx_api::Status;
-use phalanx_controllers::volumes::core::{DIRECTORY, held, is_doomed, node_of, refers_to, released};
-use phalanx_scheduler::volumes::{claims_of, is_provisioned};
+use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, node_of, refers_to, released};
+use phalanx_pods::volumes::{claims_of, is_provisioned};
 
 impl Desk {
     /// The volume of a claim that a pod of the node uses, once claim and volume are bound to each other. `made` reports

@@ -6,7 +6,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
 use crate::volumes::core::*;
-use phalanx_scheduler::volumes::{LOCAL_PATH, is_provisioned};
+use phalanx_pods::volumes::{LOCAL_PATH, is_provisioned};
 
 fn claim(spec: Value) -> PersistentVolumeClaim {
     let mut claim = json!({

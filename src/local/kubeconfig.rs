@@ -3,8 +3,6 @@
 //! Files are parsed by `phalanx_yaml`, like all other YAML. As in kubectl, a number is accepted where a string is
 //! expected.
 
-pub(crate) mod contexts;
-
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
 

@@ -1,15 +1,16 @@
 //! Merges each node's own status and the leader's lease table into the cluster status. Does no I/O.
 //!
-//! The launcher collects the nodes' answers through their admin sockets; the API server collects them over the
+//! A client collects the nodes' answers through their admin sockets; the API server collects them over the
 //! transport.
+
+mod network;
+mod quorum;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use phalanx_security::join::MemberRecord;
 use phalanx_transport::{PeerInfo, PeerState};
 use serde_json::{Map, Value, json};
-
-use crate::membership::quorum;
 
 /// The maximum number of disconnected peers listed by name. A partitioned machine may have thousands.
 const UNLINKED_NAMED_MAX: usize = 5;
@@ -22,7 +23,7 @@ const REPLACING: &str = "the CA is being replaced, and the old CA or the old tok
 /// Shown until the user has chosen a default.
 const INHERITS_FENCING: &str = "an earlier version created this cluster, so StatefulSet pods that can move are killed when their node loses contact. To keep them running: `phalanx create configmap phalanx-failover -n kube-system --from-literal=exclusive=false`; `exclusive=true` keeps fencing and hides this line";
 
-/// A node and its response to a status request ([`crate::member::Shared::status`]).
+/// A node and its response to a status request.
 pub struct NodeAnswer {
     pub name: String,
     /// Whether the node is part of the control plane.
@@ -165,13 +166,13 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
         "podEncryption": knows.map(|answer| &answer["podEncryption"]),
         "replacingAuthority": replacing,
         "inheritsFencing": leading.is_some_and(|answer| answer["inheritsFencing"] == true),
-        "neverConnected": knows.and_then(|answer| crate::addresses::reachability::never_connected(&answer["members"], nodes)),
+        "neverConnected": knows.and_then(|answer| network::never_connected(&answer["members"], nodes)),
     });
-    merged["clones"] = crate::member::clones::merge(nodes);
+    merged["clones"] = network::clones(nodes);
     if nodes.iter().filter_map(|node| node.answer.as_ref()).any(|answer| answer["controlPaused"] == true) {
         merged["servers"]["paused"] = true.into();
     }
-    merged["virtualIp"] = crate::api_server::virtual_ip::merge(nodes);
+    merged["virtualIp"] = network::virtual_ip(nodes);
     merged["advice"] = json!(advice(&merged));
     merged
 }
@@ -324,7 +325,7 @@ pub fn advice(status: &Value) -> Vec<String> {
     lines.extend(unisolated(status));
     let unable = status["podEncryption"].as_array().into_iter().flatten();
     lines.extend(unable.filter_map(Value::as_str).map(str::to_owned));
-    lines.extend(crate::member::pod_paths::advice(status));
+    lines.extend(network::pod_paths(status));
     lines
 }
 

@@ -11,14 +11,13 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use super::core;
-use crate::ownership::{controller_of, revision_of};
-use crate::pods;
 use phalanx_api::Status;
 use phalanx_api::failover::{NOT_READY_AFTER_DEFAULT, Settings};
 use phalanx_failover::outage::Contact;
+use phalanx_failover::taints;
 use phalanx_failover::verdict::{Action, verdict};
 use phalanx_objects::{Api, DeleteOptions, HISTORY_MAX, Recorder, Registry, WriteOptions};
+use phalanx_pods as pods;
 
 /// How often a write to a node is attempted when it conflicts with another.
 const NODE_WRITE_TRIES: usize = 8;
@@ -36,10 +35,11 @@ pub struct Loss {
 }
 
 /// Marks the node as suspect and lost, and force-deletes those of its `pods` that were fenced by its
-/// lease, which must be over. [`super::Nodes`] decides on the others. Skips webhooks, which may have run on that node.
+/// lease, which must be over. The node controller decides on the others. Skips webhooks, which may have run on that
+/// node.
 ///
 /// # Errors
-/// When the node could not be marked. A pod that could not be deleted is logged and left to [`super::Nodes`].
+/// When the node could not be marked. A pod that could not be deleted is logged and left to the node controller.
 pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> Result<Loss, Status> {
     let now = Timestamp::now();
     let api: Api<Node> = registry.unasked().api();
@@ -49,22 +49,22 @@ pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> 
         verdict(pod, &contact, &Settings::default(), NOT_READY_AFTER_DEFAULT, lost).action == Action::Remove
     });
     // Taint first, so that the replacements of these pods are not scheduled there.
-    let tainted = write(&api, node, Part::Spec, |node| core::marked_suspect(node, true, now)).await?;
-    let status = write(&api, node, Part::Status, |node| core::marked_suspect(node, true, now));
+    let tainted = write(&api, node, Part::Spec, |node| taints::marked_suspect(node, true, now)).await?;
+    let status = write(&api, node, Part::Status, |node| taints::marked_suspect(node, true, now));
     let (written, (evicted, _)) = futures::join!(status, evict(registry, &going, None));
     let marked = written? || tainted;
     Ok(Loss { marked, evicted })
 }
 
-/// Marks the node as suspect, so that it gets no new pods. It keeps its pods, which [`super::Nodes`] marks as
+/// Marks the node as suspect, so that it gets no new pods. It keeps its pods, which the node controller marks as
 /// suspect too. Returns whether anything was written.
 ///
 /// # Errors
 /// When the node could not be marked.
 pub async fn node_away(registry: &Registry, node: &str) -> Result<bool, Status> {
     let (api, now) = (registry.unasked().api(), Timestamp::now());
-    let tainted = write(&api, node, Part::Spec, |node| core::marked_suspect(node, false, now)).await?;
-    let suspect = write(&api, node, Part::Status, |node| core::marked_suspect(node, false, now)).await?;
+    let tainted = write(&api, node, Part::Spec, |node| taints::marked_suspect(node, false, now)).await?;
+    let suspect = write(&api, node, Part::Status, |node| taints::marked_suspect(node, false, now)).await?;
     Ok(tainted || suspect)
 }
 
@@ -74,15 +74,15 @@ pub async fn node_away(registry: &Registry, node: &str) -> Result<bool, Status> 
 /// # Errors
 /// When the node could not be marked.
 pub async fn node_dead(registry: &Registry, node: &str, is_dead: impl Fn() -> bool) -> Result<bool, Status> {
-    let marked = |node: &Node| core::marked_dead(node, Timestamp::now()).filter(|_| is_dead());
+    let marked = |node: &Node| taints::marked_dead(node, Timestamp::now()).filter(|_| is_dead());
     write(&registry.unasked().api(), node, Part::Spec, marked).await
 }
 
 /// Gives a node that is still suspect the taints and conditions of an unreachable one. Returns whether its conditions
 /// changed.
-pub(super) async fn node_not_ready(registry: &Registry, node: &str) -> Result<bool, Status> {
+pub async fn node_not_ready(registry: &Registry, node: &str) -> Result<bool, Status> {
     let api = registry.unasked().api();
-    let marked = |node: &Node| core::marked_not_ready(node, Timestamp::now());
+    let marked = |node: &Node| taints::marked_not_ready(node, Timestamp::now());
     write(&api, node, Part::Spec, marked).await?;
     write(&api, node, Part::Status, marked).await
 }
@@ -91,7 +91,8 @@ pub(super) async fn node_not_ready(registry: &Registry, node: &str) -> Result<bo
 pub async fn remember_loss(registry: &Registry, recorder: &Recorder, pods: &[Arc<Pod>]) {
     let mut events_per_owner: HashMap<&str, usize> = HashMap::new();
     for pod in pods.iter().filter(|pod| !pods::is_finished(pod)) {
-        let owner = controller_of(&pod.metadata).map(|owner| owner.uid.as_str());
+        let mut owners = pod.metadata.owner_references.iter().flatten();
+        let owner = owners.find(|owner| owner.controller == Some(true)).map(|owner| owner.uid.as_str());
         let count = events_per_owner.entry(owner.or(pod.metadata.uid.as_deref()).unwrap_or_default()).or_default();
         // Further entries would only displace earlier ones.
         if *count == HISTORY_MAX {
@@ -118,17 +119,18 @@ fn is_removed(pod: &Pod, now: Option<&Pod>) -> bool {
 pub async fn node_back(registry: &Registry, node: &str) -> Result<bool, Status> {
     let api = registry.unasked().api();
     // Remove the taint last, because it decides whether the node counts as silent.
-    let known = write(&api, node, Part::Status, |node| core::marked_back(node, Timestamp::now())).await?;
-    let untainted = write(&api, node, Part::Spec, |node| core::marked_back(node, Timestamp::now())).await?;
+    let known = write(&api, node, Part::Status, |node| taints::marked_back(node, Timestamp::now())).await?;
+    let untainted = write(&api, node, Part::Spec, |node| taints::marked_back(node, Timestamp::now())).await?;
     Ok(known || untainted)
 }
 
 /// Force-deletes pods of a node that is marked as lost, unless the node has changed since it was `seen`. It may then be
 /// back and running them, so they must not start elsewhere too. The change triggers another pass.
-pub(super) async fn evict_from(registry: &Registry, seen: &Node, pods: &[Arc<Pod>]) -> Result<(), Status> {
+pub async fn evict_from(registry: &Registry, seen: &Node, pods: &[Arc<Pod>]) -> Result<(), Status> {
     let name = seen.metadata.name.as_deref().unwrap_or_default();
     let key = registry.api::<Node>().kind()?.storage_key("", name);
-    let (_, failure) = evict(registry, pods, Some((key, revision_of(&seen.metadata)))).await;
+    let revision = seen.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
+    let (_, failure) = evict(registry, pods, Some((key, revision))).await;
     failure.map_or(Ok(()), Err)
 }
 
@@ -169,14 +171,15 @@ async fn evict(registry: &Registry, pods: &[Arc<Pod>], decided_by: Option<(Strin
     (gone, failure)
 }
 
+/// The part of a Node that [`write()`] stores.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub enum Part {
     Spec,
     Status,
 }
 
 /// Applies `change` to the node's newest state, and writes one part of the result. Returns whether anything changed.
-pub(super) async fn write(
+pub async fn write(
     api: &Api<Node>,
     name: &str,
     part: Part,

@@ -18,11 +18,11 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, ValueHint};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_cli_cluster::agent::AgentArgs;
-use phalanx_cli_cluster::server::ServerArgs;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::agent::AgentArgs;
+use crate::server::ServerArgs;
 use crate::service::{UNIT, UNIT_DIR_ENV};
 
 /// The key of the node's directory.
@@ -55,7 +55,8 @@ impl Role {
         }
     }
 
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    /// Returns the role whose command has this name.
+    pub fn named(name: &str) -> Option<Self> {
         [Self::Server, Self::Agent].into_iter().find(|role| role.name() == name)
     }
 

@@ -41,7 +41,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::member::containers::DefaultRuntime;
+use crate::DefaultRuntime;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_security::TokenRole;
@@ -132,7 +132,7 @@ fn remedy(path: &Path) -> &'static str {
 
 impl LayoutError {
     /// Converts an error on a required file. A missing file counts as damaged.
-    pub(super) fn of_needed(error: FileError) -> Self {
+    pub fn of_needed(error: FileError) -> Self {
         match error.source.kind() {
             std::io::ErrorKind::NotFound => Self::Damaged { path: error.path, why: "it is missing".into() },
             std::io::ErrorKind::InvalidData => Self::Damaged { path: error.path, why: "it is not text".into() },
@@ -217,7 +217,7 @@ pub struct NodeFile {
 
 impl NodeFile {
     /// Describes the directory's owner for error messages.
-    pub(super) fn owner(&self) -> String {
+    pub fn owner(&self) -> String {
         format!("node {} of cluster {}", self.member.name, self.cluster)
     }
 
@@ -279,7 +279,7 @@ impl ClusterDir {
     }
 
     /// Fails if this is the directory of a single member, where creating an `up` cluster would be a mistake.
-    pub(super) fn refuse_member(&self) -> Result<(), LayoutError> {
+    pub fn refuse_member(&self) -> Result<(), LayoutError> {
         let place = NodeDir(self.0.clone());
         let Some(node) = place.known()? else { return Ok(()) };
         let found = match place.is_in_cluster() {
@@ -352,7 +352,7 @@ impl NodeDir {
     }
 
     /// `addresses.json`.
-    pub(super) fn addresses(&self) -> PathBuf {
+    pub fn addresses(&self) -> PathBuf {
         self.0.join("addresses.json")
     }
 
@@ -468,7 +468,7 @@ impl NodeDir {
     }
 
     /// Marks a first start as in progress, and deletes the store of an interrupted one.
-    pub(super) fn enter(&self) -> Result<(), LayoutError> {
+    pub fn enter(&self) -> Result<(), LayoutError> {
         let entering = self.entering();
         if entering.exists() && self.store().exists() {
             let removed = std::fs::remove_dir_all(self.store());
@@ -478,7 +478,7 @@ impl NodeDir {
     }
 
     /// Marks the first start as complete. From now on the store may vote and acknowledge writes, and must be kept.
-    pub(super) fn entered(&self) -> Result<(), LayoutError> {
+    pub fn entered(&self) -> Result<(), LayoutError> {
         let entering = self.entering();
         let removed = match std::fs::remove_file(&entering) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -494,7 +494,7 @@ impl NodeDir {
 
     /// Deletes the member's identity and store. Only for a cluster whose first start never completed: a real cluster
     /// relies on this member's votes and acknowledged writes.
-    pub(super) fn forget_member(&self) -> Result<(), LayoutError> {
+    pub fn forget_member(&self) -> Result<(), LayoutError> {
         let remove = |path: PathBuf| {
             let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
             match removed {
@@ -531,6 +531,30 @@ impl NodeDir {
         std::fs::metadata(&self.0).ok().map(|meta| std::os::unix::fs::MetadataExt::ino(&meta))
     }
 
+    /// Records that the node's process and all of its containers are dead.
+    pub fn mark_killed(&self) {
+        if let Err(error) = std::fs::write(self.killed_file(), "") {
+            tracing::warn!(
+                dir = %self.0.display(),
+                %error,
+                "cannot record that the node is dead; replacing its pods may be delayed"
+            );
+        }
+    }
+
+    /// Removes that record. Called before the node starts anything.
+    pub fn unmark_killed(&self) -> std::io::Result<()> {
+        match std::fs::remove_file(self.killed_file()) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// The file that proves that the node was killed.
+    pub fn killed_file(&self) -> PathBuf {
+        self.0.join("killed")
+    }
+
     /// Loads the last known members.
     pub fn members(&self) -> Result<Vec<MemberRecord>, LayoutError> {
         Ok(load(&self.0.join("members.json"))?.unwrap_or_default())
@@ -555,6 +579,15 @@ impl NodeDir {
         save(&path, &next)?;
         Ok(next)
     }
+}
+
+/// Returns a server's API address. A wildcard address is replaced by the IP of its transport.
+pub fn api_address(member: &MemberRecord) -> Option<SocketAddr> {
+    let mut api: SocketAddr = member.api.as_deref()?.parse().ok()?;
+    if api.ip().is_unspecified() {
+        api.set_ip(member.transport.parse::<SocketAddr>().ok()?.ip());
+    }
+    (!api.ip().is_unspecified()).then_some(api)
 }
 
 /// Returns the image directory for a cluster or node directory. All nodes in a cluster directory share it with `phalanx
@@ -585,7 +618,7 @@ pub fn make_directory(path: &Path) -> Result<(), LayoutError> {
 }
 
 /// Fails if the disk is so full that a new cluster's store would reject writes.
-pub(super) fn refuse_full_disk(path: &Path, free_bytes: Option<u64>) -> Result<(), LayoutError> {
+pub fn refuse_full_disk(path: &Path, free_bytes: Option<u64>) -> Result<(), LayoutError> {
     match free_bytes {
         Some(free) if free < RESERVE_BYTES => Err(LayoutError::Full { path: path.into() }),
         // If the free space is unknown, the first write will report a full disk.
@@ -600,7 +633,8 @@ fn check_directory(path: &Path) -> Result<(), LayoutError> {
     }
 }
 
-pub(super) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutError> {
+/// Reads a JSON file. Returns `None` if it does not exist.
+pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutError> {
     let text = match read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -622,7 +656,8 @@ fn load_versioned<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutE
     }
 }
 
-pub(super) fn save<T: Serialize>(path: &Path, value: &T) -> Result<(), LayoutError> {
+/// Replaces a JSON file atomically and durably.
+pub fn save<T: Serialize>(path: &Path, value: &T) -> Result<(), LayoutError> {
     let mut text =
         serde_json::to_vec_pretty(value).map_err(|e| LayoutError::Damaged { path: path.into(), why: e.to_string() })?;
     text.push(b'\n');

@@ -1,7 +1,7 @@
 //! The pods that each node must run: an index over the leader's cache of all pods, and a queue for each open session.
 //!
 //! Must never wait for an agent: one that falls behind loses its session, and starts a new one with a snapshot. Lives
-//! for one term. Fed by the controllers' pod hub, and read by `session`.
+//! for one term. Fed by the controllers' pod hub, and read by the sessions.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -14,8 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use phalanx_agent_api::AssignmentEvent;
 use phalanx_agent_api::references::{Referred, references};
-use phalanx_controllers::watches::Hub;
-use phalanx_objects::InformerEvent;
+use phalanx_objects::{Hub, InformerEvent};
 
 /// The capacity of one agent's queue. An agent that falls further behind loses its session.
 const SESSION_EVENTS_MAX: usize = 1_024;

@@ -2,7 +2,7 @@
 //! Pure.
 //!
 //! Must never let a node choose what runs on it, or gain read access through a write. Authorization comes first, in the
-//! gateway's node authorizer and in `session`.
+//! gateway's node authorizer and in the sessions.
 use serde_json::{Map, Value};
 
 use phalanx_agent_api::references::api_reference;
@@ -210,7 +210,7 @@ fn is_in(domain: &str, of: &str) -> bool {
 }
 
 /// Encodes the status that a node reports for itself or a pod, without the condition that only the leader may set.
-pub(super) fn reported_status(status: &impl serde::Serialize) -> Result<serde_json::Value, Status> {
+pub fn reported_status(status: &impl serde::Serialize) -> Result<serde_json::Value, Status> {
     let mut status = serde_json::to_value(status).map_err(Status::internal)?;
     if let Some(conditions) = status.get_mut("conditions").and_then(|conditions| conditions.as_array_mut()) {
         conditions.retain(|condition| condition["type"] != phalanx_api::meta::SUSPECT);

@@ -1,13 +1,13 @@
 //! Quorum health for `phalanx status`: which servers vote and respond, how many more failures the cluster tolerates,
 //! and what to do about problems.
 //!
-//! These are pure functions of the nodes' status reports (see `admin::status`). The leader's report takes precedence,
+//! These are pure functions of the nodes' status reports. The leader's report takes precedence,
 //! because a lagging server could make the cluster look safer than it is.
 
 use phalanx_store::RESERVE_BYTES;
 use serde_json::{Value, json};
 
-use crate::admin::status::NodeAnswer;
+use super::NodeAnswer;
 
 /// The replication lag, in log entries, up to which no warning is shown.
 const BEHIND_MAX: u64 = 1_000;

@@ -6,9 +6,6 @@
 //! The socket works without the network, so it can heal a partition. Only its owner may read and write it. Requests
 //! never block the member.
 
-pub(crate) mod handler;
-pub mod status;
-
 use std::future::Future;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -30,7 +27,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::layout::NodeDir;
-use phalanx_node::ShutdownGrace;
+use phalanx_agent_api::ShutdownGrace;
 use phalanx_security::TokenRole;
 
 /// The maximum line length, in bytes.
@@ -220,7 +217,7 @@ pub fn listen(dir: &NodeDir) -> io::Result<UnixListener> {
 }
 
 /// Opens a Unix socket that only this process's user may connect to.
-pub(super) fn listen_at(path: &Path) -> io::Result<UnixListener> {
+pub fn listen_at(path: &Path) -> io::Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
@@ -245,7 +242,7 @@ where
 }
 
 /// The socket and the requests in progress. Both survive a restart of the accept loop.
-pub(crate) struct Server<F> {
+pub struct Server<F> {
     listener: UnixListener,
     handler: Arc<F>,
     callers: Arc<Semaphore>,
@@ -257,13 +254,14 @@ where
     F: Fn(AdminRequest) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = AdminResponse> + Send + 'static,
 {
-    pub(crate) fn new(listener: UnixListener, handler: F) -> Arc<Self> {
+    /// Creates a server that answers each request with `handler`.
+    pub fn new(listener: UnixListener, handler: F) -> Arc<Self> {
         let callers = Arc::new(Semaphore::new(CALLERS_MAX));
         Arc::new(Self { listener, handler: Arc::new(handler), callers, requests: Mutex::default() })
     }
 
     /// Runs the accept loop.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         loop {
             let Ok(permit) = self.callers.clone().acquire_owned().await else { return };
             let stream = match self.listener.accept().await {
@@ -418,7 +416,7 @@ async fn exchange(dir: &NodeDir, request: &AdminRequest, deadline: Duration) -> 
 
 /// Returns a path through `/proc/self/fd`, because socket paths are limited to 107 bytes (unix(7)). The path is valid
 /// until the returned file is dropped.
-pub(super) fn short_path(path: &Path) -> io::Result<(std::fs::File, PathBuf)> {
+pub fn short_path(path: &Path) -> io::Result<(std::fs::File, PathBuf)> {
     let dir = std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?;
     let name = path.file_name().unwrap_or_default();
     let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);

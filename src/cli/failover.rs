@@ -1,0 +1,17 @@
+//! [`phalanx_cli_ui::failover`] with its released signatures, which take a [`LocalCluster`].
+
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_ui::failover;
+pub use phalanx_cli_ui::failover::{ANSWER_DEADLINE, APP, NAMESPACE, PORT, any, board, observe, workload, write};
+use phalanx_cluster::launcher::LocalCluster;
+
+/// Returns a client for each server, with the node's name.
+pub async fn clients(cluster: &LocalCluster) -> Result<Vec<(String, ApiClient)>, CliError> {
+    failover::clients(&cluster.view()).await
+}
+
+/// Waits for a leader other than `not`, and returns its name.
+pub async fn leader(cluster: &LocalCluster, not: Option<&str>) -> Result<String, CliError> {
+    failover::leader(&cluster.view(), not).await
+}
