@@ -18,7 +18,7 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use parking_lot::Mutex;
-use phalanx_actors::{Actor, Backoff, ChildSpec, Ctx, Exit, Handler, Message, Reply};
+use phalanx_actors::{Actor, Backoff, ChildSpec, Ctx, Exit, Handler, Message, Reply, Retry};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -38,8 +38,13 @@ const LEASE_DURATION_S: i32 = 40;
 const LEASE_RENEWAL: Duration = Duration::from_secs(10);
 /// The average time between the first renewals of two nodes in a term.
 const RENEWAL_SPACING: Duration = Duration::from_millis(10);
-/// The delay before a failed write is retried.
-const RETRY: Duration = Duration::from_millis(50);
+/// The backoff after a failed write. It grows slowly, because a failover waits for the write.
+const WRITE_BACKOFF: Backoff = Backoff {
+    step: Duration::from_millis(50),
+    factor: 1.2,
+    jitter: 0.25,
+    ..Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1))
+};
 /// Kubernetes' namespace of the nodes' Lease objects.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
@@ -222,8 +227,14 @@ impl NodeDeps {
 /// The child spec of one node's actor under `control/nodes`.
 pub fn node_child(node: &str, deps: &NodeDeps) -> ChildSpec {
     let (name, deps) = (node.to_owned(), deps.clone());
-    ChildSpec::actor(node, move || NodeActor { name: name.clone(), deps: deps.clone(), written: None, writing: false })
-        .backoff(Backoff::default())
+    ChildSpec::actor(node, move || NodeActor {
+        name: name.clone(),
+        deps: deps.clone(),
+        written: None,
+        writing: false,
+        retry: Retry::new(&WRITE_BACKOFF),
+    })
+    .backoff(Backoff::default())
 }
 
 /// Writes one node's standing to the store.
@@ -233,6 +244,7 @@ pub struct NodeActor {
     /// The standing that this incarnation of the actor last wrote.
     written: Option<Standing>,
     writing: bool,
+    retry: Retry,
 }
 
 /// Notifies the actor that its node's standing has changed.
@@ -312,8 +324,13 @@ impl NodeActor {
                 // The node has not registered yet, so there is no object to update.
                 Err(status) if status.http_code() == 404 => this.wrote(wanted),
                 Err(status) => {
-                    tracing::warn!(node = this.name, ?wanted, %status, "cannot update a node's taints and conditions; retrying");
-                    ctx.send_after(RETRY, Look);
+                    ctx.send_after(this.retry.next_delay(), Look);
+
+                    // Every node fails alike during an outage, so the warnings become rarer.
+                    let failures = this.retry.failures();
+                    if failures.is_power_of_two() {
+                        tracing::warn!(node = this.name, ?wanted, %status, failures, "cannot update a node's taints and conditions; retrying");
+                    }
                 }
             }
         });
@@ -321,6 +338,7 @@ impl NodeActor {
 
     fn wrote(&mut self, standing: Standing) {
         self.written = Some(standing);
+        self.retry.reset();
         self.deps.standings.wrote(&self.name, standing);
     }
 
