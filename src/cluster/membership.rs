@@ -416,12 +416,7 @@ fn index_of(next: u32, taken: &BTreeSet<u32>, has_range: impl Fn(u32) -> bool) -
 
 /// Checks that `name` is a valid node name.
 pub fn check_name(name: &str) -> Result<(), MembershipError> {
-    let good = !name.is_empty()
-        && name.len() <= NODE_NAME_CHARS_MAX
-        && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
-        && !name.starts_with('-')
-        && !name.ends_with('-');
-    if good {
+    if name.len() <= NODE_NAME_CHARS_MAX && phalanx_sys::dns_names::is_label(name) {
         return Ok(());
     }
     Err(MembershipError::Refused(format!(
