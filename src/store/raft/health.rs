@@ -217,7 +217,8 @@ mod tests {
         let stores = on_disks(&disks, &network, dir.path()).await;
 
         disks[2].slow_disk(2 * SOON);
-        for n in 0..2_000 {
+        // Slightly more than `LOG_QUEUE_MAX`. The follower keeps applying entries until its log queue is full.
+        for n in 0..1_100 {
             stores[0].txn(Txn::put("a", n.to_string())).await.unwrap();
         }
         becomes(stores[0].lagging(), BTreeSet::from([3])).await;
