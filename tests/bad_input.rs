@@ -1,12 +1,8 @@
 //! Bad input from users, files and untrusted clients must produce a one-line error and an exit code, leave no partial
 //! changes, and keep the cluster running.
 //!
-//! See also `gateway/verbs.rs` (commands), `gateway/http.rs` (requests), `cluster/main.rs` (node directories and
+//! See also `gateway/verbs.rs` (commands), `gateway/http.rs` (requests), `cluster/mod.rs` (node directories and
 //! ports), the transport's `hostile.rs` (peers), and the store's unit tests (disk failures during a write).
-
-#[allow(dead_code, reason = "shared with the gateway's tests, which need more of it")]
-#[path = "gateway/fixture/mod.rs"]
-mod fixture;
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -22,8 +18,11 @@ use phalanx::cluster::layout::{ClusterDir, FORMAT, NodeDir, NodeFile};
 use phalanx::network::ClusterNetwork;
 use phalanx::security::join::{JOIN_PATH, JoinRequest, MemberRecord, join};
 use phalanx::security::{JoinToken, NodeRequest, TokenRole};
+use phalanx_test_support::skip;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::gateway::fixture;
 
 const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
@@ -497,8 +496,7 @@ fn a_directory_of_another_cluster_is_refused() {
 #[test]
 fn leftover_kernel_state_is_reported_with_cleanup_command() {
     if !nix::unistd::geteuid().is_root() {
-        assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
-        return eprintln!("skipped: only root's nodes have anything of the machine");
+        return skip("root");
     }
     let place = tempfile::tempdir().expect("tempdir");
     let (cluster, alone) = (ClusterDir(place.path().join("c")), NodeDir(place.path().join("n1")));

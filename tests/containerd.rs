@@ -1,11 +1,5 @@
 //! Pods run by containerd, on an isolated machine with a full node. They must behave like other pods, leave nothing
 //! behind, survive a containerd hang or crash, and obey the machine's image policy.
-#[path = "hosts/switch.rs"]
-#[allow(dead_code, reason = "the tests of bad weather use it")]
-mod switch;
-#[path = "hosts/world.rs"]
-#[allow(dead_code, reason = "the tests with several machines use all of it")]
-mod world;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -19,9 +13,11 @@ use nix::unistd::Pid;
 use phalanx::image::{ImageService, Settings};
 use phalanx::runtime::cri::CriRuntime;
 use phalanx::runtime::{Runtime, TerminalSize, terminal};
+use phalanx_test_support::skip;
 use ring::signature::KeyPair;
 use serde_json::{Value, json};
-use world::{World, condition};
+
+use crate::hosts::world::{self, PHALANX, World, condition};
 
 /// The pause image, whose default command holds a sandbox's namespaces.
 const SANDBOX_IMAGE: &str = "phalanx.test/sandbox:1";
@@ -46,9 +42,7 @@ impl Containerd {
         let machine = &world.machines[0];
         for program in ["containerd", "ctr", "runc"] {
             if !machine.sh(&format!("command -v {program}")).status.success() {
-                let all = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-                assert!(!all, "this test needs {program}");
-                eprintln!("SKIPPED: this test needs {program}");
+                skip(program);
                 return None;
             }
         }
@@ -258,7 +252,7 @@ fn containerd_pod_works_normally_and_is_cleaned_up() {
     assert_eq!(sh("wget -q -O - http://web.default.svc.cluster.local/"), "hello from containerd");
     let exits = world.run(0, &["exec", "web", "-c", "web", "--", "sh", "-c", "exit 7"]);
     assert_eq!(exits.status.code(), Some(7));
-    let phalanx = format!("{} --dir {}", world::PHALANX, world.node_dir(0).display());
+    let phalanx = format!("{} --dir {}", PHALANX, world.node_dir(0).display());
     assert_eq!(world.machines[0].must(&format!("echo typed | {phalanx} exec -i web -c web -- cat")), "typed\n");
     // From the machine.
     let service = world.list("services").into_iter().find(|of| of["metadata"]["name"] == "web").expect("a service");
@@ -326,7 +320,7 @@ fn a_terminal(world: &World) {
     let script = format!("{}; {}; exit 3", until("31 97"), until("20 50"));
     // Make it the controlling terminal so that the client is notified of the resize.
     let mut command = world.machines[0].command("setsid");
-    command.args(["--ctty", "--wait", world::PHALANX, "exec", "-it", "web", "-c", "web", "--", "sh", "-c", &script]);
+    command.args(["--ctty", "--wait", PHALANX, "exec", "-it", "web", "-c", "web", "--", "sh", "-c", &script]);
     command.env("PHALANX_DIR", world.node_dir(0));
     command.stdin(process.try_clone().expect("cloned")).stdout(process.try_clone().expect("cloned")).stderr(process);
     let mut client = command.spawn().expect("run");
@@ -349,7 +343,7 @@ fn a_terminal(world: &World) {
 /// Checks `attach` to the main process. Attaches twice, because the process must survive a disconnect.
 fn attached(world: &World) {
     for word in ["this", "that"] {
-        let mut command = world.machines[0].command(world::PHALANX);
+        let mut command = world.machines[0].command(PHALANX);
         command.args(["attach", "-i", "web", "-c", "talks"]).env("PHALANX_DIR", world.node_dir(0));
         let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run");
         let mut input = client.stdin.take().expect("piped");
@@ -494,7 +488,7 @@ impl<'a> Registry<'a> {
     fn start(world: &'a World) -> Option<Self> {
         let machine = &world.machines[0];
         if !machine.sh("command -v docker-registry").status.success() {
-            world::skip("docker-registry");
+            skip("docker-registry");
             return None;
         }
         let dir = world.dir().join("registry");
@@ -640,8 +634,7 @@ fn containerd_pulls_with_credentials_enforces_policy_and_collects_images() {
     let collected = runtime.block_on(async {
         let policy = ImageService::open(&world.dir().join("own"), settings).expect("a directory");
         let socket = world.dir().join("containerd/containerd.sock");
-        let cri =
-            CriRuntime::new(&socket, &world.dir().join("nobody"), world::PHALANX.into(), policy).expect("a runtime");
+        let cri = CriRuntime::new(&socket, &world.dir().join("nobody"), PHALANX.into(), policy).expect("a runtime");
         cri.images().expect("its own").collect(true).await.expect("collected")
     });
     let listed = containerd.ctr(&world, "images ls -q").expect("a list");

@@ -108,6 +108,8 @@ mod tests {
     use std::path::Path;
     use std::process::Command;
 
+    use phalanx_test_support::skip;
+
     use super::*;
 
     #[test]
@@ -200,9 +202,7 @@ mod tests {
             let mut node = Command::new("node");
             node.arg(test).arg(&all).current_dir(env!("CARGO_MANIFEST_DIR"));
             let Ok(output) = node.output() else {
-                let required = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-                assert!(!required, "node is not on the PATH");
-                return eprintln!("SKIPPED: this machine has no node");
+                return skip("node on the PATH");
             };
             assert!(output.status.success(), "{test}: {}", String::from_utf8_lossy(&output.stderr));
         }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use oci_spec::image::{Arch, Descriptor, Digest, MediaType, Os};
+use phalanx_test_support::skip;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -133,9 +134,7 @@ pub(super) fn on_small_disk<T: Send>(bytes: usize, test: impl FnOnce(&Path) -> T
         let done = scope.spawn(|| match mounted(dir.path()) {
             Ok(()) => Some(test(dir.path())),
             Err(error) => {
-                let required = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-                assert!(!required, "cannot mount a tmpfs: {error}");
-                eprintln!("skipped: cannot mount a tmpfs: {error}");
+                skip(format_args!("to mount a tmpfs ({error})"));
                 None
             }
         });

@@ -615,6 +615,7 @@ mod tests {
     use phalanx_network::policies::PolicyFilter;
     use phalanx_runtime::Runtimes;
     use phalanx_runtime::sim::SimRuntime;
+    use phalanx_test_support::skip;
     use serde_json::json;
 
     use super::*;
@@ -629,8 +630,7 @@ mod tests {
     #[tokio::test]
     async fn policies_apply_before_pod_address_is_known_and_after_it_is_removed() {
         if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
-            return eprintln!("skipped: a packet filter needs root");
+            return skip("root");
         }
         // The network namespace ends with the last of these sockets.
         let open = || {

@@ -149,6 +149,8 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use phalanx_test_support::skip;
+
     fn below(source: &Path, sub_path: &str, create: bool) -> Result<PathBuf, String> {
         let mount = Mount {
             source: source.to_owned(),
@@ -251,8 +253,7 @@ mod tests {
     #[test]
     fn resolved_source_is_the_one_mounted() {
         if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
-            return eprintln!("skipped: mounting needs root");
+            return skip("root");
         }
         let (_dir, volume) = volume();
         std::fs::write(volume.join("data/key"), "value").unwrap();

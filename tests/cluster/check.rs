@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Cluster, text};
+use crate::cluster::support::{Cluster, text};
 
 /// Returns the exit code and the report.
 fn check(cluster: &Cluster, more: &[&str]) -> (Option<i32>, Value) {

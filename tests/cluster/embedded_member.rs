@@ -2,20 +2,20 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use phalanx::actors::{Actor, CallError, Ctx, Handler, Instance, Reply};
 use phalanx::{App, Member, MemberBuilder, Role, TaskContext, TaskDeployment};
+use phalanx_test_support::skip;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::support::ask::Asker;
-use crate::support::{Cluster, PHALANX, TIMEOUT, is_ready, node_of};
+use crate::ask::Asker;
+use crate::cluster::support::{Cluster, PHALANX, POLLER, TIMEOUT, is_ready, node_of};
 
 /// The name of the member.
 const NAME: &str = "app";
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Entity(Instance);
 
@@ -65,14 +65,6 @@ fn stdout(line: &str, output: Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !done() {
-        assert!(start.elapsed() < TIMEOUT, "never {what}");
-        std::thread::sleep(POLL_INTERVAL);
-    }
-}
-
 #[test]
 fn a_binary_agent_joins_a_member_and_gets_no_task_pod() {
     let (place, runtime) = (tempfile::tempdir().expect("tempdir"), Runtime::new().expect("runtime"));
@@ -87,14 +79,14 @@ fn a_binary_agent_joins_a_member_and_gets_no_task_pod() {
     assert!(dir.join("kubeconfig").exists(), "a server writes a kubeconfig to its directory");
     let api = Asker::new(dir.join("kubeconfig"), None);
     let ready = |resource: &str| -> Vec<Value> { api.list(resource).into_iter().flatten().filter(is_ready).collect() };
-    wait_for("both nodes ready", || ready("nodes").len() == 2);
+    POLLER.until_blocking("both nodes ready", || ready("nodes").len() == 2);
     // The Deployment prefers the node with fewer pods, which is the agent.
     run(&dir, "scale deployment/worker --replicas=3");
-    wait_for("three pods ready", || ready("pods").len() == 3);
+    POLLER.until_blocking("three pods ready", || ready("pods").len() == 3);
     assert!(ready("pods").iter().all(|pod| pod["spec"]["nodeName"] == NAME));
 
     run(&dir, "run lost --image=task/missing");
-    wait_for("the missing task explained", || {
+    POLLER.until_blocking("the missing task explained", || {
         let why = Command::new(PHALANX).args(["why", "lost", "--dir"]).arg(&dir).output().expect("run");
         String::from_utf8_lossy(&why.stdout).contains("start a node whose program registers the task missing")
     });
@@ -132,7 +124,7 @@ fn status_tree_and_kubectl_work_against_a_member() {
 
     let status: Value = serde_json::from_str(&run(&dir, "status -o json")).expect("JSON");
     assert!(status["leader"] == NAME && node_of(&status, NAME)["state"] == "Ready", "{status:#}");
-    wait_for("the worker in the tree", || run(&dir, "tree").contains("default_worker-"));
+    POLLER.until_blocking("the worker in the tree", || run(&dir, "tree").contains("default_worker-"));
 
     if Command::new("kubectl").args(["version", "--client"]).output().is_ok_and(|output| output.status.success()) {
         let (config, cache) = (place.path().join("kubeconfig"), place.path().join("cache"));
@@ -144,10 +136,9 @@ fn status_tree_and_kubectl_work_against_a_member() {
         };
         assert_eq!(kubectl("get nodes -o name"), format!("node/{NAME}\n"));
         kubectl("rollout status deployment/worker --timeout=60s");
-        wait_for("the task's log", || kubectl("logs deployment/worker") == "working\n");
+        POLLER.until_blocking("the task's log", || kubectl("logs deployment/worker") == "working\n");
     } else {
-        assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "kubectl is not on the PATH");
-        eprintln!("SKIPPED: kubectl is not on the PATH");
+        skip("kubectl on the PATH");
     }
     runtime.block_on(member.shutdown()).expect("shut down");
 }

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use phalanx::security::{Authority, ClientIdentity, NodeRequest};
 use serde_json::Value;
 
-use crate::support::{Cluster, PHALANX, is_ready};
+use crate::cluster::support::{Cluster, PHALANX, is_ready};
 
 /// The objects of the namespace `shop` and their uids, in format 1 with the store as of commit 9cd00ce.
 const OBJECTS: [(&str, &str, &str); 8] = [

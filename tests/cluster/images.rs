@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 use oci_client::Reference;
 use oci_client::client::{Client, ClientConfig, ClientProtocol, Config, ImageLayer};
 use oci_client::secrets::RegistryAuth;
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 
 const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
@@ -91,9 +92,7 @@ fn registry(dir: &Path) -> Option<(Ends, String)> {
     std::fs::write(&file, text.to_string()).expect("writable");
     let started = Command::new("docker-registry").arg("serve").arg(&file).stderr(Stdio::piped()).spawn();
     let Ok(mut process) = started else {
-        let required = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-        assert!(!required, "docker-registry is not on the PATH");
-        eprintln!("skipped: docker-registry is not on the PATH");
+        skip("docker-registry on the PATH");
         return None;
     };
     let said = BufReader::new(process.stderr.take().expect("piped"));

@@ -10,10 +10,11 @@ use phalanx::k8s_openapi::api::core::v1::Pod;
 use phalanx::kube;
 use phalanx::kube::config::{KubeConfigOptions, Kubeconfig};
 use phalanx::runtime::{TerminalSize, terminal};
+use phalanx_test_support::skip;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::support::{Cluster, PHALANX, text};
+use crate::cluster::support::{Cluster, PHALANX, text};
 
 /// Far more than all buffers on the path can hold.
 const MUCH_BYTES: usize = 50 * 1000 * 1000;
@@ -42,8 +43,7 @@ impl Client {
             let flags = vec!["--kubeconfig".to_owned(), file("kubeconfig"), "--cache-dir".to_owned(), file("cache")];
             return Some(Client { program: "kubectl", flags, env: Vec::new() });
         }
-        assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "kubectl is not on the PATH");
-        eprintln!("SKIPPED: kubectl is not on the PATH");
+        skip("kubectl on the PATH");
         None
     }
 

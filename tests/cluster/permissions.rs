@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crate::support::Cluster;
+use crate::cluster::support::Cluster;
 
 const NOBODY: u32 = 65_534;
 const PRIVATE: [&str; 5] = ["images", "nodes/n1/agent", "nodes/n1/log", "nodes/n1/manifests", "nodes/n1/store"];

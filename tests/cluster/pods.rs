@@ -7,12 +7,13 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 
 mod all_rollouts;
 mod console;
 
-use crate::support::{self, Cluster, PHALANX, is_ready, processes_in, state, text};
+use crate::cluster::support::{self, Cluster, PHALANX, is_ready, processes_in, state, text};
 
 /// Returns a Deployment whose containers log their start and exit promptly on SIGTERM.
 fn deployment(replicas: u32) -> String {
@@ -307,8 +308,7 @@ impl Kubectl {
         if found.is_ok_and(|output| output.status.success()) {
             return Some(Kubectl(cluster.dir().join("kubeconfig")));
         }
-        assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "kubectl is not on the PATH");
-        eprintln!("SKIPPED: kubectl is not on the PATH");
+        skip("kubectl on the PATH");
         None
     }
 

@@ -8,9 +8,10 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use phalanx::cluster::launcher::processes;
+use phalanx_test_support::{Poller, skip};
 use serde_json::{Value, json};
 
-use crate::support::ask::Asker;
+use crate::ask::Asker;
 
 const USER: u32 = 54_322;
 const BUSYBOX: &str = "/bin/busybox";
@@ -28,8 +29,7 @@ impl Cluster {
     fn new() -> Option<Self> {
         let missing = [("root", !nix::unistd::geteuid().is_root()), ("busybox-static", !Path::new(BUSYBOX).exists())];
         if let Some((what, _)) = missing.into_iter().find(|(_, missing)| *missing) {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "{what} is missing");
-            eprintln!("skipped: {what} is missing");
+            skip(what);
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -101,15 +101,11 @@ impl Cluster {
         pods.map(|pod| (text(&pod["metadata"]["name"]), text(&pod["spec"]["nodeName"]))).collect()
     }
 
-    fn wait_for(&self, what: &str, mut done: impl FnMut() -> bool) {
-        let start = Instant::now();
-        while !done() {
-            if start.elapsed() > TIMEOUT {
-                let said = [&["get", "pods", "-o", "wide"][..], &["events"]]
-                    .map(|args| String::from_utf8_lossy(&self.run(args).stdout).into_owned());
-                panic!("never {what}:\n{}", said.join("\n"));
-            }
-            std::thread::sleep(Duration::from_millis(50));
+    fn wait_for(&self, what: &str, done: impl FnMut() -> bool) {
+        if Poller::new(TIMEOUT, 50).try_until_blocking(done).is_err() {
+            let said = [&["get", "pods", "-o", "wide"][..], &["events"]]
+                .map(|args| String::from_utf8_lossy(&self.run(args).stdout).into_owned());
+            panic!("never {what}:\n{}", said.join("\n"));
         }
     }
 

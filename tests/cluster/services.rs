@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, PHALANX, is_ready, text};
+use crate::cluster::support::{Cluster, PHALANX, is_ready, text};
 
 /// The number of clients, each of which sends requests back to back.
 const CLIENTS: usize = 4;

@@ -16,8 +16,8 @@ use phalanx_actors::{ActorInfo, State};
 use serde_json::{Value, json};
 
 use super::pid_of;
-use super::support::ask::connect;
 use super::support::{Cluster, PHALANX, processes_in, text};
+use crate::ask::connect;
 
 const REPLICAS: usize = 3;
 /// The subtree that runs on the leader only.

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use phalanx_test_support::skip;
 use tokio::process::Command;
 
 use super::*;
@@ -26,9 +27,7 @@ async fn helm(home: &Path, line: &str) -> Option<(bool, String)> {
 async fn a_chart_is_installed_upgraded_rolled_back_and_removed() {
     let dir = tempfile::tempdir().expect("tempdir");
     if helm(dir.path(), "version").await.is_none() {
-        let all = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-        assert!(!all, "helm is not on the PATH: see .ci/run");
-        return eprintln!("SKIPPED: helm is not on the PATH");
+        return skip("helm on the PATH; see .ci/run");
     }
     let migrations = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&migrations);

@@ -51,12 +51,9 @@ impl Peers {
     }
 }
 
-pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + WITHIN;
-    while !holds().await {
-        assert!(tokio::time::Instant::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+#[track_caller]
+pub fn eventually(what: &str, check: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    super::POLLER.until_async(what, check)
 }
 
 #[tokio::test(flavor = "multi_thread")]

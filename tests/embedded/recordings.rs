@@ -90,12 +90,7 @@ fn creation(object: &Value) -> Value {
 
 async fn wait_until_served(client: &kube::Client, definition: &Value) {
     let version = format!("{}/v1", definition["spec"]["group"].as_str().expect("a group"));
-    let served = async {
-        while client.list_api_group_resources(&version).await.is_err() {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(crate::WITHIN, served).await.expect("served in time");
+    super::POLLER.until_async("the kind is served", async || client.list_api_group_resources(&version).await).await;
 }
 
 async fn send(client: &kube::Client, recorded: &Value) -> (u16, Value) {

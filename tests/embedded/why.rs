@@ -1,7 +1,5 @@
 //! The explanations that `why` gives in a cluster with many deliberate problems.
 
-use std::time::Instant;
-
 use axum::http::Request;
 use phalanx::k8s_openapi::api::batch::v1::Job;
 use phalanx::k8s_openapi::api::core::v1::Namespace;
@@ -226,18 +224,15 @@ const SENTENCES: [(&str, &str); 27] = [
 
 /// Polls until the explanation contains `expected`.
 async fn says(client: &Client, path: &str, expected: &str) {
-    let deadline = Instant::now() + WITHIN;
-    loop {
+    // Escape the text as it appears in JSON.
+    let escaped = expected.replace('"', "\\\"");
+    let explained = async || {
         let request = Request::get(format!("/phalanx/v1/why{path}")).body(Vec::new()).expect("a request");
         let told =
             client.request::<Value>(request).await.map_or_else(|error| error.to_string(), |told| told.to_string());
-        // Escape the text as it appears in JSON.
-        if told.contains(&expected.replace('"', "\\\"")) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{path}: {expected:?} is not said, but {told}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if told.contains(&escaped) { Ok(()) } else { Err(told) }
+    };
+    super::POLLER.until_async(&format!("the explanation of {path} contains {expected:?}"), explained).await;
 }
 
 #[tokio::test]

@@ -11,8 +11,8 @@ use phalanx::objects::TokenOrder;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::fixture::{Client, Server, WAIT};
-use crate::roles::{RBAC, binding, make, token, until};
+use crate::gateway::fixture::{Client, Server, WAIT};
+use crate::gateway::roles::{RBAC, binding, make, token, until};
 
 const TEXT: u8 = 1;
 const BINARY: u8 = 2;

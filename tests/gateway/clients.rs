@@ -7,10 +7,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures::future::join_all;
+use phalanx_test_support::skip;
 use tokio::process::Command;
 
-use crate::fixture::Server;
-use crate::kubectl::{DEPLOYMENT, Kubectl};
+use crate::gateway::fixture::Server;
+use crate::gateway::kubectl::{DEPLOYMENT, Kubectl};
 
 /// The timeout for a whole script. Most of the time goes to starting the interpreter and the client.
 const SESSION_MAX: Duration = Duration::from_secs(180);
@@ -19,9 +20,7 @@ const SESSION_MAX: Duration = Duration::from_secs(180);
 fn place(variable: &str) -> Option<OsString> {
     let named = std::env::var_os(variable);
     if named.is_none() {
-        let all = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-        assert!(!all, "{variable} is not set: see .ci/run");
-        eprintln!("SKIPPED: {variable} is not set: see .ci/run");
+        skip(format_args!("{variable} to be set; see .ci/run"));
     }
     named
 }

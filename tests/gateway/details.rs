@@ -3,7 +3,7 @@
 use phalanx::registry::DeleteOptions;
 use serde_json::{Value, json};
 
-use crate::fixture::{Server, WAIT};
+use crate::gateway::fixture::{Server, WAIT};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";

@@ -7,7 +7,7 @@ use phalanx::security::Authority;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::fixture::{Server, WAIT, tls};
+use crate::gateway::fixture::{Server, WAIT, tls};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 

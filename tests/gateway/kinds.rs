@@ -7,7 +7,7 @@ use hyper::Request;
 use phalanx::api::{FieldValidation, Kind, Kinds, decode, yaml};
 use serde_json::{Value, json};
 
-use crate::fixture::{Client, Server};
+use crate::gateway::fixture::{Client, Server};
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 /// The number of kinds tested concurrently.

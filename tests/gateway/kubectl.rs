@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use phalanx::objects::{EventType, ObjectRef};
+use phalanx_test_support::skip;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use crate::fixture::{Server, WAIT};
+use crate::gateway::fixture::{Server, WAIT};
 
 pub const DEPLOYMENT: &str = "
 apiVersion: apps/v1
@@ -38,8 +39,7 @@ impl Kubectl {
         if found.is_ok_and(|output| output.status.success()) {
             return Some(Kubectl::at("kubectl", server));
         }
-        assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "kubectl is not on the PATH");
-        eprintln!("SKIPPED: kubectl is not on the PATH");
+        skip("kubectl on the PATH");
         None
     }
 
@@ -446,10 +446,7 @@ print(connection.getresponse().read().decode())";
         Ok(output) => {
             assert_eq!(String::from_utf8_lossy(&output.stdout), "ok\n", "{}", String::from_utf8_lossy(&output.stderr));
         }
-        Err(error) => {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "no python3: {error}");
-            eprintln!("SKIPPED: no python3: {error}");
-        }
+        Err(error) => skip(format_args!("python3 ({error})")),
     }
     server.end().await;
 }

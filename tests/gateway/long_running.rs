@@ -14,9 +14,9 @@ use rustls_pki_types::UnixTime;
 use serde_json::json;
 use tokio::io::AsyncReadExt;
 
-use crate::browser::{CLOSE, WebSocket};
-use crate::fixture::{Client, Server, WAIT};
-use crate::roles::{RBAC, binding, make, token, until};
+use crate::gateway::browser::{CLOSE, WebSocket};
+use crate::gateway::fixture::{Client, Server, WAIT};
+use crate::gateway::roles::{RBAC, binding, make, token, until};
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{Answer, Client, Server, WAIT};
+use crate::gateway::fixture::{Answer, Client, Server, WAIT};
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
 

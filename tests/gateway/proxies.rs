@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use crate::fixture::{Client, Nodes, Server, WAIT};
+use crate::gateway::fixture::{Client, Nodes, Server, WAIT};
 
 /// Starts a server with the pod `web` and a Service `web` with two ports.
 async fn server() -> Server {

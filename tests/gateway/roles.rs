@@ -4,9 +4,10 @@ use std::time::Instant;
 
 use phalanx::api::Kind;
 use phalanx::objects::TokenOrder;
+use phalanx_test_support::Poller;
 use serde_json::{Value, json};
 
-use crate::fixture::{Answer, Client, Server, WAIT};
+use crate::gateway::fixture::{Answer, Client, Server, WAIT};
 
 pub const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const DEFAULT: &str = "/api/v1/namespaces/default";
@@ -34,15 +35,11 @@ pub async fn token(server: &Server, admin: &mut Client, name: &str) -> String {
 
 /// Retries until the response has this code, because the gateway picks up new roles asynchronously.
 pub async fn until(client: &mut Client, headers: &[&str], path: &str, code: u16) {
-    let deadline = Instant::now() + WAIT;
-    loop {
+    let answered = async || {
         let answer = client.send("GET", path, headers, "").await;
-        if answer.code == code {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{path} never answers with {code}: {}", answer.text);
-        tokio::task::yield_now().await;
-    }
+        if answer.code == code { Ok(()) } else { Err(answer.text) }
+    };
+    Poller::new(WAIT, 1).until_async(&format!("{path} answers with {code}"), answered).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
-use crate::fixture::{Server, WAIT};
+use crate::gateway::fixture::{Server, WAIT};
 
 mod compose;
 mod console;

@@ -12,7 +12,7 @@ use phalanx::k8s_openapi::api::core::v1::Pod;
 use phalanx::objects::{Caller, Webhooks};
 use serde_json::{Value, json};
 
-use crate::fixture::{Client, Server};
+use crate::gateway::fixture::{Client, Server};
 
 /// A webhook that denies exec, naming the user and the command, and warns about everything else.
 struct Porter;

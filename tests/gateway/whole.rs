@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::Server;
-use crate::kubectl::Kubectl;
+use crate::gateway::fixture::Server;
+use crate::gateway::kubectl::Kubectl;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manifest_of_all_kinds_applies_server_side() {

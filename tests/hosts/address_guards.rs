@@ -1,9 +1,9 @@
 //! Services and pods that ask for addresses and ports that are not theirs.
 use serde_json::{Value, json};
 
-use crate::load_balancer::holders;
-use crate::world::{World, kubectl};
-use crate::{ready, web};
+use crate::hosts::load_balancer::holders;
+use crate::hosts::world::{World, kubectl};
+use crate::hosts::{ready, web};
 
 fn service(name: &str, mut spec: Value, ports: &[(&str, u16)]) -> Value {
     let port = |(protocol, number): &(&str, u16)| {

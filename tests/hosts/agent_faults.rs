@@ -3,8 +3,8 @@ use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::world::World;
-use crate::{Callers, Page, SERVICE, ready, web};
+use crate::hosts::world::World;
+use crate::hosts::{Callers, Page, SERVICE, ready, web};
 
 fn status(world: &World) -> String {
     String::from_utf8_lossy(&world.run(0, &["status"]).stdout).into_owned()

@@ -1,7 +1,7 @@
 //! Pods' connections to the Service `kubernetes` when a server falls silent.
-use crate::faults::freeze;
-use crate::world::World;
-use crate::{client, ready};
+use crate::hosts::faults::freeze;
+use crate::hosts::world::World;
+use crate::hosts::{client, ready};
 
 /// Runs a script in the pod `client`.
 fn in_pod(world: &World, script: &str) -> String {

@@ -1,4 +1,5 @@
 //! An ephemeral container that is added to a running pod for debugging.
+use phalanx_test_support::skip;
 use serde_json::json;
 
 use super::{World, ready};
@@ -7,8 +8,7 @@ use super::{World, ready};
 fn a_debugging_container_sees_the_processes_of_its_target() {
     let Some(mut world) = World::of(1) else { return };
     if world.machines[0].sh("kubectl version --client").status.code() != Some(0) {
-        assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "kubectl is not on the PATH");
-        eprintln!("SKIPPED: kubectl is not on the PATH");
+        skip("kubectl on the PATH");
         return;
     }
     world.found(1);

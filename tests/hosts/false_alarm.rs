@@ -1,9 +1,9 @@
 //! A frozen agent whose containers keep running.
 use serde_json::Value;
 
-use crate::faults::freeze;
-use crate::world::World;
-use crate::{SERVICE, ready, web};
+use crate::hosts::faults::freeze;
+use crate::hosts::world::World;
+use crate::hosts::{SERVICE, ready, web};
 
 /// The nodes of the endpoints that get the traffic of the Service `web`.
 fn serving(world: &World) -> Vec<Value> {

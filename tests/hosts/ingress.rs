@@ -1,8 +1,8 @@
 //! Ingress for external clients, with host names and TLS, while pods and nodes are replaced.
 use serde_json::{Value, json};
 
-use crate::world::{PHALANX, World, condition};
-use crate::{Page, SERVICE, asked_through_updates, ready, web};
+use crate::hosts::world::{PHALANX, World, condition};
+use crate::hosts::{Page, SERVICE, asked_through_updates, ready, web};
 
 /// Returns the addresses in the Ingress status.
 fn addresses(world: &World) -> Vec<String> {

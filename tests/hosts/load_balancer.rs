@@ -1,8 +1,8 @@
 //! LoadBalancer Services, with an external client on the same network, when the machine that holds the address dies.
 use serde_json::Value;
 
-use crate::world::World;
-use crate::{ready, web};
+use crate::hosts::world::World;
+use crate::hosts::{ready, web};
 
 pub const SERVICE: &str = "
 apiVersion: v1

@@ -3,9 +3,9 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::world::ask::Asker;
 use super::world::{World, condition};
 use super::{SERVICE, client, web};
+use crate::ask::Asker;
 
 /// One of the clusters.
 struct Cluster<'a> {

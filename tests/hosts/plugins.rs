@@ -2,9 +2,10 @@
 //! ports.
 use std::path::{Path, PathBuf};
 
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 
-use super::world::{World, skip};
+use super::world::World;
 use super::{SERVICE, client, ends_at_once, ready, web};
 
 /// Where Debian installs the plugins.

@@ -8,9 +8,10 @@ use std::thread::{JoinHandle, sleep};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 
-use super::world::{PHALANX, World, skip};
+use super::world::{PHALANX, World};
 use super::{faults, ready};
 
 /// The variable that names the binary of an earlier version. If set, that binary creates the cluster.

@@ -1,8 +1,8 @@
 //! The protections of Ingresses, their TLS keys, the audit log and the health checks, as users meet them.
 use serde_json::{Value, json};
 
-use crate::world::{World, kubectl};
-use crate::{SERVICE, ready, web};
+use crate::hosts::world::{World, kubectl};
+use crate::hosts::{SERVICE, ready, web};
 
 const NGINX: &str = "--annotation nginx.ingress.kubernetes.io";
 const APPROVED: &str = "node-restriction.kubernetes.io/phalanx-ingress=true";

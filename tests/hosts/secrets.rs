@@ -1,5 +1,6 @@
 //! The memory in which a root node keeps Secret volumes.
 
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 
 use super::{World, condition};
@@ -21,7 +22,7 @@ fn secrets_are_not_swapped_and_one_pod_cannot_use_up_their_memory() {
     world.found(1);
     let memory = phalanx::node::volumes::memory::directory(&agent);
     if memory.starts_with(&agent) {
-        return super::world::skip("a temporary directory on a disk");
+        return skip("a temporary directory on a disk");
     }
     let memory = memory.display();
     let machine = &world.machines[0];

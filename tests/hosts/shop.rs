@@ -364,7 +364,7 @@ fn launch(world: &World, machine: usize, version: &str) -> Child {
     host.command("setpriv")
         .args(["--clear-groups", "--reuid", &user, "--regid", &user])
         .arg(program_file(world))
-        .args(["--exact", "shop::node_process", "--nocapture"])
+        .args(["--exact", "hosts::shop::node_process", "--nocapture"])
         .env(HISTORY, history_file(world))
         .env("SHOP_NAME", &host.name)
         .env("SHOP_DIR", world.node_dir(machine))

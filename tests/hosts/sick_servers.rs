@@ -3,11 +3,11 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::agent_faults::Frozen;
-use crate::faults::leader;
-use crate::switch::Weather;
-use crate::world::World;
-use crate::{SERVICE, ready, web};
+use crate::hosts::agent_faults::Frozen;
+use crate::hosts::faults::leader;
+use crate::hosts::switch::Weather;
+use crate::hosts::world::World;
+use crate::hosts::{SERVICE, ready, web};
 
 /// Whether the Service `kubernetes` has an endpoint on this machine.
 fn is_listed(world: &World, asked: usize, machine: usize) -> bool {
@@ -74,7 +74,7 @@ fn follower_with_a_frozen_disk_sends_its_clients_away_until_it_recovers() {
 #[test]
 fn servers_400_ms_apart_form_a_cluster_and_run_pods() {
     let Some(mut world) = World::under(Weather::default(), 1, 3) else { return };
-    if crate::world::kubectl(&world).is_none() {
+    if crate::hosts::world::kubectl(&world).is_none() {
         return;
     }
     world.start(0, "server", None);

@@ -4,6 +4,7 @@
 //! server or the client.
 use std::path::Path;
 
+use phalanx_test_support::skip_for_kernel;
 use serde_json::{Value, json};
 
 use super::world::is_installed;
@@ -25,9 +26,7 @@ fn has_nfs() -> bool {
         FILE_SYSTEMS.into_iter().find(|name| !known.lines().any(|line| line.split_whitespace().last() == Some(name)));
     let missing = missing.or_else(|| PROGRAMS.into_iter().find(|program| !is_installed(program)));
     let Some(missing) = missing else { return true };
-    let chosen = std::env::var_os("PHALANX_REQUIRE_KERNEL").is_some_and(|all| all == "1");
-    assert!(!chosen, "this machine has no {missing}");
-    eprintln!("SKIPPED: this machine has no {missing}; tests/vm/run has one that does");
+    skip_for_kernel(format_args!("{missing}, which tests/vm/run provides"));
     false
 }
 

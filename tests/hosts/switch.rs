@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use phalanx_test_support::Poller;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -91,11 +92,8 @@ impl Switch {
         socat.arg("TUN,tun-type=tap,tun-name=eth0,iff-no-pi,iff-up");
         socat.arg(format!("UNIX-SENDTO:{},bind={}", ours.display(), theirs.display()));
         self.cables.push(socat.stdout(Stdio::null()).spawn().expect("socat starts"));
-        let begun = Instant::now();
-        while !machine.sh("ip link show eth0").status.success() {
-            assert!(begun.elapsed() < super::world::TIMEOUT, "socat made no interface");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let has_interface = || machine.sh("ip link show eth0").status.success();
+        Poller::new(super::world::TIMEOUT, 5).until_blocking("socat creates the interface", has_interface);
     }
 
     pub fn change(&self, weather: Weather) {

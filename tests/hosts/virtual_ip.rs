@@ -4,8 +4,8 @@ use std::time::Instant;
 use phalanx::security::JoinToken;
 use serde_json::Value;
 
-use crate::load_balancer::{SERVICE, holders};
-use crate::world::World;
+use crate::hosts::load_balancer::{SERVICE, holders};
+use crate::hosts::world::World;
 
 const ADDRESS: &str = "10.20.0.100";
 

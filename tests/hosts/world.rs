@@ -12,23 +12,20 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use phalanx::node::eviction::thresholds::HARD_LOCAL;
+use phalanx_test_support::{Poller, skip};
 use serde_json::Value;
 
-#[path = "../support/ask.rs"]
-pub mod ask;
-
-use self::ask::Asker;
 use super::switch::{Switch, Weather};
+use crate::ask::Asker;
 
 pub const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
-/// The polling interval.
-const LOOK: Duration = Duration::from_millis(50);
+const POLLER: Poller = Poller::new(TIMEOUT, 50);
 /// A machine's init process, which reaps orphans.
 const INIT: &str = "echo up; while :; do sleep 3600; done";
 
@@ -320,17 +317,15 @@ impl World {
     /// Lists all objects of a resource from the first machine that responds. Retries until one does, so that a failure
     /// is not mistaken for an empty list.
     pub fn list(&self, resource: &str) -> Vec<Value> {
-        let start = Instant::now();
-        loop {
-            let (first, count) = (self.answered.load(Ordering::Relaxed), self.machines.len());
+        let listed = POLLER.try_until_blocking(|| {
+            let first = self.answered.load(Ordering::Relaxed);
             let ask = |machine: usize| Some((machine, self.machines[machine].asker.as_ref()?.list(resource)?));
-            if let Some((machine, found)) = (first..count).chain(0..first).find_map(ask) {
-                self.answered.store(machine, Ordering::Relaxed);
-                return found;
-            }
-            assert!(start.elapsed() < TIMEOUT, "nobody lists {resource}: {}", self.log(0));
-            std::thread::sleep(LOOK);
-        }
+            (first..self.machines.len()).chain(0..first).find_map(ask)
+        });
+        let (machine, found) = listed.unwrap_or_else(|_| panic!("nobody lists {resource}: {}", self.log(0)));
+
+        self.answered.store(machine, Ordering::Relaxed);
+        found
     }
 
     pub fn apply(&self, manifest: &str) {
@@ -353,21 +348,17 @@ impl World {
 
     /// Waits until `found` returns an empty string. On timeout, panics with its last result.
     pub fn wait_until_gone(&self, what: &str, mut found: impl FnMut(&Self) -> String) {
-        let start = Instant::now();
-        loop {
+        let gone = POLLER.try_until_blocking(|| {
             let left = found(self);
-            if left.is_empty() {
-                return;
-            }
-            if start.elapsed() > TIMEOUT {
-                let pods = self.run(0, &["get", "pods", "-o", "wide"]).stdout;
-                let events = self.run(0, &["events"]).stdout;
-                let said = [pods, events].map(|text| String::from_utf8_lossy(&text).into_owned()).join("\n");
-                let logs: Vec<String> = (0..self.machines.len()).map(|machine| self.log(machine)).collect();
-                panic!("never {what}: {left}\n{said}\n{}", logs.join("\n"));
-            }
-            std::thread::sleep(LOOK);
-        }
+            if left.is_empty() { Ok(()) } else { Err(left) }
+        });
+        let Err(left) = gone else { return };
+
+        let pods = self.run(0, &["get", "pods", "-o", "wide"]).stdout;
+        let events = self.run(0, &["events"]).stdout;
+        let said = [pods, events].map(|text| String::from_utf8_lossy(&text).into_owned()).join("\n");
+        let logs: Vec<String> = (0..self.machines.len()).map(|machine| self.log(machine)).collect();
+        panic!("never {what}: {left}\n{said}\n{}", logs.join("\n"));
     }
 
     /// Runs a script on the network between the machines, which has no routes to pods.
@@ -416,13 +407,6 @@ pub fn kubectl(world: &World) -> Option<impl Fn(&str) -> (bool, String) + '_> {
         let output = world.machines[0].sh(&format!("kubectl --kubeconfig {config} --cache-dir {cache} {line} 2>&1"));
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     })
-}
-
-/// Logs that a test is skipped. Panics instead if `PHALANX_REQUIRE_ALL=1`.
-pub fn skip(missing: &str) {
-    let all = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-    assert!(!all, "this test needs {missing}");
-    eprintln!("SKIPPED: this test needs {missing}");
 }
 
 pub fn is_installed(program: &str) -> bool {

@@ -28,7 +28,7 @@ fn an_ordinary_user_runs_containers_too() {
         assert!(Command::new("cp").arg(program).arg(dir.join(name)).status().unwrap().success());
     }
     let output = Command::new(dir.join("test"))
-        .args(["--exact", "alone::as_an_ordinary_user", "--nocapture"])
+        .args(["--exact", "oci_runtime::alone::as_an_ordinary_user", "--nocapture"])
         .env(DIR, dir)
         .uid(NOBODY)
         .gid(NOBODY)
@@ -106,7 +106,7 @@ fn root_runs_containers_without_mounted_cgroups() {
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", unmounted])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "alone::without_cgroups", "--nocapture"])
+        .args(["--exact", "oci_runtime::alone::without_cgroups", "--nocapture"])
         .env(NO_GROUPS, "1")
         .output()
         .unwrap();

@@ -85,11 +85,7 @@ async fn memory_limit_below_usage_is_rejected_without_killing() {
     let limits = Resources { memory_limit_bytes: Some(256 << 20), ..Resources::default() };
     isolation(&mut spec).resources = limits.clone();
     let container = node.start(spec).await;
-    let began = Instant::now();
-    while node.log("c", "stdout").is_empty() {
-        assert!(began.elapsed() < TIMEOUT, "it never held its memory");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    POLLER.until("it holds its memory", || !node.log("c", "stdout").is_empty()).await;
     let less = container.update(&Resources { memory_limit_bytes: Some(8 << 20), ..limits.clone() }).await;
     assert!(matches!(less, Err(RuntimeError::Config(_))), "{less:?}");
     container.update(&Resources { memory_limit_bytes: Some(128 << 20), ..limits }).await.unwrap();

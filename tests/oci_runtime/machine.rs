@@ -8,11 +8,9 @@ use super::*;
 
 /// Waits until a container has printed `word`.
 async fn said(node: &Node, container: &str, word: &str) {
-    let began = Instant::now();
-    while !node.log(container, "stdout").contains(word) {
-        assert!(began.elapsed() < TIMEOUT, "it never said {word:?}: {}", node.log(container, "stderr"));
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let printed =
+        || if node.log(container, "stdout").contains(word) { Ok(()) } else { Err(node.log(container, "stderr")) };
+    POLLER.until(&format!("{container} prints {word:?}"), printed).await;
 }
 
 /// Runs this shell line before each new shim of the node, so that the shim inherits its effects.

@@ -2,11 +2,14 @@
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use phalanx::runtime::process::{ProcessRuntime, kill_node_processes, procfs, protocol};
 use phalanx::runtime::{Container, ContainerSpec, ExecRequest, Runtime, RuntimeError, TerminalSize};
+use phalanx_test_support::Poller;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+const POLLER: Poller = Poller::new(Duration::from_secs(30), 5);
 
 /// A directory of containers. Dropping it cleans up everything, even after a panic.
 struct Node {
@@ -72,10 +75,8 @@ impl Node {
 
     /// Waits until the container prints a line that contains `word`, and returns it.
     async fn printed(&self, container: &str, word: &str) -> String {
-        eventually(&format!("{container} prints {word}"), || {
-            self.log(container, "stdout").lines().find(|line| line.contains(word)).map(str::to_owned)
-        })
-        .await
+        let line = || self.log(container, "stdout").lines().find(|line| line.contains(word)).map(str::to_owned);
+        POLLER.until(&format!("{container} prints {word}"), line).await
     }
 }
 
@@ -85,23 +86,12 @@ impl Drop for Node {
     }
 }
 
-async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "did not happen: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 fn alive(pid: i32) -> bool {
     procfs::stat(pid).is_some_and(|stat| stat.state != 'Z')
 }
 
 async fn dies(pid: i32) {
-    eventually(&format!("{pid} dies"), || (!alive(pid)).then_some(())).await;
+    POLLER.until(&format!("{pid} dies"), || !alive(pid)).await;
 }
 
 fn kill(pid: i32) {
@@ -305,7 +295,7 @@ async fn start_without_notes(node: &Node, kill: impl FnOnce(i32)) -> Result<Arc<
     };
     let killed = async {
         let shim = || procfs::processes().map(|process| process.pid).find(notes_now);
-        kill(eventually("the shim notes what it holds", shim).await);
+        kill(POLLER.until("the shim notes what it holds", shim).await);
     };
     let (started, ()) = tokio::join!(node.runtime.start(node.spec("c", "sleep 1000")), killed);
     started
@@ -367,7 +357,7 @@ async fn tty_process_dies_with_shim_even_with_cleared_environment() {
     let spec = ContainerSpec { tty: true, ..node.spec("c", "trap '' HUP; exec env -i sleep 1000") };
     let container = node.runtime.start(spec).await.unwrap();
     let pid = container.pid().unwrap() as i32;
-    eventually("it carries nothing", || (procfs::arguments(pid) == ["sleep", "1000"]).then_some(())).await;
+    POLLER.until("it carries nothing", || procfs::arguments(pid) == ["sleep", "1000"]).await;
     kill(state(&node.state_dir("c")).shim_pid);
     assert_eq!(container.wait().await.code, 137);
     dies(pid).await;
@@ -639,7 +629,7 @@ async fn orphaned_exec_is_killed_even_with_cleared_environment() {
         .output()
         .unwrap();
     let orphan = last_number(&String::from_utf8_lossy(&orphan.stdout));
-    eventually("it carries nothing", || (procfs::arguments(orphan) == ["sleep", "1000"]).then_some(())).await;
+    POLLER.until("it carries nothing", || procfs::arguments(orphan) == ["sleep", "1000"]).await;
     assert_eq!(noted(), 1);
     let again = node.runtime.adopt(&node.state_dir("c")).await.unwrap().unwrap();
     dies(orphan).await;

@@ -28,11 +28,7 @@ async fn until(session: &mut Session, wanted: &str) -> String {
 
 /// Waits until the log ends with `end`.
 async fn logged(node: &Node, end: &str) {
-    let began = Instant::now();
-    while !node.log("c", "stdout").ends_with(end) {
-        assert!(began.elapsed() < TIMEOUT, "the container goes on whoever leaves");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    POLLER.until("the container goes on whoever leaves", || node.log("c", "stdout").ends_with(end)).await;
 }
 
 #[tokio::test]

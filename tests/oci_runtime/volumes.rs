@@ -15,6 +15,7 @@ use phalanx::node::volumes::{PodFiles, PodVolumes, Volumes, memory};
 use phalanx::node::{AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, PodReport, ReportOutcome};
 use phalanx::runtime::oci::{OciRuntime, cgroup::Cgroup, kill_node_sandboxes};
 use phalanx::runtime::{Container, ContainerSpec, IdRange, Isolation, Runtime, RuntimeError, SandboxSpec};
+use phalanx_test_support::{skip, skip_for_kernel};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -119,8 +120,7 @@ fn machine() -> Option<Machine> {
             });
         }
     };
-    assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "{missing} is missing");
-    eprintln!("skipped: {missing} is missing");
+    skip(missing);
     None
 }
 
@@ -266,9 +266,7 @@ async fn block_volume_is_writable_only_when_permitted() {
     // No driver has a major number above 511, so a permitted open fails with "No such device" and nothing is written.
     let made = Command::new(BUSYBOX).arg("mknod").arg(&disk).args(["b", "600", "300"]).output().unwrap();
     if !made.status.success() {
-        let chosen = std::env::var_os("PHALANX_REQUIRE_KERNEL").is_some_and(|all| all == "1");
-        assert!(!chosen, "root makes no nodes of block devices here");
-        return eprintln!("SKIPPED: root makes no nodes of block devices here");
+        return skip_for_kernel("to create nodes of block devices");
     }
     let claim = |read_only: bool| json!({"claimName": disk, "readOnly": read_only});
     let pod: Pod = serde_json::from_value(json!({
@@ -314,9 +312,7 @@ async fn full_volume_rejects_writes_without_affecting_others() {
     .unwrap();
     let volumes = machine.volumes.prepare(&Arc::new(pod), &facts(), PodFiles::default()).await.unwrap();
     if let Some((_, path)) = volumes.unlimited().next() {
-        let chosen = std::env::var_os("PHALANX_REQUIRE_KERNEL").is_some_and(|all| all == "1");
-        assert!(!chosen, "{} has no project quotas", path.display());
-        return eprintln!("SKIPPED: {} has no project quotas", path.display());
+        return skip_for_kernel(format_args!("project quotas in {}", path.display()));
     }
     machine.runtime.create_sandbox(machine.sandbox()).await.unwrap();
     let mounts = json!([{"name": "small", "mountPath": "/small"}, {"name": "other", "mountPath": "/other"}]);

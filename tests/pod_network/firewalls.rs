@@ -1,4 +1,6 @@
 //! Pods on a machine with a firewall, with both iptables backends.
+use phalanx_test_support::skip;
+
 use super::*;
 
 /// Rules like those of ufw with `default reject`, plus an administrator's rule for one pod.
@@ -13,8 +15,7 @@ async fn pods_pass_the_catch_all_of_a_firewall_but_not_its_specific_rules() {
             machine.within(move || Command::new(program).args(arguments.split_whitespace()).output())
         };
         if run("-V").is_err() {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "{program} is missing");
-            return eprintln!("SKIPPED: this test needs {program}, of the package iptables");
+            return skip(format_args!("{program}, of the package iptables"));
         }
         let iptables = |arguments| {
             let output = run(arguments).expect("it runs");

@@ -2,6 +2,7 @@
 
 use super::*;
 use phalanx_security::{Authority, NodeRequest};
+use phalanx_test_support::Poller;
 use phalanx_transport::{Direction, Identity, Target, TransportConfig, server_name};
 use std::net::SocketAddr;
 
@@ -72,13 +73,9 @@ fn names(members: &[Member]) -> Vec<(String, u64)> {
     members.iter().map(|m| (m.transport.node().to_string(), 1)).collect()
 }
 
-async fn until(mut done: impl FnMut() -> bool) {
-    let wait = async {
-        while !done() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait).await.expect("it happens");
+#[track_caller]
+fn until(check: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    Poller::new(Duration::from_secs(60), 2).until("the condition", check)
 }
 
 async fn any_event(events: &mut mpsc::Receiver<NodeEvent>) -> NodeEvent {

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns, unshare};
+use phalanx_test_support::skip;
 
 /// A network namespace that lasts as long as this handle or anything running in it.
 pub struct Namespace(OwnedFd);
@@ -17,13 +18,9 @@ impl Namespace {
     /// Creates a namespace. Without the privileges or the required programs, prints a skip message and returns `None`,
     /// or panics if `PHALANX_REQUIRE_ALL` is 1.
     pub fn new() -> Option<Self> {
-        let missing = |why: String| {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "{why}");
-            println!("skipped: {why}");
-        };
         for (program, version) in [("ip", "-V"), ("nft", "-v")] {
             if Command::new(program).arg(version).output().is_err() {
-                missing(format!("{program} is not on the PATH (packages iproute2 and nftables)"));
+                skip(format_args!("{program} on the PATH (packages iproute2 and nftables)"));
                 return None;
             }
         }
@@ -38,7 +35,7 @@ impl Namespace {
                 Some(namespace)
             }
             Err(errno) => {
-                missing(format!("no network namespace can be made here ({errno})"));
+                skip(format_args!("network namespaces ({errno})"));
                 None
             }
         }

@@ -181,6 +181,8 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use phalanx_test_support::skip;
+
     fn file(data: impl Into<Vec<u8>>, mode: u32) -> File {
         File { data: data.into(), mode, uid: None }
     }
@@ -246,8 +248,7 @@ mod tests {
     #[test]
     fn files_are_group_readable_and_have_the_given_owner() {
         if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
-            return eprintln!("skipped: giving files away needs root");
+            return skip("root");
         }
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path();

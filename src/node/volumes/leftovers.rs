@@ -74,6 +74,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use nix::sched::{CloneFlags, unshare};
+    use phalanx_test_support::skip;
     use serde_json::json;
 
     use super::*;
@@ -89,8 +90,7 @@ mod tests {
     #[test]
     fn only_leftover_pod_mounts_of_a_killed_node_are_removed() {
         if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
-            return eprintln!("skipped: mounting needs root");
+            return skip("root");
         }
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
@@ -128,8 +128,7 @@ mod tests {
     #[test]
     fn mounts_in_a_removed_volume_are_detached_and_their_sources_are_kept() {
         if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
-            return eprintln!("skipped: mounting needs root");
+            return skip("root");
         }
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();

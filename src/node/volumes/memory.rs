@@ -165,6 +165,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
+    use phalanx_test_support::skip;
+
     #[test]
     fn secrets_are_in_memory_and_vanish_with_their_agent() {
         let dir = tempfile::tempdir().unwrap();
@@ -172,9 +174,10 @@ mod tests {
         std::fs::create_dir(&agent).unwrap();
         let secrets = directory(&agent);
         if secrets.starts_with(&agent) {
-            let all = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-            assert!(!all || bases().next().is_some(), "no tmpfs can be written");
-            return eprintln!("skipped: temporary files lie in memory themselves, or no tmpfs can be written");
+            if bases().next().is_none() {
+                return skip("a writable tmpfs");
+            }
+            return eprintln!("SKIPPED: temporary files are already in memory");
         }
         assert!(is_memory(secrets.parent().unwrap()));
         make(&secrets, &agent).unwrap();

@@ -256,6 +256,8 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
+    use phalanx_test_support::skip;
+
     /// Creates nested directories, deeper than `PATH_MAX` allows.
     fn nest(top: &Path, levels: usize) {
         let mut at = open(top, directory(), Mode::empty()).unwrap();
@@ -330,8 +332,7 @@ mod tests {
     #[test]
     fn fs_group_is_applied_once_without_following_links() {
         if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "needs root");
-            return eprintln!("skipped: giving files away needs root");
+            return skip("root");
         }
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();

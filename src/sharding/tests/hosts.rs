@@ -9,11 +9,12 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Handler, Reply};
 use phalanx_store::{ReplicatedStore, Store, store_of_one};
+use phalanx_test_support::Poller;
 use phalanx_transport::{AskError, Direction, Packed, Target, Transport, TransportConfig};
 use phalanx_transport_sim::Authority;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::wire::{COORDINATOR_PATH, Deliver, Denial, HOST_PATH, Load, Refusal, Save, ShardToken};
 use crate::*;
@@ -199,13 +200,9 @@ impl Node {
     }
 }
 
-async fn until(mut condition: impl FnMut() -> bool) {
-    let met = async {
-        while !condition() {
-            sleep(Duration::from_millis(2)).await;
-        }
-    };
-    timeout(TIMEOUT, met).await.expect("the condition is met");
+#[track_caller]
+fn until(check: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    Poller::new(TIMEOUT, 2).until("the condition", check)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

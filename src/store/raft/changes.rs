@@ -87,6 +87,8 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_test_support::Poller;
+
     use super::*;
     use crate::tests::simulation::{several, three};
     use crate::{MemoryNetwork, ReplicatedStore, Store, StoreFaults, Txn};
@@ -122,10 +124,8 @@ mod tests {
     /// The time until one of these servers becomes the leader.
     async fn election(stores: &[ReplicatedStore]) -> Duration {
         let begun = Instant::now();
-        while !stores.iter().any(ReplicatedStore::is_heard) {
-            assert!(begun.elapsed() < Duration::from_secs(60), "nobody is elected");
-            sleep(Duration::from_millis(1)).await;
-        }
+        let has_leader = || stores.iter().any(ReplicatedStore::is_heard);
+        Poller::new(Duration::from_secs(60), 1).until("an election", has_leader).await;
         begun.elapsed()
     }
 

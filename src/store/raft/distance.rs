@@ -146,6 +146,7 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_test_support::Poller;
     use tokio::time::Instant;
 
     use super::*;
@@ -157,13 +158,9 @@ mod tests {
     /// Waits for a leader among `stores`, and returns it with the time that this took.
     async fn election(stores: &[ReplicatedStore]) -> (usize, Duration) {
         let begun = Instant::now();
-        loop {
-            if let Some(leader) = stores.iter().position(ReplicatedStore::is_heard) {
-                return (leader, begun.elapsed());
-            }
-            assert!(begun.elapsed() < Duration::from_secs(30), "nobody is elected");
-            sleep(Duration::from_millis(5)).await;
-        }
+        let leader = || stores.iter().position(ReplicatedStore::is_heard);
+        let leader = Poller::new(Duration::from_secs(30), 5).until("an election", leader).await;
+        (leader, begun.elapsed())
     }
 
     #[tokio::test(start_paused = true)]

@@ -179,6 +179,7 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_test_support::Poller;
     use tokio::time::sleep;
 
     use super::*;
@@ -186,14 +187,7 @@ mod tests {
     use crate::{MemoryNetwork, ReplicatedStore, Store, StoreError, StoreFaults, Txn};
 
     const SOON: Duration = Duration::from_secs(5);
-
-    async fn eventually(what: &str, is_so: impl Fn() -> bool) {
-        let begun = Instant::now();
-        while !is_so() {
-            assert!(begun.elapsed() < SOON, "{what}");
-            sleep(Duration::from_millis(10)).await;
-        }
-    }
+    const POLLER: Poller = Poller::new(SOON, 10);
 
     /// Retries a new write until there is space for it.
     async fn write(store: &ReplicatedStore, key: &str) {
@@ -218,7 +212,7 @@ mod tests {
             write(&stores[0], &format!("new/{next}")).await;
             assert!(stores[next].is_heard(), "it has room");
             disks[next].low_disk(true);
-            eventually("it has noticed", || stores[next].status().read_only.is_some()).await;
+            POLLER.until("it has noticed", || stores[next].status().read_only.is_some()).await;
         }
         for store in stores {
             store.abort().await;
@@ -231,7 +225,7 @@ mod tests {
         let disks: [StoreFaults; 3] = Default::default();
         let stores = on_disks(&disks, &network, dir.path()).await;
         disks[0].low_disk(true);
-        eventually("another one leads", || stores[1..].iter().any(ReplicatedStore::is_heard)).await;
+        POLLER.until("another one leads", || stores[1..].iter().any(ReplicatedStore::is_heard)).await;
         sleep(SHORTAGE_PAUSE).await;
         // As in a rolling restart of the other servers.
         stores[1].transfer_leadership(1).await.unwrap();

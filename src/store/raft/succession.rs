@@ -177,6 +177,7 @@ async fn stand(inner: Arc<Inner>, leader: ServerId) {
 mod tests {
     use std::iter;
 
+    use phalanx_test_support::Poller;
     use tokio::time::sleep;
 
     use super::*;
@@ -211,15 +212,11 @@ mod tests {
 
     /// Waits for a leader that is not in `silent`.
     async fn leader(stores: &[ReplicatedStore], silent: &[ServerId]) -> ServerId {
-        let begun = Instant::now();
-        loop {
+        let leader = || {
             let mut heard = stores.iter().filter(|store| store.is_heard()).map(|store| store.inner.me.id);
-            if let Some(leader) = heard.find(|id| !silent.contains(id)) {
-                return leader;
-            }
-            assert!(begun.elapsed() < Duration::from_secs(60), "nobody is elected");
-            sleep(Duration::from_millis(1)).await;
-        }
+            heard.find(|id| !silent.contains(id))
+        };
+        Poller::new(Duration::from_secs(60), 1).until("an election", leader).await
     }
 
     #[tokio::test(start_paused = true)]

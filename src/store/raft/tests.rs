@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
 use async_trait::async_trait;
+use phalanx_test_support::Poller;
 
 use crate::KeyValue;
 use crate::start::FORMAT;
@@ -105,15 +106,9 @@ impl std::ops::Index<ServerId> for Servers {
     }
 }
 
-async fn eventually<T>(mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + SOON;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "it did not happen in {SOON:?}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+#[track_caller]
+fn eventually<T>(check: impl FnMut() -> Option<T>) -> impl Future<Output = T> {
+    Poller::new(SOON, 2).until("a value", check)
 }
 
 async fn keys(store: &ReplicatedStore, prefix: &str) -> Vec<KeyValue> {

@@ -7,7 +7,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::world::{Machine, World};
+use crate::hosts::world::{Machine, World};
 
 /// Long enough for TCP to retransmit after the longest partition of these tests.
 const TIMEOUT: Duration = Duration::from_secs(60);

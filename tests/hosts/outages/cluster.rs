@@ -6,8 +6,8 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use super::client::Client;
-use crate::world::{World, condition};
-use crate::{faults, ready};
+use crate::hosts::world::{Machine, World, condition};
+use crate::hosts::{faults, ready};
 
 pub const MACHINES: usize = 6;
 pub const SERVERS: usize = 3;
@@ -192,7 +192,7 @@ impl Cluster {
         if !left.is_empty() {
             return left;
         }
-        let count = |machine: &crate::world::Machine| machine.must("pgrep -f '[p]od-shim'; true").lines().count();
+        let count = |machine: &Machine| machine.must("pgrep -f '[p]od-shim'; true").lines().count();
         let sandboxes: usize = self.world.machines.iter().map(count).sum();
         if sandboxes == self.originals.len() { String::new() } else { format!("{sandboxes} sandboxes run") }
     }

@@ -13,9 +13,9 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use self::cluster::{Cluster, MACHINES, SERVERS, VICTIM};
-use crate::faults::{self, apart, between, cut, freeze, leader};
-use crate::switch::Weather;
-use crate::world::World;
+use crate::hosts::faults::{self, apart, between, cut, freeze, leader};
+use crate::hosts::switch::Weather;
+use crate::hosts::world::World;
 
 const AGENTS: [usize; 3] = [VICTIM, NEIGHBOUR, OTHER];
 const NEIGHBOUR: usize = 4;

@@ -78,7 +78,8 @@ pub fn check() -> Result {
 fn unpack(dir: &Path) -> Result<String> {
     // A dependent crate ignores the lock files of packages, and resolving one for each takes minutes.
     let mut package = cargo("package --quiet --locked --no-verify --allow-dirty --exclude-lockfile");
-    run(package.args(["--workspace", "--exclude", "*-sim", "--exclude", "xtask"]))?;
+    let unpublished = ["*-sim", "phalanx-test-support", "xtask"];
+    run(package.arg("--workspace").args(unpublished.map(|name| format!("--exclude={name}"))))?;
     let members = packages(&mut cargo("tree --locked --all-features --edges normal --prefix none --format {p}"))?;
     let mut patches = String::new();
     for (name, _) in members.iter().filter(|(name, _)| name.starts_with("phalanx")) {

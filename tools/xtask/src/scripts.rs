@@ -101,6 +101,8 @@ fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_test_support::skip;
+
     use super::*;
     use crate::output;
 
@@ -108,8 +110,7 @@ mod tests {
     fn each_linter_rejects_a_planted_fault_unless_the_file_is_exempt() -> Result {
         for linter in ["ruff", "mypy", "shellcheck", "oxlint"] {
             if let Err(error) = output(Command::new(linter).arg("--version")) {
-                assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "{error}");
-                eprintln!("SKIPPED: {error}");
+                skip(format_args!("{linter} ({error})"));
                 return Ok(());
             }
         }

@@ -6,12 +6,14 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use phalanx_runtime::sim::SimRuntime;
 use phalanx_runtime::{Container, ContainerSpec, Runtime, RuntimeError};
+use phalanx_test_support::Poller;
 
 use super::*;
 use crate::embedded::Cluster;
 
 /// Over ten times what any step takes on an idle machine.
 const WITHIN: Duration = Duration::from_secs(60);
+const POLLER: Poller = Poller::new(WITHIN, 20);
 
 /// The `sim` runtime, extended so that a later agent can adopt its last container.
 #[derive(Default)]
@@ -39,15 +41,6 @@ impl Runtime for Adoptable {
     }
 }
 
-async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let so = async {
-        while !is_so() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(WITHIN, so).await.expect(what);
-}
-
 #[tokio::test]
 async fn a_crashed_server_restarts_and_adopts_its_pods_unless_stopped() {
     let runtime = Arc::new(Adoptable::default());
@@ -55,7 +48,7 @@ async fn a_crashed_server_restarts_and_adopts_its_pods_unless_stopped() {
     let cluster = builder.start().await.expect("started");
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: none}]}}";
     cluster.apply_yaml(pod).await.expect("applied");
-    until("its pod runs", || runtime.last.lock().is_some()).await;
+    POLLER.until("its pod runs", || runtime.last.lock().is_some()).await;
     let container = runtime.last.lock().clone().expect("it runs");
 
     let node = cluster.inner.node("n1").expect("there");
@@ -66,13 +59,13 @@ async fn a_crashed_server_restarts_and_adopts_its_pods_unless_stopped() {
     };
     let first = boot();
     crash().await;
-    until("it is started again", || boot() > first).await;
+    POLLER.until("it is started again", || boot() > first).await;
     assert!(container.wait().now_or_never().is_none(), "its pods go on");
     cluster.until_ready().await.expect("it serves");
 
     let second = boot();
     crash().await;
-    until("it has ended", || boot() != second).await;
+    POLLER.until("it has ended", || boot() != second).await;
     // After a second failure, the restart is delayed.
     cluster.kill_node("n1").await.expect("it was to return");
     assert!(node.start_again().await && node.is_down(), "it stays down");
@@ -90,7 +83,7 @@ async fn an_agent_whose_root_exits_is_reported_and_restarted() {
     root.expect("it runs").kill();
     let failure = failures.recv().await.expect("reported");
     assert!(failure.node == "n2" && failure.reason.contains("supervisor `agent` exited"), "{failure:?}");
-    until("it is started again", || boot() > first).await;
+    POLLER.until("it is started again", || boot() > first).await;
     cluster.kill_node("n2").await.expect("killed");
     cluster.shutdown().await.expect("shut down");
     assert!(failures.try_recv().is_err(), "a kill and a shutdown are not failures");

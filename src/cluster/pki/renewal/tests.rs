@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
+use phalanx_test_support::Poller;
 use phalanx_transport::{LossReason, PeerEvent, Refusal};
 use rustls_pki_types::{ServerName, UnixTime};
 use serde_json::Value;
@@ -185,13 +186,9 @@ fn check(member: &Member) {
     let _ = member.system().named::<Renewal>("member/renewal").tell(Check);
 }
 
-pub async fn eventually<F: Future<Output = bool>>(what: &str, is: impl Fn() -> F) {
-    let done = async {
-        while !is().await {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    assert!(tokio::time::timeout(DEADLINE, done).await.is_ok(), "not in time: {what}");
+#[track_caller]
+pub fn eventually(what: &str, check: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    Poller::new(DEADLINE, 2).until_async(what, check)
 }
 
 /// Returns whether a connection failed because of a certificate. Under load, connections may fail for other reasons.

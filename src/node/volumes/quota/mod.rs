@@ -80,6 +80,8 @@ fn projects(inode: u64) -> impl Iterator<Item = u32> {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_test_support::skip_for_kernel;
+
     use super::*;
 
     #[test]
@@ -101,9 +103,7 @@ mod tests {
     fn quota_blocks_a_full_directory_but_not_its_neighbour() {
         let dir = tempfile::tempdir().unwrap();
         if !kernel::is_enforced(&File::open(dir.path()).unwrap()) {
-            let chosen = std::env::var_os("PHALANX_REQUIRE_KERNEL").is_some_and(|all| all == "1");
-            assert!(!chosen, "{} has no project quotas", dir.path().display());
-            return eprintln!("SKIPPED: {} has no project quotas", dir.path().display());
+            return skip_for_kernel(format_args!("project quotas in {}", dir.path().display()));
         }
         let [small, large] = ["small", "large"].map(|name| dir.path().join(name));
         // Write like a container, without `CAP_SYS_RESOURCE`. An empty result means that the write succeeded.

@@ -14,10 +14,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, geteuid};
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{TIMEOUT, text};
+use crate::cluster::support::{TIMEOUT, text};
 
 const CHROMIUM: &str = "/usr/bin/chromium";
 /// Chromium reads commands from descriptor 3 and responds on descriptor 4.
@@ -78,9 +79,7 @@ impl Browser {
     /// Returns `None` and logs a skip if Chromium is missing. Panics instead if `PHALANX_REQUIRE_ALL=1`.
     pub fn start() -> Option<Self> {
         if !Path::new(CHROMIUM).exists() {
-            let required = std::env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|all| all == "1");
-            assert!(!required, "there is no {CHROMIUM}; install the package chromium");
-            eprintln!("SKIPPED: there is no {CHROMIUM}");
+            skip(format_args!("{CHROMIUM}, of the package chromium"));
             return None;
         }
         let profile = tempfile::tempdir().expect("tempdir");

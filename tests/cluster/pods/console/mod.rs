@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 
 use self::browser::{Browser, LOST, WIDTH};
-use crate::support::{Cluster, PHALANX, text};
+use crate::cluster::support::{Cluster, PHALANX, text};
 
 /// Markup that a user could put into any text field.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";

@@ -3,6 +3,8 @@
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 
+use phalanx_test_support::skip;
+
 use super::*;
 
 #[test]
@@ -93,8 +95,7 @@ fn the_debian_package_has_a_maintainer_address_and_a_changelog() -> Result {
     assert!(maintainer(None, Some("no address".into())).is_err());
     let maintainer = maintainer(Some("Test".into()), Some("test@example.com".into()))?;
     if !is_installed("dpkg-deb") {
-        assert!(env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "dpkg-deb is missing");
-        eprintln!("SKIPPED: this test needs dpkg-deb");
+        skip("dpkg-deb");
         return Ok(());
     }
 

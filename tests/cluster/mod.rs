@@ -1,6 +1,6 @@
 //! Tests the guarantees of `phalanx up` on real multi-process clusters, with real `kill -9`.
 //!
-//! Each test starts its own cluster. They share one test binary because each binary links all of Phalanx.
+//! Each test starts its own cluster.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
@@ -29,10 +29,9 @@ mod pods;
 mod rootless;
 mod services;
 mod supervision;
-#[path = "../support/mod.rs"]
 mod support;
 
-use support::ask::connect;
+use crate::ask::connect;
 use support::{Cluster, PHALANX, is_ready, node_of, processes_in, state, text};
 
 /// The longest that an unresponsive node may delay a command on a busy machine. A command that waited for the node

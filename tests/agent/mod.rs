@@ -24,9 +24,12 @@ use phalanx::runtime::process::{ProcessRuntime, kill_node_processes, procfs, pro
 use phalanx::runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
 use phalanx::runtime::{Runtimes, sim::SimRuntime};
 use phalanx_actors::System;
+use phalanx_test_support::Poller;
 use serde_json::{Value, json};
 
 use control::{Control, is_ready};
+
+const POLLER: Poller = Poller::new(Duration::from_secs(30), 5);
 
 /// A test node. Dropping it cleans up everything, even after a panic.
 struct Node {
@@ -116,16 +119,13 @@ impl Node {
 
     /// Waits for a line that contains `word` in the log of the pod's only container, and returns it.
     async fn printed(&self, pod: &str, word: &str) -> String {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        loop {
+        let printed = async || {
             let known = self.agent().open_logs("default", pod, LogRequest::default()).is_ok();
             let log = if known { self.log(pod, LogRequest::default()).await } else { String::new() };
-            if let Some(line) = log.lines().find(|line| line.contains(word)) {
-                return line.to_owned();
-            }
-            assert!(Instant::now() < deadline, "{pod} never printed {word}: {log}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+            let line = log.lines().find(|line| line.contains(word)).map(str::to_owned);
+            line.ok_or(log)
+        };
+        POLLER.until_async(&format!("{pod} prints {word}"), printed).await
     }
 }
 
@@ -166,11 +166,7 @@ fn kill(pid: i32) {
 }
 
 async fn dies(pid: i32) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while alive(pid) {
-        assert!(Instant::now() < deadline, "{pid} lives");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    POLLER.until(&format!("{pid} dies"), || !alive(pid)).await;
 }
 
 const SLEEP: &str = "exec sleep 1000";

@@ -39,7 +39,7 @@ mod sick_servers;
 mod storage;
 mod switch;
 mod virtual_ip;
-mod world;
+pub mod world;
 
 use callers::{Callers, Page};
 use serde_json::{Value, json};

@@ -10,6 +10,7 @@ use phalanx::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx::runtime::process::shim::SHIM_COMMAND;
 use phalanx::runtime::shim::files::SHIM_ERROR_FILE;
 use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
+use phalanx_test_support::Poller;
 
 mod dependent;
 mod helm;
@@ -25,6 +26,7 @@ mod why;
 
 /// The timeout for every wait. On an idle machine, nothing takes a tenth of it.
 const WITHIN: Duration = Duration::from_secs(60);
+const POLLER: Poller = Poller::new(WITHIN, 20);
 
 fn config_map(name: &str, data: &[(&str, &str)]) -> ConfigMap {
     let data = data.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
@@ -378,9 +380,10 @@ async fn a_dropped_cluster_leaves_no_thread_and_no_file_behind() {
     const ALONE: &str = "PHALANX_TEST_ALONE";
     if std::env::var_os(ALONE).is_none() {
         let mut alone = std::process::Command::new(std::env::current_exe().expect("this test"));
-        alone.args(["--exact", "a_dropped_cluster_leaves_no_thread_and_no_file_behind"]).env(ALONE, "1");
+        alone.args(["--exact", "embedded::a_dropped_cluster_leaves_no_thread_and_no_file_behind"]).env(ALONE, "1");
         let output = alone.output().expect("run");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
         return;
     }
     let count = |of: &str| std::fs::read_dir(format!("/proc/self/{of}")).expect("readable").count();
@@ -396,11 +399,11 @@ async fn a_dropped_cluster_leaves_no_thread_and_no_file_behind() {
     let rest = async { while watch.next().await.is_some() {} };
     tokio::time::timeout(WITHIN, rest).await.expect("the watch ends");
     drop(watch);
-    let deadline = std::time::Instant::now() + WITHIN;
-    while count("task") > before.0 || count("fd") > before.1 {
-        assert!(std::time::Instant::now() < deadline, "{before:?} became {} and {}", count("task"), count("fd"));
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let released = || {
+        let now = (count("task"), count("fd"));
+        if now.0 <= before.0 && now.1 <= before.1 { Ok(()) } else { Err(format!("{before:?} became {now:?}")) }
+    };
+    POLLER.until("its threads and files are released", released).await;
 }
 
 /// Keep a name that sorts early: this test mostly waits, and should overlap with the others.
@@ -466,7 +469,7 @@ async fn program_started_as_shim_refuses_to_start_cluster() {
         std::fs::write(dir.path().join(SHIM_ERROR_FILE), "").expect("written");
         let mut program = std::process::Command::new(std::env::current_exe().expect("this test"));
         program.arg(SHIM_COMMAND).arg(dir.path()).env(ALONE, "1");
-        let name = "program_started_as_shim_refuses_to_start_cluster";
+        let name = "embedded::program_started_as_shim_refuses_to_start_cluster";
         let output = program.args(["--exact", name]).output().expect("run");
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && said.contains("1 passed"), "{said}");

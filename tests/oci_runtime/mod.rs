@@ -19,9 +19,11 @@ use std::time::{Duration, Instant};
 
 use phalanx::runtime::oci::{OciRuntime, cgroup::Cgroup, kill_node_sandboxes};
 use phalanx::runtime::{Container, ContainerSpec, Isolation, Mount, Runtime, RuntimeError, SandboxSpec};
+use phalanx_test_support::{Poller, skip};
 
 const BUSYBOX: &str = "/bin/busybox";
 const TIMEOUT: Duration = Duration::from_secs(60);
+const POLLER: Poller = Poller::new(TIMEOUT, 10);
 static NODES: AtomicU32 = AtomicU32::new(0);
 
 /// A test node that cleans up on drop.
@@ -57,8 +59,7 @@ fn node() -> Option<Node> {
             return Some(Node { dir, cgroup, runtime });
         }
     };
-    assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "{missing} is missing");
-    eprintln!("skipped: {missing} is missing");
+    skip(missing);
     None
 }
 

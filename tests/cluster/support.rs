@@ -3,22 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use phalanx::cluster::launcher::LocalCluster;
 use phalanx::cluster::launcher::processes;
+use phalanx_test_support::Poller;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 
-pub mod ask;
-
-use ask::Asker;
+use crate::ask::Asker;
 
 pub const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The timeout for every wait.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// The polling interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub const POLLER: Poller = Poller::new(TIMEOUT, 50);
 
 pub struct Cluster(tempfile::TempDir, Asker, Runtime);
 
@@ -72,7 +70,7 @@ impl Cluster {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("no status ({e}): {stderr}"))
     }
 
-    /// Returns the same as `status` without spawning a process. See [`ask`].
+    /// Returns the same as `status` without spawning a process. See [`crate::ask`].
     fn status_in_process(&self) -> Value {
         let cluster = LocalCluster::open(self.dir()).expect("a cluster");
         self.2.block_on(cluster.status())
@@ -80,17 +78,8 @@ impl Cluster {
 
     /// Waits until the status satisfies `wanted`, and confirms that with the `status` command.
     pub fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        let start = Instant::now();
-        loop {
-            if wanted(&self.status_in_process()) {
-                let status = self.status();
-                if wanted(&status) {
-                    return status;
-                }
-            }
-            assert!(start.elapsed() < TIMEOUT, "never {what}: {:#}", self.status());
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let confirmed = || wanted(&self.status_in_process()).then(|| self.status()).filter(&wanted);
+        POLLER.try_until_blocking(confirmed).unwrap_or_else(|_| panic!("never {what}: {:#}", self.status()))
     }
 
     pub fn all_ready(&self) -> Value {
@@ -129,12 +118,8 @@ impl Cluster {
         self.wait_for("applied", || self.run(&["apply", "-f", file]).status.success());
     }
 
-    pub fn wait_for(&self, what: &str, mut done: impl FnMut() -> bool) {
-        let start = Instant::now();
-        while !done() {
-            assert!(start.elapsed() < TIMEOUT, "never {what}: {}", self.explain());
-            std::thread::sleep(POLL_INTERVAL);
-        }
+    pub fn wait_for(&self, what: &str, done: impl FnMut() -> bool) {
+        assert!(POLLER.try_until_blocking(done).is_ok(), "never {what}: {}", self.explain());
     }
 
     fn explain(&self) -> String {
@@ -150,12 +135,7 @@ impl Cluster {
     /// Lists all objects of a resource, retrying until a server responds. A busy machine can trigger an election at any
     /// time.
     pub fn listed(&self, resource: &str) -> Vec<Value> {
-        let mut found = None;
-        self.wait_for("a list", || {
-            found = self.list(resource);
-            found.is_some()
-        });
-        found.unwrap_or_default()
+        POLLER.try_until_blocking(|| self.list(resource)).unwrap_or_else(|_| panic!("never a list: {}", self.explain()))
     }
 
     /// Waits until `replicas` pods are ready and exactly their containers run on their nodes.

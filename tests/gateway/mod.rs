@@ -4,7 +4,7 @@ mod browser;
 mod clients;
 mod custom;
 mod details;
-mod fixture;
+pub mod fixture;
 mod http;
 mod kinds;
 mod kubectl;

@@ -19,11 +19,13 @@ use phalanx::network::pods::{
     Attachment, EgressProxy, HostPort, NetworkError, NodeRoute, Overlay, PodInterfaces, PodNetworkConfig, dial,
 };
 use phalanx::network::{ClusterNetwork, Protocol};
+use phalanx_test_support::{Poller, skip};
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 /// The timeout for every wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
+const POLLER: Poller = Poller::new(TIMEOUT, 5);
 /// How long to wait before concluding that an address is unreachable.
 const UNREACHED: Duration = Duration::from_millis(300);
 
@@ -40,8 +42,7 @@ impl Namespace {
         match made.join().expect("no panic") {
             Ok(namespace) => Some(Self(namespace)),
             Err(error) => {
-                assert!(std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"), "no namespaces: {error}");
-                eprintln!("SKIPPED: this test needs network namespaces: {error}");
+                skip(format_args!("network namespaces ({error})"));
                 None
             }
         }
@@ -230,14 +231,6 @@ fn reach_within(from: &Namespace, to: &Namespace, address: IpAddr, time: Duratio
     Ok(source.ip())
 }
 
-async fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !done() {
-        assert!(start.elapsed() < TIMEOUT, "never {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 #[tokio::test]
 async fn pods_and_their_node_reach_each_other_by_their_own_addresses() {
     let Some(machine) = Namespace::new() else { return };
@@ -293,7 +286,7 @@ async fn nothing_is_left_of_a_pod_that_dies() {
     let before = machine.contents();
     let pod = Pod::attached("a", "10.244.0.1", &pods).await;
     drop(pod);
-    eventually("taken back by the kernel", || machine.contents() == before).await;
+    POLLER.until("taken back by the kernel", || machine.contents() == before).await;
     pods.detach("a").await.expect("gone already");
     let gone = Attachment { namespace: "/proc/0/ns/net".into(), ..Pod::new("a", "10.244.0.1").attachment };
     assert!(matches!(pods.attach(&gone).await, Err(NetworkError::NoNamespace { .. })));
@@ -527,7 +520,7 @@ async fn dead_node_is_cleaned_up_even_if_its_range_is_taken() {
     let left = machine.within(|| PodInterfaces::left(config(1, "127.0.0.1"))).expect("its range");
     left.close().await.expect("closed");
     drop(other);
-    eventually("as before", || machine.contents() == before).await;
+    POLLER.until("as before", || machine.contents() == before).await;
 }
 
 #[tokio::test]
@@ -631,7 +624,7 @@ async fn host_port_forwards_to_pod_for_its_lifetime() {
     // A port is freed when its pod is detached, or when a restarted agent finds the pod dead.
     let links = machine.contents().0.len();
     drop((listener, pod));
-    eventually("taken back by the kernel", || machine.contents().0.len() < links).await;
+    POLLER.until("taken back by the kernel", || machine.contents().0.len() < links).await;
     let pods = machine.open(config(0, "127.0.0.1")).expect("open once more");
     pods.attach(&rival.attachment).await.expect("the port is free");
     pods.detach("rival").await.expect("detached");
@@ -670,11 +663,7 @@ async fn pods_communicate_despite_docker_forward_drop_policy() {
         "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }";
     let told = machine.within(move || Command::new("nft").arg(docker).status());
     let Ok(told) = told else {
-        assert!(
-            std::env::var_os("PHALANX_REQUIRE_ALL").is_none_or(|all| all != "1"),
-            "nft (package nftables) is missing"
-        );
-        eprintln!("SKIPPED: this test needs nft, of the package nftables");
+        skip("nft, of the package nftables");
         return;
     };
     assert!(told.success());
