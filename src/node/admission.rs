@@ -14,6 +14,7 @@ use super::eviction::{EVICTED, Pressure, is_critical};
 use super::isolation::{forbidden_sysctl, requires_apparmor};
 use super::status::{kube_time, qos_class};
 use phalanx_pods::requests::{Constraints, MEMORY_PRESSURE, Requests, milli, whole};
+use phalanx_pods::unschedulable::Reason;
 
 /// The properties of the node that admission checks.
 pub struct Place<'a> {
@@ -118,12 +119,12 @@ pub fn admit(pod: &Pod, others: &[&Pod], here: &Place<'_>) -> Result<(), Refusal
         })?;
     }
     if !constraints.selects(here.name, here.labels) {
-        let refusal = Refusal::failed("NodeAffinity", "node(s) didn't match Pod's node affinity/selector");
+        let refusal = Refusal::failed("NodeAffinity", &Reason::NodeAffinity.text());
         return Err(Refusal { by_labels: true, ..refusal });
     }
     let taken = |port| beside.iter().flat_map(|of| &of.host_ports).any(|used| used.conflicts(port));
     if requests.host_ports.iter().any(taken) {
-        return Err(Refusal::failed("NodePorts", "node(s) didn't have free ports for the requested pod ports"));
+        return Err(Refusal::failed("NodePorts", &Reason::HostPorts.text()));
     }
     match here.no_apparmor.filter(|_| requires_apparmor(pod)) {
         Some(why) => Err(Refusal::new("AppArmor", format!("Cannot enforce AppArmor: {why}"))),

@@ -14,6 +14,8 @@ pub mod pod_level;
 pub mod requests;
 mod state;
 pub mod tasks;
+#[doc(hidden)]
+pub mod unschedulable;
 pub mod volumes;
 
 pub use failover::{STATEFUL_NAME, is_exclusive, must_run_once};

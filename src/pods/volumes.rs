@@ -19,6 +19,7 @@ use super::capacities::Capacities;
 use super::free_volumes::{FreeVolumes, LateClass, requested};
 pub use super::free_volumes::{NO_PROVISIONER, capacity, is_block, suits};
 use super::requests::Term;
+use super::unschedulable::ClaimWait;
 
 /// The claim annotation by which the scheduler selects the node for a volume.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -221,16 +222,15 @@ impl VolumeView {
                 needs.exclusive.push(Arc::from(key));
             }
             match claim {
-                None => needs.waits = Some(format!("persistentvolumeclaim {name:?} not found")),
+                None => needs.waits = Some(ClaimWait::NotFound(&name).to_string()),
                 // For example, the claim of an earlier pod with the same name. This pod must not get its data.
                 Some(claim) if is_own && claim.owner != pod.metadata.uid => {
-                    let text = |part: &Option<String>| part.clone().unwrap_or_default();
-                    let (place, pod) = (text(&pod.metadata.namespace), text(&pod.metadata.name));
-                    let why = format!("PVC {place}/{name} was not created for pod {place}/{pod} (pod is not owner)");
-                    needs.waits = Some(why);
+                    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+                    let pod = pod.metadata.name.as_deref().unwrap_or_default();
+                    needs.waits = Some(ClaimWait::NotOwned { namespace, claim: &name, pod }.to_string());
                 }
                 Some(claim) if claim.terminating => {
-                    needs.waits = Some(format!("persistentvolumeclaim {name:?} is being deleted"));
+                    needs.waits = Some(ClaimWait::Terminating(&name).to_string());
                 }
                 Some(Claim { volume: Some(volume), .. }) => match self.volumes.get(volume) {
                     Some(Some(affinity)) => {
@@ -242,7 +242,7 @@ impl VolumeView {
                 },
                 Some(claim) => {
                     let Some(class) = self.late_classes.get(&claim.class) else {
-                        needs.waits = Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
+                        needs.waits = Some(ClaimWait::Unbound.to_string());
                         continue;
                     };
                     needs.makers.push(class.provisioner.clone());

@@ -42,6 +42,7 @@ use super::requests::PodInfo;
 use super::volumes::{SELECTED_NODE, VolumeView};
 use phalanx_api::{Patch, Status};
 use phalanx_objects::{Binding, EventType, InformerEvents, ObjectRef, Recorder, Registry, WriteOptions};
+use phalanx_pods::unschedulable::AVAILABLE;
 
 /// The maximum number of pods that are placed in one turn and bound in one call.
 const BATCH_PODS: usize = 1_024;
@@ -377,7 +378,7 @@ impl Scheduler {
         self.attempts.unschedulable.count(turn.began);
         self.queue.failed(&pod.uid, Causes::NONE, self.now_ms());
         let why = pod.volumes.waits.as_deref().unwrap_or_default();
-        let reasons = format!("0/{} nodes are available: {why}.", self.snapshot.node_count());
+        let reasons = format!("0/{}{AVAILABLE}{why}.", self.snapshot.node_count());
         self.report_status(pod, reasons, String::new());
     }
 

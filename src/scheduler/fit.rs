@@ -6,6 +6,8 @@
 use std::collections::HashMap;
 use std::fmt;
 
+use phalanx_pods::unschedulable::AVAILABLE;
+
 use super::plugins::PLUGINS;
 
 /// The set of plugins that rejected a pod, with one bit per plugin index, and one bit for a budget that blocks
@@ -147,6 +149,6 @@ impl fmt::Display for Unschedulable {
         }
         let mut parts: Vec<String> = self.reasons.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
         parts.sort_unstable();
-        write!(f, "0/{} nodes are available: {}.", self.nodes, parts.join(", "))
+        write!(f, "0/{}{AVAILABLE}{}.", self.nodes, parts.join(", "))
     }
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use phalanx_pods::unschedulable::{ADVICE, AVAILABLE};
 
 use super::fit::{Causes, Unschedulable};
 use super::peers::Peer;
@@ -136,19 +137,16 @@ impl Snapshot {
         let all = self.node_count();
         let sizes = pods.iter().filter_map(|pod| pod.peer.labels.get(GANG_SIZE)?.parse::<usize>().ok());
         let Some(size) = sizes.max().filter(|size| *size > 0) else {
-            let why = format!("0/{all} nodes are available: its label {GANG_SIZE} is not a positive integer.");
-            let help =
-                format!(" What would help: set its label {GANG_SIZE} to the number of pods that must start together.");
+            let why = format!("0/{all}{AVAILABLE}its label {GANG_SIZE} is not a positive integer.");
+            let help = format!("{ADVICE}set its label {GANG_SIZE} to the number of pods that must start together.");
             return Err(waits(why, help));
         };
         let there = self.gangs.begun.get(&gang).copied().unwrap_or(0) + pods.len();
         if there < size {
-            let why = format!(
-                "0/{all} nodes are available: its gang {name:?} needs {size} pods to start, but has only {there}."
-            );
+            let why = format!("0/{all}{AVAILABLE}its gang {name:?} needs {size} pods to start, but has only {there}.");
             let missing = size - there;
             let more = if missing == 1 { "one more pod".to_owned() } else { format!("{missing} more pods") };
-            return Err(waits(why, format!(" What would help: start {more} with the label {GANG}={name}.")));
+            return Err(waits(why, format!("{ADVICE}start {more} with the label {GANG}={name}.")));
         }
         // This many pods may stay unplaced.
         let spare = there - size;

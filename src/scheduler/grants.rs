@@ -18,6 +18,7 @@ use super::plugins::dynamic_resources::{has_claims, noted};
 use super::requests::PodInfo;
 use super::volumes::{VolumeView, claims_of};
 use phalanx_pods::devices::device_claims;
+use phalanx_pods::unschedulable::Reason;
 
 /// The maximum number of pods or gangs whose claims are being written. Further pods with claims are retried shortly.
 const GRANTS_IN_FLIGHT: usize = 256;
@@ -95,7 +96,7 @@ impl Scheduler {
                     if devices.equip(known, place_of(snapshot, node)) {
                         return Ok(node);
                     }
-                    "cannot allocate all claims".to_owned()
+                    Reason::NoDevices.text().into_owned()
                 }
             };
             let nodes = snapshot.node_count();

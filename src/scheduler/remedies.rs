@@ -11,6 +11,8 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_pods::unschedulable::{ADVICE, TIE};
+
 use super::fit::Causes;
 use super::plugins::{Plugin, node_affinity, node_resources};
 use super::requests::{Operator, PodInfo, Term};
@@ -108,14 +110,14 @@ impl Snapshot {
             let lost = placed.filter(|(terms, _)| names_of(terms).is_some_and(|names| names == [name]));
             let claims: Vec<&str> = lost.map(|(_, claim)| claim.as_str()).collect();
             let (has, claims, begin) = match claims.as_slice() {
-                [] => return format!(" It is tied to {name}, which is not in the cluster."),
+                [] => return format!("{TIE}{name}, which is not in the cluster."),
                 [claim] => ("its volume", format!("claim {claim}"), "an empty volume"),
                 [others @ .., last] => {
                     ("its volumes", format!("claims {} and {last}", others.join(", ")), "empty volumes")
                 }
             };
             return format!(
-                " It is tied to {name}, which has {has} and is not in the cluster. What would help: join a \
+                "{TIE}{name}, which has {has} and is not in the cluster.{ADVICE}join a \
                  machine with that disk as {name}, or delete the {claims} and the pod to begin with {begin}."
             );
         };
@@ -123,13 +125,13 @@ impl Snapshot {
         for plugin in self.rejecting_plugins(by) {
             (plugin.explain)(self, pod, node, &mut |reason| reasons.push(reason.to_owned()));
         }
-        format!(" It is tied to {}: {}.", self.node_name(node), reasons.join("; "))
+        format!("{TIE}{}: {}.", self.node_name(node), reasons.join("; "))
     }
 
     fn help(&self, pod: &PodInfo, refused: &[Refused]) -> String {
         // If no node's program can run the pod, no change to a node would help.
         if let Some(remedy) = self.tasks.remedy(pod, refused.iter().map(|(node, _)| *node)) {
-            return format!(" What would help: {remedy}.");
+            return format!("{ADVICE}{remedy}.");
         }
         let mut alike: BTreeMap<Causes, Vec<NodeIndex>> = BTreeMap::new();
         for &(node, by) in refused {
@@ -144,7 +146,7 @@ impl Snapshot {
         }
         match remedies.is_empty() {
             true => String::new(),
-            false => format!(" What would help: {}.", remedies.join(", or ")),
+            false => format!("{ADVICE}{}.", remedies.join(", or ")),
         }
     }
 

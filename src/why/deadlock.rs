@@ -3,6 +3,7 @@
 //! Pure. As in Kubernetes, the controllers keep a running pod in these cases, so the user must decide.
 
 use phalanx_api::{LabelSelector, meta};
+use phalanx_pods::unschedulable::{Reason, TIE, insufficient_resource};
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, named, stated, written};
@@ -58,7 +59,7 @@ pub fn surge(pod: &Value, facts: &Facts) -> Option<Finding> {
     let unscheduled = stated(pod, "PodScheduled").filter(|_| str_at(pod, "/status/nominatedNodeName").is_empty())?;
     let message = str_at(unscheduled, "/message");
     // If the pod is tied to one node, the other nodes are irrelevant.
-    let reasons = message.split_once(placement::TIE).map_or(message, |(_, own)| own);
+    let reasons = message.split_once(TIE).map_or(message, |(_, own)| own);
     let node = placement::tied_to(pod);
     let is_old = |old: &&Value| {
         pod::is_well(old)
@@ -111,11 +112,11 @@ fn keeps_old_pods(set: &Value) -> Option<(&'static str, &'static str)> {
 /// How the old pod causes one of the scheduler's `reasons`.
 fn conflict(new: &Value, old: &Value, reasons: &str) -> Option<String> {
     let port = host_ports(new).find(|port| host_ports(old).any(|used| used == *port));
-    if let Some(port) = port.filter(|_| reasons.contains("free ports")) {
+    if let Some(port) = port.filter(|_| Reason::HostPorts.is_in(reasons)) {
         return Some(format!("uses the host port {port}"));
     }
     let claim = pod::claims(new).find(|claim| pod::uses(old, claim));
-    if let Some(claim) = claim.filter(|_| reasons.contains("ReadWriteOncePod")) {
+    if let Some(claim) = claim.filter(|_| Reason::ClaimInUse.is_in(reasons)) {
         return Some(format!("uses the claim {claim}"));
     }
     let repels = |one: &Value, other: &Value| {
@@ -123,7 +124,8 @@ fn conflict(new: &Value, old: &Value, reasons: &str) -> Option<String> {
             list_at(one, ANTI_AFFINITY).iter().map(|term| &term["labelSelector"]).filter(|of| of.is_object());
         selectors.filter_map(|of| LabelSelector::from_object(of).ok()).any(|of| of.matches(meta::labels(other)))
     };
-    if reasons.contains("anti-affinity") && (repels(new, old) || repels(old, new)) {
+    let is_repelled = Reason::PodAntiAffinity.is_in(reasons) || Reason::ExistingAntiAffinity.is_in(reasons);
+    if is_repelled && (repels(new, old) || repels(old, new)) {
         return Some("excludes the new one by anti-affinity".to_owned());
     }
     let counts_old = |spread: &Value| {
@@ -132,13 +134,11 @@ fn conflict(new: &Value, old: &Value, reasons: &str) -> Option<String> {
             && spread["labelSelector"].is_object()
             && LabelSelector::from_object(&spread["labelSelector"]).is_ok_and(|of| of.matches(meta::labels(old)))
     };
-    let times = |words: &str| reasons.matches(words).count();
-    let is_skewed = times("didn't match pod topology spread") > times("(missing required label)");
+    let is_skewed = Reason::Skew.count_in(reasons) > Reason::NoTopologyLabel.count_in(reasons);
     if is_skewed && list_at(new, "/spec/topologySpreadConstraints").iter().any(counts_old) {
         return Some("counts against the new one's topology spread constraints".to_owned());
     }
-    let (_, rest) = reasons.split_once("Insufficient ")?;
-    let resource = rest.split([' ', ',', ';']).next()?.trim_end_matches('.');
+    let resource = insufficient_resource(reasons)?;
     // With other requests, the new pod might not fit in the old one's place either.
     let requests = |pod: &Value| -> Vec<Value> {
         list_at(pod, "/spec/containers").iter().map(|of| of["resources"]["requests"][resource].clone()).collect()

@@ -4,6 +4,7 @@
 //! Pure. Unknown reasons are passed through unchanged.
 
 use phalanx_api::priority::SYSTEM_CLASSES;
+use phalanx_pods::unschedulable::{ADVICE, AVAILABLE, ClaimWait, Reason, TIE, insufficient_resource};
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, stated, written};
@@ -11,87 +12,14 @@ use crate::pod::claims;
 use crate::text::{self, because, int_at, list_at, listed, str_at};
 use crate::{events, node, storage};
 
-/// Separates the reasons from the advice in a message from the scheduler or a node.
-pub const ADVICE: &str = " What would help: ";
-/// In a scheduler message, introduces the only node that the pod can run on, and why it does not fit there.
-pub const TIE: &str = " It is tied to ";
-/// The scheduler's reason when a claim must be bound before the pod can be scheduled.
-const UNBOUND: &str = "unbound immediate PersistentVolumeClaims";
-/// The scheduler's reason when no existing volume suits a claim that waits for its first consumer.
-const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
 /// The taint of nodes without a pod network. Their `NetworkUnavailable` condition has the cause.
 const NO_NETWORK: &str = "node.kubernetes.io/network-unavailable";
+/// The taint of lost nodes.
+const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// The scheduler's reason for lost nodes.
-const LOST: &str = "node(s) had untolerated taint {node.kubernetes.io/unreachable: }";
-/// The scheduler's reason for nodes that are not ready, including lost ones.
-const NOT_READY: &str = "node(s) were not ready";
+const LOST: Reason<'static> = Reason::Taint { key: UNREACHABLE, value: "" };
 /// The maximum number of budgets that a finding names.
 const BUDGETS_MAX: usize = 3;
-/// Each scheduler reason, with our phrase for one node and for several.
-const REFUSALS: [(&str, &str, &str); 18] = [
-    ("node(s) didn't have the runtime of the pod's RuntimeClass", "lacks the pod's runtime", "lack the pod's runtime"),
-    (
-        "node(s) didn't have the runtime of the pod's RuntimeClass (--allow-process-runtime)",
-        "was not started with --allow-process-runtime",
-        "were not started with --allow-process-runtime",
-    ),
-    (
-        "node(s) didn't isolate the pod as its namespace's Pod Security level requires",
-        "would run it without the isolation that its namespace enforces",
-        "would run it without the isolation that its namespace enforces",
-    ),
-    ("Too many pods", "has reached its pod limit", "have reached their pod limit"),
-    ("node(s) were unschedulable", "is cordoned", "are cordoned"),
-    (NOT_READY, "is not ready", "are not ready"),
-    (
-        "node(s) didn't match Pod's node affinity/selector",
-        "lacks the labels that the pod requires",
-        "lack the labels that the pod requires",
-    ),
-    (
-        "node(s) didn't match PersistentVolume's node affinity",
-        "cannot access the pod's volume",
-        "cannot access the pod's volume",
-    ),
-    (NO_VOLUME, "has no available volume for the pod's claims", "have no available volume for the pod's claims"),
-    ("node(s) exceed max volume count", "has reached its volume limit", "have reached their volume limit"),
-    ("cannot allocate all claims", "lacks free devices that the pod claims", "lack free devices that the pod claims"),
-    (
-        "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode",
-        "would fit, but another pod is using a ReadWriteOncePod claim",
-        "would fit, but another pod is using a ReadWriteOncePod claim",
-    ),
-    (
-        "node(s) didn't have free ports for the requested pod ports",
-        "has a conflicting host port in use",
-        "have a conflicting host port in use",
-    ),
-    (
-        "node(s) didn't match pod affinity rules",
-        "has no pods that match the pod's affinity",
-        "have no pods that match the pod's affinity",
-    ),
-    (
-        "node(s) didn't match pod anti-affinity rules",
-        "has a pod that matches the pod's anti-affinity",
-        "have a pod that matches the pod's anti-affinity",
-    ),
-    (
-        "node(s) didn't satisfy existing pods anti-affinity rules",
-        "has a pod whose anti-affinity excludes this one",
-        "have a pod whose anti-affinity excludes this one",
-    ),
-    (
-        "node(s) didn't match pod topology spread constraints",
-        "would violate the topology spread constraints",
-        "would violate the topology spread constraints",
-    ),
-    (
-        "node(s) didn't match pod topology spread constraints (missing required label)",
-        "lacks the topology label of the spread constraints",
-        "lack the topology label of the spread constraints",
-    ),
-];
 
 /// Whether the pod is unscheduled because nodes have no pod network.
 pub fn lacks_network(pod: &Value) -> bool {
@@ -105,7 +33,9 @@ pub fn would_preempt(pod: &Value) -> bool {
         && SYSTEM_CLASSES.iter().all(|(_, critical, _)| priority < *critical)
         && pod["spec"]["preemptionPolicy"] != "Never"
         && str_at(pod, "/status/nominatedNodeName").is_empty()
-        && stated(pod, "PodScheduled").is_some_and(|condition| str_at(condition, "/message").contains("Insufficient "))
+        && stated(pod, "PodScheduled")
+            .and_then(|condition| insufficient_resource(str_at(condition, "/message")))
+            .is_some()
 }
 
 /// The name of the only node that the pod can run on, if the scheduler could not place it there.
@@ -124,10 +54,11 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     let unscheduled = stated(pod, "PodScheduled").filter(|condition| condition["status"] == "False");
     let message = unscheduled.map(|condition| str_at(condition, "/message")).unwrap_or_default();
     let unbound = unbound(pod, facts);
+    let wait = ClaimWait::find(message);
     // A message about a missing or terminating claim stays until the pod is scheduled, so it may be stale.
     let is_past = |claim: &&Value| {
-        !claim["metadata"]["deletionTimestamp"].is_string()
-            && message.contains(&format!("persistentvolumeclaim {:?} ", text::name(claim)))
+        let Some(ClaimWait::NotFound(name) | ClaimWait::Terminating(name)) = wait else { return false };
+        name == text::name(claim) && !claim["metadata"]["deletionTimestamp"].is_string()
     };
     let message = if unbound.iter().any(is_past) { "" } else { message };
     // Without events, the claim's finding would be a guess.
@@ -156,12 +87,12 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
         };
     }
     let (reasons, advice) = message.split_once(ADVICE).unwrap_or((message, ""));
-    if reasons.contains(UNBOUND)
+    if wait == Some(ClaimWait::Unbound)
         && let Some(finding) = without_volume(pod, facts)
     {
         return finding.by(unscheduled.map(written));
     }
-    if reasons.contains(NO_VOLUME)
+    if Reason::NoVolume.is_in(reasons)
         && let Some(finding) = unbound.iter().find_map(|claim| of_pod(claim, storage::unsuited(claim, facts)?))
     {
         return finding.by(unscheduled.map(written));
@@ -193,7 +124,7 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
         finding.evidence.push(written(why));
     }
     match advice.trim_end_matches('.') {
-        "" if reasons.contains("persistentvolumeclaim ") && reasons.contains(" not found") => {
+        "" if matches!(wait, Some(ClaimWait::NotFound(_))) => {
             finding.helped_by("create that claim, or use an existing one")
         }
         "" => match lost(reasons) {
@@ -213,7 +144,8 @@ pub fn waits_for(pod: &Value) -> Option<&str> {
 fn lost(reasons: &str) -> Option<&str> {
     let (_, tie) = reasons.split_once(TIE)?;
     let (name, refusals) = tie.trim_end_matches('.').split_once(": ")?;
-    let is_lost = refusals.contains(LOST) && refusals.split("; ").all(|reason| [LOST, NOT_READY].contains(&reason));
+    let is_silence = |text: &str| matches!(Reason::parse(text), Some(LOST | Reason::NotReady));
+    let is_lost = LOST.is_in(refusals) && refusals.split("; ").all(is_silence);
     is_lost.then_some(name)
 }
 
@@ -239,7 +171,11 @@ fn without_claim(pod: &Value, message: &str, facts: &Facts) -> Option<Finding> {
         |event: &&Value| matches!(str_at(event, "/reason"), "FailedBinding" | "FailedResourceClaimCreation");
     let event = facts.events_of(pod).filter(is_failure).last()?;
     let is_awaited = match str_at(event, "/reason") {
-        "FailedBinding" => message.contains("persistentvolumeclaim") || message.contains("not created for pod"),
+        // kube-scheduler has further messages about a claim.
+        "FailedBinding" => {
+            message.contains("persistentvolumeclaim")
+                || matches!(ClaimWait::find(message), Some(ClaimWait::NotOwned { .. }))
+        }
         _ => {
             let templated = |claim: &&Value| claim["resourceClaimTemplateName"].is_string();
             let wanted = list_at(pod, "/spec/resourceClaims").iter().filter(templated).count();
@@ -270,7 +206,7 @@ fn plain(reasons: &str) -> Option<String> {
     }
     // Other schedulers append the result of preemption.
     let reasons = reasons.split(" preemption: ").next().unwrap_or(reasons).trim();
-    let (nodes, refusals) = reasons.strip_prefix("0/")?.split_once(" nodes are available: ")?;
+    let (nodes, refusals) = reasons.strip_prefix("0/")?.split_once(AVAILABLE)?;
     let nodes: usize = nodes.parse().ok()?;
     let refusals = refusals.trim_end_matches('.');
     let Some(refusals) = counts(refusals) else {
@@ -302,29 +238,42 @@ fn counts(text: &str) -> Option<Vec<(usize, String)>> {
 }
 
 /// Our phrase for a scheduler reason, in the singular or the plural.
-fn does(reason: &str, is_one: bool) -> String {
-    if let Some(resource) = reason.strip_prefix("Insufficient ") {
-        return format!("{} free {resource}", if is_one { "lacks" } else { "lack" });
-    }
-    let taint = reason.strip_prefix("node(s) had untolerated taint {").and_then(|taint| taint.strip_suffix('}'));
-    if let Some(taint) = taint {
-        let (key, value) = taint.split_once(':').map_or((taint, ""), |(key, value)| (key, value.trim()));
-        if key == "node.kubernetes.io/unreachable" {
-            return if is_one { "is lost" } else { "are lost" }.to_owned();
-        }
-        let between = if value.is_empty() { "" } else { "=" };
-        let has = if is_one { "has" } else { "have" };
-        if key == NO_NETWORK {
-            return format!("{has} no pod network");
-        }
-        return format!("{has} the taint {key}{between}{value}, which the pod does not tolerate");
-    }
-    match REFUSALS.iter().find(|(known, _, _)| *known == reason) {
-        Some((_, one, many)) => (*if is_one { one } else { many }).to_owned(),
-        None => match reason.strip_prefix("node(s) ") {
+fn does(text: &str, is_one: bool) -> String {
+    let Some(reason) = Reason::parse(text) else {
+        return match text.strip_prefix("node(s) ") {
             Some(did) => did.to_owned(),
-            None => format!("{} it ({reason})", if is_one { "rejects" } else { "reject" }),
-        },
+            None => format!("{} it ({text})", if is_one { "rejects" } else { "reject" }),
+        };
+    };
+
+    let [is, was, has, lacks, its] =
+        if is_one { ["is", "was", "has", "lacks", "its"] } else { ["are", "were", "have", "lack", "their"] };
+    match reason {
+        Reason::Insufficient(resource) => format!("{lacks} free {resource}"),
+        Reason::Taint { key: UNREACHABLE, .. } => format!("{is} lost"),
+        Reason::Taint { key: NO_NETWORK, .. } => format!("{has} no pod network"),
+        Reason::Taint { key, value } => {
+            let between = if value.is_empty() { "" } else { "=" };
+            format!("{has} the taint {key}{between}{value}, which the pod does not tolerate")
+        }
+        Reason::NoRuntime => format!("{lacks} the pod's runtime"),
+        Reason::NoProcessRuntime => format!("{was} not started with --allow-process-runtime"),
+        Reason::NotIsolated => "would run it without the isolation that its namespace enforces".to_owned(),
+        Reason::TooManyPods => format!("{has} reached {its} pod limit"),
+        Reason::Cordoned => format!("{is} cordoned"),
+        Reason::NotReady => format!("{is} not ready"),
+        Reason::NodeAffinity => format!("{lacks} the labels that the pod requires"),
+        Reason::VolumeAffinity => "cannot access the pod's volume".to_owned(),
+        Reason::NoVolume => format!("{has} no available volume for the pod's claims"),
+        Reason::VolumeLimit => format!("{has} reached {its} volume limit"),
+        Reason::NoDevices => format!("{lacks} free devices that the pod claims"),
+        Reason::ClaimInUse => "would fit, but another pod is using a ReadWriteOncePod claim".to_owned(),
+        Reason::HostPorts => format!("{has} a conflicting host port in use"),
+        Reason::PodAffinity => format!("{has} no pods that match the pod's affinity"),
+        Reason::PodAntiAffinity => format!("{has} a pod that matches the pod's anti-affinity"),
+        Reason::ExistingAntiAffinity => format!("{has} a pod whose anti-affinity excludes this one"),
+        Reason::Skew => "would violate the topology spread constraints".to_owned(),
+        Reason::NoTopologyLabel => format!("{lacks} the topology label of the spread constraints"),
     }
 }
 
@@ -364,9 +313,17 @@ mod tests {
     }
 
     #[test]
-    fn every_scheduler_reason_has_singular_and_plural_text() {
-        for (reason, one, many) in REFUSALS {
-            assert_eq!((does(reason, true), does(reason, false)), (one.to_owned(), many.to_owned()));
+    fn scheduler_reasons_have_singular_and_plural_text() {
+        for (reason, one, many) in [
+            (Reason::Cordoned, "is cordoned", "are cordoned"),
+            (Reason::NoRuntime, "lacks the pod's runtime", "lack the pod's runtime"),
+            (Reason::HostPorts, "has a conflicting host port in use", "have a conflicting host port in use"),
+            (Reason::TooManyPods, "has reached its pod limit", "have reached their pod limit"),
+            (Reason::VolumeAffinity, "cannot access the pod's volume", "cannot access the pod's volume"),
+            (LOST, "is lost", "are lost"),
+        ] {
+            assert_eq!(does(&reason.text(), true), one);
+            assert_eq!(does(&reason.text(), false), many);
         }
     }
 }

@@ -9,6 +9,7 @@ use phalanx_api::failover::{Fencing, fencing, is_stateful};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
+use phalanx_pods::unschedulable::ADVICE;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, is_ready, is_responsive, stated, written};
@@ -307,7 +308,7 @@ fn begins(pod: &Value, facts: &Facts) -> Finding {
     match last {
         Some(event) => {
             let message = str_at(event, "/message");
-            let (reasons, advice) = match message.split_once(placement::ADVICE) {
+            let (reasons, advice) = match message.split_once(ADVICE) {
                 // Drop the kubelet-style prefix.
                 Some((reasons, advice)) => (reasons.split_once(" : ").map_or(reasons, |(_, own)| own), advice),
                 None => (message, ""),

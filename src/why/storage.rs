@@ -5,11 +5,11 @@
 
 use phalanx_api::quantity::Quantity;
 use phalanx_api::{LabelSelector, meta};
+use phalanx_pods::unschedulable::ADVICE;
 use phalanx_pods::volumes::SELECTED_NODE;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, named, stated, written};
-use crate::placement::ADVICE;
 use crate::text::{self, because, list_at, scalar, str_at};
 use crate::{events, node};
 

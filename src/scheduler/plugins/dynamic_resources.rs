@@ -6,6 +6,8 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Constraints, Event, NodeFacts, Plugin, PodInfo, one_of};
 use crate::devices::DeviceNeeds;
 
@@ -16,7 +18,7 @@ pub const PLUGIN: Plugin = Plugin {
     admits: Some(|pod: &Constraints, node: &NodeFacts| {
         pod.notes.get(NAME).is_none_or(|note| has(note.split_once(' ').unwrap_or_default().1, &node.name))
     }),
-    explain: |_, _, _, add_reason| add_reason("cannot allocate all claims"),
+    explain: |_, _, _, add_reason| add_reason(&Reason::NoDevices.text()),
     remedy: |snapshot, _, refused| Some(format!("free or add devices on {} for its claims", one_of(snapshot, refused))),
     // The actor notifies the queue of freed devices separately.
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if before.labels != now.labels),

@@ -3,6 +3,8 @@
 //! The counts are in [`crate::affinity_index`]. As in Kubernetes, the first of several pods with affinity to each other
 //! may go anywhere, and a node without the topology label is near no pod.
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 use crate::affinity_index::Refusal;
 
@@ -48,9 +50,9 @@ fn score(snapshot: &Snapshot, _: &PodInfo, weight: i64, left: &[NodeIndex], scor
 
 fn explain(snapshot: &Snapshot, _: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     match snapshot.crowd.refuses(node) {
-        Some(Refusal::Near) => add_reason("node(s) didn't match pod affinity rules"),
-        Some(Refusal::Apart) => add_reason("node(s) didn't match pod anti-affinity rules"),
-        Some(Refusal::Unwelcome) => add_reason("node(s) didn't satisfy existing pods anti-affinity rules"),
+        Some(Refusal::Near) => add_reason(&Reason::PodAffinity.text()),
+        Some(Refusal::Apart) => add_reason(&Reason::PodAntiAffinity.text()),
+        Some(Refusal::Unwelcome) => add_reason(&Reason::ExistingAntiAffinity.text()),
         None => {}
     }
 }

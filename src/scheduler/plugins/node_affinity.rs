@@ -1,6 +1,7 @@
 //! A pod's node selector, and its required and preferred node affinity.
 
 use phalanx_api::runtime_class::NODE_LABEL_PREFIX;
+use phalanx_pods::unschedulable::Reason;
 
 use super::{Constraints, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Snapshot, one_of};
 use crate::requests::Term;
@@ -14,7 +15,7 @@ pub const PLUGIN: Plugin = Plugin {
     admits: Some(|pod, node| pod.selects(&node.name, &node.labels)),
     leans: Some(leans),
     weight: 2,
-    explain: |_, _, _, add_reason| add_reason("node(s) didn't match Pod's node affinity/selector"),
+    explain: |_, _, _, add_reason| add_reason(&Reason::NodeAffinity.text()),
     remedy,
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if before.labels != now.labels),
     ..Plugin::SILENT

@@ -1,5 +1,7 @@
 //! Gives each host port of a node to only one pod.
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot, one_of};
 
 pub const PLUGIN: Plugin = Plugin {
@@ -26,6 +28,6 @@ fn are_free(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> bool {
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if !are_free(snapshot, pod, node) {
-        add_reason("node(s) didn't have free ports for the requested pod ports");
+        add_reason(&Reason::HostPorts.text());
     }
 }

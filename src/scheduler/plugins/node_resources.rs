@@ -2,6 +2,8 @@
 //!
 //! The score is Kubernetes' `LeastAllocated`, unless a profile sets another `scoringStrategy`.
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Requests, Say, Snapshot};
 use crate::state::Room;
 
@@ -73,17 +75,17 @@ fn least_allocated(room: &Room, asks: &Requests) -> i64 {
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     let (room, asks) = (&snapshot.room_for(pod, node), &pod.requests);
     if room.pods >= room.pods_max {
-        add_reason("Too many pods");
+        add_reason(&Reason::TooManyPods.text());
     }
     if !has_cpu(room, asks) {
-        add_reason("Insufficient cpu");
+        add_reason(&Reason::Insufficient("cpu").text());
     }
     if !has_memory(room, asks) {
-        add_reason("Insufficient memory");
+        add_reason(&Reason::Insufficient("memory").text());
     }
     for (resource, amount) in &asks.extended {
         if !has(snapshot, pod, node, resource, *amount) {
-            add_reason(&format!("Insufficient {resource}"));
+            add_reason(&Reason::Insufficient(resource).text());
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Rejects cordoned nodes, unless the pod tolerates the `unschedulable` taint.
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Constraints, Event, NodeFacts, Plugin, one_of};
 
 /// The taint that a pod must tolerate to go to a cordoned node.
@@ -8,7 +10,7 @@ const TAINT: &str = "node.kubernetes.io/unschedulable";
 pub const PLUGIN: Plugin = Plugin {
     name: "NodeUnschedulable",
     admits: Some(admits),
-    explain: |_, _, _, add_reason| add_reason("node(s) were unschedulable"),
+    explain: |_, _, _, add_reason| add_reason(&Reason::Cordoned.text()),
     remedy: |snapshot, _, refused| Some(format!("uncordon {}", one_of(snapshot, refused))),
     eased_by: |event| matches!(event, Event::Node { before, now, .. } if before.unschedulable && !now.unschedulable),
     ..Plugin::SILENT

@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::Pod;
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Bearing, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 use crate::needs;
 use phalanx_api::runtime_class::{self, NODE_LABEL_PREFIX, PROCESS, TASK};
@@ -104,12 +106,10 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if wanted(snapshot, pod).is_some_and(|label| !has(&snapshot.nodes[node as usize], label)) {
-        add_reason(match handler(pod) {
-            Some(PROCESS) => "node(s) didn't have the runtime of the pod's RuntimeClass (--allow-process-runtime)",
-            _ => "node(s) didn't have the runtime of the pod's RuntimeClass",
-        });
+        let reason = if handler(pod) == Some(PROCESS) { Reason::NoProcessRuntime } else { Reason::NoRuntime };
+        add_reason(&reason.text());
     } else if must_check_isolation(snapshot, pod) && is_privileged(pod, &snapshot.nodes[node as usize]) {
-        add_reason("node(s) didn't isolate the pod as its namespace's Pod Security level requires");
+        add_reason(&Reason::NotIsolated.text());
     }
 }
 

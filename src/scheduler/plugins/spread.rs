@@ -5,6 +5,8 @@
 
 use std::collections::HashMap;
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 use crate::affinity_index::{Crowd, Even};
 
@@ -107,10 +109,8 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     match refuses(snapshot, pod, node) {
-        Some(Uneven::Outside) => {
-            add_reason("node(s) didn't match pod topology spread constraints (missing required label)")
-        }
-        Some(Uneven::Skewed) => add_reason("node(s) didn't match pod topology spread constraints"),
+        Some(Uneven::Outside) => add_reason(&Reason::NoTopologyLabel.text()),
+        Some(Uneven::Skewed) => add_reason(&Reason::Skew.text()),
         None => {}
     }
 }

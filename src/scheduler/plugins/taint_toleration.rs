@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Constraints, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 
 pub const PLUGIN: Plugin = Plugin {
@@ -33,7 +35,7 @@ fn leans(pod: &Constraints, node: &NodeFacts) -> i64 {
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if let Some((key, value, _)) = refusing(&pod.constraints, &snapshot.nodes[node as usize]).next() {
-        add_reason(&format!("node(s) had untolerated taint {{{key}: {value}}}"));
+        add_reason(&Reason::Taint { key, value }.text());
     }
 }
 

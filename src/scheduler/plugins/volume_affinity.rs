@@ -2,6 +2,8 @@
 //!
 //! `phalanx_pods::volumes` determines those nodes, and which claims must wait.
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Constraints, Event, NodeFacts, NodeIndex, Plugin, PodInfo, Say, Snapshot, one_of};
 use crate::requests::Term;
 
@@ -29,10 +31,8 @@ fn reaches_known(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex) -> bool {
 }
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
-    add_reason(match reaches_known(snapshot, pod, node) {
-        true => "node(s) didn't find available persistent volumes to bind",
-        false => "node(s) didn't match PersistentVolume's node affinity",
-    });
+    let reason = if reaches_known(snapshot, pod, node) { Reason::NoVolume } else { Reason::VolumeAffinity };
+    add_reason(&reason.text());
 }
 
 fn remedy(snapshot: &Snapshot, pod: &PodInfo, refused: &mut Vec<NodeIndex>) -> Option<String> {

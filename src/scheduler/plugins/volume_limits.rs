@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver};
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 
 pub const PLUGIN: Plugin = Plugin {
@@ -108,7 +110,7 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<'_>) {
     if !has_room(snapshot, &snapshot.limits.wanted(pod), node) {
-        add_reason("node(s) exceed max volume count");
+        add_reason(&Reason::VolumeLimit.text());
     }
 }
 

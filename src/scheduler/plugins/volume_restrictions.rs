@@ -6,6 +6,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use phalanx_pods::unschedulable::Reason;
+
 use super::{Bearing, Event, NodeIndex, Plugin, PodInfo, Say, Snapshot};
 
 pub const PLUGIN: Plugin = Plugin {
@@ -63,7 +65,7 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
 
 fn explain(snapshot: &Snapshot, pod: &PodInfo, _: NodeIndex, add_reason: Say<'_>) {
     if !is_free(snapshot, pod) {
-        add_reason("node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode");
+        add_reason(&Reason::ClaimInUse.text());
     }
 }
 
