@@ -24,8 +24,8 @@ use tokio::time::Instant;
 use self::deadline::Deadline;
 use self::resize::Resizing;
 use self::restart_all::RestartStage;
-use self::stop::Hook;
 pub(crate) use self::stop::ordered_grace;
+use self::stop::{Hook, Phase};
 use super::container::{ContainerActor, Part, Restarts, Run, Slot};
 use super::control_plane::{EventType, PodReport};
 use super::disk::Assignment;
@@ -95,12 +95,8 @@ pub struct PodActor {
     init: Vec<Arc<Slot>>,
     containers: Vec<Arc<Slot>>,
     ephemeral: Vec<Arc<Slot>>,
-    runtime: Option<Arc<dyn Runtime>>,
-    /// Set if the runtime isolates pods.
-    base: Option<Arc<Base>>,
-    /// Whether the pod has ended and its sandbox was released.
-    released: bool,
-    supervisor: Option<SupervisorRef>,
+    setup: Setup,
+    phase: Phase,
     /// The containers that have been added to the supervisor.
     supervised: HashSet<String>,
     /// The containers whose actor is being replaced.
@@ -108,8 +104,6 @@ pub struct PodActor {
     /// The containers whose image has just changed.
     changed: HashSet<String>,
     stop: watch::Sender<Option<Instant>>,
-    /// Whether a task is waiting for the deadline in `stop`.
-    watches_time: bool,
     /// The deadlines of the sidecars, by name. Sidecars stop after the other containers.
     sidecar_stops: HashMap<String, watch::Sender<Option<Instant>>>,
     /// The sidecars' preStop hooks that have been started.
@@ -119,18 +113,58 @@ pub struct PodActor {
     /// Whether the main containers have finished. The pod can no longer fail, although sidecars may still run.
     done: bool,
     status: Option<PodStatus>,
-    /// Why no container can be started at all.
-    blocked: Option<String>,
     /// Set if the pod was failed from outside, regardless of its containers.
     failed: Option<Failure>,
     /// See [`AwaitReplacement`].
     awaits_replacement: bool,
-    /// Whether the pod's termination is being reported to the control plane.
-    reporting_termination: bool,
-    finishing: bool,
     resizing: Resizing,
     restart_stage: RestartStage,
     deadline: Deadline,
+}
+
+/// Whether the pod's containers can be started on this node. `Ready` is final.
+enum Setup {
+    /// The actor has not read the pod's spec.
+    Pending,
+    /// No container can be started, for this reason.
+    Blocked(String),
+    Ready(Host),
+}
+
+/// What runs the pod's containers.
+struct Host {
+    runtime: Arc<dyn Runtime>,
+    /// Set if the runtime isolates pods.
+    base: Option<Arc<Base>>,
+    supervisor: SupervisorRef,
+}
+
+impl Setup {
+    fn blocked(&self) -> Option<&str> {
+        match self {
+            Self::Blocked(why) => Some(why),
+            Self::Pending | Self::Ready(_) => None,
+        }
+    }
+
+    fn host(&self) -> Option<&Host> {
+        match self {
+            Self::Ready(host) => Some(host),
+            Self::Pending | Self::Blocked(_) => None,
+        }
+    }
+
+    fn runtime(&self) -> Option<Arc<dyn Runtime>> {
+        Some(self.host()?.runtime.clone())
+    }
+
+    fn base(&self) -> Option<Arc<Base>> {
+        self.host()?.base.clone()
+    }
+
+    fn supervisor(&self) -> Option<SupervisorRef> {
+        Some(self.host()?.supervisor.clone())
+    }
 }
 
 impl PodActor {
@@ -142,25 +176,19 @@ impl PodActor {
             init: Vec::new(),
             containers: Vec::new(),
             ephemeral: Vec::new(),
-            runtime: None,
-            base: None,
-            released: false,
-            supervisor: None,
+            setup: Setup::Pending,
+            phase: Phase::Running,
             supervised: HashSet::new(),
             replaced: HashSet::new(),
             changed: HashSet::new(),
             stop: watch::Sender::new(None),
-            watches_time: false,
             sidecar_stops: HashMap::new(),
             hooks: HashMap::new(),
             at_once: false,
             done: false,
             status: None,
-            blocked: None,
             failed: None,
             awaits_replacement: false,
-            reporting_termination: false,
-            finishing: false,
             resizing: Resizing::default(),
             restart_stage: RestartStage::No,
             deadline: Deadline::default(),
@@ -179,7 +207,7 @@ impl PodActor {
             }
         }
         let runtime = self.agent.runtime_of(&assignment.pod);
-        self.blocked = match (&runtime, assignment.ip) {
+        let blocked = match (&runtime, assignment.ip) {
             (None, _) => Some(format!(
                 "Failed to create pod sandbox: no runtime for {:?} is configured on node {}; it has: {}",
                 handler(&assignment.pod).unwrap_or_default(),
@@ -196,7 +224,7 @@ impl PodActor {
             }
             _ => None,
         };
-        if let Some(message) = &self.blocked {
+        if let Some(message) = &blocked {
             self.agent.recorder.pod(
                 &assignment.pod,
                 None,
@@ -223,15 +251,21 @@ impl PodActor {
             self.stop_within(FAILED_GRACE_SECONDS);
         }
         self.assignment = Some(assignment);
-        let Some(runtime) = runtime.filter(|_| self.blocked.is_none()) else { return };
+        if let Some(why) = blocked {
+            self.setup = Setup::Blocked(why);
+            return;
+        }
+
+        let Some(runtime) = runtime else { return };
         let pod = self.assignment.as_ref().map(|of| of.pod.clone()).unwrap_or_default();
-        self.base = runtime.isolates().then(|| Base::new(self.agent.clone(), pod));
+        let base = runtime.isolates().then(|| Base::new(self.agent.clone(), pod));
+        let supervisor = ctx.supervise(SupervisorSpec::new("containers", Strategy::OneForOne).unlimited());
+        self.setup = Setup::Ready(Host { runtime: runtime.clone(), base, supervisor });
+
         let init = spec.init_containers.into_iter().flatten().map(|of| (Part::of_init(&of), of));
         self.init = init.map(|(part, of)| self.slot(of, part, &runtime)).collect();
         self.containers = spec.containers.into_iter().map(|of| self.slot(of, Part::Main, &runtime)).collect();
         self.hold_all();
-        self.runtime = Some(runtime.clone());
-        self.supervisor = Some(ctx.supervise(SupervisorSpec::new("containers", Strategy::OneForOne).unlimited()));
     }
 
     fn slot(&mut self, container: ContainerV1, part: Part, runtime: &Arc<dyn Runtime>) -> Arc<Slot> {
@@ -253,7 +287,7 @@ impl PodActor {
             part,
             restarts: restarts.clone(),
             runtime: runtime.clone(),
-            base: self.base.clone(),
+            base: self.setup.base(),
             stop,
             run: Run::found(part, restarts, view, on_disk, now).into(),
         })
@@ -271,13 +305,13 @@ impl PodActor {
 
     /// Reconciles the pod: reads the current state and takes the next steps.
     fn evaluate(&mut self, ctx: &mut Ctx<Self>) {
-        if self.finishing {
+        if self.phase == Phase::Finishing {
             return;
         }
         let Some(mut assignment) = self.agent.assignments.find(&self.uid) else {
             return ctx.stop(Exit::Normal);
         };
-        if self.blocked.is_some() && assignment.ip.is_none() {
+        if self.setup.blocked().is_some() && assignment.ip.is_none() {
             self.take_up(assignment.clone(), ctx);
             assignment = self.assignment.clone().unwrap_or(assignment);
         }
@@ -332,7 +366,7 @@ impl PodActor {
 
     /// Adds the ephemeral containers that are new in the spec.
     fn take_up_ephemeral(&mut self, pod: &Pod) {
-        let Some(runtime) = self.runtime.clone() else { return };
+        let Some(runtime) = self.setup.runtime() else { return };
         let all = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
         let new = all.filter(|of| !self.ephemeral.iter().any(|slot| slot.name() == of.name));
         for container in new.filter_map(ephemeral_container).collect::<Vec<_>>() {
@@ -363,7 +397,7 @@ impl PodActor {
     }
 
     fn supervise(&mut self, slot: Arc<Slot>, ctx: &mut Ctx<Self>) {
-        let Some(supervisor) = self.supervisor.clone() else { return };
+        let Some(supervisor) = self.setup.supervisor() else { return };
         self.supervised.insert(slot.name().to_owned());
         slot.run.lock().take_up();
         let (me, of) = (ctx.self_ref(), slot.clone());
@@ -441,7 +475,8 @@ impl PodActor {
         let count = |of: Option<&Vec<ContainerV1>>| of.map_or(0, Vec::len);
         let waiting = || {
             let reason = first_reason(pod);
-            let state = RunState::Waiting { reason: reason.to_owned(), message: self.blocked.clone() };
+            let state =
+                RunState::Waiting { reason: reason.to_owned(), message: self.setup.blocked().map(str::to_owned) };
             ContainerView { state, ..ContainerView::initial(reason) }
         };
         // A later agent learns the containers' exits one at a time.
@@ -465,7 +500,7 @@ impl PodActor {
             slot.map_or_else(waiting, |slot| slot.view())
         });
         let host_ip = self.agent.config.node_ip().to_string();
-        let pod_ips = if self.blocked.is_some() { Vec::new() } else { self.agent.pod_ips(&self.uid) };
+        let pod_ips = if self.setup.blocked().is_some() { Vec::new() } else { self.agent.pod_ips(&self.uid) };
         let make = match pod.metadata.deletion_timestamp.is_some() && (is_idle || is_over) {
             true => last_pod_status,
             false => pod_status,
@@ -551,7 +586,7 @@ impl Handler<BacksOff> for PodActor {
 
 impl Handler<WhichUid> for PodActor {
     fn handle(&mut self, _: WhichUid, _: &mut Ctx<Self>) -> Reply<String> {
-        let uid = if self.finishing { String::new() } else { self.uid.clone() };
+        let uid = if self.phase == Phase::Finishing { String::new() } else { self.uid.clone() };
         uid.into()
     }
 }

@@ -74,14 +74,13 @@ pub struct Leadership {
     runtime: Handle,
     /// This server's directory. Killed local nodes leave their proof of death next to it.
     dir: Option<NodeDir>,
-    leading: Option<u64>,
     /// The timer that stops the controllers of a leader without a quorum.
     isolated: Option<TimerRef>,
     /// The last known leader.
     leader: Option<u64>,
     /// Counts the started [`Term`]s. One Raft term can start several, each with its own lease table.
     nth: u64,
-    term: Option<Term>,
+    phase: Phase,
     /// On a follower: the warm cache for its next term, and the task that fills it.
     ahead: Option<(ReadAhead, AbortOnDropHandle<()>)>,
     /// The supervisor of the previous term, which may still be stopping.
@@ -90,9 +89,59 @@ pub struct Leadership {
     apis: watch::Sender<BTreeSet<SocketAddr>>,
     /// Whether this leader has ensured that the initial objects exist.
     is_made: watch::Receiver<bool>,
-    /// The task that creates the initial objects. It is canceled with the term, so that frequent elections leak no
-    /// tasks. `None` while the controllers are stopped.
-    making: Option<TaskRef>,
+}
+
+/// This server's role.
+///
+/// ```text
+/// Following ──elected──▶ TakingOver ──members read──▶ Leading
+///                          ▲    │                        │
+///                   quorum │    └──────▶ Isolated ◀──────┘ no quorum for ISOLATED_MAX
+///                          └───────────────┘
+/// ```
+/// From any phase, winning another Raft term leads to `TakingOver`, and losing the leadership to `Following`.
+///
+/// `making` is the task that creates the initial objects. It is canceled with the term, so that frequent elections leak
+/// no tasks.
+enum Phase {
+    /// Another server leads, or none does.
+    Following,
+    /// Waits for the previous control plane to stop, and for a linearizable read of the members.
+    TakingOver { raft_term: u64, making: TaskRef },
+    /// Runs the control plane.
+    Leading { raft_term: u64, making: TaskRef, term: Box<Term> },
+    /// Still Raft's leader, but the control plane is stopped until the quorum returns.
+    Isolated { raft_term: u64 },
+}
+
+impl Phase {
+    /// The Raft term that this server leads.
+    fn raft_term(&self) -> Option<u64> {
+        match self {
+            Self::Following => None,
+            Self::TakingOver { raft_term, .. } | Self::Leading { raft_term, .. } | Self::Isolated { raft_term } => {
+                Some(*raft_term)
+            }
+        }
+    }
+
+    fn is_isolated(&self) -> bool {
+        matches!(self, Self::Isolated { .. })
+    }
+
+    fn term(&self) -> Option<&Term> {
+        match self {
+            Self::Leading { term, .. } => Some(term),
+            _ => None,
+        }
+    }
+
+    fn term_mut(&mut self) -> Option<&mut Term> {
+        match self {
+            Self::Leading { term, .. } => Some(term),
+            _ => None,
+        }
+    }
 }
 
 /// The state of one term of leadership.
@@ -132,16 +181,14 @@ impl Leadership {
             profiles,
             runtime,
             dir: None,
-            leading: None,
             isolated: None,
             leader: None,
             nth: 0,
-            term: None,
+            phase: Phase::Following,
             ahead: None,
             ending: None,
             apis: watch::Sender::default(),
             is_made: watch::channel(false).1,
-            making: None,
         }
     }
 
@@ -167,13 +214,12 @@ impl Leadership {
             // A leader that briefly loses its quorum keeps running but grants no leases. Its writes need the quorum
             // anyway, and restarting the term would take longer than the gap.
             self.leases.quorum(office.is_self);
-            if self.leading != Some(office.term) || office.is_self && self.making.is_none() {
-                self.leading = Some(office.term);
+            if self.phase.raft_term() != Some(office.term) || office.is_self && self.phase.is_isolated() {
                 self.lead(office.term, ctx);
             }
             return;
         }
-        if self.leading.take().is_some() {
+        if self.phase.raft_term().is_some() {
             tracing::info!("this server is no longer the leader");
             self.step_down();
         }
@@ -197,16 +243,17 @@ impl Leadership {
 
     fn step_down(&mut self) {
         self.leases.step_down();
-        self.stop_control();
+        self.stop_control(Phase::Following);
     }
 
-    /// Kills the controllers. They keep no state, and the store rejects their late writes.
-    fn stop_control(&mut self) {
-        if let Some(making) = self.making.take() {
+    /// Kills the controllers, and enters the phase `next`. They keep no state, and the store rejects their late writes.
+    fn stop_control(&mut self, next: Phase) {
+        let previous = mem::replace(&mut self.phase, next);
+        if let Phase::TakingOver { making, .. } | Phase::Leading { making, .. } = &previous {
             making.cancel();
         }
         self.server.sessions.close();
-        if let Some(term) = self.term.take() {
+        if let Phase::Leading { term, .. } = previous {
             // Its children are `Brutal`. Killing the supervisor itself would count as a crash of this actor, and frequent elections would then make
             // the node give up.
             term.control.pid().stop(Exit::Shutdown);
@@ -228,7 +275,7 @@ impl Leadership {
             }
             is_made.send_replace(true);
         });
-        self.making = Some(making);
+        self.phase = Phase::TakingOver { raft_term: term, making };
         self.take_over(term, ctx);
     }
 
@@ -254,9 +301,10 @@ impl Leadership {
         };
         ctx.pipe(known, move |this, (members, lost), ctx| {
             // A brief loss of the quorum can trigger two takeovers in one term.
-            if this.leading != Some(term) || this.making.is_none() || this.term.is_some() {
-                return;
-            }
+            let making = match &this.phase {
+                Phase::TakingOver { raft_term, making } if *raft_term == term => making.clone(),
+                _ => return,
+            };
             let (members, lost) = match (members, lost) {
                 (Ok(members), Ok(lost)) => (members, lost),
                 (Err(MembershipError::Store(error)), _) | (_, Err(MembershipError::Store(error))) => {
@@ -270,7 +318,9 @@ impl Leadership {
                 }
             };
             let nodes: Vec<(String, u64)> = members.iter().map(|m| (m.name.clone(), 0)).collect();
-            this.begin_term(term, &members, &lost, ctx);
+            let begun = Box::new(this.begin_term(term, &members, &lost, ctx));
+            this.phase = Phase::Leading { raft_term: term, making, term: begun };
+            this.publish_apis(&members);
             this.roster.update(members);
             this.follow_moved(ctx);
             let mut events = this.leases.lead(term, nodes, &lost);
@@ -288,7 +338,7 @@ impl Leadership {
 
 impl Leadership {
     /// Starts the scheduler, the controllers and the actors of the nodes, and serves the agents' sessions.
-    fn begin_term(&mut self, term: u64, members: &[MemberRecord], lost: &[String], ctx: &mut Ctx<Self>) {
+    fn begin_term(&mut self, term: u64, members: &[MemberRecord], lost: &[String], ctx: &mut Ctx<Self>) -> Term {
         let ahead = self.ahead.take().map(|(ahead, _)| ahead).unwrap_or_default();
         let (registry, runtime) = (self.server.registry_in(term).with_read_ahead(ahead), self.runtime.clone());
         let recorder = {
@@ -349,7 +399,7 @@ impl Leadership {
         let again = self.server.sessions.clone().keep_registered(watches.nodes.subscribe());
         let registering = AbortOnDropHandle::new(spawn_linked(&self.runtime, again));
         self.nth += 1;
-        self.term = Some(Term {
+        Term {
             nth: self.nth,
             control,
             standings,
@@ -359,12 +409,11 @@ impl Leadership {
             deps,
             _watches: watches,
             _registering: registering,
-        });
-        self.publish_apis(members);
+        }
     }
 
     fn publish_apis(&self, members: &[MemberRecord]) {
-        let Some(term) = &self.term else { return };
+        let Some(term) = self.phase.term() else { return };
         let held =
             |member: &&MemberRecord| member.server_id.is_some() && term.standings.is(&member.name) == Standing::Held;
         let lagging = self.server.store.lagging().borrow().clone();
@@ -383,7 +432,7 @@ impl Leadership {
 
     /// Updates Raft's addresses of voters that have moved or were restored at another address.
     fn follow_moved(&self, ctx: &mut Ctx<Self>) {
-        if self.leading.is_none() {
+        if self.phase.raft_term().is_none() {
             return;
         }
         let voters = self.server.store.status().members;
@@ -406,7 +455,7 @@ impl Leadership {
 
     /// Drops the leases, sessions and actors of removed nodes.
     fn forget_departed(&mut self, ctx: &mut Ctx<Self>) {
-        let Some(term) = &mut self.term else { return };
+        let Some(term) = self.phase.term_mut() else { return };
         let members = self.roster.members();
         let members = members.borrow();
         let names: BTreeSet<&str> = members.iter().map(|member| &*member.name).collect();
@@ -431,12 +480,12 @@ impl Leadership {
 
     /// Writes the pending lost and returned marks, one transaction at a time.
     fn write_marks(&mut self, ctx: &mut Ctx<Self>) {
-        let (Some(number), Some(term)) = (self.leading, &mut self.term) else { return };
+        let Phase::Leading { raft_term, term, .. } = &mut self.phase else { return };
         let Some(marks) = term.marks.begin() else { return };
-        let (membership, nth) = (self.server.membership_in(number), term.nth);
+        let (membership, nth) = (self.server.membership_in(*raft_term), term.nth);
         let write = async move { membership.mark(&marks).await };
         ctx.pipe(write, move |this, done, ctx| {
-            let Some(term) = this.term.as_mut().filter(|term| term.nth == nth) else { return };
+            let Some(term) = this.phase.term_mut().filter(|term| term.nth == nth) else { return };
             match done {
                 Ok(()) => {
                     for node in term.marks.done() {
@@ -457,9 +506,9 @@ impl Leadership {
     }
 
     fn set_standing(&mut self, node: &str, standing: Standing, ctx: &mut Ctx<Self>) {
-        let Some(term) = &mut self.term else { return };
+        let Some(term) = self.phase.term_mut() else { return };
         term.leaving.remove(node);
-        let Some(term) = &self.term else { return };
+        let Some(term) = self.phase.term() else { return };
         term.standings.set(node, standing);
         self.publish_apis(&self.roster.members().borrow());
         let path = format!("{}/nodes/{node}", term.control.path());
@@ -508,7 +557,7 @@ impl Message for TakeOver {
 
 impl Handler<TakeOver> for Leadership {
     fn handle(&mut self, TakeOver(term): TakeOver, ctx: &mut Ctx<Self>) -> Reply<()> {
-        if self.leading == Some(term) && self.making.is_some() {
+        if self.phase.raft_term() == Some(term) && !self.phase.is_isolated() {
             self.take_over(term, ctx);
         }
         ().into()
@@ -524,9 +573,11 @@ impl Message for Isolated {
 
 impl Handler<Isolated> for Leadership {
     fn handle(&mut self, _: Isolated, _: &mut Ctx<Self>) -> Reply<()> {
-        if self.isolated.is_some() {
+        if self.isolated.is_some()
+            && let Some(raft_term) = self.phase.raft_term()
+        {
             tracing::info!("this server has lost its quorum; stopping its controllers");
-            self.stop_control();
+            self.stop_control(Phase::Isolated { raft_term });
         }
         ().into()
     }
@@ -642,7 +693,7 @@ impl Handler<OfficeChanged> for Leadership {
 impl Handler<Changed> for Leadership {
     fn handle(&mut self, Changed { nth, event }: Changed, ctx: &mut Ctx<Self>) -> Reply<()> {
         // Ignore events of a previous term, because each term has its own table.
-        let Some(now) = self.term.as_mut().filter(|term| term.nth == nth) else { return ().into() };
+        let Some(now) = self.phase.term_mut().filter(|term| term.nth == nth) else { return ().into() };
         note(&self.server.metrics, &event);
         match event {
             NodeEvent::Lost { node, incarnation, .. } => {
@@ -674,7 +725,7 @@ impl Message for MarksDue {
 
 impl Handler<MarksDue> for Leadership {
     fn handle(&mut self, _: MarksDue, ctx: &mut Ctx<Self>) -> Reply<()> {
-        if let Some(term) = &mut self.term {
+        if let Some(term) = self.phase.term_mut() {
             term.marks_due = false;
         }
         self.write_marks(ctx);

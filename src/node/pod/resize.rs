@@ -94,7 +94,7 @@ impl PodActor {
 
     /// Does the next step of a resize, if there is one.
     pub(super) fn resize(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
-        let (Some(runtime), false, true) = (self.runtime.clone(), self.resizing.active, assignment.resize.is_some())
+        let (Some(runtime), false, true) = (self.setup.runtime(), self.resizing.active, assignment.resize.is_some())
         else {
             return;
         };

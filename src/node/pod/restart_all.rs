@@ -91,7 +91,7 @@ impl PodActor {
     /// Replaces the actor of a waiting container, so that the container starts without waiting for its back-off.
     fn begin_at_once(&mut self, slot: Arc<Slot>, ctx: &mut Ctx<Self>) {
         let name = slot.name().to_owned();
-        let Some(supervisor) = self.supervisor.clone().filter(|_| self.replaced.insert(name.clone())) else { return };
+        let Some(supervisor) = self.setup.supervisor().filter(|_| self.replaced.insert(name.clone())) else { return };
         let gone = async move {
             // The actor may have exited already.
             let _ = supervisor.terminate_child(&name).await;
@@ -115,7 +115,7 @@ impl PodActor {
                     "RestartingAllContainers",
                     format!("Container {name} exited and triggered a restart of all containers of the pod"),
                 ),
-                None if self.base.as_ref().is_some_and(|base| base.is_renewed()) => {
+                None if self.setup.base().is_some_and(|base| base.is_renewed()) => {
                     ("SandboxChanged", "Pod sandbox changed, all of its containers restart".to_owned())
                 }
                 None => return,
@@ -139,7 +139,7 @@ impl PodActor {
                 let _ = ctx.system().named::<ContainerActor>(&actor_of(slot, ctx)).tell(KillForRestart);
             }
         }
-        let Some(supervisor) = self.supervisor.clone().filter(|_| self.slots().all(|slot| slot.is_idle())) else {
+        let Some(supervisor) = self.setup.supervisor().filter(|_| self.slots().all(|slot| slot.is_idle())) else {
             return;
         };
         self.restart_stage = RestartStage::Clearing;
@@ -157,7 +157,7 @@ impl PodActor {
             |actor, (), ctx| {
                 actor.restart_stage = RestartStage::No;
                 actor.supervised.clear();
-                if let Some(base) = &actor.base {
+                if let Some(base) = actor.setup.base() {
                     base.renewal_seen();
                 }
                 let Some(assignment) = actor.assignment.clone().filter(|_| actor.stop.borrow().is_none()) else {

@@ -112,7 +112,7 @@ impl PodActor {
 
     /// Schedules an evaluation at the pod's deadline.
     pub(super) fn watch_time(&mut self, ctx: &mut Ctx<Self>) {
-        if !std::mem::replace(&mut self.watches_time, true) {
+        if self.phase.advance(Phase::Stopping) {
             ctx.pipe(passed(self.stop.subscribe()), |actor, (), ctx| actor.evaluate(ctx));
         }
     }
@@ -120,10 +120,10 @@ impl PodActor {
     /// Releases the sandbox of a finished pod. Its logs and status stay until it is deleted. Of an evicted pod only the
     /// status stays, because the node needs the space.
     pub(super) fn release(&mut self, assignment: &Assignment) {
-        if std::mem::replace(&mut self.released, true) {
+        if !self.phase.advance(Phase::Released) {
             return;
         }
-        let shared = self.base.clone().zip(self.runtime.clone());
+        let shared = self.setup.base().zip(self.setup.runtime());
         let evicted = self.failed.as_ref().is_some_and(|of| of.reason == EVICTED);
         let agent = self.agent.clone();
         let of = assignment.clone();
@@ -151,12 +151,12 @@ impl PodActor {
     /// Reports to the control plane that a deleted pod has terminated, and retries until that succeeds. The logs stay
     /// readable while finalizers keep the object.
     pub(super) fn report_termination(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
-        if std::mem::replace(&mut self.reporting_termination, true) {
+        if !self.phase.advance(Phase::Reporting) {
             return;
         }
         self.agent.board.forget(&self.uid);
         let last = self.report_of(assignment, self.current_status(assignment));
-        let (agent, assignment, base) = (self.agent.clone(), assignment.clone(), self.base.clone());
+        let (agent, assignment, base) = (self.agent.clone(), assignment.clone(), self.setup.base());
         ctx.spawn(async move {
             let (namespace, name, uid) = (assignment.namespace(), assignment.name(), assignment.uid());
             let (mut retry, mut stays) = (Retry::default(), stays_for(&assignment.pod));
@@ -203,13 +203,13 @@ impl PodActor {
     /// Cleans up after a stopped pod that is no longer assigned here or was fenced. The files of a fenced pod are kept,
     /// because it still exists.
     pub(super) fn finish(&mut self, assignment: Assignment, ctx: &mut Ctx<Self>) {
-        self.finishing = true;
+        self.phase = Phase::Finishing;
         self.agent.board.forget(&self.uid);
         let agent = self.agent.clone();
         let pods = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
         let parent = pods.rsplit_once('/').map_or("", |(parent, _)| parent);
         let sync = ctx.system().named::<SyncActor>(&format!("{parent}/sync"));
-        let (uid, base, runtime) = (self.uid.clone(), self.base.clone(), self.runtime.clone());
+        let (uid, base, runtime) = (self.uid.clone(), self.setup.base(), self.setup.runtime());
         let kept = assignment.is_fenced().then(|| self.status_for_relaunch(&assignment));
         if let Some(status) = &kept {
             // The pod must be out of all Services as soon as the control plane hears from this node again.
@@ -240,6 +240,30 @@ impl PodActor {
             let _ = sync.ask(Finished { uid, is_kept }).await;
         };
         ctx.pipe(clear, |_, (), ctx| ctx.stop(Exit::Normal));
+    }
+}
+
+/// How far the pod's termination has progressed. It only moves forward, and `Finishing` can follow any phase from
+/// `Stopping` on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    Running,
+    /// The containers must stop, and a task waits for their deadline.
+    Stopping,
+    /// All containers have exited, and the sandbox is being released or gone.
+    Released,
+    /// The pod was deleted, and its termination is being reported to the control plane.
+    Reporting,
+    /// The pod is no longer assigned here, or was fenced. The actor cleans up and exits.
+    Finishing,
+}
+
+impl Phase {
+    /// Moves on to `next`. Returns false if that phase was reached before, so that its work starts only once.
+    fn advance(&mut self, next: Self) -> bool {
+        let is_new = *self < next;
+        *self = next.max(*self);
+        is_new
     }
 }
 
@@ -290,6 +314,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn each_phase_is_entered_once_although_every_evaluation_requests_it() {
+        let mut phase = Phase::Running;
+        let mut evaluate = || [Phase::Stopping, Phase::Released, Phase::Reporting].map(|next| phase.advance(next));
+
+        assert_eq!(evaluate(), [true; 3]);
+        assert_eq!(evaluate(), [false; 3]);
+        assert_eq!(phase, Phase::Reporting);
+    }
 
     #[test]
     fn pod_with_extended_grace_period_stays_visible_after_stopping() {
