@@ -14,6 +14,7 @@ use std::time::Duration;
 use super::disk::{Assignment, Assignments, Layout, containers};
 use super::volumes::Volumes;
 use phalanx_runtime::Runtimes;
+use phalanx_runtime::blocking::blocking;
 
 /// Removes the files of a stopped pod, except its assignment and status. Blocks.
 pub(crate) fn remove_content(of: &Assignment, layout: &Layout, volumes: &Volumes) {
@@ -49,18 +50,9 @@ pub(crate) fn remove_dead_containers(assignments: &Assignments) {
 /// Removes the files of pods that are no longer assigned. An agent that crashed during cleanup leaves these.
 pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runtimes) {
     let layout = assignments.layout();
-    let mut found: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
-    for place in [layout.containers(), layout.logs(), layout.work()] {
-        for entry in std::fs::read_dir(place).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            // Log directories are named `<namespace>_<pod>_<uid>`, and a UID contains no underscore.
-            let uid = name.rsplit('_').next().unwrap_or_default().to_owned();
-            found.entry(uid).or_default().push(entry.path());
-        }
-    }
-    for (uid, paths) in found {
-        // Keep a corrupt assignment and its pod's files.
-        if assignments.find(&uid).is_some() || layout.assignment(&uid).exists() {
+    let own = layout.clone();
+    for (uid, paths) in blocking(move || files_without_assignment(&own)).await {
+        if assignments.find(&uid).is_some() {
             continue;
         }
         if has_running_processes(&uid, layout, runtimes).await {
@@ -71,14 +63,39 @@ pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runti
     }
 }
 
+/// The directories of the pods that have no assignment on disk, by UID. A corrupt assignment keeps its pod's files.
+/// Blocks.
+fn files_without_assignment(layout: &Layout) -> BTreeMap<String, Vec<PathBuf>> {
+    let mut found: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
+    for place in [layout.containers(), layout.logs(), layout.work()] {
+        for entry in std::fs::read_dir(place).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            // Log directories are named `<namespace>_<pod>_<uid>`, and a UID contains no underscore.
+            let uid = name.rsplit('_').next().unwrap_or_default().to_owned();
+            found.entry(uid).or_default().push(entry.path());
+        }
+    }
+
+    found.retain(|uid, _| !layout.assignment(uid).exists());
+    found
+}
+
+/// The state directories of all runs of a pod's containers. Blocks.
+fn run_directories(layout: &Layout, uid: &str) -> Vec<PathBuf> {
+    let mut dirs = Vec::new();
+    for entry in std::fs::read_dir(layout.pod_containers(uid)).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        dirs.extend(layout.attempts(uid, &name).into_iter().map(|attempt| layout.attempt(uid, &name, attempt)));
+    }
+    dirs
+}
+
 /// Whether an earlier agent left a pod's sandbox or one of its containers running.
 pub(crate) async fn has_running_processes(uid: &str, layout: &Layout, runtimes: &Runtimes) -> bool {
-    let containers = std::fs::read_dir(layout.pod_containers(uid)).into_iter().flatten().flatten();
-    let names: Vec<String> = containers.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    let dirs = names
-        .iter()
-        .flat_map(|name| layout.attempts(uid, name).into_iter().map(|attempt| layout.attempt(uid, name, attempt)));
-    let dirs: Vec<PathBuf> = dirs.collect();
+    let own = layout.clone();
+    let own_uid = uid.to_owned();
+    let dirs = blocking(move || run_directories(&own, &own_uid)).await;
+
     for runtime in runtimes.all() {
         if runtime.find_sandbox(&layout.sandbox(uid)).await.is_some() {
             return true;

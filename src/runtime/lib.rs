@@ -8,6 +8,7 @@
 //! isolation, mount_source          a container's access to the host, and safe bind mounts
 //! privileges                       what the machine cannot provide to isolated pods
 //! shim                             small parent processes that let containers outlive the agent
+//! blocking                         file operations off the actors' thread
 //! container_log, stats             container logs and resource usage
 //! session, attach, spdy, terminal  streams for exec and attach
 //! proc, signal, reap               reading, signaling and reaping host processes
@@ -19,6 +20,8 @@
 pub mod added;
 #[cfg(unix)]
 pub mod attach;
+#[doc(hidden)]
+pub mod blocking;
 pub mod container_log;
 pub mod env_text;
 #[cfg(target_os = "linux")]

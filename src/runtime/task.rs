@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 
 pub use self::client::ClientError;
 use self::client::Endpoints;
+use super::blocking::blocking;
 use super::container_log::{Lines, LogFile, Rotation, Stream, record_time};
 use super::{Container, ContainerSpec, ExecResult, ExitStatus, Mount, Runtime, RuntimeError};
 
@@ -290,10 +291,8 @@ impl Runtime for TaskRuntime {
         let Some(task) = self.registry.find(&name) else {
             return Err(RuntimeError::Start(format!("no task is registered under the name {name:?}")));
         };
-        if let Some(logs) = spec.log_path.parent() {
-            std::fs::create_dir_all(logs).map_err(RuntimeError::io("cannot create", logs))?;
-        }
-        let log = LogFile::open(&spec.log_path, Rotation::default());
+        let log_path = spec.log_path.clone();
+        let log = blocking(move || open_log(&log_path)).await?;
         let spec = Arc::new(spec);
         let stop = self.stop.child_token();
         let (ready, readiness) = watch::channel(None);
@@ -332,6 +331,14 @@ impl Runtime for TaskRuntime {
     async fn adopt(&self, _dir: &Path) -> Result<Option<Arc<dyn Container>>, RuntimeError> {
         Ok(None)
     }
+}
+
+/// Creates a task's log and its directory. Blocks.
+fn open_log(path: &Path) -> Result<LogFile, RuntimeError> {
+    if let Some(logs) = path.parent() {
+        std::fs::create_dir_all(logs).map_err(RuntimeError::io("cannot create", logs))?;
+    }
+    Ok(LogFile::open(path, Rotation::default()))
 }
 
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {

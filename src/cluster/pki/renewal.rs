@@ -26,6 +26,7 @@ use crate::member::server::Server;
 use crate::membership::roster::MEMBERSHIP_PATH;
 use crate::membership::{Membership, ROOTS_KEY};
 use phalanx_node::Agent;
+use phalanx_runtime::blocking::blocking;
 use phalanx_security::renewal::{Life, now_s};
 use phalanx_security::{
     AuthorityError, GivenCertificate, IssuedCertificate, NodeRequest, Roots, certificate_life, certificates,
@@ -159,20 +160,34 @@ impl Renewing {
     /// Brings roots and kubeconfigs up to date.
     async fn check(&self) -> Result<(), MemberError> {
         let credentials = &self.me.credentials;
-        credentials.keep(&self.transport)?;
+        self.update_credentials(Credentials::keep).await?;
         let (Some(server), Some(own)) = (&self.server, credentials.roots()) else { return Ok(()) };
         let membership = server.membership();
         let stored = membership.roots(Consistency::Local).await.map_err(MemberError::Roots)?;
         let (roots, as_of) = stored.unwrap_or_else(|| (own.clone(), 0));
         // After a start, entries that the store has not applied yet may be encrypted with a previous key.
         let before = credentials.log_keys_of(&roots);
-        credentials.learn_roots(roots, as_of, &self.transport)?;
+        self.update_credentials(move |credentials, transport| credentials.learn_roots(roots, as_of, transport)).await?;
         server.store.hold_log_keys([credentials.log_keys(), before].concat());
         let leads = server.store.leadership().borrow().is_self;
         if leads && let Some((next, as_of)) = self.next_roots(&membership, own).await? {
-            credentials.learn_roots(next, as_of, &self.transport)?;
+            self.update_credentials(move |credentials, transport| credentials.learn_roots(next, as_of, transport))
+                .await?;
         }
-        credentials.renew_kubeconfigs(self.me.dir.kubeconfigs(), jitter(self.me.name()))
+
+        let me = self.me.clone();
+        blocking(move || me.credentials.renew_kubeconfigs(me.dir.kubeconfigs(), jitter(me.name()))).await
+    }
+
+    /// Runs an update, which may fsync, off the actors' thread. The update of a canceled caller may run late, which is
+    /// safe: `Credentials` serializes updates, and ignores older revisions.
+    pub(super) async fn update_credentials<T: Send + 'static>(
+        &self,
+        update: impl FnOnce(&Credentials, &Transport) -> T + Send + 'static,
+    ) -> T {
+        let credentials = self.me.credentials.clone();
+        let transport = self.transport.clone();
+        blocking(move || update(&credentials, &transport)).await
     }
 
     /// Advances the root rotation in the store if a step is due.

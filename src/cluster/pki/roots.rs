@@ -101,7 +101,10 @@ pub(crate) async fn follow(member: &Renewing) {
 async fn fetch(member: &Renewing) -> Result<(), MemberError> {
     let response = member.ask_servers(&RootsRequest).await?;
     if response.as_of > 0 {
-        member.me.credentials.trust(&response.roots_pem, response.as_of, &member.transport)?;
+        let RootsResponse { roots_pem, as_of } = response;
+        member
+            .update_credentials(move |credentials, transport| credentials.trust(&roots_pem, as_of, transport))
+            .await?;
     }
     Ok(())
 }

@@ -16,6 +16,7 @@ use phalanx_api::runtime_class::{PROCESS, TASK};
 use phalanx_api::{typed, typed_text};
 use phalanx_pods::failover::Fencing;
 use phalanx_pods::pod_level;
+use phalanx_runtime::blocking::blocking;
 use phalanx_runtime::signal;
 use phalanx_runtime::{ContainerSpec, Isolation, RuntimeError};
 use phalanx_sys::errors::in_one_line;
@@ -182,7 +183,7 @@ impl Slot {
                 }
                 Err(error) => {
                     // Earlier versions kept all of them on disk.
-                    let known = std::fs::read(&kept).or_else(|_| std::fs::read(&on_disk)).ok();
+                    let known = blocking(move || std::fs::read(kept).or_else(|_| std::fs::read(on_disk))).await.ok();
                     let known: Option<Vec<_>> = known.and_then(|bytes| typed(&bytes).ok());
                     return match known {
                         Some(known) => Ok(known.into_iter().collect()),

@@ -26,7 +26,8 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::core::v1::Container;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedMutexGuard, watch};
+use phalanx_runtime::blocking::{Turn, blocking, blocking_under};
+use tokio::sync::watch;
 
 pub use self::cdi::Edits;
 use self::driver::{ClaimRef, Plugin, Prepared};
@@ -156,13 +157,13 @@ impl Claims {
         Claims { dir: root.join("devices"), turns: Mutex::default() }
     }
 
-    async fn turn(&self, claim: &str) -> OwnedMutexGuard<()> {
+    async fn turn(&self, claim: &str) -> Turn {
         let turn = {
             let mut turns = self.turns.lock();
             turns.retain(|_, turn| Arc::strong_count(turn) > 1);
             Arc::clone(turns.entry(claim.to_owned()).or_default())
         };
-        turn.lock_owned().await
+        Arc::new(turn.lock_owned().await)
     }
 
     /// The UIDs of the claims.
@@ -192,10 +193,12 @@ impl Claims {
             let mut drivers: Vec<String> = results.iter().map(|result| result.driver.clone()).collect();
             drivers.sort();
             drivers.dedup();
-            let _turn = self.turn(&known.uid).await;
+            let turn = self.turn(&known.uid).await;
             // Record the claim first, so that it is unprepared even if the agent crashes now.
             let kept = Kept { claim: known.clone(), drivers: drivers.clone() };
-            keep(&self.dir.join(&known.uid), pod_uid, &kept).map_err(|error| error.to_string())?;
+            let dir = self.dir.join(&known.uid);
+            let user = pod_uid.to_owned();
+            blocking_under(&turn, move || keep(&dir, &user, &kept)).await.map_err(|error| error.to_string())?;
             for name in drivers {
                 let prepared = driver::prepare(&endpoint(&name).await?, &known).await;
                 let prepared = prepared.map_err(|why| format!("DRA driver {name}: {why}"))?;
@@ -210,28 +213,28 @@ impl Claims {
     /// # Errors
     /// A driver failed or is unavailable. The caller should retry.
     pub async fn release(&self, pod_uid: &str) -> Result<(), String> {
-        for claim in self.all() {
+        let root = self.dir.clone();
+        let user = pod_uid.to_owned();
+        for claim in blocking(move || used_by(&root, &user)).await {
             let dir = self.dir.join(&claim);
-            if !dir.join(pod_uid).exists() {
-                continue;
-            }
-            let _turn = self.turn(&claim).await;
+            let turn = self.turn(&claim).await;
             let users = users(&dir);
             if !users.iter().any(|uid| uid == pod_uid) {
                 // Another task released it meanwhile.
                 continue;
             }
             if users.len() > 1 {
-                std::fs::remove_file(dir.join(pod_uid)).map_err(|error| error.to_string())?;
+                let file = dir.join(pod_uid);
+                blocking_under(&turn, move || std::fs::remove_file(file)).await.map_err(|error| error.to_string())?;
                 continue;
             }
-            let text = std::fs::read(dir.join(CLAIM_FILE)).unwrap_or_default();
+            let text = tokio::fs::read(dir.join(CLAIM_FILE)).await.unwrap_or_default();
             let Kept { claim, drivers } = serde_json::from_slice(&text).unwrap_or_default();
             for name in drivers {
                 let undone = driver::unprepare(&endpoint(&name).await?, &claim).await;
                 undone.map_err(|why| format!("DRA driver {name}: {why}"))?;
             }
-            std::fs::remove_dir_all(dir).map_err(|error| error.to_string())?;
+            blocking_under(&turn, move || std::fs::remove_dir_all(dir)).await.map_err(|error| error.to_string())?;
         }
         Ok(())
     }
@@ -241,6 +244,13 @@ fn keep(dir: &Path, pod_uid: &str, kept: &Kept) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     replace(&dir.join(CLAIM_FILE), &serde_json::to_vec(kept)?, false)?;
     std::fs::write(dir.join(pod_uid), "")
+}
+
+/// The UIDs of the claims below `root` that a pod uses. Blocks.
+fn used_by(root: &Path, pod_uid: &str) -> Vec<String> {
+    let mut claims = names(root);
+    claims.retain(|claim| root.join(claim).join(pod_uid).exists());
+    claims
 }
 
 /// The UIDs of the pods that use the claim stored in `dir`.

@@ -63,6 +63,7 @@ use super::disk::{containers, is_name_safe, replace};
 use super::env::{EnvError, NodeFacts, Sources};
 use phalanx_api::quantity::Quantity;
 use phalanx_pods::volumes::{claim_of, is_block};
+use phalanx_runtime::blocking::blocking;
 use phalanx_runtime::{NfsMount, Tmpfs};
 
 /// The kubelet's mode for an `emptyDir`: any user in any container may write.
@@ -439,17 +440,6 @@ fn unmarked(pod: &Pod, asked: &[Asked]) -> Vec<(String, String)> {
 pub async fn are_there(places: Vec<PathBuf>) -> bool {
     let is_gone = |place: &PathBuf| matches!(place.try_exists(), Ok(false));
     places.is_empty() || !blocking(move || places.iter().any(is_gone)).await
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(failed) => match failed.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime is shutting down, so the result no longer matters.
-            Err(_) => std::future::pending().await,
-        },
-    }
 }
 
 /// Whether this node has root privileges on the host.

@@ -65,9 +65,13 @@ pub(super) fn mark(agent: &Path) -> io::Result<()> {
     std::fs::File::options().append(true).create(true).open(agent.join(MARK)).map(drop)
 }
 
+async fn is_marked(agent: &Path) -> bool {
+    tokio::fs::try_exists(agent.join(MARK)).await.unwrap_or(false)
+}
+
 /// Removes the directories of volumes that are being deleted, and reports that. Failures are retried in the next round.
 pub(super) async fn clear(agent: &Path, control: &dyn ControlPlane) -> Result<(), ControlPlaneError> {
-    if !agent.join(MARK).exists() {
+    if !is_marked(agent).await {
         return Ok(());
     }
     for volume in control.doomed_volumes().await? {
@@ -94,7 +98,7 @@ pub(super) async fn resize(
     control: &dyn ControlPlane,
     known: &mut Sizes,
 ) -> Result<(), ControlPlaneError> {
-    if !agent.join(MARK).exists() {
+    if !is_marked(agent).await {
         return Ok(());
     }
     let mut sizes = Sizes::new();

@@ -25,7 +25,8 @@ use super::client::{Link, ask};
 use super::streams::{ExecControl, Terminal, WatchControl};
 use super::wire::{self, *};
 use super::{END_MS_MAX, end_group, launch, running_shim};
-use crate::shim::KILL_TIMEOUT;
+use crate::blocking::Ordered;
+use crate::shim::{KILL_TIMEOUT, record_exit};
 use crate::signal::SIGTERM;
 use crate::{
     Container, ContainerSpec, ExecRequest, ExecResult, ExitStatus, Output, ProcessUser, Resources, RuntimeError,
@@ -56,10 +57,10 @@ fn group(spec: &ContainerSpec, sandbox: &Path) -> Cgroup {
 
 impl OciContainer {
     /// Returns a handle to a running container.
-    pub fn watch(spec: ContainerSpec, sandbox: PathBuf, main: Main) -> Arc<dyn Container> {
+    pub(super) fn watch(spec: ContainerSpec, sandbox: PathBuf, main: Main, files: Ordered) -> Arc<dyn Container> {
         let exit = watch_exit({
             let (spec, sandbox) = (spec.clone(), sandbox.clone());
-            async move { follow(&spec, &sandbox).await }
+            async move { follow(&spec, &sandbox, &files).await }
         });
         Arc::new(Self { group: group(&spec, &sandbox), main: Some(main), exit, spec, sandbox })
     }
@@ -90,7 +91,7 @@ impl OciContainer {
 }
 
 /// Waits for a container to exit, even if its shim dies first.
-async fn follow(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
+async fn follow(spec: &ContainerSpec, sandbox: &Path, files: &Ordered) -> ExitStatus {
     loop {
         let waited = async {
             let mut link = Link::connect(sandbox).await?;
@@ -108,7 +109,7 @@ async fn follow(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
             return exit;
         }
         if nobody_holds_it {
-            return clean_up_after_shim(spec, sandbox).await;
+            return clean_up_after_shim(spec, sandbox, files).await;
         }
         tokio::time::sleep(RECONNECT).await;
     }
@@ -125,17 +126,14 @@ fn kill_directly(group: &Cgroup, sandbox: &Path, main: Option<u32>) {
 }
 
 /// Cleans up after a shim that died without recording an exit: kills the container and writes the exit file.
-pub async fn clean_up_after_shim(spec: &ContainerSpec, sandbox: &Path) -> ExitStatus {
+pub(super) async fn clean_up_after_shim(spec: &ContainerSpec, sandbox: &Path, files: &Ordered) -> ExitStatus {
     let (dir, group) = (spec.dir.clone(), group(spec, sandbox));
     let ended = tokio::task::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
     if let Ok(Err(error)) = ended {
         tracing::warn!(container = %spec.id, %error, "cannot kill all processes of a container whose shim was killed");
     }
     let exit = ExitStatus::signalled(Signal::SIGKILL as i32).because("Error", SHIM_KILLED);
-    if let Err(error) = write_json(&spec.dir.join(EXIT_FILE), &exit) {
-        tracing::warn!(container = %spec.id, %error, "cannot record the exit of a container whose shim was killed");
-    }
-    exit
+    record_exit(files, &spec.dir, exit).await
 }
 
 #[async_trait]

@@ -67,7 +67,8 @@ pub use self::{
     config::{MASKED, READ_ONLY},
     sandbox::mount_volume,
 };
-use super::shim::{prepare, start_shim};
+use super::blocking::{Ordered, blocking};
+use super::shim::{prepare_in, start_shim};
 use super::{Container, ContainerSpec, Resources, Runtime, RuntimeError, Sandbox, SandboxSpec, proc, signal};
 pub use crate::WRITABLE_LAYER;
 pub use crate::privileges::{Feature, Privileges};
@@ -186,6 +187,7 @@ pub struct OciRuntime {
     /// The lock file that shims hold to keep the rootless namespaces in use.
     users: Option<PathBuf>,
     owner: Option<String>,
+    files: Ordered,
 }
 
 impl OciRuntime {
@@ -197,7 +199,7 @@ impl OciRuntime {
 
     /// Uses another binary as the shim. The same requirement applies to its `main`.
     pub fn with_binary(binary: PathBuf) -> Self {
-        Self { binary, users: None, owner: None }
+        Self { binary, users: None, owner: None, files: Ordered::default() }
     }
 
     /// Tags the shims with the node that owns them; see [`running`](crate::shim::running).
@@ -210,6 +212,11 @@ impl OciRuntime {
     #[must_use]
     pub fn kept_by_pods(self, host: &PodHost) -> Self {
         Self { users: Some(host.users_file()), ..self }
+    }
+
+    async fn read_sandbox(&self, dir: &Path) -> Option<SandboxSpec> {
+        let file = dir.join(SANDBOX_FILE);
+        self.files.run(move || read_json(&file).ok().flatten()).await
     }
 
     async fn spawn_shim(&self, dir: &Path) -> Result<(), RuntimeError> {
@@ -238,20 +245,19 @@ impl Runtime for OciRuntime {
     async fn create_sandbox(&self, mut spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
         let dir = absolute(&spec.dir)?;
         spec.dir.clone_from(&dir);
-        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(RuntimeError::io("cannot create", &dir))?;
+        let host_network = spec.host_network;
         let mut created = false;
         if find_shim(&dir).await.is_none() {
             expect_moves();
             // Clean up after a killed shim.
             end_pod(&dir, &spec.cgroup).await?;
-            let file = dir.join(SANDBOX_FILE);
-            write_json(&file, &spec).map_err(RuntimeError::io("cannot write", &file))?;
+            self.files.run(move || write_sandbox(&spec)).await?;
             self.spawn_shim(&dir).await?;
             created = true;
         }
         let shim = running_shim(&dir)
             .ok_or_else(|| RuntimeError::Start("the pod's shim exited right after it started".to_owned()))?;
-        let network_namespace = (!spec.host_network).then(|| format!("/proc/{}/ns/net", shim.pid).into());
+        let network_namespace = (!host_network).then(|| format!("/proc/{}/ns/net", shim.pid).into());
         Ok(Sandbox { network_namespace, created })
     }
 
@@ -261,8 +267,7 @@ impl Runtime for OciRuntime {
     }
 
     async fn update_sandbox(&self, dir: &Path, resources: &Resources) -> Result<(), RuntimeError> {
-        let spec = read_json::<SandboxSpec>(&absolute(dir)?.join(SANDBOX_FILE)).ok().flatten();
-        let spec = spec.ok_or(RuntimeError::NotRunning)?;
+        let spec = self.read_sandbox(&absolute(dir)?).await.ok_or(RuntimeError::NotRunning)?;
         let group = Cgroup::at(&spec.cgroup);
         limit(group.clone(), resources.clone()).await?;
         group.weigh_class();
@@ -282,7 +287,8 @@ impl Runtime for OciRuntime {
             // This fails only on a panic, which has already been logged.
             let _ = tokio::task::spawn_blocking(move || kill_shim(&shim)).await;
         }
-        if let Some(spec) = read_json::<SandboxSpec>(&dir.join(SANDBOX_FILE)).ok().flatten() {
+        // This also waits for the writes of a canceled start, which would otherwise recreate the pod's directories.
+        if let Some(spec) = self.read_sandbox(&dir).await {
             end_pod(&dir, &spec.cgroup).await?;
         }
         remove_dir(&dir).await
@@ -295,7 +301,9 @@ impl Runtime for OciRuntime {
         expect_moves();
         isolation.sandbox = absolute(&isolation.sandbox)?;
         let (sandbox, oom_score_adj) = (isolation.sandbox.clone(), isolation.resources.oom_score_adj);
-        let shim_has_apparmor = running_shim(&sandbox).map(|shim| shim.apparmor);
+        let own = sandbox.clone();
+        let shim = blocking(move || running_shim(&own)).await;
+        let shim_has_apparmor = shim.as_ref().map(|shim| shim.apparmor);
         if let Some(profile) = apparmor::profile(&isolation.privileges).map(str::to_owned) {
             if shim_has_apparmor == Some(false) {
                 let why =
@@ -310,23 +318,23 @@ impl Runtime for OciRuntime {
         {
             isolation.privileges.apparmor = crate::AppArmor::RuntimeDefault;
         }
-        if !isolation.block_volumes.is_empty() && running_shim(&sandbox).is_some_and(|shim| !shim.block_volumes) {
+        if !isolation.block_volumes.is_empty() && shim.as_ref().is_some_and(|shim| !shim.block_volumes) {
             let why = "the pod's shim is from an earlier version without support for block devices: delete and recreate the pod";
             return Err(RuntimeError::not_created(why));
         }
-        if running_shim(&sandbox).is_some_and(|shim| !shim.private_specs) {
+        if shim.is_some_and(|shim| !shim.private_specs) {
             // An older shim would see a spec without a command, and could never restart the pod's containers.
             spec.private_dir = None;
         }
         spec.dir = absolute(&spec.dir)?;
         spec.log_path = absolute(&spec.log_path)?;
-        prepare(&spec)?;
+        let spec = prepare_in(&self.files, spec).await?;
         let dir = spec.dir.clone();
         let request = Request::Start { dir: dir.clone() };
         match client::ask(&sandbox, &request, Duration::from_millis(START_MS_MAX)).await? {
             Answer::Running(main) => {
                 check_oom_score(main.pid, oom_score_adj);
-                Ok(OciContainer::watch(spec, sandbox, main))
+                Ok(OciContainer::watch(spec, sandbox, main, self.files.clone()))
             }
             // The container never started, so its directory can be reused once the pod spec or image is fixed.
             Answer::Refused(why) => {
@@ -350,7 +358,8 @@ impl Runtime for OciRuntime {
     async fn adopt(&self, dir: &Path) -> Result<Option<Arc<dyn Container>>, RuntimeError> {
         let dir = absolute(dir)?;
         let file = dir.join(SPEC_FILE);
-        let spec = read_spec(&dir).map_err(RuntimeError::io("cannot read", &file))?;
+        let own = dir.clone();
+        let spec = self.files.run(move || read_spec(&own)).await.map_err(RuntimeError::io("cannot read", &file))?;
         let Some((spec, sandbox)) = spec.and_then(|spec| {
             let sandbox = spec.isolation.as_ref()?.sandbox.clone();
             Some((spec, sandbox))
@@ -359,7 +368,9 @@ impl Runtime for OciRuntime {
         };
         if running_shim(&sandbox).is_some() {
             match tokio::time::timeout(Duration::from_millis(START_MS_MAX), find(&sandbox, &dir)).await {
-                Ok(Ok(Answer::Running(main))) => return Ok(Some(OciContainer::watch(spec, sandbox, main))),
+                Ok(Ok(Answer::Running(main))) => {
+                    return Ok(Some(OciContainer::watch(spec, sandbox, main, self.files.clone())));
+                }
                 Ok(Ok(Answer::Exited(exit))) => return Ok(Some(OciContainer::ended(spec, sandbox, exit))),
                 // A new shim does not know its predecessor's containers.
                 Ok(Ok(_)) => {}
@@ -384,7 +395,7 @@ impl Runtime for OciRuntime {
             return Ok(Some(OciContainer::ended(spec, sandbox, exit)));
         }
         let began = dir.join(MAIN_FILE).exists();
-        let exit = container::clean_up_after_shim(&spec, &sandbox).await;
+        let exit = container::clean_up_after_shim(&spec, &sandbox, &self.files).await;
         if !began {
             // The container never started. Remove its directory, or the next shim would treat the exit file as its
             // exit.
@@ -393,6 +404,15 @@ impl Runtime for OciRuntime {
         }
         Ok(Some(OciContainer::ended(spec, sandbox, exit)))
     }
+}
+
+/// Creates a sandbox's directory and writes its spec there. Blocks.
+fn write_sandbox(spec: &SandboxSpec) -> Result<(), RuntimeError> {
+    let dir = &spec.dir;
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(RuntimeError::io("cannot create", dir))?;
+
+    let file = dir.join(SANDBOX_FILE);
+    write_json(&file, spec).map(drop).map_err(RuntimeError::io("cannot write", &file))
 }
 
 /// Changes the limits of a running pod or container.

@@ -52,7 +52,8 @@ use super::{
     Container, ContainerSpec, ExecRequest, ExecResult, ExitStatus, Runtime, RuntimeError, SHIM_KILLED,
     SIGKILL_EXIT_CODE, Session, Stats, attach, env_text, exec_output, proc, seen_end, watch_exit,
 };
-use crate::shim::{KILL_TIMEOUT, connect, prepare, start_shim};
+use crate::blocking::Ordered;
+use crate::shim::{KILL_TIMEOUT, connect, prepare_in, record_exit, start_shim};
 
 /// The timeout for a new shim's first message.
 const SHIM_START_MS_MAX: u64 = 10_000;
@@ -72,6 +73,7 @@ pub struct ProcessRuntime {
     /// The binary that is started as the shim (`shim <dir>`), and that containers get as `phalanx`.
     binary: PathBuf,
     owner: Option<String>,
+    files: Ordered,
 }
 
 impl ProcessRuntime {
@@ -84,7 +86,7 @@ impl ProcessRuntime {
     /// Uses another binary, such as `phalanx`, as the shim. Its `main` must call
     /// [`run_shim_if_invoked`](crate::shim::run_shim_if_invoked).
     pub fn with_binary(binary: PathBuf) -> Self {
-        Self { binary, owner: None }
+        Self { binary, owner: None, files: Ordered::default() }
     }
 
     /// Tags the shims with the node that owns them; see [`running`](crate::shim::running).
@@ -137,11 +139,10 @@ impl Runtime for ProcessRuntime {
     }
 
     async fn start(&self, spec: ContainerSpec) -> Result<Arc<dyn Container>, RuntimeError> {
-        let spec = self.complete(spec)?;
-        prepare(&spec)?;
+        let spec = prepare_in(&self.files, self.complete(spec)?).await?;
         let timeout = Duration::from_millis(SHIM_START_MS_MAX);
         match start_shim(&self.binary, shim::SHIM_COMMAND, &spec.dir, None, self.owner.as_deref(), timeout).await? {
-            Ok(Started::Running(state)) => Ok(ProcessContainer::watch(spec, state, None)),
+            Ok(Started::Running(state)) => Ok(ProcessContainer::watch(spec, state, None, self.files.clone())),
             Ok(Started::Failed(exit)) => Err(RuntimeError::Start(exit.message.unwrap_or_default())),
             Err(why) => {
                 // The container may be running or about to start anyway, and would then run next to its replacement.
@@ -154,21 +155,20 @@ impl Runtime for ProcessRuntime {
 
     async fn adopt(&self, dir: &Path) -> Result<Option<Arc<dyn Container>>, RuntimeError> {
         let dir = std::path::absolute(dir).map_err(RuntimeError::io("cannot find", dir))?;
-        let spec = read_spec(&dir).map_err(RuntimeError::io("cannot read the spec in", &dir))?;
-        let Some(spec) = spec else { return Ok(None) };
-        let (exit_file, state_file) = (dir.join(EXIT_FILE), dir.join(STATE_FILE));
-        let lock = File::create(dir.join(LOCK_FILE)).map_err(RuntimeError::io("cannot open", &dir))?;
+        let own = dir.clone();
+        let Some((spec, lock)) = self.files.run(move || open_run(&own)).await? else { return Ok(None) };
+
         if lock.try_lock().is_err() {
             // The shim is alive, or is about to exit and write an exit file.
             match tokio::time::timeout(Duration::from_millis(SHIM_ADOPT_MS_MAX), find_shim(&dir)).await {
                 Ok(Some((state, stream))) => {
                     end_strays(&dir, &state).await;
-                    return Ok(Some(ProcessContainer::watch(spec, state, Some(stream))));
+                    return Ok(Some(ProcessContainer::watch(spec, state, Some(stream), self.files.clone())));
                 }
                 Ok(None) => {}
                 // The shim may hang forever. Kill it with its container, which would otherwise run next to its
                 // replacement.
-                Err(_) if state_file.exists() => {
+                Err(_) if dir.join(STATE_FILE).exists() => {
                     tracing::warn!(dir = %dir.display(), "killing an unresponsive shim and its container");
                 }
                 Err(_) => {
@@ -176,8 +176,10 @@ impl Runtime for ProcessRuntime {
                 }
             }
         }
-        let state = read_json::<State>(&state_file).map_err(RuntimeError::io("cannot read", &state_file))?;
-        if let Some(exit) = read_json::<ExitStatus>(&exit_file).map_err(RuntimeError::io("cannot read", &exit_file))? {
+
+        let own = dir.clone();
+        let (state, exit) = self.files.run(move || read_outcome(&own)).await?;
+        if let Some(exit) = exit {
             if let Some(state) = &state {
                 end_strays(&dir, state).await;
             }
@@ -186,12 +188,34 @@ impl Runtime for ProcessRuntime {
         // There is no exit file and no responsive shim. Either the shim was killed, or it never started a process,
         // since it writes the state file first. Removing the spec ensures that it never will.
         let Some(state) = state else {
-            std::fs::remove_file(dir.join(SPEC_FILE)).map_err(RuntimeError::io("cannot remove", &dir))?;
+            let remove = move || {
+                // Even if this call is canceled, a late shim must not get the lock while the spec exists.
+                let _lock = lock;
+                std::fs::remove_file(dir.join(SPEC_FILE)).map_err(RuntimeError::io("cannot remove", &dir))
+            };
+            self.files.run(remove).await?;
             return Ok(None);
         };
-        let exit = clean_up_after_shim(&dir, &state).await;
+        let exit = clean_up_after_shim(&dir, &state, &self.files).await;
         Ok(Some(ProcessContainer::ended(spec, Some(state), exit)))
     }
+}
+
+/// Reads the spec in `dir`, if there is one, and opens the lock file of its shim. Blocks.
+fn open_run(dir: &Path) -> Result<Option<(ContainerSpec, File)>, RuntimeError> {
+    let Some(spec) = read_spec(dir).map_err(RuntimeError::io("cannot read the spec in", dir))? else { return Ok(None) };
+    let lock = File::create(dir.join(LOCK_FILE)).map_err(RuntimeError::io("cannot open", dir))?;
+    Ok(Some((spec, lock)))
+}
+
+/// Reads what the shim has recorded in `dir` about the container's start and exit. Blocks.
+fn read_outcome(dir: &Path) -> Result<(Option<State>, Option<ExitStatus>), RuntimeError> {
+    let state_file = dir.join(STATE_FILE);
+    let state = read_json(&state_file).map_err(RuntimeError::io("cannot read", &state_file))?;
+
+    let exit_file = dir.join(EXIT_FILE);
+    let exit = read_json(&exit_file).map_err(RuntimeError::io("cannot read", &exit_file))?;
+    Ok((state, exit))
 }
 
 /// Connects to a running shim. Returns `None` if it exited meanwhile.
@@ -249,15 +273,12 @@ fn kill_held(state: &State, dir: &Path) -> usize {
 }
 
 /// Cleans up after a shim that died or hung without recording an exit: kills the container and writes the exit file.
-async fn clean_up_after_shim(dir: &Path, state: &State) -> ExitStatus {
+async fn clean_up_after_shim(dir: &Path, state: &State, files: &Ordered) -> ExitStatus {
     let (of, own) = (state.clone(), dir.to_owned());
     let _ = tokio::task::spawn_blocking(move || kill_held(&of, &own)).await;
     let exit = ExitStatus { code: SIGKILL_EXIT_CODE, ..ExitStatus::signalled(Signal::SIGKILL as i32) }
         .because("Error", SHIM_KILLED);
-    if let Err(error) = write_json(&dir.join(EXIT_FILE), &exit) {
-        tracing::warn!(dir = %dir.display(), %error, "cannot record the exit of a container whose shim was killed");
-    }
-    exit
+    record_exit(files, dir, exit).await
 }
 
 struct ProcessContainer {
@@ -269,10 +290,10 @@ struct ProcessContainer {
 }
 
 impl ProcessContainer {
-    fn watch(spec: ContainerSpec, state: State, stream: Option<UnixStream>) -> Arc<dyn Container> {
+    fn watch(spec: ContainerSpec, state: State, stream: Option<UnixStream>, files: Ordered) -> Arc<dyn Container> {
         let exit = watch_exit({
             let (spec, state) = (spec.clone(), state.clone());
-            async move { watch_shim(&spec, &state, stream).await }
+            async move { watch_shim(&spec, &state, stream, &files).await }
         });
         Arc::new(Self { started_at: state.started_at, state: Some(state), spec, exit })
     }
@@ -303,7 +324,7 @@ impl ProcessContainer {
 }
 
 /// Waits for a container to exit, even if its shim dies first.
-async fn watch_shim(spec: &ContainerSpec, state: &State, mut known: Option<UnixStream>) -> ExitStatus {
+async fn watch_shim(spec: &ContainerSpec, state: &State, mut known: Option<UnixStream>, files: &Ordered) -> ExitStatus {
     let dir = &spec.dir;
     loop {
         let stream = match known.take() {
@@ -321,7 +342,7 @@ async fn watch_shim(spec: &ContainerSpec, state: &State, mut known: Option<UnixS
             return exit;
         }
         if shim_is_gone {
-            return clean_up_after_shim(dir, state).await;
+            return clean_up_after_shim(dir, state, files).await;
         }
         tokio::time::sleep(Duration::from_millis(SHIM_CONNECT_RETRY_MS)).await;
     }
@@ -661,7 +682,7 @@ mod tests {
             started_at: Timestamp::now(),
         };
         let spec = ContainerSpec { dir: dir.to_owned(), ..spec(&["serve"], &[]) };
-        let container = ProcessContainer::watch(spec, state, None);
+        let container = ProcessContainer::watch(spec, state, None, Ordered::default());
         assert!(tokio::time::timeout(KILL_TIMEOUT * 2, container.kill()).await.is_err(), "its shim does not respond");
         assert!(!main.wait().unwrap().success(), "it slept to its end");
         container.kill().await.unwrap();

@@ -27,8 +27,9 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 
-use self::files::{SHIM_ERROR_FILE, SOCKET_FILE, write_spec};
-use super::{ContainerSpec, RuntimeError};
+use self::files::{EXIT_FILE, SHIM_ERROR_FILE, SOCKET_FILE, write_json, write_spec};
+use super::blocking::Ordered;
+use super::{ContainerSpec, ExitStatus, RuntimeError};
 pub use invoked::{has_missed_call, run_shim_if_invoked};
 
 // ---- the agent's side -----------------------------------------------------------------------------------------------------------
@@ -48,6 +49,23 @@ pub fn prepare(spec: &ContainerSpec) -> Result<(), RuntimeError> {
     write_spec(spec).map_err(RuntimeError::io("cannot write the spec in", dir))
 }
 
+/// Runs [`prepare`] off the actors' thread.
+pub(crate) async fn prepare_in(files: &Ordered, spec: ContainerSpec) -> Result<ContainerSpec, RuntimeError> {
+    files.run(move || prepare(&spec).map(|()| spec)).await
+}
+
+/// Records the exit of a container whose shim was killed, and returns it.
+pub(crate) async fn record_exit(files: &Ordered, dir: &Path, exit: ExitStatus) -> ExitStatus {
+    let dir = dir.to_owned();
+    let write = move || {
+        if let Err(error) = write_json(&dir.join(EXIT_FILE), &exit) {
+            tracing::warn!(dir = %dir.display(), %error, "cannot record the exit of a container whose shim was killed");
+        }
+        exit
+    };
+    files.run(write).await
+}
+
 /// Starts `program` as the shim `role` for `dir`, with any extra arguments, and reads its first message. The inner
 /// error explains why no message arrived.
 pub(crate) async fn start_shim<T: DeserializeOwned>(
@@ -58,16 +76,21 @@ pub(crate) async fn start_shim<T: DeserializeOwned>(
     owner: Option<&str>,
     timeout: Duration,
 ) -> Result<Result<T, String>, RuntimeError> {
-    let errors = File::create(dir.join(SHIM_ERROR_FILE)).map_err(RuntimeError::io("cannot write", dir))?;
     let mut command = Command::new(program);
     command.arg(role).arg(dir).args(more).env_clear().envs(phalanx_sys::open_files::pod_env());
     command.envs(owner.map(|owner| (running::OWNER_ENV, owner)));
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
+    command.stdin(Stdio::null()).stdout(Stdio::piped());
+
     // Spawning blocks until the program is loaded, so keep it off the actors' thread.
-    let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
-    let mut shim = spawned
-        .map_err(|error| RuntimeError::Start(format!("starting the shim panicked: {error}")))?
-        .map_err(RuntimeError::io("cannot start the shim", program))?;
+    let own_dir = dir.to_owned();
+    let program = program.to_owned();
+    let spawned = tokio::task::spawn_blocking(move || {
+        let errors = File::create(own_dir.join(SHIM_ERROR_FILE)).map_err(RuntimeError::io("cannot write", &own_dir))?;
+        command.stderr(errors).spawn().map_err(RuntimeError::io("cannot start the shim", &program))
+    });
+    let mut shim =
+        spawned.await.map_err(|error| RuntimeError::Start(format!("starting the shim panicked: {error}")))??;
+
     let stdout = shim.stdout.take();
     // Reaps the shim. The containers do not depend on this task.
     tokio::spawn(async move { shim.wait().await });

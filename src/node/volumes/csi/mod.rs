@@ -27,7 +27,7 @@ use std::time::{Duration, Instant, SystemTime};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-use tokio::sync::{Mutex, MutexGuard, Notify, watch};
+use tokio::sync::{Mutex, Notify, watch};
 
 use self::calls::Capabilities;
 use self::order::{Order, hash, order};
@@ -37,6 +37,7 @@ use crate::devices::{driver, sockets_in};
 use crate::disk::{Assignments, is_name_safe, replace};
 use phalanx_agent_api::storage::{DrivenVolume, StorageDriver, VolumeOf, volume_name};
 use phalanx_pods::volumes::{capacity, claim_of};
+use phalanx_runtime::blocking::{Turn, blocking_under};
 
 /// The kubelet's root directory, which drivers expect.
 pub const KUBELET: &str = "/var/lib/kubelet";
@@ -124,10 +125,10 @@ pub struct Drivers {
     kubelet: PathBuf,
     control: Arc<dyn ControlPlane>,
     /// A copy of the records on disk, so that pods without CSI volumes cause no disk reads.
-    kept: parking_lot::Mutex<AllKept>,
+    kept: Arc<parking_lot::Mutex<AllKept>>,
     released: Notify,
     /// Locks, indexed by a hash of the volume handle.
-    turns: [Mutex<()>; LOCK_COUNT],
+    turns: [Arc<Mutex<()>>; LOCK_COUNT],
 }
 
 /// For each registration socket: its modification time, and its driver if it is a CSI driver.
@@ -137,13 +138,13 @@ impl Drivers {
     /// `root`: the agent's directory.
     pub fn new(root: &Path, kubelet: PathBuf, control: Arc<dyn ControlPlane>) -> Drivers {
         let dir = root.join(STORAGE);
-        let kept = parking_lot::Mutex::new(read(&dir));
+        let kept = Arc::new(parking_lot::Mutex::new(read(&dir)));
         Drivers { dir, kubelet, control, kept, released: Notify::new(), turns: Default::default() }
     }
 
-    async fn turn(&self, handle: &str) -> MutexGuard<'_, ()> {
+    async fn turn(&self, handle: &str) -> Turn {
         let number = handle.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
-        self.turns[number % LOCK_COUNT].lock().await
+        Arc::new(self.turns[number % LOCK_COUNT].clone().lock_owned().await)
     }
 
     fn sockets(&self) -> Vec<PathBuf> {
@@ -161,13 +162,36 @@ impl Drivers {
         self.kept.lock().get(uid)?.get(volume).cloned()
     }
 
-    fn keep(&self, kept: &Kept) -> io::Result<()> {
+    /// Records a mount on disk, and then in memory.
+    async fn keep(&self, kept: &Kept, turn: &Turn) -> io::Result<()> {
         let dir = self.dir.join(&kept.of.uid);
-        std::fs::create_dir_all(&dir)?;
-        replace(&dir.join(&kept.of.volume), &serde_json::to_vec(kept)?, false)?;
-        let mut all = self.kept.lock();
-        all.entry(kept.of.uid.clone()).or_default().insert(kept.of.volume.clone(), kept.clone());
-        Ok(())
+        let all = self.kept.clone();
+        let kept = kept.clone();
+        let write = move || {
+            std::fs::create_dir_all(&dir)?;
+            replace(&dir.join(&kept.of.volume), &serde_json::to_vec(&kept)?, false)?;
+            all.lock().entry(kept.of.uid.clone()).or_default().insert(kept.of.volume.clone(), kept);
+            Ok(())
+        };
+        blocking_under(turn, write).await
+    }
+
+    /// Removes the record of a mount from the disk, and then from memory.
+    async fn forget(&self, uid: &str, volume: String, turn: &Turn) -> io::Result<()> {
+        let file = self.dir.join(uid).join(&volume);
+        let all = self.kept.clone();
+        let uid = uid.to_owned();
+        let remove = move || {
+            match std::fs::remove_file(file) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+            if let Some(left) = all.lock().get_mut(&uid) {
+                left.remove(&volume);
+            }
+            Ok(())
+        };
+        blocking_under(turn, remove).await
     }
 
     fn all(&self) -> Vec<Kept> {
@@ -245,7 +269,7 @@ impl Drivers {
         if !is_name_safe(&order.driver) || !is_name_safe(&order.name) {
             return Err(format!("{:?} is not a valid volume name", order.name));
         }
-        let _turn = self.turn(&order.for_pod.handle).await;
+        let turn = self.turn(&order.for_pod.handle).await;
         let mut kept = Kept {
             of,
             driver: order.driver.clone(),
@@ -260,11 +284,11 @@ impl Drivers {
             bytes: 0,
         };
         // Record the mount first, so that it is undone even if the agent crashes now.
-        self.keep(&kept).map_err(|error| error.to_string())?;
+        self.keep(&kept, &turn).await.map_err(|error| error.to_string())?;
         let path = self.publish(&socket, &order, &kept, found).await?;
         self.expand(&socket, &order, &mut kept, found, capabilities).await;
         kept.is_mounted = true;
-        self.keep(&kept).map_err(|error| error.to_string())?;
+        self.keep(&kept, &turn).await.map_err(|error| error.to_string())?;
         Ok(Mounted { path, read_only: order.read_only, is_block: order.is_block, group: order.group })
     }
 
@@ -332,7 +356,7 @@ impl Drivers {
         let dir = self.dir.join(uid);
         for (volume, kept) in volumes {
             // Hold the lock until the record is removed, so that one of two concurrent pods sees that it is the last.
-            let _turn = self.turn(&kept.handle).await;
+            let turn = self.turn(&kept.handle).await;
             if self.kept(uid, &volume).is_none() {
                 // Another task released it meanwhile.
                 continue;
@@ -341,13 +365,7 @@ impl Drivers {
                 let undone = self.undo(&kept).await;
                 undone.map_err(|why| format!("CSI driver {}: {why}", kept.driver))?;
             }
-            match std::fs::remove_file(dir.join(&volume)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.to_string()),
-                _ => {}
-            }
-            if let Some(left) = self.kept.lock().get_mut(uid) {
-                left.remove(&volume);
-            }
+            self.forget(uid, volume, &turn).await.map_err(|error| error.to_string())?;
         }
         let mut all = self.kept.lock();
         if all.get(uid).is_some_and(BTreeMap::is_empty) {
@@ -456,7 +474,7 @@ impl Drivers {
         let socket = self.endpoint(&kept.driver).await?;
         let capabilities = calls::capabilities(&socket).await?;
         let order = order(pod, volume, found, capabilities)?;
-        let _turn = self.turn(&kept.handle).await;
+        let turn = self.turn(&kept.handle).await;
         if self.kept(&kept.of.uid, &kept.of.volume).as_ref() != Some(kept) {
             // The pod has ended meanwhile.
             return Ok(());
@@ -469,7 +487,7 @@ impl Drivers {
         let mut now = kept.clone();
         self.expand(&socket, &order, &mut now, found, capabilities).await;
         if now != *kept {
-            self.keep(&now).map_err(|error| error.to_string())?;
+            self.keep(&now, &turn).await.map_err(|error| error.to_string())?;
         }
         Ok(())
     }
