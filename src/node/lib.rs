@@ -700,21 +700,4 @@ fn urgent<A: Actor + Clone + Send + Sync>(id: &str, actor: A) -> ChildSpec {
 }
 
 /// The backoff between retries of a remote call.
-#[derive(Debug, Default)]
-pub(crate) struct Retry {
-    tries: u32,
-}
-
-impl Retry {
-    const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(5));
-
-    pub(crate) fn next(&mut self) -> Duration {
-        let pause = Self::PAUSES.delay(self.tries, 0.0);
-        self.tries = self.tries.saturating_add(1);
-        pause
-    }
-
-    pub(crate) fn reset(&mut self) {
-        self.tries = 0;
-    }
-}
+const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(5));

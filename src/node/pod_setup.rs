@@ -29,8 +29,8 @@ use super::control_plane::EventType;
 use super::devices::{Devices, Edits, Plugged};
 use super::isolation::{self, ImageDefaults, Machine, Place};
 use super::volumes::{Cause, PodFiles, PodVolumes, VolumeError, are_there};
-use super::{Agent, Retry};
-use phalanx_actors::Step;
+use super::{Agent, RETRY_BACKOFF};
+use phalanx_actors::{Retry, Step};
 use phalanx_network::Protocol;
 use phalanx_network::cni::{Attached, CniError, PluginNetworks, PluginPod};
 use phalanx_network::dns::{ResolvConf, hosts};
@@ -575,7 +575,7 @@ impl Base {
         if !is_driven && device_claims(&self.pod).next().is_none() {
             return;
         }
-        let (mut retry, mut last_reported) = (Retry::default(), String::new());
+        let (mut retry, mut last_reported) = (Retry::new(&RETRY_BACKOFF), String::new());
         loop {
             // Wait for a mount that is in progress.
             let made = self.volumes.lock().await;
@@ -586,7 +586,7 @@ impl Base {
                 self.agent.recorder.pod(&self.pod, None, EventType::Warning, "FailedUnMount", message);
                 last_reported = why;
             }
-            tokio::time::sleep(retry.next()).await;
+            tokio::time::sleep(retry.next_delay()).await;
         }
     }
 

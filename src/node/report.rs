@@ -11,10 +11,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use phalanx_actors::{Actor, Ctx, Exit};
+use phalanx_actors::{Actor, Ctx, Exit, Retry};
 use tokio::sync::{Notify, watch};
 
-use super::Retry;
+use super::RETRY_BACKOFF;
 use super::control_plane::{ControlPlane, EventRecord, EventType, PodReport, ReportOutcome};
 use super::disk::health::DiskHealth;
 use super::disk::{Layout, must_survive_power_loss};
@@ -182,7 +182,7 @@ impl Actor for Reporter {
         let parent = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
         let sync = ctx.system().named::<SyncActor>(&format!("{parent}/sync"));
         ctx.spawn(async move {
-            let mut retry = Retry::default();
+            let mut retry = Retry::new(&RETRY_BACKOFF);
             let mut progress = layout.progress();
             let mut faults = disk_health.subscribe();
             // A status is saved first, or the next agent would report an older one. Readiness must still get through
@@ -218,14 +218,14 @@ impl Actor for Reporter {
                     Err(error) => {
                         tracing::debug!(%error, "pod statuses could not be reported");
                         board.give_back(batch);
-                        tokio::time::sleep(retry.next()).await;
+                        tokio::time::sleep(retry.next_delay()).await;
                     }
                 }
             }
         });
         let control = self.control.clone();
         ctx.spawn(async move {
-            let mut retry = Retry::default();
+            let mut retry = Retry::new(&RETRY_BACKOFF);
             loop {
                 let batch = recorder.take();
                 if batch.is_empty() {
@@ -234,7 +234,7 @@ impl Actor for Reporter {
                 }
                 while let Err(error) = control.record(batch.clone()).await {
                     tracing::debug!(%error, "events could not be recorded");
-                    tokio::time::sleep(retry.next().max(Duration::from_millis(500))).await;
+                    tokio::time::sleep(retry.next_delay().max(Duration::from_millis(500))).await;
                 }
                 retry.reset();
             }

@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus, Service};
 use parking_lot::{Mutex, RwLock};
-use phalanx_actors::{Actor, Ctx, Exit};
+use phalanx_actors::{Actor, Ctx, Exit, Retry};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -43,7 +43,7 @@ use self::guard::GuardedPorts;
 use super::addresses::PodAddresses;
 use super::disk::{Layout, UNWRITTEN_RETRY};
 use super::report::Recorder;
-use super::{Agent, AgentConfig, AgentError, ControlPlane, Feed, FeedEvent, Retry};
+use super::{Agent, AgentConfig, AgentError, ControlPlane, Feed, FeedEvent, RETRY_BACKOFF};
 use phalanx_network::catalog::{Catalog, ServiceKey, Touched};
 use phalanx_network::dns::settings::is_replaced;
 use phalanx_network::health::Health;
@@ -410,7 +410,7 @@ impl<'a> Follower<'a> {
     }
 
     async fn run(mut self) {
-        let mut retry = Retry::default();
+        let mut retry = Retry::new(&RETRY_BACKOFF);
         loop {
             let known = *self.services.revision.lock();
             let feed = tokio::select! {
@@ -426,7 +426,7 @@ impl<'a> Follower<'a> {
             }
             // No more data is expected for now.
             self.services.loaded.send_replace(true);
-            let again = Instant::now() + retry.next();
+            let again = Instant::now() + retry.next_delay();
             while Instant::now() < again {
                 tokio::select! {
                     () = sleep_until(again) => {}

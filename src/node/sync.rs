@@ -13,7 +13,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use phalanx_actors::{
-    Actor, Backoff, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Restart, System, TimerRef,
+    Actor, Backoff, ChildError, ChildSpec, Ctx, Exit, Handler, Message, Reply, Restart, Retry, System, TimerRef,
 };
 use tokio::sync::Notify;
 
@@ -27,7 +27,7 @@ use super::manifests::Manifests;
 use super::manifests::core::MIRROR;
 use super::pod::{PodActor, Wake, WhichUid};
 use super::status::lost_pod_status;
-use super::{Agent, Retry, manifests, resize};
+use super::{Agent, RETRY_BACKOFF, manifests, resize};
 pub use phalanx_pods::is_exclusive;
 use phalanx_pods::{has_ended, must_run_once};
 use phalanx_runtime::shim::bound::Deadline;
@@ -410,10 +410,10 @@ impl SyncActor {
                 }
                 agent.control.pod_terminated(&namespace, &name, &uid).await
             };
-            let mut retry = Retry::default();
+            let mut retry = Retry::new(&RETRY_BACKOFF);
             while let Err(error) = send_report().await {
                 tracing::debug!(%error, %namespace, %name, "cannot report the termination of a pod");
-                tokio::time::sleep(retry.next()).await;
+                tokio::time::sleep(retry.next_delay()).await;
             }
         });
     }
@@ -490,13 +490,13 @@ fn report_of(pod: &Pod, status: PodStatus) -> PodReport {
 /// Starts a Pod actor for the assignment, and waits for an old actor of the same name to exit if necessary. A fenced
 /// pod may be assigned again under the same UID meanwhile; this call does not decide whether that one may run.
 async fn launch(agent: Arc<Agent>, system: System, pods: String, assignment: Assignment) {
-    let mut retry = Retry::default();
+    let mut retry = Retry::new(&RETRY_BACKOFF);
     let (key, uid) = (assignment.key(), assignment.uid().to_owned());
     let path = format!("{pods}/{key}");
     let is_same = |now: Assignment| now.accepted_at == assignment.accepted_at;
     while agent.assignments.find(&uid).is_some_and(is_same) {
         let Some(supervisor) = system.supervisor(&pods) else {
-            tokio::time::sleep(retry.next()).await;
+            tokio::time::sleep(retry.next_delay()).await;
             continue;
         };
         let (of, own) = (agent.clone(), uid.clone());
@@ -513,7 +513,7 @@ async fn launch(agent: Arc<Agent>, system: System, pods: String, assignment: Ass
             }
             Err(error) => tracing::warn!(%error, pod = %key, "cannot start the actor of a pod"),
         }
-        tokio::time::sleep(retry.next()).await;
+        tokio::time::sleep(retry.next_delay()).await;
     }
 }
 
@@ -552,7 +552,7 @@ impl Actor for SyncActor {
         ctx.interval(UNWRITTEN_RETRY, |actor: &mut Self, _| actor.agent.layout.write_again());
         let (agent, me, resync) = (self.agent.clone(), ctx.self_ref(), self.resync.clone());
         ctx.spawn(async move {
-            let mut retry = Retry::default();
+            let mut retry = Retry::new(&RETRY_BACKOFF);
             loop {
                 let ended = tokio::select! {
                     ended = session(&agent, &me, &mut retry, resync.round.load(Ordering::SeqCst)) => ended,
@@ -567,7 +567,7 @@ impl Actor for SyncActor {
                 }
                 // Skip the backoff when the lease returns, which can follow a long outage.
                 tokio::select! {
-                    () = tokio::time::sleep(retry.next()) => {}
+                    () = tokio::time::sleep(retry.next_delay()) => {}
                     () = resync.ended.notified() => retry.reset(),
                     () = resync.retry.notified() => retry.reset(),
                 }

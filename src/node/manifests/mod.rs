@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use phalanx_actors::{Actor, Ctx, Exit, Message};
+use phalanx_actors::{Actor, Ctx, Exit, Message, Retry};
 use tokio::sync::watch;
 
 use self::core::{Files, HASH, MIRROR, MirrorStep, Seen, mirror_steps, shows};
 use self::directory::Directory;
-use super::Retry;
+use super::RETRY_BACKOFF;
 use super::control_plane::{ControlPlane, ControlPlaneError, EventType, PodReport};
 use super::disk::Assignments;
 use super::report::Recorder;
@@ -147,7 +147,7 @@ impl Actor for ManifestsActor {
         let (mirrors, control) = (self.mirrors.clone(), self.control.clone());
         ctx.spawn(async move {
             let mut changes = mirrors.changes.subscribe();
-            let mut retry = Retry::default();
+            let mut retry = Retry::new(&RETRY_BACKOFF);
             loop {
                 changes.borrow_and_update();
                 match show(&mirrors, &*control).await {
@@ -158,7 +158,7 @@ impl Actor for ManifestsActor {
                     }
                     Err(error) => {
                         tracing::debug!(%error, "cannot update the mirror pods");
-                        tokio::time::sleep(retry.next()).await;
+                        tokio::time::sleep(retry.next_delay()).await;
                     }
                 }
             }

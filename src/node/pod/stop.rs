@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use phalanx_actors::{Ctx, Exit};
+use phalanx_actors::{Ctx, Exit, Retry};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -15,7 +15,7 @@ use crate::disk::Assignment;
 use crate::eviction::EVICTED;
 use crate::status::first_reason;
 use crate::sync::{Finished, GRACE_SECONDS, SyncActor, is_exclusive, own_grace};
-use crate::{Agent, Retry};
+use crate::{Agent, RETRY_BACKOFF};
 use phalanx_pods::has_ended;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::seconds;
@@ -159,7 +159,7 @@ impl PodActor {
         let (agent, assignment, base) = (self.agent.clone(), assignment.clone(), self.setup.base());
         ctx.spawn(async move {
             let (namespace, name, uid) = (assignment.namespace(), assignment.name(), assignment.uid());
-            let (mut retry, mut stays) = (Retry::default(), stays_for(&assignment.pod));
+            let (mut retry, mut stays) = (Retry::new(&RETRY_BACKOFF), stays_for(&assignment.pod));
             agent.layout.saved(uid).await;
             while !was_removed(&agent, uid) {
                 // Report the status first, so that watchers see the exit codes.
@@ -177,7 +177,7 @@ impl PodActor {
                 };
                 let Err(error) = reported else { break };
                 tracing::debug!(error = %in_one_line(&error), %namespace, %name, "cannot report the termination of a pod");
-                tokio::time::sleep(retry.next()).await;
+                tokio::time::sleep(retry.next_delay()).await;
             }
             tokio::time::sleep(REMOVAL_WAIT).await;
             if !was_removed(&agent, uid) {
@@ -219,10 +219,10 @@ impl PodActor {
         let clear = async move {
             // The address may be reassigned only after the sandbox is gone.
             if let (Some(base), Some(runtime)) = (base, runtime) {
-                let mut retry = Retry::default();
+                let mut retry = Retry::new(&RETRY_BACKOFF);
                 while let Err(error) = base.release(&*runtime).await {
                     tracing::warn!(error = %in_one_line(&error), "cannot remove the sandbox of a pod");
-                    tokio::time::sleep(retry.next()).await;
+                    tokio::time::sleep(retry.next_delay()).await;
                 }
             }
             agent.layout.saved(&uid).await;

@@ -3,10 +3,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use phalanx_actors::Retry;
 use tokio::runtime::Handle;
 
 use super::Services;
-use crate::Retry;
+use crate::RETRY_BACKOFF;
 use phalanx_network::catalog::ServiceKey;
 use phalanx_network::dns::{DnsServer, DomainError, Upstreams, Zone};
 use phalanx_network::ports::port_name;
@@ -52,7 +53,7 @@ impl Services {
 /// Starts the DNS server, unless it is running.
 pub(super) async fn start(services: Arc<Services>) {
     let config = &services.config;
-    let mut retry = Retry::default();
+    let mut retry = Retry::new(&RETRY_BACKOFF);
     while services.dns.server.lock().is_none() {
         let start = DnsServer::start_linked(
             config.dns,
@@ -71,7 +72,7 @@ pub(super) async fn start(services: Arc<Services>) {
             Err(error) => tracing::warn!(%error, "the DNS server failed"),
         }
         if services.dns.server.lock().is_none() {
-            tokio::time::sleep(retry.next()).await;
+            tokio::time::sleep(retry.next_delay()).await;
         }
     }
 }
