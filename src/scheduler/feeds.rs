@@ -251,7 +251,16 @@ impl Scheduler {
     }
 
     fn heard_all(&mut self, feed: Feed) -> Causes {
+        let was_synced = self.is_synced();
         self.synced |= 1 << feed as usize;
+
+        // The previous leader reserved room for the pods whose claims it had given a node. If another pod took that
+        // room now, they would stay pending for good, because a volume cannot move.
+        if self.is_synced() && !was_synced {
+            self.follow_claims();
+            self.queue.prefer_tied_by_volumes();
+        }
+
         Causes::NONE
     }
 

@@ -182,6 +182,16 @@ impl Queue {
         }
     }
 
+    /// Moves the active pods whose volumes tie them to a node ahead of the others of their priority.
+    pub(super) fn prefer_tied_by_volumes(&mut self) {
+        for (uid, entry) in &mut self.entries {
+            if matches!(entry.place, Place::Active { .. }) && !entry.pod.volumes.placed.is_empty() {
+                entry.place = Place::Active { ticket: 0 };
+                self.active.push((entry.pod.priority, Reverse(0), Arc::clone(uid)));
+            }
+        }
+    }
+
     /// Takes up to `most` pods to try, in order. The first pod of a gang is followed by all the others, from any
     /// sub-queue and even beyond `most`. Report each one's outcome with `remove`, [`Queue::failed`], [`Queue::refused`]
     /// or [`Queue::again`].

@@ -18,6 +18,39 @@ async fn end<K: ApiObject>(cluster: &Cluster, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_keeps_the_node_that_was_selected_for_a_claim() {
+    let cluster = Cluster::start(2).await;
+    cluster.control.stop().await;
+
+    let class = json!({"metadata": {"name": "disks"}, "provisioner": "disks.example.com",
+        "volumeBindingMode": "WaitForFirstConsumer"});
+    make::<StorageClass>(&cluster, class).await;
+    let selected = json!({"volume.kubernetes.io/selected-node": "node-0"});
+    let wants = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}},
+        "storageClassName": "disks"});
+    let claim = json!({"metadata": {"name": "data", "annotations": selected}, "spec": wants});
+    cluster.create::<PersistentVolumeClaim>(claim).await;
+
+    // Each node has room for one of the two pods. The one without a claim is listed first, and prefers node-0.
+    let containers = json!([{"name": "c", "image": "x", "resources": {"requests": {"cpu": "3"}}}]);
+    let on_first = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["node-0"]});
+    let preferred = json!([{"weight": 100, "preference": {"matchExpressions": [on_first]}}]);
+    let affinity = json!({"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}});
+    let free = json!({"containers": containers, "affinity": affinity});
+    cluster.create::<Pod>(json!({"metadata": {"name": "a-free"}, "spec": free})).await;
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let tied = json!({"containers": containers, "volumes": volumes});
+    cluster.create::<Pod>(json!({"metadata": {"name": "b-tied"}, "spec": tied})).await;
+
+    let _watches = cluster.next_term().await;
+    let is_placed = |all: &[Pod]| pods::node_name(&all[0]).is_some();
+    let placed = cluster.until::<Pod>("a node for the pod without a claim", is_placed).await;
+
+    assert_eq!(pods::node_name(&placed[0]), Some("node-1"));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_csi_volume_is_requested_attached_and_detached() {
     let cluster = Cluster::start(2).await;
     let (driver, class) = ("disks.example.com", json!({"name": "disks"}));
