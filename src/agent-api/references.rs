@@ -59,7 +59,7 @@ pub fn references(pod: &Pod) -> BTreeSet<(Referred, String)> {
     if is_mirror(pod) {
         return found;
     }
-    if let Ok(spec) = serde_json::to_value(&pod.spec) {
+    if let Some(Ok(spec)) = pod.spec.as_ref().map(phalanx_api::untyped) {
         collect(&spec, &mut found);
     }
     found.extend(claims_of(pod).map(|name| (Referred::Claim, name)));

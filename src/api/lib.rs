@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 mod conform;
+mod conversion;
 pub mod custom;
 pub mod decode;
 mod decode_time;
@@ -66,6 +67,7 @@ mod warnings;
 pub mod webhook;
 pub mod yaml;
 
+pub use conversion::{compile_common_types, typed, typed_of, typed_text, untyped};
 pub use decode::{
     Decoded, FieldValidation, conform_object, conform_patched, conform_patched_as, decode, decode_as,
     decode_delete_options,
@@ -87,33 +89,6 @@ pub use warnings::warnings;
 
 /// An object of any kind, as its canonical JSON: maps are sorted by key.
 pub type Object = serde_json::Value;
-
-/// Deserializes JSON into a type in one pass. All typed objects are read this way, even from a
-/// [`Value`](serde_json::Value) ([`typed_of`]), because each additional deserializer for Pod adds half a megabyte to
-/// the binary.
-///
-/// # Errors
-/// The text is not JSON, or does not match the type.
-pub fn typed<T: serde::de::DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
-    serde_json::from_slice(text)
-}
-
-/// Converts a value to a type through its JSON text, for the reason given at [`typed`].
-///
-/// # Errors
-/// The value does not match the type.
-pub fn typed_of<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> serde_json::Result<T> {
-    typed(&to_text(value)?)
-}
-
-/// Serializes a typed value through a [`Value`](serde_json::Value). All typed objects are written this way, for the
-/// reason given at [`typed`].
-///
-/// # Errors
-/// The value cannot be represented as JSON.
-pub fn typed_text(value: &impl serde::Serialize) -> serde_json::Result<Vec<u8>> {
-    to_text(&serde_json::to_value(value)?)
-}
 
 #[cfg(test)]
 mod tests;

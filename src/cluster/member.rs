@@ -390,10 +390,13 @@ impl Member {
 
     /// Stops the member gracefully: transfers leadership, drains clients, closes connections, and removes its sockets
     /// and run file. Unless `pods` is set, containers keep running and the next start adopts them.
-    pub async fn stop(self, pods: bool) {
-        if tokio::time::timeout(self.supervision.stop_timeout(), self.stop_in_order(pods)).await.is_err() {
-            tracing::warn!("the node did not stop in time after its failure; abandoning it");
-        }
+    pub fn stop(self, pods: bool) -> BoxFuture<'static, ()> {
+        // Boxed, so that it is compiled here and not in each calling crate.
+        Box::pin(async move {
+            if tokio::time::timeout(self.supervision.stop_timeout(), self.stop_in_order(pods)).await.is_err() {
+                tracing::warn!("the node did not stop in time after its failure; abandoning it");
+            }
+        })
     }
 
     async fn stop_in_order(mut self, pods: bool) {

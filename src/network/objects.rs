@@ -8,7 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, NetworkPolicy};
-use serde::de::DeserializeOwned;
+use phalanx_api::typed_of;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -188,23 +188,17 @@ impl Object {
     /// The object does not match its type.
     pub fn parse(kind: &str, object: Value) -> serde_json::Result<Option<Self>> {
         Ok(Some(match kind {
-            "Namespace" => Self::Namespace(typed(&object)?),
-            "Node" => Self::Node(typed(&object)?),
-            "Service" => Self::Service(typed(&object)?),
-            "EndpointSlice" => Self::EndpointSlice(typed(&object)?),
-            "NetworkPolicy" => Self::NetworkPolicy(typed(&object)?),
-            "Ingress" => Self::Ingress(typed(&object)?),
-            "IngressClass" => Self::IngressClass(typed(&object)?),
-            "Pod" => Self::Pod(typed(&object)?),
+            "Namespace" => Self::Namespace(Arc::new(typed_of(&object)?)),
+            "Node" => Self::Node(Arc::new(typed_of(&object)?)),
+            "Service" => Self::Service(Arc::new(typed_of(&object)?)),
+            "EndpointSlice" => Self::EndpointSlice(Arc::new(typed_of(&object)?)),
+            "NetworkPolicy" => Self::NetworkPolicy(Arc::new(typed_of(&object)?)),
+            "Ingress" => Self::Ingress(Arc::new(typed_of(&object)?)),
+            "IngressClass" => Self::IngressClass(Arc::new(typed_of(&object)?)),
+            "Pod" => Self::Pod(Arc::new(typed_of(&object)?)),
             _ => return Ok(None),
         }))
     }
-}
-
-/// Deserializes through text, like `api::typed`. Each additional deserializer for a Pod adds half a megabyte to the
-/// binary.
-fn typed<T: DeserializeOwned>(object: &Value) -> serde_json::Result<T> {
-    serde_json::from_slice(&serde_json::to_vec(object)?)
 }
 
 /// A change of one object.

@@ -211,7 +211,7 @@ fn is_in(domain: &str, of: &str) -> bool {
 
 /// Encodes the status that a node reports for itself or a pod, without the condition that only the leader may set.
 pub fn reported_status(status: &impl serde::Serialize) -> Result<serde_json::Value, Status> {
-    let mut status = serde_json::to_value(status).map_err(Status::internal)?;
+    let mut status = phalanx_api::untyped(status).map_err(Status::internal)?;
     if let Some(conditions) = status.get_mut("conditions").and_then(|conditions| conditions.as_array_mut()) {
         conditions.retain(|condition| condition["type"] != phalanx_api::meta::SUSPECT);
     }

@@ -311,7 +311,7 @@ fn names<K: ApiObject>(object: &K) -> (&str, Option<&str>) {
 /// # Errors
 /// 500 if it cannot be serialized as JSON.
 pub fn to_object<K: ApiObject>(object: &K) -> Result<Object, Status> {
-    let object = serde_json::to_value(object).map_err(Status::internal)?;
+    let object = phalanx_api::untyped(object).map_err(Status::internal)?;
     Ok(of_kind(without_dates(object), K::API_VERSION, K::KIND))
 }
 

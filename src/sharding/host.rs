@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
 use phalanx_actors::{Backoff, ChildError, ChildSpec, Strategy, SupervisorRef, SupervisorSpec, System};
 use phalanx_transport::{AskError, Peer, RemoteAddress, Transport};
@@ -104,7 +104,12 @@ pub(crate) struct Shared {
 
 impl Host {
     /// Starts the host's actors on the current runtime. It does not wait for the cluster; see [`Host::ready`].
-    pub async fn start(config: HostConfig) -> Result<Host, HostError> {
+    pub fn start(config: HostConfig) -> BoxFuture<'static, Result<Host, HostError>> {
+        // Boxed, so that it is compiled here and not in each calling crate.
+        Box::pin(Self::launch(config))
+    }
+
+    async fn launch(config: HostConfig) -> Result<Host, HostError> {
         let HostConfig { transport, leader, registrations, actors, lease, system } = config;
         registrations.check()?;
         if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use phalanx_api::{LabelSelector, meta};
+use phalanx_api::{LabelSelector, meta, typed_of};
 use phalanx_pods::tasks::{Mismatch, NodeTasks, PodTasks};
 use serde_json::{Value, json};
 
@@ -74,11 +74,11 @@ fn lacking(pod: &Value, nodes: &[Value]) -> Option<Finding> {
 /// The closest mismatch, if no program on the `selected` nodes can run the pod.
 fn task_mismatch(pod: &Value, selected: &[&Value], nodes: &[Value]) -> Option<Mismatch> {
     let advertised = |node: &Value| {
-        let node = serde_json::from_value(json!({"metadata": node["metadata"]}));
+        let node = typed_of(&json!({"metadata": node["metadata"]}));
         NodeTasks::of(&node.unwrap_or_default())
     };
     let handler = Some(str_at(pod, "/runtimeClassName")).filter(|name| !name.is_empty());
-    let tasks = PodTasks::of(&serde_json::from_value(pod.clone()).ok()?, handler);
+    let tasks = PodTasks::of(&typed_of(pod).ok()?, handler);
     let images_are_tasks = nodes.iter().any(|node| advertised(node).claims_images());
     let all: Option<Vec<Mismatch>> =
         selected.iter().map(|node| advertised(node).mismatch(&tasks, images_are_tasks)).collect();

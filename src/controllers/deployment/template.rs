@@ -64,7 +64,7 @@ fn bare_meta(template: &PodTemplateSpec) -> ObjectMeta {
 /// The hash that names a template's ReplicaSet. `collisions` is the deployment's `collisionCount`.
 pub fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let bare = PodTemplateSpec { metadata: Some(bare_meta(template)), spec: template.spec.clone() };
-    let json = serde_json::to_value(&bare).unwrap_or_default();
+    let json = phalanx_api::untyped(&bare).unwrap_or_default();
     let mut hash = Fnv(0x811c_9dc5);
     hash.value(&json);
     if let Some(collisions) = collisions {

@@ -31,7 +31,7 @@ pub enum Found {
 
 /// The patch that restores a template.
 pub fn data(template: &PodTemplateSpec) -> Value {
-    let mut template = serde_json::to_value(template).unwrap_or_default();
+    let mut template = phalanx_api::untyped(template).unwrap_or_default();
     if let Some(fields) = template.as_object_mut() {
         fields.insert("$patch".to_owned(), "replace".into());
     }

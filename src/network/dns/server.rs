@@ -86,13 +86,22 @@ impl DnsServer {
         if addr.port() == 53 {
             never.push(addr.ip());
         }
+
         let handler = Handler { zone, forwarder: Arc::new(Forwarder::new(upstreams, never)) };
-        let (socket, listener, udp_handler) = (Arc::new(udp), Arc::new(tcp), handler.clone());
+        Ok(Self { addr, listeners: Self::listen(udp, tcp, handler, &link) })
+    }
+
+    /// Not async, so that the server is compiled here and not in each calling crate.
+    fn listen(udp: UdpSocket, tcp: TcpListener, handler: Handler, link: &ListenerLink) -> [JoinHandle<()>; 2] {
+        let socket = Arc::new(udp);
+        let udp_handler = handler.clone();
         let receive = move || serve_udp(socket.clone(), udp_handler.clone());
+
+        let listener = Arc::new(tcp);
         let accept = move || tcp::accept(listener.clone(), handler.clone(), tcp::CONNECTIONS_MAX);
+
         let runtime = Handle::current();
-        let listeners = [link.start(&runtime, "UDP DNS", receive), link.start(&runtime, "TCP DNS", accept)];
-        Ok(Self { addr, listeners })
+        [link.start(&runtime, "UDP DNS", receive), link.start(&runtime, "TCP DNS", accept)]
     }
 
     /// The UDP and TCP address of the server.
