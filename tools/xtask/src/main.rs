@@ -1,4 +1,4 @@
-//! The development tasks of this repository. `.ci/run` runs all of them except `dist`.
+//! The development tasks of this repository. `.ci/run` runs all of them except `demo` and `dist`.
 #![forbid(unsafe_code)]
 
 mod dist;
@@ -7,6 +7,7 @@ mod package;
 mod scripts;
 
 use std::env;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
@@ -14,6 +15,7 @@ use std::time::Instant;
 const USAGE: &str = "Usage: cargo xtask TASK
 
 Tasks:
+  demo [FLAGS]   Build and run the demo, with a build that the tests reuse
   test [FILTER]  Run the tests, with cargo-nextest if it is installed
   examples       Run the examples and the demo
   scripts        Lint Python, shell and JavaScript with ruff, mypy, shellcheck and oxlint
@@ -30,6 +32,7 @@ type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+        ["demo", flags @ ..] => demo(flags),
         ["test", filters @ ..] => test(filters),
         ["examples"] => examples(),
         ["scripts"] => scripts::check(root()),
@@ -48,6 +51,17 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn demo(flags: &[&str]) -> Result {
+    // With any test among the targets, cargo enables the features that the tests need. `cargo run` does not, so the
+    // tests would compile tokio and everything above it again.
+    run(&mut workspace("build --bin phalanx --test tidy"))?;
+
+    // The demo replaces this process, so that Ctrl-C returns to the shell only after it has cleaned up.
+    let program = target_dir().join("debug/phalanx");
+    let error = Command::new(&program).arg("demo").args(flags).exec();
+    Err(format!("cannot run {}: {error}", program.display()).into())
 }
 
 fn test(filters: &[&str]) -> Result {
