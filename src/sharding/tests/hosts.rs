@@ -14,7 +14,6 @@ use phalanx_transport::{AskError, Direction, Packed, Target, Transport, Transpor
 use phalanx_transport_sim::Authority;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use crate::wire::{COORDINATOR_PATH, Deliver, Denial, HOST_PATH, Load, Refusal, Save, ShardToken};
 use crate::*;
