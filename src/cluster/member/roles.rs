@@ -33,6 +33,7 @@ use phalanx_controllers::watches::{self, Watches};
 use phalanx_controllers::{ControlDeps, Profile, control_children};
 use phalanx_failover::endpoint::{LeaseEndpoint, NodeEvent};
 use phalanx_failover::lost_nodes::Marks;
+pub use phalanx_local::layout::api_address;
 use phalanx_objects::{ReadAhead, Recorder};
 use phalanx_security::join::MemberRecord;
 use phalanx_sessions::server::assignments::Assignments;
@@ -537,15 +538,6 @@ fn api_addresses<'a>(members: impl Iterator<Item = &'a MemberRecord>) -> BTreeSe
         apis.retain(|api| !api.ip().is_loopback());
     }
     apis
-}
-
-/// Returns a server's API address. A wildcard address is replaced by the IP of its transport.
-pub fn api_address(member: &MemberRecord) -> Option<SocketAddr> {
-    let mut api: SocketAddr = member.api.as_deref()?.parse().ok()?;
-    if api.ip().is_unspecified() {
-        api.set_ip(member.transport.parse::<SocketAddr>().ok()?.ip());
-    }
-    (!api.ip().is_unspecified()).then_some(api)
 }
 
 /// Retries the start of this term.
