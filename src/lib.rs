@@ -69,82 +69,32 @@
 //! | `containerd` | no | A runtime that uses the host's containerd; building it requires `protoc` |
 #![forbid(unsafe_code)]
 
-// Hidden modules are public for the binary, tests and benchmarks. Their released paths stay valid.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
 mod compat;
 
+pub use compat::runtime;
 #[doc(hidden)]
 #[allow(deprecated)]
-pub use compat::{api, cluster, control, network, registry, scheduler};
+pub use compat::scheduler::profiles::Offer;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::{
+    api, cluster, control, controllers, gateway, network, node, objects, registry, scheduler, security, sessions, store,
+};
+#[cfg(all(target_os = "linux", feature = "containers"))]
+#[doc(hidden)]
+pub use compat::{image, rootless};
 pub use k8s_openapi;
 pub use kube;
-#[doc(hidden)]
-pub use phalanx_controllers as controllers;
-#[doc(hidden)]
-pub use phalanx_gateway as gateway;
-#[cfg(all(target_os = "linux", feature = "containers"))]
-#[doc(hidden)]
-pub use phalanx_image as image;
-#[doc(hidden)]
-pub use phalanx_node as node;
-#[doc(hidden)]
-pub use phalanx_objects as objects;
-#[cfg(all(target_os = "linux", feature = "containers"))]
-#[doc(hidden)]
-pub use phalanx_rootless as rootless;
-#[doc(hidden)]
-pub use phalanx_security as security;
-#[doc(hidden)]
-pub use phalanx_sessions as sessions;
-#[doc(hidden)]
-pub use phalanx_store as store;
-
-/// The built-in container runtimes, and the traits for custom ones.
-pub mod runtime {
-    #[cfg(feature = "containerd")]
-    pub use phalanx_containerd as cri;
-    pub use phalanx_runtime::*;
-
-    /// The code that all shims share, including the helper processes of `cri`.
-    #[cfg(feature = "containerd")]
-    pub mod shim {
-        pub use phalanx_runtime::shim::*;
-
-        /// Runs a shim and never returns if this process was started as one. A program that uses the `process`, `oci`
-        /// or `containerd` runtime must call this first in `main`, before it starts any thread.
-        pub fn run_shim_if_invoked() {
-            phalanx_containerd::add();
-            phalanx_runtime::shim::run_shim_if_invoked();
-        }
-    }
-
-    /// The `process` runtime.
-    #[cfg(feature = "containerd")]
-    pub mod process {
-        pub use phalanx_runtime::process::*;
-
-        /// The former location of `run_shim_if_invoked`.
-        #[doc(hidden)]
-        pub mod shim {
-            pub use phalanx_runtime::process::shim::*;
-
-            pub use super::super::shim::run_shim_if_invoked;
-        }
-    }
-}
-
-pub use actors::remote_actor;
-pub use cluster::embedded::{
+pub use phalanx_cluster::embedded::actors::remote_actor;
+pub use phalanx_cluster::embedded::{
     App, Cluster, ClusterBuilder, ClusterError, Health, LogOptions, Member, MemberBuilder, MemberError, MemberInfo,
     MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors,
 };
-pub use runtime::task::{TaskContext, TaskRegistry};
-pub use scheduler::profiles::Candidate;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use scheduler::profiles::Offer;
+pub use phalanx_runtime::task::{TaskContext, TaskRegistry};
+pub use phalanx_scheduler::profiles::Candidate;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

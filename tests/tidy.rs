@@ -155,6 +155,7 @@ fn check(sources: &[Source]) -> Vec<String> {
         length(source, &mut found);
         header(source, &mut found);
         words(source, &code, &mut found);
+        exports(source, &code, &mut found);
         unsafe_code(source, &code, &crates, &mut found);
         layering(source, &code, &layers, &crates, &mut found);
         spawned.extend(spawns(source, &code).into_iter().map(|line| (source.path.as_str(), line)));
@@ -246,6 +247,17 @@ fn words(source: &Source, code: &str, found: &mut Vec<String>) {
         for (n, _) in lines_with(code, name).filter(|(_, line)| idents(line).any(|(_, ident)| ident == *name)) {
             report(found, &source.path, n, format_args!("`{name}` is used outside {}", homes.join(", ")));
         }
+    }
+}
+
+/// A glob would make every new `pub` item of a layer part of the public API.
+fn exports(source: &Source, code: &str, found: &mut Vec<String>) {
+    if source.path != "src/lib.rs" && !source.path.starts_with("src/compat/") {
+        return;
+    }
+
+    for (n, _) in lines_with(code, "pub use phalanx_").filter(|(_, line)| line.contains('*')) {
+        report(found, &source.path, n, "a glob re-exports a layer's internals; list the items");
     }
 }
 
@@ -653,6 +665,13 @@ fn tidy_detects_exposed_private_dependency() {
     passes("actors/src/x.rs", "//! X.\nuse actix::Addr;\n");
     passes("src/store/x.rs", "//! X.\nuse openraft::Raft;\n");
     passes("src/api/x.rs", "//! X, not actix.\nconst FILTER: &str = r#\"openraft=\"warn\"\"#;\n");
+}
+
+#[test]
+fn tidy_detects_glob_export_of_a_layer() {
+    let root = |export: &str| format!("//! X.\n#![forbid(unsafe_code)]\npub use phalanx_api::{export};\n");
+    finds("src/lib.rs", &root("*"), 3, "list the items");
+    passes("src/lib.rs", &root("{Kind, Status}"));
 }
 
 #[test]

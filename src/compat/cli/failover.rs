@@ -3,8 +3,15 @@
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_ui::failover;
-pub use phalanx_cli_ui::failover::{ANSWER_DEADLINE, APP, NAMESPACE, PORT, any, board, observe, workload, write};
+pub use phalanx_cli_ui::failover::{ANSWER_DEADLINE, APP, NAMESPACE, PORT, any, workload};
 use phalanx_cluster::launcher::LocalCluster;
+
+modules! {
+    from phalanx_cli_ui::failover;
+    board { Board, Change, News, PodSeen, condition, version }
+    observe { CHANGES_QUEUE, observe, once }
+    write { Accepted, first_accepted, is_there }
+}
 
 /// Returns a client for each server, with the node's name.
 pub async fn clients(cluster: &LocalCluster) -> Result<Vec<(String, ApiClient)>, CliError> {
