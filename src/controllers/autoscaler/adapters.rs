@@ -21,7 +21,7 @@ use serde_json::Value;
 use super::metrics::{Known, Proposal, Tolerance, Unknown, counts, quantity, times};
 use crate::pods::{is_ready, requests::milli};
 
-fn custom(path: String) -> Question {
+fn custom_question(path: String) -> Question {
     Question { group: "custom.metrics.k8s.io", versions: &["v1beta2", "v1beta1"], path }
 }
 
@@ -43,7 +43,7 @@ pub fn question(
     let labels = labels.as_str();
     if pods.is_some() {
         let query = [("labelSelector", selector), ("metricLabelSelector", labels)];
-        return Some(Ok(custom(path(&[namespace, "pods", "*", name], &query))));
+        return Some(Ok(custom_question(path(&[namespace, "pods", "*", name], &query))));
     }
     let Some(object) = metric.object.as_ref().map(|of| &of.described_object) else {
         let path = path(&[namespace, name], &[("labelSelector", labels)]);
@@ -53,10 +53,10 @@ pub fn question(
     let is_core = !object.api_version.as_deref().unwrap_or_default().contains('/');
     if object.kind == "Namespace" && is_core {
         // Always the autoscaler's own namespace, whatever the reference names.
-        return Some(Ok(custom(path(&[namespace, "metrics", name], &query))));
+        return Some(Ok(custom_question(path(&[namespace, "metrics", name], &query))));
     }
     Some(match resource_of(object) {
-        Some(resource) => Ok(custom(path(&[namespace, &resource, &object.name, name], &query))),
+        Some(resource) => Ok(custom_question(path(&[namespace, &resource, &object.name, name], &query))),
         None => Err(format!("no matches for kind {:?}", object.kind)),
     })
 }

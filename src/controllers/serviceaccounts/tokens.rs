@@ -13,7 +13,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::SECRET_TYPE;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
@@ -226,6 +225,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::serviceaccounts::SECRET_TYPE;
 
     fn secret(annotations: Value, data: Value) -> Secret {
         let metadata = json!({"name": "t", "namespace": "n", "annotations": annotations});
