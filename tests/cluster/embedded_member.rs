@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
 
 use phalanx::actors::{Actor, CallError, Ctx, Handler, Instance, Reply};
 use phalanx::{App, Member, MemberBuilder, Role, TaskContext, TaskDeployment};
