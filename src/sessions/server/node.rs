@@ -38,12 +38,12 @@ const LEASE_DURATION_S: i32 = 40;
 const LEASE_RENEWAL: Duration = Duration::from_secs(10);
 /// The average time between the first renewals of two nodes in a term.
 const RENEWAL_SPACING: Duration = Duration::from_millis(10);
-/// The backoff after a failed write. It grows slowly, because a failover waits for the write.
+/// The backoff after a failed write. It stays short, because a failover waits for the write.
 const WRITE_BACKOFF: Backoff = Backoff {
     step: Duration::from_millis(50),
     factor: 1.2,
     jitter: 0.25,
-    ..Backoff::doubling(Duration::from_millis(50), Duration::from_secs(1))
+    ..Backoff::doubling(Duration::from_millis(50), Duration::from_millis(200))
 };
 /// Kubernetes' namespace of the nodes' Lease objects.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
