@@ -655,7 +655,10 @@ fn tidy_detects_forbidden_dependency() {
         text: format!("[dependencies]\nphalanx-{other} = {{ workspace = true }}\n"),
     };
     let indirect = check(&[manifest("cli-base", "why"), manifest("why", "scheduler")]);
-    assert_eq!(indirect, ["src/cli-base/Cargo.toml:2: `cli-base` depends on `scheduler`, but a client knows no server"]);
+    assert_eq!(
+        indirect,
+        ["src/cli-base/Cargo.toml:2: `cli-base` depends on `scheduler`, but a client knows no server"]
+    );
 }
 
 #[test]

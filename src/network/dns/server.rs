@@ -92,7 +92,12 @@ impl DnsServer {
     }
 
     /// Not async, so that the server is compiled here and not in each calling crate.
-    fn listen(udp: std::net::UdpSocket, tcp: TcpListener, handler: Handler, link: &ListenerLink) -> [JoinHandle<()>; 2] {
+    fn listen(
+        udp: std::net::UdpSocket,
+        tcp: TcpListener,
+        handler: Handler,
+        link: &ListenerLink,
+    ) -> [JoinHandle<()>; 2] {
         let socket = Arc::new(udp);
         let udp_handler = handler.clone();
         let receive = move || serve_udp(socket.clone(), udp_handler.clone());
