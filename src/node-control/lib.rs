@@ -2,6 +2,7 @@
 //! whether it is alive, as recorded on its Node ([`liveness`]), and the state of its [`volumes`].
 //!
 //! The API server, the agent sessions and the controllers share these, and do not depend on each other.
+//! This crate must never depend on any of them.
 #![forbid(unsafe_code)]
 
 pub mod assignments;

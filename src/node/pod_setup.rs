@@ -575,7 +575,8 @@ impl Base {
         if !is_driven && device_claims(&self.pod).next().is_none() {
             return;
         }
-        let (mut retry, mut last_reported) = (Retry::new(&RETRY_BACKOFF), String::new());
+        let mut retry = Retry::new(&RETRY_BACKOFF);
+        let mut last_reported = String::new();
         loop {
             // Wait for a mount that is in progress.
             let made = self.volumes.lock().await;

@@ -41,7 +41,7 @@ pub struct Ordered(Arc<Mutex<Queue>>);
 
 #[derive(Default)]
 struct Queue {
-    /// Each caller waits for its job, so the number of containers bounds the length.
+    /// One job for each waiting caller, and one for each call that was canceled while the disk hangs.
     jobs: VecDeque<Box<dyn FnOnce() + Send>>,
     is_draining: bool,
 }

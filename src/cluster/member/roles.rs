@@ -483,7 +483,8 @@ impl Leadership {
     fn write_marks(&mut self, ctx: &mut Ctx<Self>) {
         let Phase::Leading { raft_term, term, .. } = &mut self.phase else { return };
         let Some(marks) = term.marks.begin() else { return };
-        let (membership, nth) = (self.server.membership_in(*raft_term), term.nth);
+        let membership = self.server.membership_in(*raft_term);
+        let nth = term.nth;
         let write = async move { membership.mark(&marks).await };
         ctx.pipe(write, move |this, done, ctx| {
             let Some(term) = this.phase.term_mut().filter(|term| term.nth == nth) else { return };

@@ -156,10 +156,13 @@ impl PodActor {
         }
         self.agent.board.forget(&self.uid);
         let last = self.report_of(assignment, self.current_status(assignment));
-        let (agent, assignment, base) = (self.agent.clone(), assignment.clone(), self.setup.base());
+        let agent = self.agent.clone();
+        let assignment = assignment.clone();
+        let base = self.setup.base();
         ctx.spawn(async move {
             let (namespace, name, uid) = (assignment.namespace(), assignment.name(), assignment.uid());
-            let (mut retry, mut stays) = (Retry::new(&RETRY_BACKOFF), stays_for(&assignment.pod));
+            let mut retry = Retry::new(&RETRY_BACKOFF);
+            let mut stays = stays_for(&assignment.pod);
             agent.layout.saved(uid).await;
             while !was_removed(&agent, uid) {
                 // Report the status first, so that watchers see the exit codes.
@@ -209,7 +212,9 @@ impl PodActor {
         let pods = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
         let parent = pods.rsplit_once('/').map_or("", |(parent, _)| parent);
         let sync = ctx.system().named::<SyncActor>(&format!("{parent}/sync"));
-        let (uid, base, runtime) = (self.uid.clone(), self.setup.base(), self.setup.runtime());
+        let uid = self.uid.clone();
+        let base = self.setup.base();
+        let runtime = self.setup.runtime();
         let kept = assignment.is_fenced().then(|| self.status_for_relaunch(&assignment));
         if let Some(status) = &kept {
             // The pod must be out of all Services as soon as the control plane hears from this node again.
