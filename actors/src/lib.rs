@@ -64,6 +64,7 @@ mod any;
 mod arbiter;
 mod core;
 mod ctx;
+mod erased;
 mod error;
 mod exit;
 mod far_future;
@@ -99,6 +100,8 @@ pub mod docs;
 pub use actor::{Actor, Down, Handler, Later, Message, MessageTo, Replier, Reply};
 pub use any::{ActorType, AnyRef};
 pub use ctx::{Ctx, TaskRef, TimerRef};
+#[doc(hidden)]
+pub use erased::Erased;
 pub use error::{AskError, BuildError, ChildError, JoinError, SendError, StartError};
 pub use exit::Exit;
 pub use groups::{GROUP_EVENTS, Group, GroupEvent, GroupInfo, GroupWatch, Member, Membership};

@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus, Service};
 use parking_lot::{Mutex, RwLock};
-use phalanx_actors::{Actor, Ctx, Exit, Retry};
+use phalanx_actors::{Actor, Ctx, Erased, Exit, Retry};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -96,14 +96,14 @@ pub struct Services {
     files: [PathBuf; 2],
     table: Arc<dyn ServiceTable>,
     catalog: RwLock<Catalog>,
-    ingress: IngressProxy,
-    health: Health,
+    ingress: Erased<IngressProxy>,
+    health: Erased<Health>,
     /// The load balancer addresses that this node announces, by Service.
     balanced: watch::Sender<BTreeMap<ServiceKey, Ipv4Addr>>,
     /// Which nodes' pods this node cannot reach.
     pub(super) paths: watch::Sender<Report>,
     #[cfg(feature = "networking")]
-    dns: dns::Dns,
+    dns: Erased<dns::Dns>,
     dns_link: ListenerLink,
     /// The catalog's revision, or 0 if it is empty. Set under the catalog's lock, so that readers see a matching pair.
     revision: Mutex<u64>,
@@ -151,13 +151,13 @@ impl Services {
         let health = Health::new(config.node.clone(), config.host_ip, runtime);
         let services = Self {
             table,
-            ingress,
-            health,
+            ingress: Erased::new(ingress),
+            health: Erased::new(health),
             balanced: watch::Sender::default(),
             paths: watch::Sender::default(),
             catalog: RwLock::new(catalog),
             #[cfg(feature = "networking")]
-            dns: dns::Dns::new(&config.cluster_dns.domain)?,
+            dns: Erased::new(dns::Dns::new(&config.cluster_dns.domain)?),
             dns_link: ListenerLink::default(),
             revision: Mutex::new(kept.revision),
             changed: watch::Sender::default(),

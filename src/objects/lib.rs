@@ -41,6 +41,7 @@ use std::sync::atomic::AtomicUsize;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 
+use phalanx_actors::Erased;
 use phalanx_api::{FieldValidation, Kinds, Object};
 use phalanx_store::Store;
 use phalanx_sys::metrics::Metrics;
@@ -139,7 +140,7 @@ pub struct Registry {
     /// The built-in kinds.
     kinds: Arc<Kinds>,
     /// The built-in kinds plus those from CustomResourceDefinitions.
-    table: Arc<served::Table>,
+    table: Erased<served::Table>,
     store: Arc<dyn Store>,
     /// See [`quota::Turns`].
     turns: Arc<quota::Turns>,
@@ -158,7 +159,7 @@ pub struct Registry {
     /// The request's warnings and audit annotations.
     notes: Option<Arc<notes::Notes>>,
     /// The admission policies.
-    policies: Arc<admission::Policies>,
+    policies: Erased<admission::Policies>,
     /// Caches of the objects that admission reads.
     consulted: Arc<admission::Consulted>,
     /// The admission webhooks; see [`Registry::with_webhooks`].
@@ -183,7 +184,7 @@ impl Registry {
         let (network, prefix) = allocation::SERVICES;
         let services = Ipv4Net::new_assert(network, prefix);
         Registry {
-            table: Arc::new(served::Table::new(&kinds)),
+            table: Erased::new(served::Table::new(&kinds)),
             kinds,
             store,
             turns: Arc::default(),
@@ -194,7 +195,7 @@ impl Registry {
             guard: None,
             user: None,
             notes: None,
-            policies: Arc::default(),
+            policies: Erased::new(admission::Policies::default()),
             consulted: Arc::default(),
             webhooks: None,
             is_unasked: false,

@@ -39,6 +39,7 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{Config, Instant as _, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
+use phalanx_actors::Erased;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -87,7 +88,7 @@ pub(super) type Raft = openraft::Raft<TypeConfig, Machine>;
 /// One server of the store. Clones are handles to the same server. Stop it with [`ReplicatedStore::shutdown`].
 #[derive(Clone)]
 pub struct ReplicatedStore {
-    inner: Arc<Inner>,
+    inner: Erased<Arc<Inner>>,
     /// See [`ReplicatedStore::in_term`].
     term: Option<u64>,
     /// The write batches of this term.
@@ -276,7 +277,7 @@ impl ReplicatedStore {
         inner.transport.serve(Arc::new(Service { inner: Arc::downgrade(&inner) }));
         tokio::spawn(upkeep::supervise(inner.clone(), leadership_to, timings));
         tokio::spawn(inner.log.panics().monitor(inner.clone().run_timers()));
-        Ok(ReplicatedStore { inner, term: None, groups: Arc::default() })
+        Ok(ReplicatedStore { inner: Erased::new(inner), term: None, groups: Arc::default() })
     }
 
     /// Whether this server is the leader and a quorum has responded recently, evaluated at the time of the call.

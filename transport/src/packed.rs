@@ -1,6 +1,6 @@
 //! [`Packed`]: an encoded message inside another message, for code that routes messages without knowing their types.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
 use phalanx_actors::AnyRef;
@@ -46,7 +46,7 @@ impl Transport {
         let Packed { name, version, version_min, body } = message;
         let (pid, envelope) = (actor.pid().clone(), Envelope { name, version: *version, version_min: *version_min });
         let outcome = match self.node.shared.hand_over(&actor, &envelope) {
-            Ok(hand_over) => (hand_over.ask)(self.node.clone(), actor, body.clone(), deadline).await,
+            Ok(hand_over) => (hand_over.ask)(Arc::clone(&self.node), actor, body.clone(), deadline).await,
             Err(failure) => Err(failure),
         };
         outcome.map(Bytes::from).map_err(|failure| {

@@ -10,7 +10,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Shared, select},
 };
-use phalanx_actors::{Handler, Message, Named, Ref, System, Trace};
+use phalanx_actors::{Erased, Handler, Message, Named, Ref, System, Trace};
 use quinn::{Endpoint, EndpointConfig, IdleTimeout, VarInt};
 use tokio::{
     runtime::Handle,
@@ -69,8 +69,8 @@ const LINGER: Duration = Duration::from_millis(100);
 /// handler that holds a clone keeps it open until [`close`](Self::close) or [`abort`](Self::abort) drops the handlers.
 #[derive(Clone, Debug)]
 pub struct Transport {
-    pub(crate) node: Arc<Node>,
-    running: Arc<Running>,
+    pub(crate) node: Erased<Arc<Node>>,
+    running: Erased<Running>,
 }
 
 /// The state that is dropped with the last handle.
@@ -186,8 +186,8 @@ impl Transport {
             }
         }
         let transport = Self {
-            node: node.clone(),
-            running: Arc::new(Running {
+            node: Erased::new(node.clone()),
+            running: Erased::new(Running {
                 node,
                 network: config.network,
                 local_addr,
@@ -637,7 +637,7 @@ impl Transport {
                 link.tells.close();
             }
             // Use a separate task, so that the close continues if this future is dropped.
-            self.node.driver.spawn(end_in_order(self.node.clone(), links, self.running.stop.clone()));
+            self.node.driver.spawn(end_in_order(Arc::clone(&self.node), links, self.running.stop.clone()));
         }
         // An error means that the runtime is gone, and the socket with it.
         let _ = self.running.stopped.clone().await;
