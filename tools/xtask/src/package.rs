@@ -98,6 +98,7 @@ fn write_dependent(dir: &Path, patches: &str) -> Result {
          [dependencies]\nphalanx = {{ version = \"{VERSION}\", default-features = false }}\n\
          serde = {{ version = \"1\", features = [\"derive\"] }}\ntempfile = \"3\"\n\
          tokio = {{ version = \"1\", features = [\"full\"] }}\n\n\
+         [profile.dev]\ndebug = false\n\n\
          [patch.crates-io]\n{patches}"
     );
     fs::write(dir.join("Cargo.toml"), manifest)?;
