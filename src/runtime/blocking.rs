@@ -8,7 +8,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
+
+/// The most jobs in an [`Ordered`], which canceled calls reach while a disk hangs. Further callers wait for room, and
+/// their work is dropped if they are canceled meanwhile.
+const JOBS_MAX: usize = 1_024;
 
 /// Runs `work` on a blocking thread. A panic continues in the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -36,12 +40,14 @@ pub async fn blocking_under<T: Send + 'static>(turn: &Turn, work: impl FnOnce() 
 }
 
 /// Runs short file operations one at a time, in the order of the calls. Clones share the order.
-#[derive(Clone, Default)]
-pub struct Ordered(Arc<Mutex<Queue>>);
+#[derive(Clone)]
+pub struct Ordered {
+    queue: Arc<Mutex<Queue>>,
+    room: Arc<Semaphore>,
+}
 
 #[derive(Default)]
 struct Queue {
-    /// One job for each waiting caller, and one for each call that was canceled while the disk hangs.
     jobs: VecDeque<Box<dyn FnOnce() + Send>>,
     is_draining: bool,
 }
@@ -49,8 +55,12 @@ struct Queue {
 impl Ordered {
     /// Like [`blocking`], but runs `work` after all earlier work, including that of canceled callers.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let place = self.room.clone().acquire_owned().await.expect("invariant: the semaphore is never closed");
         let (sender, outcome) = oneshot::channel();
-        self.push(Box::new(move || drop(sender.send(catch_unwind(AssertUnwindSafe(work))))));
+        self.push(Box::new(move || {
+            let _place = place;
+            drop(sender.send(catch_unwind(AssertUnwindSafe(work))));
+        }));
 
         match outcome.await {
             Ok(Ok(done)) => done,
@@ -60,7 +70,7 @@ impl Ordered {
     }
 
     fn push(&self, job: Box<dyn FnOnce() + Send>) {
-        self.0.lock().jobs.push_back(job);
+        self.queue.lock().jobs.push_back(job);
 
         let this = self.clone();
         tokio::task::spawn_blocking(move || this.drain());
@@ -68,7 +78,7 @@ impl Ordered {
 
     /// Runs the queued jobs, unless another thread does. A disk that hangs therefore holds only one thread.
     fn drain(&self) {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         if queue.is_draining {
             return;
         }
@@ -78,6 +88,12 @@ impl Ordered {
             MutexGuard::unlocked(&mut queue, job);
         }
         queue.is_draining = false;
+    }
+}
+
+impl Default for Ordered {
+    fn default() -> Self {
+        Self { queue: Arc::default(), room: Arc::new(Semaphore::new(JOBS_MAX)) }
     }
 }
 
@@ -103,6 +119,23 @@ mod tests {
 
         drop(resume);
         assert_eq!(files.run(move || written.lock().clone()).await, [0, 1, 2]);
+    }
+
+    #[tokio::test]
+    async fn canceled_calls_on_a_hung_disk_do_not_pile_up() {
+        let files = Ordered::default();
+        let written = Arc::new(Mutex::new(0));
+        let (resume, hangs) = mpsc::channel::<()>();
+
+        assert!(files.run(move || hangs.recv()).now_or_never().is_none());
+        for _ in 0..2 * JOBS_MAX {
+            let written = written.clone();
+            let call = tokio::task::unconstrained(files.run(move || *written.lock() += 1));
+            assert!(call.now_or_never().is_none());
+        }
+
+        drop(resume);
+        assert_eq!(files.run(move || *written.lock()).await, JOBS_MAX - 1);
     }
 
     #[tokio::test]
