@@ -15,6 +15,8 @@ pub const AVAILABLE: &str = " nodes are available: ";
 pub const TIE: &str = " It is tied to ";
 /// Separates the reasons from the advice.
 pub const ADVICE: &str = " What would help: ";
+/// Ends the advice to add a node if anti-affinity is an obstacle. The reasons name only each node's first obstacle.
+pub const AWAY_FROM_PEERS: &str = " that satisfies the pod anti-affinity rules";
 
 const INSUFFICIENT: &str = "Insufficient ";
 const TAINT: &str = "node(s) had untolerated taint {";

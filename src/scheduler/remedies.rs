@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_pods::unschedulable::{ADVICE, TIE};
+use phalanx_pods::unschedulable::{ADVICE, AWAY_FROM_PEERS, TIE};
 
 use super::fit::Causes;
 use super::plugins::{Plugin, node_affinity, node_resources};
@@ -194,7 +194,7 @@ impl Snapshot {
             what.push_str(&format!(" with {}", asked.join(" and ")));
         }
         if has_peer_conflict {
-            what.push_str(" that satisfies the pod anti-affinity rules");
+            what.push_str(AWAY_FROM_PEERS);
         }
         Some(what)
     }

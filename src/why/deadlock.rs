@@ -3,7 +3,7 @@
 //! Pure. As in Kubernetes, the controllers keep a running pod in these cases, so the user must decide.
 
 use phalanx_api::{LabelSelector, meta};
-use phalanx_pods::unschedulable::{Reason, TIE, insufficient_resource};
+use phalanx_pods::unschedulable::{AWAY_FROM_PEERS, Reason, TIE, insufficient_resource};
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, named, stated, written};
@@ -124,7 +124,9 @@ fn conflict(new: &Value, old: &Value, reasons: &str) -> Option<String> {
             list_at(one, ANTI_AFFINITY).iter().map(|term| &term["labelSelector"]).filter(|of| of.is_object());
         selectors.filter_map(|of| LabelSelector::from_object(of).ok()).any(|of| of.matches(meta::labels(other)))
     };
-    let is_repelled = Reason::PodAntiAffinity.is_in(reasons) || Reason::ExistingAntiAffinity.is_in(reasons);
+    let is_repelled = Reason::PodAntiAffinity.is_in(reasons)
+        || Reason::ExistingAntiAffinity.is_in(reasons)
+        || reasons.contains(AWAY_FROM_PEERS);
     if is_repelled && (repels(new, old) || repels(old, new)) {
         return Some("excludes the new one by anti-affinity".to_owned());
     }

@@ -96,6 +96,23 @@ fn surge_names_the_old_pod_that_has_the_host_port() {
 }
 
 #[test]
+fn surge_names_the_anti_affinity_behind_a_lack_of_room() {
+    let term = json!({"labelSelector": {}, "topologyKey": "kubernetes.io/hostname"});
+    let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let message = "0/1 nodes are available: 1 Insufficient cpu. What would help: add a node that satisfies the pod \
+                   anti-affinity rules.";
+    let unscheduled = json!([{"type": "PodScheduled", "status": "False", "message": message}]);
+    let pods = vec![
+        pod("old", "a", json!({"nodeName": "n1", "affinity": affinity}), "Running", json!([ready()])),
+        pod("new", "b", json!({"affinity": affinity}), "Pending", unscheduled),
+    ];
+    let spec = json!({"replicas": 1, "strategy": {"rollingUpdate": {"maxUnavailable": 0}}});
+
+    let told = said(&Facts { pods, ..of(json!({"kind": "Deployment", "metadata": {"name": "x"}, "spec": spec})) });
+    assert!(told.contains("the old pod/old excludes the new one by anti-affinity"), "{told}");
+}
+
+#[test]
 fn node_name_is_blamed_for_a_claim_that_waits_for_the_scheduler() {
     let volumes = json!([{"persistentVolumeClaim": {"claimName": "data"}}]);
     let pod = pod("p", "a", json!({"nodeName": "n1", "volumes": volumes}), "Pending", json!([]));
