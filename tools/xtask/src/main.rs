@@ -1,4 +1,4 @@
-//! The development tasks of this repository. `.ci/run` runs all of them except `demo` and `dist`.
+//! The development tasks of this repository. `.ci/run` runs all of them except `demo`, `doc` and `dist`.
 #![forbid(unsafe_code)]
 
 mod dist;
@@ -20,7 +20,8 @@ Tasks:
   examples       Run the examples and the demo
   scripts        Lint Python, shell and JavaScript with ruff, mypy, shellcheck and oxlint
   lint           Check formatting, clippy and the licenses of dependencies
-  package        Build and document the packaged crates as a dependent crate would
+  package        Build and run a crate that depends on the packaged crates, with a new lock file
+  doc            Document the packaged crates, and fail on a warning
   dist           Build the release files in target/dist, for x86_64 and aarch64
     --arch ARCH    Build only for this architecture
     --binary FILE  Package this binary instead of building one; can be given for each architecture";
@@ -38,6 +39,7 @@ fn main() -> ExitCode {
         ["scripts"] => scripts::check(root()),
         ["lint"] => lint(),
         ["package"] => package::check(),
+        ["doc"] => package::document(),
         ["dist", options @ ..] if !options.contains(&"--help") => dist::build(options),
         _ => {
             eprintln!("{USAGE}");

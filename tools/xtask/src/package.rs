@@ -2,18 +2,18 @@
 //!
 //! This finds files that are missing from a package, features that only the workspace enables, documentation warnings,
 //! and any difference between the dependencies that the tests use and those that a dependent crate gets.
-//! Last, the dependent crate is built without our lock file and run, which finds changes in new releases of dependencies.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::{Result, cargo, output, root, run, target_dir};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const TREE: &str = "tree --package phalanx --edges normal,build --prefix none --format {p}";
+const LEAN_TREE: &str = "tree --no-default-features --edges normal --prefix none --format {p}";
 
 /// Crates that only the default features need.
 const NOT_IN_LIBRARY: &[&str] = &[
@@ -41,37 +41,54 @@ const NOT_IN_LIBRARY: &[&str] = &[
     "reqwest",
 ];
 
+/// Compares the dependencies that a dependent crate gets with ours. Then builds it without our lock file and runs it,
+/// which finds changes in new releases of dependencies.
 pub fn check() -> Result {
-    let dir = target_dir().join("package-check");
-    if dir.exists() {
-        fs::remove_dir_all(&dir)?;
-    }
-    let dependent = dir.join("dependent");
-    fs::create_dir_all(dependent.join("src"))?;
-    let patches = unpack(&dir)?;
-    write_dependent(&dependent, &patches)?;
-    let in_dependent = |args: &str| {
-        let mut command = cargo(args);
-        command.current_dir(&dependent).env("CARGO_TARGET_DIR", target_dir()).env("RUSTDOCFLAGS", "-D warnings");
-        command
-    };
+    let dependent = create_dependent()?;
 
     let ours = packages(cargo(TREE).arg("--locked"))?;
-    let theirs = packages(&mut in_dependent(TREE))?;
+    let theirs = packages(&mut cargo_in(&dependent, TREE))?;
     if ours != theirs {
         let difference = Vec::from_iter(ours.symmetric_difference(&theirs));
         return Err(format!("a dependent crate gets other dependencies than the workspace: {difference:?}").into());
     }
-    let lean = packages(&mut in_dependent("tree --no-default-features --edges normal --prefix none --format {p}"))?;
+
+    let lean = packages(&mut cargo_in(&dependent, LEAN_TREE))?;
     if let Some((name, _)) = lean.iter().find(|(name, _)| NOT_IN_LIBRARY.contains(&name.as_str())) {
         return Err(format!("`phalanx` depends on {name} even without its default features").into());
     }
 
-    let documented = theirs.iter().map(|(name, _)| name).filter(|name| name.starts_with("phalanx"));
-    run(in_dependent("doc --no-deps --lib --keep-going").args(documented.map(|name| format!("--package={name}"))))?;
-
     fs::remove_file(dependent.join("Cargo.lock"))?;
-    run(&mut in_dependent("run --no-default-features"))
+    run(&mut cargo_in(&dependent, "run --no-default-features"))
+}
+
+/// Documents the packaged crates with their default features, and fails on a warning.
+pub fn document() -> Result {
+    let dependent = create_dependent()?;
+    let used = packages(&mut cargo_in(&dependent, TREE))?;
+    let ours = used.iter().map(|(name, _)| name).filter(|name| name.starts_with("phalanx"));
+
+    let mut doc = cargo_in(&dependent, "doc --no-deps --lib --keep-going");
+    run(doc.env("RUSTDOCFLAGS", "-D warnings").args(ours.map(|name| format!("--package={name}"))))
+}
+
+/// Creates a crate that depends on the packaged crates, and returns its directory.
+fn create_dependent() -> Result<PathBuf> {
+    let dir = target_dir().join("package-check");
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+
+    let dependent = dir.join("dependent");
+    fs::create_dir_all(dependent.join("src"))?;
+    write_dependent(&dependent, &unpack(&dir)?)?;
+    Ok(dependent)
+}
+
+fn cargo_in(dependent: &Path, args: &str) -> Command {
+    let mut command = cargo(args);
+    command.current_dir(dependent).env("CARGO_TARGET_DIR", target_dir());
+    command
 }
 
 /// Packages the published crates and unpacks them in `dir`. Returns manifest lines that use them in place of a registry.
