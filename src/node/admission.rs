@@ -64,6 +64,19 @@ impl Refusal {
 
     /// The status of a rejected pod. Status fields that other components have set are kept.
     pub fn status(&self, pod: &Pod, now: Timestamp) -> PodStatus {
+        // The pod may have run before the node lost its state, and disruption budgets count every Ready pod.
+        let mut earlier = pod.status.clone().unwrap_or_default();
+        for condition in earlier.conditions.iter_mut().flatten() {
+            if matches!(condition.type_.as_str(), "Ready" | "ContainersReady") && condition.status != "False" {
+                condition.status = "False".to_owned();
+                condition.reason = Some("PodFailed".to_owned());
+                condition.last_transition_time = Some(kube_time(now));
+            }
+        }
+        for container in earlier.container_statuses.iter_mut().flatten() {
+            container.ready = false;
+        }
+
         PodStatus {
             phase: Some("Failed".to_owned()),
             reason: Some(self.reason.clone()),
@@ -71,7 +84,7 @@ impl Refusal {
             qos_class: Some(qos_class(pod).to_owned()),
             observed_generation: pod.metadata.generation,
             start_time: Some(kube_time(now)),
-            ..pod.status.clone().unwrap_or_default()
+            ..earlier
         }
     }
 }
@@ -186,6 +199,19 @@ mod tests {
         assert_eq!(reason(&free, &[&free, &free, &free], &[]), "OutOfpods");
         // A full node admits a pod without requests.
         assert_eq!(reason(&free, &[&asking(json!({"cpu": "9"}))], &[]), "admitted");
+    }
+
+    #[test]
+    fn rejected_pod_that_ran_before_is_no_longer_ready() {
+        let conditions = ["PodScheduled", "Ready", "ContainersReady"].map(|of| json!({"type": of, "status": "True"}));
+        let containers = [json!({"name": "c", "ready": true})];
+        let status = json!({"phase": "Running", "conditions": conditions, "containerStatuses": containers});
+        let ran = Pod { status: serde_json::from_value(status).unwrap(), ..asking(json!({})) };
+
+        let status = Refusal::shutting_down().status(&ran, Timestamp::UNIX_EPOCH);
+        let states = Vec::from_iter(status.conditions.unwrap().into_iter().map(|condition| condition.status));
+        assert_eq!(states, ["True", "False", "False"]);
+        assert!(!status.container_statuses.unwrap()[0].ready);
     }
 
     #[test]
