@@ -704,3 +704,11 @@ const _: () = {
     let _: fn(&mut Renewal, bool) = Renewal::await_leader;
     let _: fn(&Pod, bool, jiff::Timestamp) -> Option<Pod> = phalanx::controllers::nodes::core::judged;
 };
+
+// A private field can remove an auto trait.
+const _: () = {
+    const fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+
+    is_unwind_safe::<phalanx::runtime::oci::OciRuntime>();
+    is_unwind_safe::<phalanx::runtime::process::ProcessRuntime>();
+};
