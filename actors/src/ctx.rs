@@ -20,7 +20,7 @@ use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt};
 use std::cell::Cell;
 use std::collections::HashSet;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -191,6 +191,31 @@ impl TaskRef {
 thread_local! {
     /// The deadline of the request that this thread is handling. Thread-local to keep each context small.
     pub(crate) static DEADLINE: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// Whether this thread is polling the future of a [`Ctx::wait`].
+    static IS_WAITING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Sets `IS_WAITING` until it is dropped, which a panic also does.
+struct Waiting(bool);
+
+impl Waiting {
+    fn enter() -> Self {
+        Self(IS_WAITING.replace(true))
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        IS_WAITING.set(self.0);
+    }
+}
+
+impl Pid {
+    /// Returns the actor that handles no message until the calling future has completed; see [`Ctx::wait`].
+    #[doc(hidden)]
+    pub fn waiting() -> Option<Pid> {
+        IS_WAITING.get().then(Pid::current).flatten()
+    }
 }
 
 impl<A: Actor> Ctx<A> {
@@ -291,7 +316,12 @@ impl<A: Actor> Ctx<A> {
     {
         self.waits += 1;
         self.left = 0;
-        self.pipe(future, |actor, output, ctx| {
+        let mut future = Box::pin(future);
+        let waited = poll_fn(move |cx| {
+            let _waiting = Waiting::enter();
+            future.as_mut().poll(cx)
+        });
+        self.pipe(waited, |actor, output, ctx| {
             ctx.waits -= 1;
             then(actor, output, ctx);
         });
@@ -424,6 +454,7 @@ impl<A: Actor> Ctx<A> {
         subtrees.next += 1;
         let path: Arc<str> = format!("{}/{}", self.pid.path(), spec.id()).into();
         let pid = self.system.pid(path, Mailbox::NONE);
+        pid.set_fence(self.pid.fence());
         let owner = self.pid.clone();
         let reporter = Reporter::new(move |report| {
             if let Report::Exited(exit) = report {
@@ -478,7 +509,7 @@ impl<A: Actor> Ctx<A> {
     /// Polls the woken tasks and delivers their results to the actor.
     pub(crate) fn pump(&mut self, actor: &mut A, cx: &mut Context<'_>) {
         for _ in 0..TURN_EFFECTS {
-            if self.stop.is_some() || self.pid.claimed() {
+            if self.stop.is_some() || self.pid.claimed() || self.pid.pauses() {
                 return;
             }
             let Some(tasks) = &mut self.tasks else { return };

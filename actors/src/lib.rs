@@ -64,10 +64,12 @@ mod any;
 mod arbiter;
 mod core;
 mod ctx;
+mod delivery;
 mod erased;
 mod error;
 mod exit;
 mod far_future;
+mod fence;
 mod groups;
 mod inspect;
 mod io_wait;
@@ -101,9 +103,13 @@ pub use actor::{Actor, Down, Handler, Later, Message, MessageTo, Replier, Reply}
 pub use any::{ActorType, AnyRef};
 pub use ctx::{Ctx, TaskRef, TimerRef};
 #[doc(hidden)]
+pub use delivery::Delivery;
+#[doc(hidden)]
 pub use erased::Erased;
 pub use error::{AskError, BuildError, ChildError, JoinError, SendError, StartError};
 pub use exit::Exit;
+#[doc(hidden)]
+pub use fence::Fence;
 pub use groups::{GROUP_EVENTS, Group, GroupEvent, GroupInfo, GroupWatch, Member, Membership};
 pub use inspect::{
     ActorInfo, ArbiterInfo, Current, Kind, LAST_EXITS, MessageInfo, PastExit, State, TREE_EVENTS, TreeEvent,

@@ -3,9 +3,11 @@
 //! When both are off, the cost is one thread-local read and one flag check, and the envelope holds `None`. Written by
 //! [`crate::Ref`] and read by the shell.
 
+use crate::delivery::Delivery;
 use crate::observe::{Measure, Stamp};
 use crate::pid::Pid;
 use crate::trace::{Scope, Trace};
+use std::sync::Arc;
 use std::time::Duration;
 use tracing::Level;
 use tracing::span::EnteredSpan;
@@ -18,6 +20,7 @@ pub(crate) struct Note {
     /// The sender's span.
     trace: Option<Trace>,
     stamp: Option<Stamp>,
+    delivery: Option<Arc<Delivery>>,
 }
 
 impl Note {
@@ -32,7 +35,20 @@ impl Note {
 
     #[cold]
     fn new(pid: &Pid) -> Box<Note> {
-        Box::new(Note { trace: Trace::current(), stamp: pid.observed().then(|| Stamp::new(pid)).flatten() })
+        let stamp = pid.observed().then(|| Stamp::new(pid)).flatten();
+        Box::new(Note { trace: Trace::current(), stamp, delivery: None })
+    }
+
+    /// Creates the note for a tracked request to `pid`.
+    pub(crate) fn tracked(pid: &Pid, delivery: Arc<Delivery>) -> Box<Note> {
+        let mut note = Note::new(pid);
+        note.delivery = Some(delivery);
+        note
+    }
+
+    /// Records that the handler begins. Returns false if the request was withdrawn.
+    pub(crate) fn begin(&self) -> bool {
+        self.delivery.as_ref().is_none_or(|delivery| delivery.begin())
     }
 }
 
@@ -41,6 +57,7 @@ pub(crate) struct Instrumented {
     // Fields drop in this order, so the span exits before the trace does.
     _measure: Option<Measure>,
     _span: Option<EnteredSpan>,
+    _callers_span: Option<EnteredSpan>,
     _scope: Scope,
 }
 
@@ -56,6 +73,8 @@ impl Instrumented {
     pub(crate) fn enter(pid: &Pid, note: Option<Box<Note>>, message: &'static str) -> Box<Instrumented> {
         let sender = note.as_ref().and_then(|note| note.trace);
         let waited = note.as_ref().and_then(|note| note.stamp.as_ref()).map_or(Duration::ZERO, Stamp::waited);
+        let delivery = note.as_ref().and_then(|note| note.delivery.as_ref());
+        let callers_span = delivery.and_then(|delivery| delivery.span()).map(|span| span.clone().entered());
         // The message is no longer queued.
         drop(note);
         let spans = spans_wanted();
@@ -78,7 +97,7 @@ impl Instrumented {
         });
         let scope = Scope::enter(trace);
         let measure = pid.observed().then(|| Measure::new(pid, message, waited));
-        Box::new(Instrumented { _measure: measure, _span: span, _scope: scope })
+        Box::new(Instrumented { _measure: measure, _span: span, _callers_span: callers_span, _scope: scope })
     }
 }
 

@@ -5,6 +5,7 @@
 
 use crate::actor::Down;
 use crate::exit::Exit;
+use crate::fence::Fence;
 use crate::groups::AnyGroup;
 use crate::mailbox::Backlog;
 use crate::observe::Stats;
@@ -65,7 +66,11 @@ const ROOTLESS: u16 = 1 << 9;
 const OBSERVED: u16 = 1 << 10;
 /// The start has succeeded.
 const UP: u16 = 1 << 11;
-const REQUESTS: u16 = STOP | KILL | SIGNAL | SUBTREE;
+/// The process has a fence.
+const FENCED: u16 = 1 << 12;
+/// A turn was cut short by the fence, so the next one must check it.
+const PAUSE: u16 = 1 << 13;
+const REQUESTS: u16 = STOP | KILL | SIGNAL | SUBTREE | PAUSE;
 
 /// Names an actor's activity: the `std::any::type_name` of a message, or one of the names in [`doing`]. It is a
 /// function pointer because that fits in one atomic word.
@@ -145,6 +150,7 @@ struct Ties {
     proxy: Option<Arc<dyn Proxy>>,
     /// Whether this is a remote pid.
     elsewhere: bool,
+    fence: Option<Arc<dyn Fence>>,
 }
 
 enum Watcher {
@@ -405,10 +411,48 @@ impl Pid {
         self.raise(SUBTREE);
     }
 
-    /// Returns whether message handling must pause, because requests are pending or the exit has been claimed.
+    /// Returns whether message handling must pause, because requests are pending, the exit has been claimed, or the
+    /// fence is closed.
     #[inline]
     pub(crate) fn interrupted(&self) -> bool {
-        self.0.flags.load(Acquire) & (REQUESTS | CLAIMED) != 0
+        let flags = self.0.flags.load(Acquire);
+        flags & (REQUESTS | CLAIMED | FENCED) != 0 && (flags & (REQUESTS | CLAIMED) != 0 || self.pauses())
+    }
+
+    /// Sets the fence, if one is given.
+    pub(crate) fn set_fence(&self, fence: Option<Arc<dyn Fence>>) {
+        if fence.is_some() {
+            self.0.control.lock().ties().fence = fence;
+            self.0.flags.fetch_or(FENCED, AcqRel);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn fence(&self) -> Option<Arc<dyn Fence>> {
+        if self.0.flags.load(Acquire) & FENCED == 0 {
+            return None;
+        }
+        self.0.control.lock().ties.as_ref()?.fence.clone()
+    }
+
+    #[inline]
+    pub(crate) fn closed_fence(&self) -> Option<Arc<dyn Fence>> {
+        self.fence().filter(|fence| !fence.is_open())
+    }
+
+    /// Returns whether the fence ends the current turn. If so, requests another turn, which waits for it to open.
+    #[inline]
+    pub(crate) fn pauses(&self) -> bool {
+        let is_closed = self.closed_fence().is_some();
+        if is_closed {
+            self.raise(PAUSE);
+        }
+        is_closed
+    }
+
+    /// Returns whether a stop or a kill is pending.
+    pub(crate) fn is_asked_to_end(&self) -> bool {
+        self.0.flags.load(Acquire) & (STOP | KILL) != 0
     }
 
     /// Returns the number of undelivered exit notifications from monitors and links.

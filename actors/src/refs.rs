@@ -3,6 +3,7 @@
 //! Both are cheap to clone, and neither exposes actix.
 
 use crate::actor::{Actor, Answer, MessageTo};
+use crate::delivery::Delivery;
 use crate::error::{AskError, SendError};
 use crate::exit::Exit;
 use crate::mailbox::{Answerer, Asker, Letter, Parcel, Posted, Pull, Put, Question, Ring, Timed};
@@ -272,6 +273,30 @@ impl<A: Actor> Ref<A> {
         }
         let (tx, rx) = oneshot::channel();
         self.0.put(message, Some(tx), Some(deadline));
+        self.answered(rx).await
+    }
+
+    /// Like [`Ref::ask_due`], and reports to `delivery` when the handler begins. A withdrawn request gets no answer.
+    #[doc(hidden)]
+    pub async fn ask_tracked<M: MessageTo<A>>(
+        &self,
+        message: M,
+        deadline: Option<Instant>,
+        delivery: Arc<Delivery>,
+    ) -> Result<M::Reply, AskError> {
+        if let Err(refused) = self.0.reserve_when_free().await {
+            return Err(self.refused(refused).await);
+        }
+
+        let (tx, rx) = oneshot::channel();
+        let question = Question::new(message, Some(tx));
+        let note = Some(Note::tracked(&self.0.pid, delivery));
+        if let Some(ring) = &self.0.ring {
+            // A refused letter is dropped, which closes the channel.
+            let _ = self.0.post(ring, Box::new(Posted { question, deadline, answerer: None, note }));
+        } else {
+            self.0.address.do_send(Parcel::new(Box::new(Timed { question, deadline, note })));
+        }
         self.answered(rx).await
     }
 

@@ -192,7 +192,8 @@ impl<A: Actor> Worker<A> {
             let heartbeat = system.heartbeat();
             let turn = Turn::new(&heartbeat, &pid);
             let entered = Entered::with(pid.clone());
-            let made = if system.killed() { Err(Exit::Killed) } else { guarded(|| self.0.make()) };
+            let may_start = !system.killed() && pid.closed_fence().is_none();
+            let made = if may_start { guarded(|| self.0.make()) } else { Err(Exit::Killed) };
             let own = entered.leave();
             drop(turn);
             match made {
@@ -293,8 +294,11 @@ impl<A: Actor> Engine<A> {
     #[inline]
     fn hand_over<M: MessageTo<A>>(&mut self, question: &mut Question<M>, note: Option<Box<Note>>) {
         let Engine { actor: Some(actor), ctx, panicked } = self else { return };
-        let (Some(message), asker) = question.take() else { return };
         let pid = ctx.pid_ref();
+        if note.as_ref().is_some_and(|note| !note.begin()) {
+            return pid.count_dropped(1);
+        }
+        let (Some(message), asker) = question.take() else { return };
         pid.count_handled();
         pid.doing(std::any::type_name::<M>);
         let instrumented = match Instrumented::wanted(pid, &note) {
@@ -446,7 +450,7 @@ impl<A: Actor> Shell<A> {
                 if !matches!(self.phase, Phase::New | Phase::Running) {
                     return;
                 }
-                if left == 0 {
+                if left == 0 || self.exit.pid.pauses() {
                     // Leave the rest for the next turn. A stop must not wait for them, or it could wait forever.
                     self.exit.pid.raise(SIGNAL);
                     break;
@@ -619,6 +623,13 @@ impl<A: Actor> Shell<A> {
     fn advance(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.registered.renew(&self.exit.pid, cx.waker());
         if self.exit.system.killed() {
+            self.end(Exit::Killed, false);
+        }
+        if let Some(fence) = self.exit.pid.closed_fence() {
+            if !self.exit.pid.is_asked_to_end() && !matches!(self.phase, Phase::Ending(_)) {
+                fence.wake_when_open(cx.waker());
+                return Poll::Pending;
+            }
             self.end(Exit::Killed, false);
         }
         self.signals();

@@ -3,6 +3,7 @@
 //! They hold only plain data and factories, never the state of a running actor.
 
 use crate::actor::Actor;
+use crate::fence::Fence;
 use crate::inspect::Kind;
 use crate::shell::{Factory, WorkerFactory};
 use std::sync::Arc;
@@ -384,6 +385,7 @@ pub struct SupervisorSpec {
     pub(crate) intensity: Option<(u32, Duration)>,
     pub(crate) auto_shutdown: AutoShutdown,
     pub(crate) children: Vec<ChildSpec>,
+    pub(crate) fence: Option<Arc<dyn Fence>>,
 }
 
 impl SupervisorSpec {
@@ -395,6 +397,7 @@ impl SupervisorSpec {
             intensity: Some((RESTART_INTENSITY, Duration::from_millis(RESTART_PERIOD_MS))),
             auto_shutdown: AutoShutdown::Never,
             children: Vec::new(),
+            fence: None,
         }
     }
 
@@ -432,6 +435,16 @@ impl SupervisorSpec {
     /// ```
     pub fn auto_shutdown(mut self, auto_shutdown: AutoShutdown) -> Self {
         self.auto_shutdown = auto_shutdown;
+        self
+    }
+
+    /// Lets the actors below this supervisor run only while `fence` is open.
+    ///
+    /// While it is closed, they are paused, their starts fail, and a stop kills them. A callback that has begun is not
+    /// interrupted.
+    #[doc(hidden)]
+    pub fn fence(mut self, fence: Arc<dyn Fence>) -> Self {
+        self.fence = Some(fence);
         self
     }
 

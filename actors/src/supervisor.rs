@@ -44,6 +44,7 @@ pub(crate) fn launch(
     mut exit: ExitGuard,
     restart: bool,
 ) -> SupervisorRef {
+    pid.set_fence(spec.fence.clone());
     let post = Post::new(pid.clone());
     let handle = SupervisorRef(post.clone());
     pid.set_arbiter(arbiter::current());
@@ -294,6 +295,7 @@ impl Driver {
         };
         let reporter = Reporter::Child(ChildReporter { supervisor: self.post.clone(), key, inc });
         let pid = self.system.child_pid(path, data.spec.mailbox, reporter);
+        pid.set_fence(self.pid.fence());
         let (start, placed) = (data.spec.start.clone(), data.spec.placed());
         // Transfer the kept messages immediately, so that they survive whatever happens to the new incarnation.
         if let Some(backlog) = data.pid.replace(pid.clone()).and_then(|before| before.take_backlog()) {

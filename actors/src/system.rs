@@ -9,7 +9,7 @@ use crate::core::intensity::Intensity;
 use crate::error::{BuildError, StartError};
 use crate::exit::Exit;
 use crate::groups::Groups;
-use crate::inspect::{ActorInfo, ArbiterInfo, TREE_EVENTS, TreeEvent, ms};
+use crate::inspect::{ActorInfo, ArbiterInfo, Current, TREE_EVENTS, TreeEvent, ms};
 use crate::observe::{self, Observer};
 use crate::panic::{drop_guarded, install_hook, take_drop_panic};
 use crate::pid::Pid;
@@ -381,12 +381,18 @@ impl System {
             Some((running?, watchdog.map_or(0, |watchdog| ms(watchdog.busy(slot, turn)))))
         });
         let mut tree = self.inner.registry.tree(&running.collect::<Vec<_>>());
-        for (path, stuck) in watchdog.map(Watchdog::stuck).unwrap_or_default() {
+        for (path, stuck) in self.stuck() {
             if let Some(row) = tree.iter_mut().find(|row| row.path == path) {
                 row.stuck = Some(stuck);
             }
         }
         tree
+    }
+
+    /// Returns the path and activity of each actor that is still stuck on a thread that the
+    /// [watchdog](SystemBuilder::watchdog) has abandoned.
+    pub fn stuck(&self) -> Vec<(String, Current)> {
+        self.inner.watchdog.as_ref().map(Watchdog::stuck).unwrap_or_default()
     }
 
     /// Returns a snapshot of the arbiters. If two snapshots show the same odd turn count, one actor held that thread

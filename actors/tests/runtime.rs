@@ -1,6 +1,7 @@
 //! Runtime guarantees: time, tasks, panics in unusual places, events, system shutdown and subtrees.
 
 mod ends;
+mod fences;
 
 use crate::support::*;
 use phalanx_actors::*;
