@@ -1,6 +1,6 @@
 //! Lenient MessagePack decoding, for compatibility between versions.
 //!
-//! Structs are encoded as arrays. Extra trailing fields are skipped at any depth, which rmp-serde alone would reject,
+//! Structs are encoded as arrays or maps. Extra trailing fields are skipped at any depth, which rmp-serde alone would reject,
 //! and serde's `default` fills in missing ones. Decoding must never panic, whatever the input.
 
 use std::fmt;
@@ -39,6 +39,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for LenientUnit<V> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<V::Value, A::Error> {
         while seq.next_element::<IgnoredAny>()?.is_some() {}
+        self.0.visit_unit()
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<V::Value, A::Error> {
+        while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
         self.0.visit_unit()
     }
 }

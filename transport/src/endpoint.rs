@@ -288,7 +288,7 @@ impl Node {
             Ok(taker) => {
                 let handling = guarded(|| match taker {
                     Taker::Served(handler) => handler.ask(peer, body, deadline),
-                    Taker::Actor(hand_over, actor) => (hand_over.ask)(self.clone(), actor, body, deadline),
+                    Taker::Actor(hand_over, actor) => (hand_over.ask)(self.clone(), actor, body, deadline, None),
                 });
                 traced(ask.more.and_then(|more| more.trace), handling).await
             }

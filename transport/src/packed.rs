@@ -3,8 +3,8 @@
 use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
-use phalanx_actors::AnyRef;
-use serde::{Deserialize, Serialize};
+use phalanx_actors::{AnyRef, Delivery};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use crate::{
@@ -12,11 +12,11 @@ use crate::{
     error::AskError,
     refs,
     registry::Failure,
-    remote::{Envelope, Remote},
+    remote::{Envelope, Fields, Remote},
 };
 
 /// An encoded message with its name and versions. A router carries it to a node, chooses the actor there, and calls
-/// [`Transport::ask_packed`].
+/// [`Transport::ask_packed`]. The message and its reply are encoded with field names.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Packed {
     name: Cow<'static, str>,
@@ -31,8 +31,24 @@ impl Packed {
     /// # Errors
     /// [`AskError::Unencodable`] if its `Serialize` implementation fails.
     pub fn new<M: Remote>(message: &M) -> Result<Self, AskError> {
-        let body = rmp_serde::to_vec(message).map_err(|error| AskError::Unencodable(error.to_string()))?;
-        Ok(Self { name: M::NAME.into(), version: M::VERSION, version_min: M::MIN_VERSION, body: body.into() })
+        Ok(Self { version: M::VERSION, version_min: M::MIN_VERSION, ..Self::named(M::NAME, message)? })
+    }
+
+    /// Encodes any value as version 1 of the message `name`.
+    #[doc(hidden)]
+    pub fn named(name: &'static str, message: &impl Serialize) -> Result<Self, AskError> {
+        let body = Fields::ByName.encode(message).map_err(|error| AskError::Unencodable(error.to_string()))?;
+        Ok(Self { name: name.into(), version: 1, version_min: 1, body: body.into() })
+    }
+
+    /// Returns the message's name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the encoded message.
+    pub fn body(&self) -> &Bytes {
+        &self.body
     }
 }
 
@@ -43,10 +59,24 @@ impl Transport {
     /// # Errors
     /// As for an ask from another node.
     pub async fn ask_packed(&self, actor: AnyRef, message: &Packed, deadline: Instant) -> Result<Bytes, AskError> {
+        self.ask_tracked(actor, message, deadline, Arc::default()).await
+    }
+
+    /// Like [`Transport::ask_packed`], and reports to `delivery` when the handler begins.
+    #[doc(hidden)]
+    pub async fn ask_tracked(
+        &self,
+        actor: AnyRef,
+        message: &Packed,
+        deadline: Instant,
+        delivery: Arc<Delivery>,
+    ) -> Result<Bytes, AskError> {
         let Packed { name, version, version_min, body } = message;
         let (pid, envelope) = (actor.pid().clone(), Envelope { name, version: *version, version_min: *version_min });
         let outcome = match self.node.shared.hand_over(&actor, &envelope) {
-            Ok(hand_over) => (hand_over.ask)(Arc::clone(&self.node), actor, body.clone(), deadline).await,
+            Ok(hand_over) => {
+                (hand_over.ask)(Arc::clone(&self.node), actor, body.clone(), deadline, Some(delivery)).await
+            }
             Err(failure) => Err(failure),
         };
         outcome.map(Bytes::from).map_err(|failure| {
@@ -69,5 +99,11 @@ impl Transport {
     /// [`AskError::BadReply`] if it is not a reply to `M`.
     pub fn unpack_reply<M: Remote>(&self, path: &str, reply: &[u8]) -> Result<M::Reply, AskError> {
         refs::read_reply(&self.node, path, reply)
+    }
+
+    /// Decodes any value as a message is decoded. The error is the reason why it is unreadable.
+    #[doc(hidden)]
+    pub fn unpack<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, AskError> {
+        refs::read_reply(&self.node, "", body)
     }
 }

@@ -29,7 +29,7 @@ use crate::{
     outbox::{PushError, TellError},
     peer::Counters,
     registry::Failure,
-    remote::{Envelope, Remote},
+    remote::{Envelope, Fields, Remote},
     shared::RemoteActor,
     ties::{lost_pid, write_exit},
 };
@@ -531,7 +531,7 @@ pub(crate) async fn send<M: Remote>(
         Err(SendError::Full { .. }) => {}
         done => return done,
     }
-    let body = rmp_serde::to_vec(&message).map_err(|e| SendError::Unencodable(e.to_string()))?;
+    let body = Fields::of::<M>().encode(&message).map_err(|e| SendError::Unencodable(e.to_string()))?;
     drop(message);
     let trace = Trace::current().map(|trace| trace.to_string());
     let letter = letter::<M>(&link, path, pid, trace.as_deref(), &body)?;
@@ -556,7 +556,7 @@ pub(crate) fn encoded<M: Remote, R>(
     // Take the buffer, so that a nested tell during encoding gets an empty one.
     let mut scratch = SCRATCH.take();
     scratch.clear();
-    let written = rmp_serde::encode::write(&mut scratch, message);
+    let written = Fields::of::<M>().write(&mut scratch, message);
     let done = written.map_err(|e| SendError::Unencodable(e.to_string())).and_then(|()| f(&scratch));
     if scratch.capacity() <= SCRATCH_BYTES {
         SCRATCH.set(scratch);
@@ -585,7 +585,7 @@ pub(crate) async fn ask<M: Remote>(
     path: &str,
     message: M,
 ) -> Result<M::Reply, AskError> {
-    let body = rmp_serde::to_vec(&message).map_err(|e| AskError::Unencodable(e.to_string()))?;
+    let body = Fields::of::<M>().encode(&message).map_err(|e| AskError::Unencodable(e.to_string()))?;
     drop(message);
     let reply = request.run(body.into()).await?;
     read_reply(own, path, &reply)

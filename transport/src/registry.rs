@@ -22,7 +22,7 @@ use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
 use crate::{
     event::Peer,
     monitor::Watcher,
-    remote::{Envelope, reader},
+    remote::{Envelope, Fields, reader},
     stream::{RecvStream, SendStream},
     tells::Teller,
 };
@@ -52,8 +52,8 @@ impl From<phalanx_actors::AskError> for Failure {
 /// The encoded reply.
 pub(crate) type Outcome = Result<Vec<u8>, Failure>;
 
-pub(crate) fn encode_reply(reply: &impl Serialize) -> Outcome {
-    rmp_serde::to_vec(reply).map_err(|e| Failure::Failed(format!("cannot encode the reply: {e}")))
+pub(crate) fn encode_reply(fields: Fields, reply: &impl Serialize) -> Outcome {
+    fields.encode(reply).map_err(|e| Failure::Failed(format!("cannot encode the reply: {e}")))
 }
 
 /// Handles one type of message at one path.

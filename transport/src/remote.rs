@@ -28,8 +28,38 @@ pub trait Remote: Serialize + DeserializeOwned + Send + 'static {
     const VERSION: u16 = 1;
     /// The oldest version that is compatible with this one, in both directions.
     const MIN_VERSION: u16 = Self::VERSION;
+    /// Whether the fields of the message and its reply are encoded with their names. They can then be reordered,
+    /// removed or skipped with `skip_serializing_if`, but not renamed without an alias. Every build reads both encodings.
+    const NAMED_FIELDS: bool = false;
     /// The type of the reply to an ask.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+}
+
+/// How the fields of structs are identified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fields {
+    ByPosition,
+    ByName,
+}
+
+impl Fields {
+    pub(crate) const fn of<M: Remote>() -> Self {
+        if M::NAMED_FIELDS { Self::ByName } else { Self::ByPosition }
+    }
+
+    #[inline]
+    pub(crate) fn write(self, out: &mut Vec<u8>, value: &impl Serialize) -> Result<(), rmp_serde::encode::Error> {
+        match self {
+            Self::ByPosition => rmp_serde::encode::write(out, value),
+            Self::ByName => rmp_serde::encode::write_named(out, value),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn encode(self, value: &impl Serialize) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+        let mut out = Vec::with_capacity(128);
+        self.write(&mut out, value).map(|()| out)
+    }
 }
 
 /// A message's name and version range, as sent in an envelope.

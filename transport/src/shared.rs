@@ -6,7 +6,7 @@ use std::{collections::HashMap, marker::PhantomData, sync::Arc};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
-use phalanx_actors::{Actor, ActorType, AnyRef, Handler, Message, System};
+use phalanx_actors::{Actor, ActorType, AnyRef, Delivery, Handler, Message, System};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::{
     event::Peer,
     refs,
     registry::{Failure, Outcome, encode_reply},
-    remote::{Envelope, Remote, reader},
+    remote::{Envelope, Fields, Remote, reader},
     tells::{ActorTeller, Teller},
 };
 
@@ -49,10 +49,13 @@ impl<A: Actor> Protocol<A> {
     }
 }
 
+/// A [`Packed`](crate::Packed) message has a delivery, and gets a reply with field names.
+type AskFn = fn(Arc<Node>, AnyRef, Bytes, Instant, Option<Arc<Delivery>>) -> BoxFuture<'static, Outcome>;
+
 /// The functions that decode a message and deliver it to an actor.
 #[derive(Clone, Copy)]
 pub(crate) struct HandOver {
-    pub(crate) ask: fn(Arc<Node>, AnyRef, Bytes, Instant) -> BoxFuture<'static, Outcome>,
+    pub(crate) ask: AskFn,
     pub(crate) teller: fn(AnyRef) -> Result<Box<dyn Teller>, Failure>,
 }
 
@@ -66,7 +69,13 @@ impl HandOver {
     }
 }
 
-fn ask<A, M>(node: Arc<Node>, target: AnyRef, body: Bytes, deadline: Instant) -> BoxFuture<'static, Outcome>
+fn ask<A, M>(
+    node: Arc<Node>,
+    target: AnyRef,
+    body: Bytes,
+    deadline: Instant,
+    delivery: Option<Arc<Delivery>>,
+) -> BoxFuture<'static, Outcome>
 where
     A: Handler<M>,
     M: Remote + Message<Reply = <M as Remote>::Reply>,
@@ -76,7 +85,10 @@ where
         // Do not hold the node while awaiting the actor, or a slow actor would keep the node from closing.
         drop(node);
         let actor = target.downcast::<A>().ok_or(Failure::NoProc)?;
-        answered(actor.ask_due(message, deadline).await)
+        match delivery {
+            Some(delivery) => answered(Fields::ByName, actor.ask_tracked(message, Some(deadline), delivery).await),
+            None => answered(Fields::of::<M>(), actor.ask_due(message, deadline).await),
+        }
     })
 }
 
@@ -90,9 +102,9 @@ where
 }
 
 /// Encodes an actor's reply or failure for a remote caller.
-pub(crate) fn answered<R: Serialize>(answer: Result<R, phalanx_actors::AskError>) -> Outcome {
+pub(crate) fn answered<R: Serialize>(fields: Fields, answer: Result<R, phalanx_actors::AskError>) -> Outcome {
     match answer {
-        Ok(reply) => encode_reply(&reply),
+        Ok(reply) => encode_reply(fields, &reply),
         Err(phalanx_actors::AskError::NoReply) => Err(Failure::NoReply),
         Err(phalanx_actors::AskError::Exited(exit)) => Err(Failure::Exited(exit)),
         Err(error) => Err(Failure::from(error)),

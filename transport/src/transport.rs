@@ -45,7 +45,7 @@ use crate::{
     peer::Counters,
     random::Random,
     refs::{self, LOOKUP_PATH, Lookup, RemoteAddress, RemoteRef},
-    remote::{Envelope, Remote},
+    remote::{Envelope, Fields, Remote},
     shared::RemoteActor,
     stream::{RecvStream, SendStream},
     tells::TellRoute,
@@ -459,7 +459,7 @@ impl Transport {
         msg: &M,
         deadline: Duration,
     ) -> impl Future<Output = Result<M::Reply, AskError>> + Send + 'static + use<M> {
-        let body = rmp_serde::to_vec(msg).map_err(|e| AskError::Unencodable(e.to_string()));
+        let body = Fields::of::<M>().encode(msg).map_err(|e| AskError::Unencodable(e.to_string()));
         let request = Request::new(&self.node, node, path, Envelope::of::<M>(), deadline);
         let (own, path) = (self.node.clone(), path.to_owned());
         async move {

@@ -320,3 +320,46 @@ fn a_message_is_a_compact_array_of_its_fields() {
     assert_eq!(written(&order1()), [0x92, 1, 0x92, 0x91, 10, 0x91, 100]);
     assert_eq!(written(&Done2 { sum: 7, note: None }), [0x92, 7, 0xc0]);
 }
+
+#[tokio::test]
+async fn named_fields_keep_their_values() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Before {
+        #[serde(default)]
+        fee: u64,
+        from: String,
+        to: String,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct After {
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        note: Option<String>,
+        to: String,
+        from: String,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Unit;
+    impl Remote for Before {
+        const NAME: &'static str = "test/Transfer";
+        type Reply = String;
+    }
+    impl Remote for After {
+        const NAME: &'static str = "test/Transfer";
+        const NAMED_FIELDS: bool = true;
+        type Reply = String;
+    }
+    impl Remote for Unit {
+        const NAME: &'static str = "test/Transfer";
+        type Reply = String;
+    }
+    let (_ca, a, b) = pair().await;
+    b.serve::<Before, _, _>("before", |_, m| async move { Ok(format!("{} {} {}", m.fee, m.from, m.to)) });
+    b.serve::<After, _, _>("after", |_, m| async move { Ok(format!("{:?} {} {}", m.note, m.from, m.to)) });
+    b.serve::<Unit, _, _>("unit", |_, _| async move { Ok(String::new()) });
+
+    let message = After { note: None, to: "bob".into(), from: "ada".into() };
+    for (path, expected) in [("before", "0 ada bob"), ("after", "None ada bob"), ("unit", "")] {
+        assert_eq!(within(a.ask("b", path, &message, TIMEOUT)).await.as_deref(), Ok(expected));
+    }
+    close(&[&a, &b]).await;
+}

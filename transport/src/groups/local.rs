@@ -16,7 +16,7 @@ use crate::{
     event::Peer,
     refs::{self, Reader},
     registry::{Failure, Outcome, Serve},
-    remote::{Envelope, Remote},
+    remote::{Envelope, Fields, Remote},
     shared::answered,
     tells::{Rest, Teller},
 };
@@ -142,7 +142,7 @@ where
         // Do not hold the node while awaiting the member, or a slow actor would keep the node from closing.
         let message = self.node.upgrade().ok_or(Failure::NoProc).and_then(|node| refs::read::<M>(&node, &body));
         let recipient = self.recipient.clone();
-        Box::pin(async move { answered(recipient.ask(message?).await) })
+        Box::pin(async move { answered(Fields::of::<M>(), recipient.ask(message?).await) })
     }
 
     fn teller(self: Arc<Self>) -> Result<Box<dyn Teller>, Failure> {

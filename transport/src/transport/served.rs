@@ -18,7 +18,7 @@ use crate::{
     event::Peer,
     refs::{self, Reader},
     registry::{Failure, Outcome, Serve, encode_reply},
-    remote::Remote,
+    remote::{Fields, Remote},
     tells::{ActorTeller, Rest, Teller},
 };
 
@@ -43,7 +43,7 @@ where
 {
     fn ask(&self, peer: Peer, body: Bytes, _: Instant) -> BoxFuture<'static, Outcome> {
         let handling = read_message(&self.node, &body).map(|message| (self.f)(peer, message));
-        Box::pin(async move { encode_reply(&handling?.await.map_err(Failure::Failed)?) })
+        Box::pin(async move { encode_reply(Fields::of::<M>(), &handling?.await.map_err(Failure::Failed)?) })
     }
 
     fn teller(self: Arc<Self>) -> Result<Box<dyn Teller>, Failure> {
@@ -89,7 +89,7 @@ where
         Box::pin(async move {
             let actor = actor.resolve().ok_or(Failure::NoProc)?;
             let reply = actor.ask_due(message?, deadline).await.map_err(Failure::from)?;
-            encode_reply(&reply)
+            encode_reply(Fields::of::<M>(), &reply)
         })
     }
 
