@@ -20,6 +20,7 @@ use crate::placement::Placement;
 use crate::records::{self, EPOCH_KEY, HostRecord, RecordError};
 use crate::registry::{KINDS_MAX, SHARDS_MAX, is_valid_kind};
 use crate::state;
+use crate::storage::{Batch, Server};
 use crate::table::{SessionId, Table};
 use crate::wire::{COORDINATOR_PATH, Close, Denial, Follow, Load, Open, Renew, Save, Version};
 
@@ -50,6 +51,7 @@ pub struct Coordinator(Arc<Shared>);
 
 struct Shared {
     store: Arc<dyn Store>,
+    storage: Server,
     access: AccessOf,
     epoch: Mutex<Option<Arc<Epoch>>>,
     /// Notified by a request that finds no epoch.
@@ -100,7 +102,9 @@ impl Coordinator {
         store: Arc<dyn Store>,
         access: impl Fn(String) -> BoxFuture<'static, Access> + Send + Sync + 'static,
     ) -> Self {
-        let shared = Shared { store, access: Box::new(access), epoch: Mutex::default(), wanted: Notify::new() };
+        let storage = Server::new(store.clone());
+        let shared =
+            Shared { store, storage, access: Box::new(access), epoch: Mutex::default(), wanted: Notify::new() };
         let coordinator = Self(Arc::new(shared));
         coordinator.handle(transport, Shared::open);
         coordinator.handle(transport, Shared::renew);
@@ -110,7 +114,12 @@ impl Coordinator {
             state::load(&*shared.store, &peer.node, load).await
         });
         coordinator.handle(transport, |shared, peer, save: Save| async move {
+            state::check_owner(&*shared.store, &peer.node, &save.shard).await?;
+            shared.storage.check_quota(&save).await?;
             state::save(&*shared.store, &peer.node, save).await
+        });
+        coordinator.handle(transport, |shared, peer, batch: Batch| async move {
+            shared.storage.answer(&peer.node, batch).await
         });
         coordinator
     }

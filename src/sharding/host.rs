@@ -3,6 +3,9 @@
 //! ```text
 //! actors
 //! ├── routes                  follows the coordinator's table
+//! ├── pipes                   keeps a stream to each other host; see `pipe`
+//! ├── topics                  passes events to this node's subscribers
+//! ├── loads, saves            batch the requests of entities to the built-in store
 //! ├── replicas                one shard for each replicated actor; they need no lease, and outlive the control plane
 //! └── lease                   renews the session; see `session`
 //!     └── session
@@ -14,26 +17,32 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
 use phalanx_actors::{Backoff, ChildError, ChildSpec, Strategy, SupervisorRef, SupervisorSpec, System};
-use phalanx_transport::{AskError, Peer, RemoteAddress, Transport};
+use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-use crate::client::{Actors, KEY_BYTES_MAX};
+use crate::client::Actors;
+use crate::clock::{Clock, SystemClock};
 use crate::coordinator::FOLLOW_WAIT;
 use crate::error::HostError;
+use crate::lease::Validity;
 use crate::link::{Link, RETRY};
 use crate::registry::{Kind, Registrations};
+use crate::report::{Counters, HostProblem, HostReport};
 use crate::session::{self, Session};
-use crate::shard::{Permit, Shard, Site};
+use crate::shard::{Shard, Site};
+use crate::storage::BuiltIn;
 use crate::table::Mode;
-use crate::wire::{Deliver, Denial, Follow, HOST_PATH, Locate, Refusal, ShardToken};
+use crate::wire::{Denial, Follow, HOST_PATH, ShardToken};
+use crate::{admission, pipe};
 
 /// The default lease of a host.
 pub const LEASE_DEFAULT: Duration = Duration::from_secs(2);
@@ -41,6 +50,11 @@ pub const LEASE_DEFAULT: Duration = Duration::from_secs(2);
 pub const LEASE_MIN: Duration = Duration::from_millis(500);
 /// The longest lease.
 pub const LEASE_MAX: Duration = Duration::from_secs(600);
+/// The default of [`HostConfig::block_limit`]. It is half of a call's timeout, so that the calls which wait behind a
+/// blocked thread still succeed.
+pub const BLOCK_LIMIT_DEFAULT: Duration = Duration::from_secs(5);
+/// The default of [`HostConfig::state_quota`].
+pub const STATE_QUOTA_DEFAULT: u64 = 2 << 30;
 
 pub(crate) const ROOT: &str = "actors";
 /// The maximum number of threads that run a program's actors.
@@ -68,7 +82,18 @@ pub struct HostConfig {
     pub lease: Duration,
     /// The actor system to use. By default the host starts one with a thread for each CPU, up to eight.
     pub system: Option<System>,
+    /// How long a handler may block its thread. Then the thread is abandoned, and its shards start again on another.
+    /// It does not apply to a given `system`.
+    pub block_limit: Duration,
+    /// How many bytes all actors together may keep in the built-in store. Beyond that, this node's cannot grow.
+    pub state_quota: u64,
+    /// The clocks for the lease and for alarms.
+    pub clock: Arc<dyn Clock>,
+    /// Returns whether a node is a server, and so may inspect the actors and delete their state. By default none is.
+    pub is_server: IsServer,
 }
+
+type IsServer = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 impl HostConfig {
     /// Returns a configuration with the default lease.
@@ -78,7 +103,18 @@ impl HostConfig {
         registrations: Registrations,
         actors: Actors,
     ) -> Self {
-        Self { transport, leader, registrations, actors, lease: LEASE_DEFAULT, system: None }
+        Self {
+            transport,
+            leader,
+            registrations,
+            actors,
+            lease: LEASE_DEFAULT,
+            system: None,
+            block_limit: BLOCK_LIMIT_DEFAULT,
+            state_quota: STATE_QUOTA_DEFAULT,
+            clock: Arc::new(SystemClock),
+            is_server: Arc::new(|_| false),
+        }
     }
 }
 
@@ -96,10 +132,17 @@ pub(crate) struct Shared {
     pub lease: Duration,
     pub session: RwLock<Option<Arc<Session>>>,
     pub is_leaving: watch::Sender<bool>,
-    replicas: RwLock<BTreeMap<String, Arc<Shard>>>,
+    pub replicas: RwLock<BTreeMap<String, Arc<Shard>>>,
+    pub clock: Arc<dyn Clock>,
+    pub is_server: IsServer,
+    pub built_in: Arc<BuiltIn>,
+    pub counters: BTreeMap<String, Arc<Counters>>,
+    /// The bytes of all unanswered calls.
+    pub queued_bytes: Arc<AtomicUsize>,
+    pub stopped: CancellationToken,
     /// The number of threads in `system`.
     arbiters: usize,
-    started: Instant,
+    pub started: Instant,
 }
 
 impl Host {
@@ -110,11 +153,14 @@ impl Host {
     }
 
     async fn launch(config: HostConfig) -> Result<Host, HostError> {
-        let HostConfig { transport, leader, registrations, actors, lease, system } = config;
+        let HostConfig { transport, leader, registrations, actors, lease, system, block_limit, .. } = config;
         registrations.check()?;
         if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
             let range = format!("{LEASE_MIN:?} to {LEASE_MAX:?}");
             return Err(HostError::Invalid(format!("the lease of the actors must be {range}, not {lease:?}")));
+        }
+        if block_limit.is_zero() {
+            return Err(HostError::Invalid("the block limit of the actors must not be zero".into()));
         }
         let failed = |error: &dyn std::error::Error| HostError::Start(error.to_string());
         let system = match system {
@@ -123,11 +169,18 @@ impl Host {
                 let cpus = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
                 let threads = if registrations.is_empty() { 1 } else { 1 + cpus };
                 let builder = System::builder(format!("{}-app", transport.node())).arbiters(threads);
-                builder.build().map_err(|error| failed(&error))?
+                builder.watchdog(block_limit).tolerate_io_wait().build().map_err(|error| failed(&error))?
             }
         };
+        let link = Arc::new(Link::new(transport.clone(), leader, config.state_quota));
         let shared = Arc::new(Shared {
-            link: Arc::new(Link::new(transport.clone(), leader)),
+            built_in: Arc::new(BuiltIn::new(link.clone())),
+            link,
+            clock: config.clock,
+            is_server: config.is_server,
+            counters: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), Arc::default())).collect(),
+            queued_bytes: Arc::default(),
+            stopped: CancellationToken::new(),
             system: system.guest_handle(),
             kinds: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), kind.clone())).collect(),
             actors: actors.clone(),
@@ -144,18 +197,10 @@ impl Host {
         transport.restrict_actors(move |peer| routes.borrow().table.hosts.contains_key(&*peer.node));
         transport.attach(&host.system).map_err(|error| failed(&error))?;
         shared.kinds.values().for_each(|kind| (kind.share)(&transport));
-        actors.connect(Some(transport.clone()));
+        actors.connect(Some(&shared));
+        // Before there is a session, or other nodes would take this one for an earlier version.
+        admission::serve(&shared);
         host.system.start(tree(&shared)).await.map_err(|error| failed(&error))?;
-
-        let receiver = shared.clone();
-        transport.serve(HOST_PATH, move |peer, deliver: Deliver| {
-            let receiver = receiver.clone();
-            async move { Ok(receiver.deliver(&peer, deliver).await) }
-        });
-        transport.serve(HOST_PATH, move |peer, locate: Locate| {
-            let receiver = shared.clone();
-            async move { Ok(receiver.locate(&peer, locate).await) }
-        });
         Ok(host)
     }
 
@@ -197,6 +242,16 @@ impl Host {
         self.system.shutdown().await;
     }
 
+    /// Returns what keeps this node from running or calling actors, if anything does.
+    pub fn problem(&self) -> Option<HostProblem> {
+        self.shared.problem()
+    }
+
+    /// Returns the state of this node's actors. It visits every live entity.
+    pub fn report(&self) -> HostReport {
+        self.shared.report()
+    }
+
     /// Returns the actor system that runs the program's actors.
     pub fn system(&self) -> &System {
         &self.system
@@ -207,22 +262,35 @@ impl Drop for Host {
     fn drop(&mut self) {
         self.system.kill();
         self.shared.actors.connect(None);
+        self.shared.actors.topics().interrupt();
+        self.shared.stopped.cancel();
         self.shared.link.transport.unserve(HOST_PATH);
+        self.shared.link.transport.unserve(pipe::PATH);
     }
 }
 
 fn tree(host: &Arc<Shared>) -> SupervisorSpec {
-    let (follower, keeper, runtime) = (host.clone(), host.clone(), Handle::current());
+    let keeper = host.clone();
+    let runtime = Handle::current();
     let replicas = SupervisorSpec::new("replicas", Strategy::OneForAll)
         .child(ChildSpec::supervisor("shards", || SupervisorSpec::new("shards", Strategy::Dynamic).unlimited()))
         .child(ChildSpec::task("keeper", runtime.clone(), move || keep_replicas(keeper.clone())));
     let children = [
-        ChildSpec::task("routes", runtime, move || follow(follower.clone())),
+        task("routes", host, follow),
+        task("pipes", host, |host| pipe::dial::keep_all(host.actors.clone(), host.link.transport.clone())),
+        task("topics", host, |host| async move { host.actors.topics().distribute().await }),
+        task("loads", host, |host| async move { host.built_in.send_reads().await }),
+        task("saves", host, |host| async move { host.built_in.send_writes().await }),
         ChildSpec::supervisor("replicas", move || replicas.clone()),
         session::child(host),
     ];
     let root = SupervisorSpec::new(ROOT, Strategy::OneForOne).unlimited();
     children.into_iter().fold(root, |root, child| root.child(child.backoff(Backoff::default())))
+}
+
+fn task<F: Future<Output = ()> + Send + 'static>(id: &str, host: &Arc<Shared>, run: fn(Arc<Shared>) -> F) -> ChildSpec {
+    let host = host.clone();
+    ChildSpec::task(id, Handle::current(), move || run(host.clone()))
 }
 
 /// Keeps the table current. The last one stays in use while there is no leader.
@@ -254,7 +322,7 @@ async fn keep_replicas(host: Arc<Shared>) {
     let mut maintained = Vec::new();
     for kind in host.kinds.values().filter(|kind| kind.mode == Mode::Replicated && !*host.is_leaving.borrow()) {
         let shard = ShardToken { kind: kind.spec.kind.clone(), number: 0, token: 0 };
-        let Ok(replica) = host.start_shard(shard, &parent).await else { return };
+        let Ok(replica) = host.start_shard(shard, None, &parent).await else { return };
         host.replicas.write().insert(kind.spec.kind.clone(), replica.clone());
         maintained.push(Box::pin(maintain(replica)));
     }
@@ -269,7 +337,7 @@ async fn keep_replicas(host: Arc<Shared>) {
 
 /// Stops a shard's idle entities, or keeps its one actor started, until the shard has stopped.
 pub(crate) async fn maintain(shard: Arc<Shard>) {
-    let (mode, idle_timeout) = (shard.site.kind.mode, shard.site.kind.idle_timeout);
+    let (mode, idle_timeout) = (shard.site.kind.mode, shard.site.kind.options.idle_timeout);
     let work = async {
         loop {
             if mode == Mode::Sharded {
@@ -295,16 +363,19 @@ impl Shared {
         (self.started.elapsed() / 10).clamp(RETRY, DENIED_RETRY_MAX)
     }
 
-    pub async fn start_shard(&self, shard: ShardToken, parent: &SupervisorRef) -> Result<Arc<Shard>, ChildError> {
+    pub async fn start_shard(
+        &self,
+        shard: ShardToken,
+        lease: Option<Arc<Validity>>,
+        parent: &SupervisorRef,
+    ) -> Result<Arc<Shard>, ChildError> {
         let (at, kind) = (0..)
             .zip(self.kinds.values())
             .find(|(_, kind)| kind.spec.kind == shard.kind)
             .ok_or(ChildError::NotFound)?;
         // The first thread is reserved for the lease.
         let arbiter = 1 + (at + usize::from(shard.number)) % self.arbiters.saturating_sub(1).max(1);
-        let (kind, link, actors) = (kind.clone(), self.link.clone(), self.actors.nested());
-        let site = Site { kind, shard, link, actors, is_ready: true.into(), unanswered: Default::default() };
-        Shard::start(site, &self.system, parent, arbiter).await
+        Shard::start(Site::new(self, kind.clone(), shard, lease), self, parent, arbiter).await
     }
 
     /// Returns whether the coordinator may still assign a shard to this node, or waits for it to release one.
@@ -313,60 +384,5 @@ impl Shared {
         let table = self.actors.table();
         table.hosts.values().any(|host| host.session == session.id && !host.is_leaving)
             || table.assignments().any(|(.., owner)| owner.session == session.id)
-    }
-
-    /// Also returns the session under which the actor runs, unless it is a replica.
-    fn admit(
-        &self,
-        peer: &Peer,
-        kind: String,
-        key: &str,
-        is_nested: bool,
-    ) -> Result<(Permit, Option<Arc<Session>>), Refusal> {
-        let retry = |reason: &str| Refusal::Retry(format!("node {}: {reason}", self.link.transport.node()));
-        let table = self.actors.table();
-        // Only nodes with the right to take part get a session.
-        if !table.hosts.contains_key(&*peer.node) {
-            return Err(retry("the calling node has no session"));
-        }
-        if key.len() > KEY_BYTES_MAX {
-            return Err(Refusal::Unreadable(format!("the key is longer than {KEY_BYTES_MAX} bytes")));
-        }
-        let mode = self.kinds.get(&kind).ok_or_else(|| retry("the actor is not registered"))?.mode;
-        let session = self.session.read().clone().filter(|_| mode != Mode::Replicated);
-        let shard = match table.shard(&kind, key) {
-            Some((number, _)) => session.as_ref().and_then(|session| session.shard(&(kind, number))),
-            None => self.replicas.read().get(&kind).cloned(),
-        };
-        let shard = shard.ok_or_else(|| retry("its shard is not running"))?;
-        Ok((shard.admit(if mode == Mode::Sharded { key } else { "" }, is_nested)?, session))
-    }
-
-    async fn deliver(&self, peer: &Peer, deliver: Deliver) -> Result<Bytes, Refusal> {
-        let Deliver { kind, key, timeout_ms, is_nested, message } = deliver;
-        let deadline = Instant::now() + Duration::from_millis(timeout_ms.min(u32::MAX.into()));
-        let (permit, session) = self.admit(peer, kind, &key, is_nested)?;
-        let reply = self.link.transport.ask_packed(permit.actor().await?, &message, deadline).await;
-        if reply.is_ok() && session.is_some_and(|session| !session.is_valid()) {
-            // Its thread was blocked or paused, so another instance may have started before this one replied.
-            return Err(Refusal::Failed(format!("the lease of node {} has ended", self.link.transport.node())));
-        }
-        reply.map_err(|error| match error {
-            AskError::NoProc { .. } => Refusal::Retry("it is restarting".into()),
-            AskError::UnknownMessage { name, version, .. } => Refusal::Unreadable(format!(
-                "its code on node {} does not know the message {name} in version {version}",
-                self.link.transport.node()
-            )),
-            AskError::BadMessage { reason, .. } => Refusal::Unreadable(reason),
-            AskError::Exited { exit, .. } => Refusal::Exited(exit),
-            AskError::Timeout { .. } => Refusal::Timeout,
-            other => Refusal::Failed(other.to_string()),
-        })
-    }
-
-    async fn locate(&self, peer: &Peer, Locate { kind, key }: Locate) -> Result<RemoteAddress, Refusal> {
-        let (actor, transport) = (self.admit(peer, kind, &key, false)?.0.actor().await?, &self.link.transport);
-        let (node, incarnation) = (transport.node().clone(), transport.incarnation());
-        Ok(RemoteAddress { node, incarnation, path: actor.pid().path().into(), id: actor.pid().id() })
     }
 }

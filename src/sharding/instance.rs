@@ -1,12 +1,15 @@
 //! [`Instance`]: what a running actor knows about itself, and its saved state.
 
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use phalanx_actors::{Actor, Ctx, Reply};
+use phalanx_actors::{Actor, Ctx, Fence, Reply};
 use phalanx_transport::Remote;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -76,6 +79,23 @@ impl Instance {
     /// Returns the handle for calling other actors.
     pub fn actors(&self) -> &Actors {
         &self.0.site.actors
+    }
+
+    /// Polls `future` only while this node's lease is valid, as the actor's own callbacks are. Use it for work that the
+    /// actor spawns on another runtime, and abort that work when the actor is dropped.
+    pub fn while_leased<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        let lease = self.0.site.lease.clone();
+        async move {
+            let mut future = pin!(future);
+            poll_fn(|cx| match lease.as_ref().filter(|lease| !lease.is_open()) {
+                Some(lease) => {
+                    lease.wake_when_open(cx.waker());
+                    Poll::Pending
+                }
+                None => future.as_mut().poll(cx),
+            })
+            .await
+        }
     }
 
     /// Sets whether this replica receives calls. It does by default. Has no effect on entities and singletons.
@@ -169,7 +189,8 @@ impl Instance {
             site.unanswered.lock().insert(entry(write));
         }
         let value = value.or_else(|| site.unanswered.lock().range(entry(0)..entry(write)).next().map(|_| Bytes::new()));
-        let save = Save { shard: site.shard.clone(), key, expected: *revision, write, value };
+        let save =
+            Save { shard: site.shard.clone(), key, expected: *revision, write, value, quota: Some(site.link.quota) };
         let mut is_unanswered = false;
         let saved = self.request(save, &mut is_unanswered).await;
         if !is_unanswered {

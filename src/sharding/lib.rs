@@ -3,53 +3,81 @@
 //! ```text
 //!  CALLER                    HOST (any node of the program)           COORDINATOR (on the Raft leader)
 //!
-//!  client ── Deliver ──────▶ host: may this peer send?                placement: sessions and shards (pure)
-//!    ▲                         └─ shard: is the lease valid?            ▲  │
-//!    │                              └─ entity, started on demand        │  ▼
+//!  call ──── pipe ─────────▶ admission: may this peer send?           placement: sessions and shards (pure)
+//!    ▲                         └─ gate: a bounded queue for each key    ▲  │
+//!    │                              └─ dispatch ─▶ actor or entity      │  ▼
 //!    │                       session ── Open, Renew, Close ───────────▶ coordinator ──▶ store (`records`)
 //!    └─────────── table ◀─── host ───── Follow ───────────────────────▶    │
 //!                            instance ─ Load, Save ───────────────────▶ state ───────▶ store
+//!                            entity ─── storage ──────────────────────▶ server ──────▶ store, or a database
 //! ```
 //! A key belongs to one shard, and a shard to one *session* of a host. A singleton is a kind with one shard. The store
 //! holds sessions and shards, never entities, so an activation writes nothing.
 //!
-//! **Why a key never has two live instances.** A host counts its lease from when it *sent* a renewal, admits no message
-//! after the lease has ended, and kills its entities before then (`phalanx_actors::Singleton`). The coordinator counts
+//! **Why a key never has two live instances.** A host counts its lease from when it *sent* a renewal, on a clock that
+//! includes a suspend. It begins no callback after the lease has ended, and kills its entities before then
+//! (`phalanx_actors::Singleton`). The coordinator counts
 //! from when the renewal *arrived*, and reassigns a shard only after its host has released it or its lease has ended. A
 //! new coordinator first writes a new epoch to the store, and then gives every session a full lease. The old one cannot
 //! extend a lease past that, because it confirms each renewal with a linearizable read of the epoch.
 //!
-//! A suspended machine, or a handler that blocks its thread, can outlast a lease. Each assignment therefore has a
+//! A callback that has begun can outlast a lease, if it blocks or its machine is frozen. Each assignment therefore has a
 //! fencing token, the store revision that recorded it, and a save succeeds only while that token is current.
 //!
 //! This crate must never depend on Kubernetes objects: the caller decides who may take part ([`Access`]).
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod admission;
+mod call;
 mod client;
+mod clock;
 mod coordinator;
+mod cycles;
+mod dispatch;
+mod entity;
 mod error;
+mod gate;
 mod host;
+mod inspect;
 mod instance;
+mod lease;
 mod link;
+mod pipe;
 mod placement;
 mod records;
 mod registry;
+mod report;
 mod session;
 mod shard;
+mod spans;
 mod state;
+mod storage;
 mod table;
+mod ticket;
+mod topics;
 mod wire;
 
 #[cfg(test)]
 mod tests;
 
-pub use client::{ActorRef, Actors, CALL_TIMEOUT, CALLS_WAITING_MAX, KEY_BYTES_MAX, ShardInfo};
+pub use client::{ActorRef, Actors, CALL_TIMEOUT, CALLS_WAITING_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, ShardInfo};
+pub use clock::Clock;
 pub use coordinator::{Access, Coordinator};
-pub use error::{CallError, HostError, StateError};
-pub use host::{Host, HostConfig, LEASE_DEFAULT, LEASE_MAX, LEASE_MIN};
+pub use entity::{
+    Ask, BoxError, Context, Entity, EntityOptions, EntityRef, Handle, HasMessage, HasMessages, Messages,
+    REMEMBERED_REPLY_BYTES_MAX, SavedState,
+};
+pub use error::{CallError, HostError, StateError, TopicError};
+pub use gate::QUEUE_BYTES_MAX;
+pub use host::{BLOCK_LIMIT_DEFAULT, Host, HostConfig, LEASE_DEFAULT, LEASE_MAX, LEASE_MIN, STATE_QUOTA_DEFAULT};
+pub use inspect::{InspectError, Inspector, Overview, PAGE_KEYS_MAX, Saved, SavedKeys};
 pub use instance::{Instance, STATE_BYTES_MAX};
+pub use records::DATA_PREFIXES;
 pub use registry::{Registrations, SHARDS_MAX, ShardOptions};
+pub use report::{ActorReport, HostProblem, HostReport, StuckActor};
+pub use storage::{BUILT_IN, Claim, Record, Storage, StorageError, Wake, Write};
+pub use topics::{EVENT_BYTES_MAX, Subscription, TOPIC_BYTES_MAX};
 
 #[doc(hidden)]
 pub mod __private {
@@ -96,6 +124,7 @@ macro_rules! remote_actor {
 
             impl $crate::__private::Remote for $message {
                 const NAME: &'static str = stringify!($message);
+                const NAMED_FIELDS: bool = true;
                 type Reply = $reply;
             }
         )*

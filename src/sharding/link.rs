@@ -22,11 +22,13 @@ pub(crate) struct Link {
     pub writes: AtomicU64,
     /// The free slots for loads and saves.
     pub state_slots: Semaphore,
+    /// See [`HostConfig::state_quota`](crate::HostConfig::state_quota).
+    pub quota: u64,
 }
 
 impl Link {
-    pub fn new(transport: Transport, leader: watch::Receiver<Option<String>>) -> Self {
-        Self { transport, leader, writes: 0.into(), state_slots: Semaphore::new(STATE_REQUESTS_MAX) }
+    pub fn new(transport: Transport, leader: watch::Receiver<Option<String>>, quota: u64) -> Self {
+        Self { transport, leader, writes: 0.into(), state_slots: Semaphore::new(STATE_REQUESTS_MAX), quota }
     }
 
     /// Sends one request. Gives up as soon as there is another leader, since a dead one would use up the timeout.
@@ -36,17 +38,27 @@ impl Link {
     {
         let mut leaders = self.leader.clone();
         let leader = leaders.borrow_and_update().clone();
-        let leader = leader.ok_or_else(|| Denial::Retry("the cluster has no leader".into()))?;
+        let leader =
+            leader.ok_or_else(|| Denial::Retry("the cluster has no leader, and may have lost its quorum".into()))?;
         let replaced = async {
             let is_other = |now: &Option<String>| now.as_ref().is_some_and(|now| *now != leader);
             leaders.wait_for(is_other).await.is_ok()
         };
+        let reply = async {
+            match self.transport.ask(&leader, COORDINATOR_PATH, request, timeout).await {
+                // Only requests for saved state are new to an earlier leader, and any server can answer those.
+                Err(AskError::UnknownMessage { .. }) => {
+                    self.transport.ask(self.transport.node(), COORDINATOR_PATH, request, timeout).await
+                }
+                reply => reply,
+            }
+        };
         tokio::select! {
             biased;
-            reply = self.transport.ask(&leader, COORDINATOR_PATH, request, timeout) => match reply {
+            reply = reply => match reply {
                 Ok(reply) => reply,
                 Err(AskError::NoProc { .. }) => Err(Denial::Retry(format!(
-                    "the leader {leader} does not place actors; if it runs an older version of Phalanx, upgrade it"
+                    "the leader {leader} does not serve these actors; if it runs an older version of Phalanx, upgrade it"
                 ))),
                 Err(error) => Err(Denial::Retry(error.to_string())),
             },

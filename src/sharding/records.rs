@@ -6,6 +6,9 @@
 //! /phalanx/actors/kinds/<kind>                KindSpec; never changes
 //! /phalanx/actors/shards/<kind>/<n>           ShardRecord; its revision is the fencing token
 //! /phalanx/actors/state/<kind>/<n>/<key>      StateRecord
+//! /phalanx/actors/parts/<kind>/<n>/<p>/<key>  the replies of an entity's earlier idempotent calls; see `entity`
+//! /phalanx/actors/wakes/<kind>/<n>/<ms>/<key> empty; an index of `StateRecord::wake_ms`, with 20 digits
+//! /phalanx/actors/storage/<kind>              the name of the entities' storage, as text; never changes
 //! ```
 //! The Kubernetes API does not expose them.
 
@@ -15,14 +18,22 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::placement::Change;
+use crate::storage::Record;
 use crate::table::{KindSpec, SessionId};
 use crate::wire::ShardToken;
 
+pub(crate) const PREFIX: &str = "/phalanx/actors/";
 pub(crate) const EPOCH_KEY: &str = "/phalanx/actors/epoch";
 const HOSTS: &str = "/phalanx/actors/hosts/";
 const KINDS: &str = "/phalanx/actors/kinds/";
 const SHARDS: &str = "/phalanx/actors/shards/";
 const STATE: &str = "/phalanx/actors/state/";
+const PARTS: &str = "/phalanx/actors/parts/";
+const WAKES: &str = "/phalanx/actors/wakes/";
+const STORAGE: &str = "/phalanx/actors/storage/";
+
+/// The prefixes of the store's keys whose values are a program's data, which encryption at rest should cover.
+pub const DATA_PREFIXES: [&str; 2] = [STATE, PARTS];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostRecord {
@@ -46,6 +57,17 @@ pub(crate) struct StateRecord {
     pub write: u64,
     /// Empty in a tombstone.
     pub value: Bytes,
+    /// Only an [`Entity`](crate::Entity) has the remaining fields.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub meta: Bytes,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wake_ms: Option<u64>,
+}
+
+impl From<StateRecord> for Record {
+    fn from(record: StateRecord) -> Self {
+        Self { state: record.value, meta: record.meta, wake_ms: record.wake_ms }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +88,28 @@ pub(crate) fn shard_key(kind: &str, number: u16) -> String {
 
 pub(crate) fn state_key(shard: &ShardToken, key: &str) -> String {
     format!("{STATE}{}/{}/{key}", shard.kind, shard.number)
+}
+
+/// Returns the prefix of the state keys of a kind.
+pub(crate) fn states_of(kind: &str) -> String {
+    format!("{STATE}{kind}/")
+}
+
+pub(crate) fn part_key(shard: &ShardToken, key: &str, part: u64) -> String {
+    format!("{PARTS}{}/{}/{part}/{key}", shard.kind, shard.number)
+}
+
+/// Returns the prefix of the wake keys of a shard.
+pub(crate) fn wakes_of(shard: &ShardToken) -> String {
+    format!("{WAKES}{}/{}/", shard.kind, shard.number)
+}
+
+pub(crate) fn wake_key(shard: &ShardToken, key: &str, at_ms: u64) -> String {
+    format!("{}{at_ms:020}/{key}", wakes_of(shard))
+}
+
+pub(crate) fn storage_key(kind: &str) -> String {
+    format!("{STORAGE}{kind}")
 }
 
 pub(crate) fn encode(record: &impl Serialize) -> Bytes {

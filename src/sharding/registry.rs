@@ -7,6 +7,8 @@ use std::time::Duration;
 use phalanx_actors::ChildSpec;
 use phalanx_transport::{RemoteActor, Transport};
 
+use crate::client::CALLS_WAITING_MAX;
+use crate::entity::{self, Entity, EntityKind, EntityOptions};
 use crate::error::HostError;
 use crate::instance::Instance;
 use crate::shard::Site;
@@ -23,12 +25,13 @@ const NAME_BYTES_MAX: usize = 63;
 #[must_use]
 pub struct ShardOptions {
     shards: u16,
-    idle_timeout: Duration,
+    pub(crate) idle_timeout: Duration,
+    pub(crate) queue: usize,
 }
 
 impl Default for ShardOptions {
     fn default() -> Self {
-        Self { shards: 64, idle_timeout: Duration::from_secs(120) }
+        Self { shards: 64, idle_timeout: Duration::from_secs(120), queue: CALLS_WAITING_MAX }
     }
 }
 
@@ -43,6 +46,12 @@ impl ShardOptions {
     pub fn idle_timeout(self, idle_timeout: Duration) -> Self {
         Self { idle_timeout, ..self }
     }
+
+    /// Sets how many unanswered calls an entity may have, at least 1. Further ones fail with
+    /// [`CallError::Busy`](crate::CallError::Busy). Defaults to 10,000.
+    pub fn queue(self, calls: usize) -> Self {
+        Self { queue: calls.max(1), ..self }
+    }
 }
 
 /// Creates the specification of one actor from its id in the tree, its shard and its key.
@@ -53,7 +62,9 @@ pub(crate) struct Kind {
     pub name: String,
     pub mode: Mode,
     pub spec: KindSpec,
-    pub idle_timeout: Duration,
+    pub options: ShardOptions,
+    /// Set if the actors are [entities](Entity).
+    pub entity: Option<Arc<EntityKind>>,
     pub make: MakeSpec,
     pub share: fn(&Transport),
 }
@@ -63,6 +74,19 @@ pub(crate) struct Kind {
 pub struct Registrations(pub(crate) Vec<Arc<Kind>>);
 
 impl Registrations {
+    /// Registers an [`Entity`].
+    pub fn entity<E: Entity>(&mut self, options: EntityOptions) {
+        self.0.push(Arc::new(Kind {
+            name: E::NAME.to_owned(),
+            mode: Mode::Sharded,
+            spec: KindSpec { kind: Mode::Sharded.kind(E::NAME), shards: options.sharding.shards },
+            options: options.sharding,
+            entity: Some(Arc::new(EntityKind::of::<E>(options))),
+            make: Box::new(entity::child),
+            share: |_| (),
+        }));
+    }
+
     /// Registers entities: one for each key, started by its first message and stopped when it is idle.
     pub fn sharded<A: RemoteActor>(
         &mut self,
@@ -95,7 +119,7 @@ impl Registrations {
         &mut self,
         name: String,
         mode: Mode,
-        ShardOptions { shards, idle_timeout }: ShardOptions,
+        options: ShardOptions,
         make: impl Fn(Instance) -> A + Send + Sync + 'static,
     ) {
         let make = Arc::new(make);
@@ -103,8 +127,8 @@ impl Registrations {
             let make = make.clone();
             ChildSpec::actor(id, move || make(Instance::new(site.clone(), key.clone())))
         });
-        let spec = KindSpec { kind: mode.kind(&name), shards };
-        self.0.push(Arc::new(Kind { name, mode, spec, idle_timeout, make, share: Transport::share::<A> }));
+        let spec = KindSpec { kind: mode.kind(&name), shards: options.shards };
+        self.0.push(Arc::new(Kind { name, mode, spec, options, entity: None, make, share: Transport::share::<A> }));
     }
 
     /// Returns whether nothing is registered.

@@ -13,12 +13,13 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::RwLock;
 use phalanx_actors::{
-    ChildSpec, Grant, Lease, LeaseError, Singleton, SingletonSettings, Strategy, SupervisorRef, SupervisorSpec,
+    ChildSpec, Fence, Grant, Lease, LeaseError, Singleton, SingletonSettings, Strategy, SupervisorRef, SupervisorSpec,
 };
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::host::{ROOT, Shared, maintain};
+use crate::lease::Validity;
 use crate::link::RETRY;
 use crate::shard::Shard;
 use crate::table::{SessionId, Table};
@@ -34,27 +35,30 @@ type ShardId = (String, u16);
 
 pub(crate) struct Session {
     pub id: SessionId,
+    /// No call is admitted and no callback begins after it, even if the actors could not be killed in time.
+    pub lease: Arc<Validity>,
     state: RwLock<State>,
 }
 
+#[derive(Default)]
 struct State {
-    /// No call is admitted from this time on, even if the actors could not be killed in time.
-    valid_until: Instant,
     running: BTreeMap<ShardId, Arc<Shard>>,
     /// The greatest token under which each shard was released. It must not start again under that token.
     released: BTreeMap<ShardId, u64>,
 }
 
 impl Session {
-    /// Returns a running shard, if the lease is valid.
     pub fn shard(&self, id: &ShardId) -> Option<Arc<Shard>> {
-        let state = self.state.read();
-        state.running.get(id).filter(|_| Instant::now() < state.valid_until).cloned()
+        self.state.read().running.get(id).cloned()
+    }
+
+    pub fn shards(&self) -> Vec<Arc<Shard>> {
+        self.state.read().running.values().cloned().collect()
     }
 
     /// Returns whether the lease is valid.
     pub fn is_valid(&self) -> bool {
-        Instant::now() < self.state.read().valid_until
+        self.lease.is_open()
     }
 
     fn release(&self, id: ShardId, token: u64) {
@@ -99,8 +103,8 @@ impl Lease for SessionLease {
                 LeaseError::Taken { retry: (!matches!(denial, Denial::Retry(_))).then(|| host.denied_delay()) }
             })?;
             serial.fetch_add(1, Ordering::Relaxed);
-            let state = State { valid_until, running: BTreeMap::new(), released: BTreeMap::new() };
-            *host.session.write() = Some(Arc::new(Session { id, state: RwLock::new(state) }));
+            let lease = Arc::new(Validity::new(host.clock.clone(), valid_until));
+            *host.session.write() = Some(Arc::new(Session { id, lease, state: RwLock::default() }));
             Ok(Grant { token: id, ttl: host.lease })
         })
     }
@@ -113,19 +117,19 @@ impl Lease for SessionLease {
             match host.link.ask(&renew, host.lease).await {
                 Ok(()) => {}
                 Err(Denial::Ended) => {
-                    set_valid_until(&host, token, Instant::now());
+                    lease_of(&host, token).inspect(|lease| lease.end());
                     return Err(LeaseError::Taken { retry: None });
                 }
                 Err(denial) => return Err(LeaseError::Unreachable(format!("{denial:?}"))),
             }
-            set_valid_until(&host, token, valid_until);
+            lease_of(&host, token).inspect(|lease| lease.extend(valid_until));
             Ok(Grant { token, ttl: host.lease })
         })
     }
 
     fn release(&self, token: u64) {
         // The leader reassigns the shards at once, so a handler that is still blocked must not reply.
-        set_valid_until(&self.host, token, Instant::now());
+        lease_of(&self.host, token).inspect(|lease| lease.end());
         if let Some(leader) = &*self.host.link.leader.borrow() {
             // If this is lost, the lease expires.
             let _ = self.host.link.transport.tell(leader, COORDINATOR_PATH, &Close { session: token });
@@ -133,15 +137,13 @@ impl Lease for SessionLease {
     }
 }
 
-/// Returns until when calls may be admitted if a request that is sent now is granted.
-fn valid_until(host: &Shared) -> Instant {
-    Instant::now() + host.lease - host.lease / MARGIN_DIVISOR
+/// Returns the uptime until which actors may run if a request that is sent now is granted.
+fn valid_until(host: &Shared) -> Duration {
+    host.clock.uptime() + host.lease - host.lease / MARGIN_DIVISOR
 }
 
-fn set_valid_until(host: &Shared, id: SessionId, time: Instant) {
-    if let Some(session) = host.session.read().as_ref().filter(|session| session.id == id) {
-        session.state.write().valid_until = time;
-    }
+fn lease_of(host: &Shared, id: SessionId) -> Option<Arc<Validity>> {
+    host.session.read().as_ref().filter(|session| session.id == id).map(|session| session.lease.clone())
 }
 
 /// Runs the shards that the table assigns to the session, and releases those that should move.
@@ -149,7 +151,12 @@ async fn keep(host: Arc<Shared>, session: Option<Arc<Session>>) {
     let parent = host.system.supervisor(&format!("{ROOT}/lease/session/shards"));
     let (Some(session), Some(parent)) = (session, parent) else { return };
     // Those of an earlier keeper have stopped with it.
-    session.state.write().running.clear();
+    let stopped = std::mem::take(&mut session.state.write().running);
+    // An entity's last save may still be under way, and only a new token keeps it from arriving after the next load.
+    for (id, shard) in stopped.into_iter().filter(|(_, shard)| shard.site.storage.is_some()) {
+        session.release(id, shard.site.shard.token);
+    }
+
     let (mut routes, mut leaving) = (host.actors.routes(), host.is_leaving.subscribe());
     let mut keeper = Keeper { host, session, parent, jobs: FuturesUnordered::new(), is_reporting: false };
     loop {
@@ -184,6 +191,7 @@ impl Keeper {
     async fn reconcile(&mut self, table: &Table) {
         let (mut released, session) = (Vec::new(), self.session.clone());
         let is_leaving = *self.host.is_leaving.borrow();
+        let mut started = 0;
         for (kind, number, assignment) in table.assignments().filter(|(.., owner)| owner.session == session.id) {
             let (id, token) = ((kind.to_owned(), number), assignment.token);
             let (is_running, last_released) = {
@@ -197,9 +205,13 @@ impl Keeper {
             if last_released >= Some(token) || assignment.is_moving || is_leaving {
                 session.release(id, token);
                 released.push(shard);
-            } else {
+            } else if session.is_valid() {
                 self.start(id, shard).await;
+                started += 1;
             }
+        }
+        if started > 0 {
+            tracing::info!(shards = started, "this node has taken over shards of actors");
         }
         for (id, shard) in &session.state.read().running {
             let token = shard.site.shard.token;
@@ -231,7 +243,7 @@ impl Keeper {
     }
 
     async fn start(&mut self, id: ShardId, shard: ShardToken) {
-        match self.host.start_shard(shard, &self.parent).await {
+        match self.host.start_shard(shard, Some(self.session.lease.clone()), &self.parent).await {
             Ok(shard) => {
                 self.session.state.write().running.insert(id, shard.clone());
                 self.jobs.push(maintain(shard).map(|()| Job::Other).boxed());

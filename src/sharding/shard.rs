@@ -1,31 +1,41 @@
-//! One running shard: the supervisor of its actors, and the gate through which calls reach them.
+//! One running shard: the supervisor of its actors, its gate, and the dispatcher between the two.
 //!
-//! The gate counts calls in flight. An actor is stopped, for a handover or because it is idle, only after the gate has
-//! closed for it and its calls have completed. Later calls are refused before delivery, so their callers can retry.
 //! A singleton or a replica is a shard with one permanent actor.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt::Write;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 use phalanx_actors::{
-    AnyRef, Backoff, ChildError, ChildSpec, Placement, Restart, Strategy, SupervisorRef, SupervisorSpec, System,
+    AnyRef, Backoff, ChildError, ChildSpec, Exit, ExitWatch, Fence, MAILBOX_MAX_MESSAGES, Placement, Ref, Restart,
+    Strategy, SupervisorRef, SupervisorSpec, System,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::client::Actors;
+use crate::dispatch::{Dispatch, Dispatcher, RunAlarms};
+use crate::entity::ShardStorage;
+use crate::gate::Gate;
+use crate::host::Shared;
+use crate::lease::Validity;
 use crate::link::Link;
 use crate::registry::{Kind, is_plain};
+use crate::report::Counters;
 use crate::table::Mode;
+use crate::ticket::{Ticket, Work};
 use crate::wire::{Refusal, ShardToken};
 
 /// How long a handover waits for calls in flight. Those that take longer fail.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The id of the dispatcher among the shard's actors. No key has it.
+const DISPATCHER: &str = "@calls";
+/// An actor that has this many stuck threads is not started again until one of them ends.
+const STUCK_INSTANCES_MAX: usize = 3;
 
 /// What the instances of one shard have in common.
 pub(crate) struct Site {
@@ -33,159 +43,233 @@ pub(crate) struct Site {
     pub shard: ShardToken,
     pub link: Arc<Link>,
     pub actors: Actors,
+    pub counters: Arc<Counters>,
+    /// `None` for a replica.
+    pub lease: Option<Arc<Validity>>,
+    /// `None` unless the actors are [entities](crate::Entity).
+    pub storage: Option<ShardStorage>,
     pub is_ready: AtomicBool,
     /// The keys and numbers of first saves that have an unanswered attempt, which may still reach the store.
     pub unanswered: Mutex<BTreeSet<(Arc<str>, u64)>>,
 }
 
+impl Site {
+    pub fn new(host: &Shared, kind: Arc<Kind>, shard: ShardToken, lease: Option<Arc<Validity>>) -> Self {
+        Self {
+            storage: kind.entity.as_ref().map(|entity| ShardStorage::new(host, entity.clone(), &shard)),
+            counters: host.counters[&shard.kind].clone(),
+            kind,
+            shard,
+            link: host.link.clone(),
+            actors: host.actors.nested(),
+            lease,
+            is_ready: true.into(),
+            unanswered: Mutex::default(),
+        }
+    }
+
+    pub fn may_run(&self) -> bool {
+        self.lease.as_ref().is_none_or(|lease| lease.is_open())
+    }
+}
+
 pub(crate) struct Shard {
     pub site: Arc<Site>,
-    system: System,
+    pub gate: Mutex<Gate>,
+    pub system: System,
     supervisor: SupervisorRef,
-    gate: Mutex<Gate>,
+    dispatcher: Ref<Dispatcher>,
+    dispatcher_exit: OnceLock<Option<ExitWatch>>,
+    is_closed: AtomicBool,
     /// Notified when the last call leaves a closed gate.
     drained: Notify,
-}
-
-#[derive(Default)]
-struct Gate {
-    is_closed: bool,
-    in_flight: usize,
-    entities: HashMap<Arc<str>, Usage>,
-}
-
-struct Usage {
-    last_call: Instant,
-    in_flight: u32,
-    is_stopping: bool,
-}
-
-/// A call in flight.
-pub(crate) struct Permit {
-    shard: Arc<Shard>,
-    key: Arc<str>,
 }
 
 impl Shard {
     /// Starts the shard's supervisor below `parent`, on the thread `arbiter`.
     pub async fn start(
         site: Site,
-        system: &System,
+        host: &Shared,
         parent: &SupervisorRef,
         arbiter: usize,
     ) -> Result<Arc<Self>, ChildError> {
         let id = format!("{}-{}", site.shard.kind, site.shard.number);
-        let spec = SupervisorSpec::new(id.clone(), Strategy::Dynamic).unlimited();
+        // Its mailbox has at most one message for each key.
+        let dispatcher = ChildSpec::actor(DISPATCHER, || Dispatcher).mailbox(MAILBOX_MAX_MESSAGES);
+        let mut spec = SupervisorSpec::new(id.clone(), Strategy::Dynamic).unlimited();
+        if let Some(lease) = &site.lease {
+            spec = spec.fence(lease.clone());
+        }
         let child = ChildSpec::supervisor(id, move || spec.clone()).placement(Placement::Arbiter(arbiter));
+
         let pid = parent.start_child(child.restart(Restart::Temporary)).await?;
-        let supervisor = system.supervisor(pid.path()).ok_or(ChildError::Stopped)?;
-        let (site, system) = (Arc::new(site), system.guest_handle());
-        Ok(Arc::new(Self { site, system, supervisor, gate: Mutex::default(), drained: Notify::new() }))
+        let supervisor = host.system.supervisor(pid.path()).ok_or(ChildError::Stopped)?;
+        let started = supervisor.start_child(dispatcher.restart(Restart::Temporary)).await;
+        let Some(dispatcher) = started.ok().and_then(|pid| host.system.lookup(pid.path())) else {
+            supervisor.stop().await;
+            return Err(ChildError::Stopped);
+        };
+
+        let shard = Arc::new(Self {
+            gate: Mutex::new(Gate::new(site.kind.options.queue, host.queued_bytes.clone())),
+            site: Arc::new(site),
+            system: host.system.clone(),
+            supervisor,
+            dispatcher,
+            dispatcher_exit: OnceLock::new(),
+            is_closed: false.into(),
+            drained: Notify::new(),
+        });
+        // The watch holds the shard until the dispatcher has exited.
+        let watching = shard.clone();
+        shard.dispatcher_exit.get_or_init(|| shard.dispatcher.pid().on_exit(move |exit| watching.end(exit)));
+        if shard.site.storage.is_some() {
+            // If it fails, the shard has ended.
+            let _ = shard.dispatcher.tell(RunAlarms(shard.clone()));
+        }
+        Ok(shard)
     }
 
     pub fn is_alive(&self) -> bool {
-        self.supervisor.pid().is_alive()
+        self.dispatcher.pid().is_alive()
     }
 
     pub async fn exited(&self) {
         self.supervisor.exited().await;
     }
 
-    /// Admits a call to `key`, unless the shard or that entity is stopping.
-    pub fn admit(self: &Arc<Self>, key: &str, is_nested: bool) -> Result<Permit, Refusal> {
+    /// Queues a call, unless the shard or that entity is stopping or has too many.
+    pub fn submit(self: &Arc<Self>, key: &str, is_nested: bool, call: (Arc<Ticket>, Work)) -> Result<(), Refusal> {
+        let undispatched = self.gate.lock().admit(key, is_nested, call, Instant::now())?;
+        if let Some(key) = undispatched {
+            // If it fails, the dispatcher is exiting, which answers the call.
+            let _ = self.dispatcher.tell(Dispatch(self.clone(), key));
+        }
+        Ok(())
+    }
+
+    /// Removes a call from the gate.
+    pub fn finish(&self, key: &str, number: u64) {
         let mut gate = self.gate.lock();
-        if gate.is_closed && !(is_nested && gate.in_flight > 0) {
-            return Err(Refusal::Retry("it is moving to another node".into()));
+        gate.finish(key, number, Instant::now());
+        if gate.is_drained() {
+            self.drained.notify_one();
         }
-        let key = gate.entities.get_key_value(key).map_or_else(|| Arc::from(key), |(key, _)| key.clone());
-        let unused = || Usage { last_call: Instant::now(), in_flight: 0, is_stopping: false };
-        let usage = gate.entities.entry(key.clone()).or_insert_with(unused);
-        if usage.is_stopping {
-            return Err(Refusal::Retry("its idle instance is stopping".into()));
+    }
+
+    /// Returns the actor of a key for use outside the gate, and starts it if necessary.
+    pub async fn locate(&self, key: &str) -> Result<AnyRef, Refusal> {
+        let key = self.gate.lock().touch(key, false, Instant::now())?;
+        let actor = self.actor(&key).await?;
+
+        // It may have counted as idle while it started.
+        self.gate.lock().touch(&key, false, Instant::now())?;
+        Ok(actor)
+    }
+
+    /// Returns the actor of a key, and starts it if necessary.
+    pub async fn actor(&self, key: &Arc<str>) -> Result<AnyRef, Refusal> {
+        let path = self.path_of(key);
+        let mut found = self.system.find(&path);
+        if found.is_none() {
+            self.start_actor(key).await?;
+            found = self.system.find(&path);
         }
-        usage.in_flight += 1;
-        gate.in_flight += 1;
-        Ok(Permit { shard: self.clone(), key })
+
+        if self.site.kind.mode == Mode::Replicated && !self.site.is_ready.load(Ordering::Relaxed) {
+            return Err(Refusal::Retry("no replica is ready".into()));
+        }
+        found.ok_or_else(|| Refusal::Retry("it is restarting".into()))
+    }
+
+    async fn start_actor(&self, key: &Arc<str>) -> Result<(), Refusal> {
+        if self.stuck_instances(key) >= STUCK_INSTANCES_MAX {
+            let node = self.site.link.transport.node();
+            return Err(Refusal::Unavailable(format!(
+                "its handlers have blocked {STUCK_INSTANCES_MAX} threads of node {node}; fix them, and restart the node"
+            )));
+        }
+
+        let spec = (self.site.kind.make)(child_id(key), self.site.clone(), key.clone());
+        // A crashed entity needs no restart: its next message starts it.
+        let spec = match self.site.kind.mode {
+            Mode::Sharded => spec.restart(Restart::Temporary),
+            Mode::Singleton | Mode::Replicated => spec.backoff(Backoff::default()),
+        };
+        match self.supervisor.start_child(spec).await {
+            Err(ChildError::StartFailed(exit)) if exit != Exit::Killed => Err(Refusal::Exited(exit)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns how many earlier instances of a key still block a thread of this node.
+    pub fn stuck_instances(&self, key: &str) -> usize {
+        self.system.stuck().iter().filter(|(path, _)| *path == self.path_of(key)).count()
+    }
+
+    pub fn path_of(&self, key: &str) -> String {
+        format!("{}/{}", self.supervisor.path(), child_id(key))
     }
 
     /// Starts the actor of a singleton or a replica, unless its supervisor has it already.
-    pub async fn ensure_started(self: &Arc<Self>) {
-        let Ok(permit) = self.admit("", false) else { return };
-        if let Err(Refusal::Exited(exit)) = permit.actor().await {
+    pub async fn ensure_started(&self) {
+        if let Err(Refusal::Exited(exit)) = self.locate("").await {
             tracing::warn!(actor = self.site.kind.name, %exit, "an actor failed to start; retrying");
         }
     }
 
     /// Stops the entities that have had no call for the idle timeout.
     pub async fn stop_idle(&self) {
-        let (now, mut idle) = (Instant::now(), Vec::new());
-        for (key, usage) in &mut self.gate.lock().entities {
-            if usage.in_flight == 0 && now.duration_since(usage.last_call) >= self.site.kind.idle_timeout {
-                usage.is_stopping = true;
-                idle.push(key.clone());
-            }
-        }
-        // The order of a hash map would make simulations irreproducible.
-        idle.sort_unstable();
+        let idle = self.gate.lock().take_idle(self.site.kind.options.idle_timeout, Instant::now());
         join_all(idle.into_iter().map(|key| async move {
             // An error means that the entity has exited already.
             let _ = self.supervisor.terminate_child(&child_id(&key)).await;
-            self.gate.lock().entities.remove(&key);
+            self.gate.lock().forget(&key);
         }))
         .await;
     }
 
-    /// Refuses further calls. Returns false if it already did.
+    /// Refuses further calls. Returns false if this was called before.
     pub fn close(&self) -> bool {
-        !std::mem::replace(&mut self.gate.lock().is_closed, true)
+        self.gate.lock().close();
+        !self.is_closed.swap(true, Ordering::Relaxed)
     }
 
     /// Closes the gate, waits for the calls in flight, and stops all actors.
     pub async fn stop(&self) {
         self.close();
-        if self.gate.lock().in_flight > 0 {
-            let _ = timeout(DRAIN_TIMEOUT, self.drained.notified()).await;
-        }
-        self.supervisor.stop().await;
-    }
-}
-
-impl Permit {
-    /// Returns the actor, and starts it if necessary.
-    pub async fn actor(&self) -> Result<AnyRef, Refusal> {
-        let Shard { site, system, supervisor, .. } = &*self.shard;
-        let id = child_id(&self.key);
-        let path = format!("{}/{id}", supervisor.path());
-        let mut found = system.find(&path);
-        if found.is_none() {
-            let spec = (site.kind.make)(id, site.clone(), self.key.clone());
-            // A crashed entity needs no restart: its next message starts it.
-            let spec = match site.kind.mode {
-                Mode::Sharded => spec.restart(Restart::Temporary),
-                Mode::Singleton | Mode::Replicated => spec.backoff(Backoff::default()),
-            };
-            if let Err(ChildError::StartFailed(exit)) = supervisor.start_child(spec).await {
-                return Err(Refusal::Exited(exit));
+        let drained = async {
+            while !self.gate.lock().is_drained() {
+                self.drained.notified().await;
             }
-            found = system.find(&path);
-        }
-        if site.kind.mode == Mode::Replicated && !site.is_ready.load(Ordering::Relaxed) {
-            return Err(Refusal::Retry("no replica is ready".into()));
-        }
-        found.ok_or_else(|| Refusal::Retry("it is restarting".into()))
-    }
-}
+        };
+        let _ = timeout(DRAIN_TIMEOUT, drained).await;
 
-impl Drop for Permit {
-    fn drop(&mut self) {
-        let mut gate = self.shard.gate.lock();
-        if let Some(usage) = gate.entities.get_mut(&self.key) {
-            usage.in_flight -= 1;
-            usage.last_call = Instant::now();
+        self.supervisor.stop().await;
+        // In case the dispatcher exited before it was watched.
+        self.end(&Exit::Shutdown);
+    }
+
+    /// Answers all calls after the dispatcher has exited. Those that have not begun can be sent again.
+    fn end(&self, exit: &Exit) {
+        self.supervisor.pid().stop(Exit::Shutdown);
+
+        let calls = self.gate.lock().end();
+        self.drained.notify_one();
+        let mut has_interrupted = false;
+        for (key, ticket) in calls {
+            let is_withdrawn = ticket.delivery.withdraw();
+            has_interrupted |= !is_withdrawn;
+            ticket.answer(Err(match exit {
+                _ if is_withdrawn => Refusal::Retry("its shard has stopped".into()),
+                Exit::ArbiterStuck { path, .. } if **path != self.path_of(&key) => Refusal::Failed(exit.to_string()),
+                _ => Refusal::Exited(exit.clone()),
+            }));
         }
-        gate.in_flight -= 1;
-        if gate.is_closed && gate.in_flight == 0 {
-            self.shard.drained.notify_one();
+
+        // An entity may have saved its state without publishing its events.
+        if has_interrupted && self.site.storage.is_some() {
+            self.site.actors.topics().report_loss(None);
         }
     }
 }
@@ -203,4 +287,20 @@ fn child_id(key: &str) -> String {
         }
     }
     id
+}
+
+/// Returns the kind and the key of the actor at or above a path in the tree.
+pub(crate) fn actor_at(path: &str) -> Option<(&str, String)> {
+    let mut parts = path.split_once("/shards/")?.1.split('/');
+    let (kind, _) = parts.next()?.rsplit_once('-')?;
+
+    let id = parts.next()?;
+    let mut pieces = id.strip_prefix('@').map_or(id, |_| "").split('%');
+    let mut key = pieces.next()?.as_bytes().to_vec();
+    for piece in pieces {
+        let (digits, rest) = piece.split_at_checked(2)?;
+        key.push(u8::from_str_radix(digits, 16).ok()?);
+        key.extend_from_slice(rest.as_bytes());
+    }
+    Some((kind, String::from_utf8(key).ok()?))
 }

@@ -37,14 +37,15 @@ pub(crate) async fn load(store: &dyn Store, node: &str, load: Load) -> Result<Op
 }
 
 pub(crate) async fn save(store: &dyn Store, node: &str, save: Save) -> Result<u64, Denial> {
-    let Save { shard, key, mut expected, write, value } = save;
+    let Save { shard, key, mut expected, write, value, .. } = save;
     if key.len() > KEY_BYTES_MAX || value.as_ref().is_some_and(|value| value.len() > STATE_BYTES_MAX) {
         return Err(Denial::Failed("the key or the state exceeds the limits of the leader's version".into()));
     }
     check_owner(store, node, &shard).await?;
     let (key, is_delete) = (state_key(&shard, &key), value.as_ref().is_none_or(Bytes::is_empty));
     let replaces_tombstone = is_delete || expected == 0;
-    let record = value.map(|value| records::encode(&StateRecord { token: shard.token, write, value }));
+    let record = value.map(|value| StateRecord { token: shard.token, write, value, meta: Bytes::new(), wake_ms: None });
+    let record = record.as_ref().map(records::encode);
     loop {
         let txn = Txn {
             compares: vec![
@@ -74,7 +75,7 @@ pub(crate) async fn save(store: &dyn Store, node: &str, save: Save) -> Result<u6
     }
 }
 
-async fn check_owner(store: &dyn Store, node: &str, shard: &ShardToken) -> Result<(), Denial> {
+pub(crate) async fn check_owner(store: &dyn Store, node: &str, shard: &ShardToken) -> Result<(), Denial> {
     let consistency = if store.revision() < shard.token { Consistency::Linearizable } else { Consistency::Local };
     let (current, _) = store.get(&shard_key(&shard.kind, shard.number), consistency).await?;
     let current = current.filter(|current| current.mod_revision == shard.token).ok_or(Denial::Ended)?;

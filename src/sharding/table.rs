@@ -37,6 +37,20 @@ impl Mode {
     }
 }
 
+/// Returns the registered name of a kind.
+pub(crate) fn name_of(kind: &str) -> &str {
+    kind.split_once('.').map_or(kind, |(_, name)| name)
+}
+
+/// Returns how errors and logs refer to an actor.
+pub(crate) fn describe(kind: &str, key: &str) -> String {
+    match kind.split_once('.') {
+        Some(("singleton", name)) => format!("the singleton {name}"),
+        Some(("replicated", name)) => format!("the replicated actor {name}"),
+        _ => format!("the entity {} {key:?}", name_of(kind)),
+    }
+}
+
 /// What the coordinator publishes to all hosts. An outdated table misroutes a call, but never starts a second instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Table {

@@ -1,10 +1,11 @@
 //! The messages between callers, hosts and the coordinator. New fields go at the end, with defaults.
 
 use bytes::Bytes;
-use phalanx_actors::Exit;
-use phalanx_transport::{Packed, Remote, RemoteAddress};
+use phalanx_actors::{Exit, Trace};
+use phalanx_transport::{Packed, RemoteAddress};
 use serde::{Deserialize, Serialize};
 
+use crate::error::StateError;
 use crate::table::{KindSpec, SessionId, Table};
 
 /// The path of the coordinator and of saved state, on every server.
@@ -28,18 +29,52 @@ pub(crate) enum Denial {
 }
 
 /// Why a host returns no reply from an actor.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Refusal {
     /// The message was not delivered, and may be sent again.
+    #[error("{0}")]
     Retry(String),
     /// The message was not delivered, because this version of the actor cannot read it.
+    #[error("{0}")]
     Unreadable(String),
     /// The actor exited, or failed to start.
+    #[error("the actor exited: {0}")]
     Exited(Exit),
     /// The message may have been handled.
+    #[error("{0}")]
     Failed(String),
+    #[error("the call timed out")]
     Timeout,
+    /// The message was not delivered, because the actor has too many.
+    #[error("the actor is busy: {0}")]
+    Busy(String),
+    /// The message was not delivered, because these actors wait for each other.
+    #[error("the call would deadlock: {}", .0.join(" → "))]
+    Cycle(Vec<String>),
+    /// The message was not delivered, and sending it again soon would not help.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The message may have been handled, and sending it again would get no reply either.
+    #[error("{0}")]
+    BadReply(String),
+    /// The message was handled, but its changes are probably lost.
+    #[error("{0}")]
+    NotSaved(StateError),
 }
+
+impl Refusal {
+    /// Returns the closest refusal that a caller before 0.1.4 can read.
+    pub fn for_earlier_versions(self) -> Self {
+        match self {
+            Self::Busy(_) | Self::Cycle(_) | Self::Unavailable(_) => Self::Retry(self.to_string()),
+            Self::BadReply(_) | Self::NotSaved(_) => Self::Failed(self.to_string()),
+            known => known,
+        }
+    }
+}
+
+/// An encoded reply, or why there is none.
+pub(crate) type Outcome = Result<Bytes, Refusal>;
 
 /// Opens a session. It is repeated until the session is in the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -100,9 +135,53 @@ pub(crate) struct Save {
     pub write: u64,
     /// `None` deletes the state. So does an empty value, which stays as a tombstone that rejects earlier writes.
     pub value: Option<Bytes>,
+    /// The state may not grow if all actors together have saved this many bytes.
+    #[serde(default)]
+    pub quota: Option<u64>,
 }
 
-/// Delivers a message to an actor, which is started if necessary, and returns its encoded reply.
+/// A call, as a [pipe](crate::pipe) carries it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub kind: String,
+    pub key: String,
+    pub timeout_ms: u64,
+    /// See [`Deliver::is_nested`].
+    pub is_nested: bool,
+    /// The caller is an actor that handles nothing else until it has the reply.
+    pub is_blocking: bool,
+    /// It is answered when it is queued.
+    pub is_one_way: bool,
+    pub idempotency_key: Option<String>,
+    /// The description of the caller's span.
+    pub span: Option<String>,
+    pub trace: Option<Trace>,
+    pub message: Packed,
+}
+
+/// Identifies a call in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct CallId {
+    /// The calling node.
+    pub node: String,
+    pub number: u64,
+}
+
+/// A call for which an actor is waiting, and the actor and node to which it was sent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Wait {
+    pub id: CallId,
+    pub kind: String,
+    pub key: String,
+    pub node: String,
+}
+
+/// Returns whether a call has begun, and for what its actor is waiting. The reply is `None` unless that holds up the
+/// call.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Waits(pub Wait);
+
+/// Delivers a message to an actor, and returns its encoded reply. It is used if either node is older than 0.1.4.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Deliver {
     pub kind: String,
@@ -123,12 +202,13 @@ pub(crate) struct Locate {
 
 macro_rules! requests {
     ($($request:ident => $reply:ty),* $(,)?) => {$(
-        impl Remote for $request {
+        impl phalanx_transport::Remote for $request {
             const NAME: &'static str = stringify!($request);
             type Reply = $reply;
         }
     )*};
 }
+pub(crate) use requests;
 
 requests! {
     Open => Result<SessionId, Denial>,
@@ -137,6 +217,7 @@ requests! {
     Follow => Result<Option<(Version, Table)>, Denial>,
     Load => Result<Option<(u64, Bytes)>, Denial>,
     Save => Result<u64, Denial>,
-    Deliver => Result<Bytes, Refusal>,
+    Deliver => Outcome,
+    Waits => Option<(bool, Vec<Wait>)>,
     Locate => Result<RemoteAddress, Refusal>,
 }

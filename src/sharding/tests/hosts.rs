@@ -331,7 +331,14 @@ async fn a_late_attempt_of_a_first_save_does_not_undo_a_delete() {
     assert_eq!(instance.save(&2_u64).now_or_never(), None);
     drop(slots);
     assert_eq!(instance.delete().await, Ok(()));
-    let late = Save { shard: site.shard.clone(), key: "k".into(), expected: 0, write, value: Some(vec![2].into()) };
+    let late = Save {
+        shard: site.shard.clone(),
+        key: "k".into(),
+        expected: 0,
+        write,
+        value: Some(vec![2].into()),
+        quota: None,
+    };
     assert_eq!(state::save(&world.store, "a", late.clone()).await, Err(Denial::Conflict));
     assert_eq!(instance.load::<u64>().await, Ok(None));
 
@@ -350,7 +357,14 @@ async fn a_repeated_save_recognizes_only_its_own_write() {
     until(|| node.shards_on("a") == 8).await;
     let token = node.actors.shards().iter().find(|shard| shard.name == "counter").expect("a shard").token;
     let shard = ShardToken { kind: "sharded.counter".into(), number: 0, token };
-    let save = |write| Save { shard: shard.clone(), key: "k".into(), expected: 0, write, value: Some(vec![1].into()) };
+    let save = |write| Save {
+        shard: shard.clone(),
+        key: "k".into(),
+        expected: 0,
+        write,
+        value: Some(vec![1].into()),
+        quota: None,
+    };
     let first = state::save(&world.store, "a", save(1)).await.expect("saved");
     assert_eq!(state::save(&world.store, "a", save(1)).await, Ok(first));
     assert_eq!(state::save(&world.store, "a", save(2)).await, Err(Denial::Conflict));
@@ -425,7 +439,7 @@ async fn a_node_without_the_right_reaches_neither_actors_nor_state() {
 
     let shard = ShardToken { kind: "singleton.one".into(), number: 0, token };
     let load = Load { shard: shard.clone(), key: String::new() };
-    let save = Save { shard, key: String::new(), expected: 0, write: 0, value: None };
+    let save = Save { shard, key: String::new(), expected: 0, write: 0, value: None, quota: None };
     assert_eq!(transport.ask("server", COORDINATOR_PATH, &load, TIMEOUT).await, Ok(Err(Denial::Forbidden)));
     assert_eq!(transport.ask("server", COORDINATOR_PATH, &save, TIMEOUT).await, Ok(Err(Denial::Forbidden)));
     world.end().await;
@@ -456,10 +470,10 @@ async fn slow_calls_leave_room_for_other_requests_to_their_node() {
     let counter = caller.counter("k");
     let calls = join_all((0..600).map(|_| counter.ask_timeout(Relay("other".into()), TIMEOUT)));
     let other = async {
-        until(|| world.census.relays.borrow().0 == 128).await;
+        until(|| world.census.relays.borrow().0 == 600).await;
         let lookup = caller.transport.lookup::<Counter>("a", "nothing").await;
         assert!(matches!(lookup, Err(AskError::NoProc { .. })), "{lookup:?}");
-        world.census.relays.send_modify(|(waiting, is_released)| *is_released = *waiting == 128);
+        world.census.relays.send_modify(|(waiting, is_released)| *is_released = *waiting == 600);
     };
     assert!(tokio::join!(calls, other).0.iter().all(|relayed| *relayed == Ok(true)));
     world.end().await;
@@ -472,7 +486,7 @@ async fn calls_from_actors_do_not_wait_for_the_slots_of_their_callers() {
     let counter = node.counter("k");
     let calls = join_all((0..600).map(|_| counter.ask_timeout(Relay("other".into()), TIMEOUT)));
     let release = async {
-        until(|| world.census.relays.borrow().0 == 128).await;
+        until(|| world.census.relays.borrow().0 == 600).await;
         world.census.relays.send_modify(|(_, is_released)| *is_released = true);
     };
     assert!(tokio::join!(calls, release).0.iter().all(|relayed| *relayed == Ok(true)));

@@ -206,6 +206,9 @@ async fn records_of_the_first_format_are_read() {
     let key = records::state_key(&ShardToken { kind: KIND.into(), number: 7, token: 6 }, "k");
     let (state, _) = store.get(&key, phalanx_store::Consistency::Local).await.expect("read");
     let state: StateRecord = records::decode(&state.expect("present")).expect("decoded");
-    assert_eq!(state, StateRecord { token: 6, write: 2, value: vec![42].into() });
+    assert_eq!(
+        state,
+        StateRecord { token: 6, write: 2, value: vec![42].into(), meta: Default::default(), wake_ms: None }
+    );
     store.shutdown().await;
 }

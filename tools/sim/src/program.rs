@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Handler, Reply, System, TreeEvent};
 use phalanx_failover::endpoint::LeaseStatus;
 use phalanx_sharding::{
-    Access, Actors, CallError, Coordinator, Host, HostConfig, Instance, LEASE_MIN, Registrations, ShardOptions,
+    Access, Actors, CallError, Clock, Coordinator, Host, HostConfig, Instance, LEASE_MIN, Registrations, ShardOptions,
 };
 use phalanx_store::ReplicatedStore;
 use phalanx_transport::Transport;
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::chance::Chance;
 use crate::clients::{CALM_PAUSE_MS, PAUSE_MS};
@@ -54,6 +54,7 @@ pub struct Program {
     pub lease: Mutex<Duration>,
     notes: Arc<Notes>,
     seed: u64,
+    started: Instant,
     /// By the name of the machine.
     running: Mutex<BTreeMap<String, Arc<Process>>>,
 }
@@ -66,9 +67,23 @@ struct Process {
     host: Mutex<Option<Arc<Host>>>,
 }
 
+/// The simulation's time since a start.
+#[derive(Debug)]
+struct VirtualClock(Instant);
+
+impl Clock for VirtualClock {
+    fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000) + self.uptime()
+    }
+
+    fn uptime(&self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
 impl Program {
     pub fn new(notes: Arc<Notes>, seed: u64) -> Program {
-        Program { lease: Mutex::new(LEASE_MIN), notes, seed, running: Mutex::default() }
+        Program { lease: Mutex::new(LEASE_MIN), notes, seed, started: Instant::now(), running: Mutex::default() }
     }
 
     /// Starts a machine's host and, with a store, its coordinator. `tasks` must be aborted when the process ends.
@@ -110,6 +125,7 @@ impl Program {
         let mut config = HostConfig::new(transport, leader, registrations, actors);
         config.lease = *self.lease.lock();
         config.system = Some(system);
+        config.clock = Arc::new(VirtualClock(self.started));
         config
     }
 

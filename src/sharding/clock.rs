@@ -1,0 +1,56 @@
+//! The clocks of a host: the time of day for alarms, and an uptime for the lease.
+
+use std::fmt::Debug;
+use std::time::{Duration, SystemTime};
+
+use nix::time::{ClockId, clock_gettime};
+
+/// The clocks of a host. A simulation supplies its own.
+pub trait Clock: Debug + Send + Sync + 'static {
+    /// Returns the time of day.
+    fn now(&self) -> SystemTime;
+
+    /// Returns a time that never goes back, and that continues while the machine is suspended.
+    fn uptime(&self) -> Duration;
+}
+
+/// `Instant` stops during a suspend, while the leader's clock goes on.
+#[cfg(target_os = "linux")]
+const UPTIME: ClockId = ClockId::CLOCK_BOOTTIME;
+/// On macOS this clock includes sleep.
+#[cfg(not(target_os = "linux"))]
+const UPTIME: ClockId = ClockId::CLOCK_MONOTONIC;
+
+#[derive(Debug)]
+pub(crate) struct SystemClock;
+
+impl Clock for SystemClock {
+    fn now(&self) -> SystemTime {
+        SystemTime::now()
+    }
+
+    fn uptime(&self) -> Duration {
+        clock_gettime(UPTIME).expect("every supported kernel has this clock").into()
+    }
+}
+
+/// Returns the milliseconds since 1970. It rounds up, so that no alarm is early.
+pub(crate) fn to_ms(time: SystemTime) -> u64 {
+    let nanos = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos();
+    // The limit fits the signed integers of databases.
+    i64::try_from(nanos.div_ceil(1_000_000)).unwrap_or(i64::MAX).unsigned_abs()
+}
+
+pub(crate) fn from_ms(ms: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(ms)
+}
+
+/// Returns the milliseconds since 1970 that have fully passed.
+pub(crate) fn now_ms(clock: &dyn Clock) -> u64 {
+    duration_ms(clock.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+}
+
+/// Returns whole milliseconds, limited so that the sum of two still fits an `i64`.
+pub(crate) fn duration_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).min(1 << 61)
+}

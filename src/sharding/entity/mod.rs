@@ -1,0 +1,167 @@
+//! [`Entity`]: a durable actor with async handlers, on the same shards and supervised actors as any other.
+//!
+//! ```text
+//!  dispatch ──▶ runner ── load ──▶ handler ──▶ save ──▶ publish ──▶ reply      one turn, inside `ctx.wait`
+//!     ▲           │                             │
+//!  alarms ◀───────┴──── the next wake ──────────┴──▶ storage: state, alarms and receipts in one write
+//! ```
+//! `record` and `receipts` decide what is saved and when an entity is woken; they read no clock and do no I/O.
+
+mod alarms;
+mod context;
+mod erased;
+mod options;
+mod receipts;
+mod record;
+mod reference;
+mod runner;
+mod shard_storage;
+
+use std::error::Error;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub(crate) use self::alarms::run as run_alarms;
+pub use self::context::Context;
+pub use self::erased::Messages;
+pub(crate) use self::options::EntityKind;
+pub use self::options::EntityOptions;
+pub(crate) use self::receipts::PARTS_DELETED_MAX;
+pub use self::receipts::REMEMBERED_REPLY_BYTES_MAX;
+pub(crate) use self::record::Meta;
+pub use self::reference::{Ask, EntityRef};
+pub(crate) use self::runner::{ask, child};
+pub(crate) use self::shard_storage::ShardStorage;
+
+/// Any error, as [`Entity::alarm`] and [`Entity::migrate`] return it.
+pub type BoxError = Box<dyn Error + Send + Sync>;
+
+/// A durable actor that exists once for each key in the cluster. The value itself is its state.
+///
+/// An entity starts from its saved state, or from `Default`. It handles one message or alarm at a time, also while a
+/// handler awaits. If a handler has changed it, it is saved before the reply leaves.
+///
+/// ```
+/// # use phalanx_sharding as phalanx;
+/// use phalanx::{Context, Entity, Handle};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Default, Serialize, Deserialize)]
+/// struct Counter {
+///     count: u64,
+/// }
+///
+/// #[derive(Serialize, Deserialize)]
+/// struct Add(u64);
+///
+/// impl Entity for Counter {
+///     const NAME: &'static str = "counter";
+/// }
+///
+/// phalanx::handles!(Counter { Add });
+///
+/// impl Handle<Add> for Counter {
+///     type Reply = u64;
+///
+///     async fn handle(&mut self, Add(amount): Add, _: &mut Context) -> u64 {
+///         self.count += amount;
+///         self.count
+///     }
+/// }
+/// ```
+// The futures run on the entity's own thread, and need not be `Send`.
+#[allow(async_fn_in_trait)]
+pub trait Entity: HasMessages + Default + Serialize + DeserializeOwned + 'static {
+    /// The name under which the entities are placed and saved: up to 63 letters, digits, `-`, `_` and `.`.
+    const NAME: &'static str;
+
+    /// The version of the state. Raise it when [`Entity::migrate`] must convert what was saved before. Code with a
+    /// lower version refuses to load the state, and so cannot damage it.
+    const VERSION: u32 = 1;
+
+    /// Converts state that was saved with a lower [`Entity::VERSION`]. By default it is decoded as it is.
+    fn migrate(saved: SavedState) -> Result<Self, BoxError> {
+        saved.decode()
+    }
+
+    /// Handles an alarm that was set with [`Context::set_alarm`].
+    ///
+    /// The alarm is removed in the same write that saves the handler's changes. After an error those are saved too, and
+    /// the alarm fires again after a second, then with doubling delays of up to five minutes.
+    async fn alarm(&mut self, name: &str, _ctx: &mut Context) -> Result<(), BoxError> {
+        Err(format!("{} has set the alarm {name:?}, but does not implement `Entity::alarm`", Self::NAME).into())
+    }
+}
+
+/// Implemented by an entity for each message that it handles. List the messages in [`handles!`](crate::handles).
+#[allow(async_fn_in_trait)]
+#[diagnostic::on_unimplemented(
+    message = "entity `{Self}` does not handle `{M}`",
+    note = "implement `Handle<{M}> for {Self}`"
+)]
+pub trait Handle<M>: Entity {
+    /// The type of the reply.
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Handles one message. Every change is saved, even if the reply is an `Err`. A panic discards the changes.
+    async fn handle(&mut self, message: M, ctx: &mut Context) -> Self::Reply;
+}
+
+/// The messages of an entity. [`handles!`](crate::handles) implements it.
+#[diagnostic::on_unimplemented(
+    message = "the messages of `{Self}` are not listed",
+    note = "write `phalanx::handles!({Self} {{ FirstMessage, SecondMessage }});`"
+)]
+pub trait HasMessages: Sized {
+    /// Adds each message.
+    fn messages(messages: &mut Messages<Self>);
+}
+
+/// One of the messages of an entity. [`handles!`](crate::handles) implements it.
+#[diagnostic::on_unimplemented(
+    message = "`{M}` is not listed as a message of `{Self}`",
+    note = "add it to `phalanx::handles!({Self} {{ .. }})`"
+)]
+pub trait HasMessage<M> {
+    /// The name that identifies the message between nodes.
+    const MESSAGE: &'static str;
+}
+
+/// Lists the messages of an [`Entity`]. They are identified by the names of their types, so renaming one changes the
+/// protocol.
+#[macro_export]
+macro_rules! handles {
+    ($entity:ty { $($message:ident),* $(,)? }) => {
+        impl $crate::HasMessages for $entity {
+            fn messages(_messages: &mut $crate::Messages<Self>) {
+                $(_messages.add::<$message>();)*
+            }
+        }
+        $(
+            impl $crate::HasMessage<$message> for $entity {
+                const MESSAGE: &'static str = stringify!($message);
+            }
+        )*
+    };
+}
+
+/// State that an earlier version of an entity has saved. See [`Entity::migrate`].
+#[derive(Clone, Debug)]
+pub struct SavedState {
+    version: u32,
+    state: Bytes,
+}
+
+impl SavedState {
+    /// Returns the [`Entity::VERSION`] that saved it, or 0 if it was saved through an [`Instance`](crate::Instance).
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Decodes the state, usually as a copy of the entity's former definition.
+    pub fn decode<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
+        Ok(rmp_serde::from_slice(&self.state)?)
+    }
+}

@@ -1,0 +1,129 @@
+//! What an entity saves besides its state, and when it must be woken. Pure: time is an argument, in milliseconds since
+//! 1970.
+//!
+//! A deleted entity keeps a record without state for a while. That holds its receipts, and rejects a late attempt of an
+//! earlier save, which would bring it back.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::receipts::{Receipt, Receipts};
+use crate::records::encode;
+use crate::storage::{Record, Write};
+
+/// How long the record of a deleted entity is kept at least. No attempt of a save is under way for that long.
+const DELETED_KEPT_MS: u64 = 60_000;
+/// What an alarm is charged besides its name, in bytes. It exceeds the encoded size.
+const ALARM_BYTES: usize = 40;
+
+/// The content of [`Record::meta`], a MessagePack map. A part is an array of [`Receipt`] maps.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Meta {
+    /// The version of the state; 0 if it was saved through an `Instance`.
+    pub version: u32,
+    /// When the state or the alarms last changed; 0 if that is not known.
+    pub changed_ms: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub alarms: BTreeMap<String, Alarm>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) receipts: Vec<Receipt>,
+    /// The number of the first part, and the number after the last.
+    pub parts: (u64, u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Alarm {
+    pub at_ms: u64,
+    /// How often its handler has returned an error.
+    pub failures: u32,
+}
+
+impl Meta {
+    pub fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
+        if bytes.is_empty() { Ok(Self::default()) } else { rmp_serde::from_slice(bytes) }
+    }
+}
+
+/// For how long things are kept.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Retention {
+    pub expire_after_ms: Option<u64>,
+    /// No receipt expires before this. Callers could not repeat their calls while the shard was down.
+    pub receipts_from_ms: u64,
+}
+
+/// An entity's record, except for its alarms.
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// Empty if the entity has no state.
+    pub state: Bytes,
+    pub version: u32,
+    pub changed_ms: u64,
+    pub receipts: Receipts,
+    /// The wake that the storage has.
+    pub wake_ms: Option<u64>,
+}
+
+impl Ledger {
+    pub fn has_expired(&self, alarms: &BTreeMap<String, Alarm>, retention: Retention, now_ms: u64) -> bool {
+        self.expiry_ms(retention).is_some_and(|expiry_ms| expiry_ms <= now_ms) && alarms.is_empty()
+    }
+
+    fn expiry_ms(&self, retention: Retention) -> Option<u64> {
+        let after_ms = retention.expire_after_ms.filter(|_| !self.state.is_empty() && self.changed_ms > 0)?;
+        Some(self.changed_ms + after_ms)
+    }
+
+    /// Returns the size that counts against the storage's limit.
+    pub fn bytes(&self, alarms: &BTreeMap<String, Alarm>) -> usize {
+        self.state.len() + alarms.keys().map(|name| name.len() + ALARM_BYTES).sum::<usize>()
+    }
+
+    /// Returns whether the record must be written, although nothing has changed, for the entity to be woken in time.
+    pub fn lacks_wake(&self, alarms: &BTreeMap<String, Alarm>, retention: Retention) -> bool {
+        let needs_expiry = retention.expire_after_ms.is_some() && !self.state.is_empty() && alarms.is_empty();
+        needs_expiry && self.wake_ms.is_none()
+    }
+
+    /// Returns the write that saves the entity, and from then on assumes that it has succeeded.
+    pub fn write(&mut self, key: &str, alarms: &BTreeMap<String, Alarm>, retention: Retention, now_ms: u64) -> Write {
+        let delete_parts = self.receipts.expire(if now_ms < retention.receipts_from_ms { 0 } else { now_ms });
+        let put_part = self.receipts.overflow().map(|(number, receipts)| (number, encode(&receipts)));
+        if self.changed_ms == 0 {
+            self.changed_ms = now_ms;
+        }
+
+        // A wake that is too early costs one more save later. Moving it would cost every save an update of the index.
+        let needed_ms = self.next_wake_ms(alarms, retention, now_ms);
+        let kept_ms = self.wake_ms.filter(|kept_ms| *kept_ms > now_ms);
+        self.wake_ms = needed_ms.map(|needed_ms| kept_ms.map_or(needed_ms, |kept_ms| kept_ms.min(needed_ms)));
+
+        let is_needed = !self.state.is_empty() || self.wake_ms.is_some();
+        let record = is_needed.then(|| {
+            let parts = self.receipts.parts();
+            let meta = Meta {
+                version: self.version,
+                changed_ms: self.changed_ms,
+                alarms: alarms.clone(),
+                receipts: self.receipts.latest().to_vec(),
+                parts: (parts.start, parts.end),
+            };
+            Record { state: self.state.clone(), meta: encode(&meta), wake_ms: self.wake_ms }
+        });
+        Write { key: key.to_owned(), sequence: 0, record, put_part, delete_parts }
+    }
+
+    fn next_wake_ms(&self, alarms: &BTreeMap<String, Alarm>, retention: Retention, now_ms: u64) -> Option<u64> {
+        let alarm_ms = alarms.values().map(|alarm| alarm.at_ms).min();
+        let receipts_ms = self.receipts.until_ms().map(|until_ms| until_ms.max(retention.receipts_from_ms));
+
+        if self.state.is_empty() {
+            let kept_ms = Some(self.changed_ms + DELETED_KEPT_MS).filter(|kept_ms| *kept_ms > now_ms);
+            return receipts_ms.max(kept_ms);
+        }
+        [alarm_ms.or(self.expiry_ms(retention)), receipts_ms].into_iter().flatten().min()
+    }
+}

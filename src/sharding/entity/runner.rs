@@ -1,0 +1,329 @@
+//! The supervised actor that runs one entity. Each job is one turn, inside `ctx.wait`.
+//!
+//! A turn takes the entity out of the actor, and puts it back only if memory and storage agree. So after a timeout or a
+//! failed save, the next turn starts from what is saved.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use phalanx_actors::{Actor, AnyRef, AskError, ChildSpec, Ctx, Delivery, Exit, Handler, Reply};
+use phalanx_transport::Packed;
+use tokio::time::timeout;
+use tracing::{Instrument, Span};
+
+use super::alarms::ALARM_RETRY;
+use super::erased::AnyEntity;
+use super::receipts::Receipt;
+use super::record::{Alarm, Ledger, Meta};
+use super::{Context, SavedState, ShardStorage};
+use crate::clock::duration_ms;
+use crate::error::StateError;
+use crate::shard::Site;
+use crate::storage::StorageError;
+use crate::ticket::Work;
+use crate::wire::{Outcome, Refusal};
+
+/// Returns the specification of an entity's actor.
+pub(crate) fn child(id: String, site: Arc<Site>, key: Arc<str>) -> ChildSpec {
+    ChildSpec::actor(id, move || Runner { site: site.clone(), key: key.clone(), loaded: None })
+}
+
+/// Passes work to an entity's actor, and returns a future for the outcome.
+pub(crate) fn ask(
+    actor: AnyRef,
+    work: &Work,
+    span: Span,
+    delivery: Arc<Delivery>,
+) -> impl Future<Output = Outcome> + use<> {
+    let (task, deadline) = match work {
+        Work::Message(envelope) => {
+            (Task::Message(envelope.message.clone(), envelope.idempotency_key.clone()), Some(envelope.deadline))
+        }
+        Work::Wake(failures) => (Task::Wake(*failures), None),
+        Work::Erase => (Task::Erase, None),
+    };
+
+    async move {
+        let runner = actor.downcast::<Runner>().expect("the shards of entities start only runners");
+        runner.ask_tracked(Job(task, span), deadline, delivery).await.map_err(|error| match error {
+            AskError::Exited(exit) => Refusal::Exited(exit),
+            AskError::Timeout => Refusal::Timeout,
+            AskError::NoProc => Refusal::Retry("it is restarting".into()),
+            other => Refusal::Failed(other.to_string()),
+        })?
+    }
+}
+
+struct Runner {
+    site: Arc<Site>,
+    key: Arc<str>,
+    /// `None` before the first turn, during a turn, and after one that has failed.
+    loaded: Option<Box<Loaded>>,
+}
+
+struct Job(Task, Span);
+
+enum Task {
+    /// With its idempotency key.
+    Message(Packed, Option<String>),
+    Wake(u32),
+    Erase,
+}
+
+phalanx_actors::messages!(Job => Outcome);
+
+impl Actor for Runner {}
+
+impl Handler<Job> for Runner {
+    fn handle(&mut self, Job(task, span): Job, ctx: &mut Ctx<Self>) -> Reply<Outcome> {
+        let (reply, replier) = ctx.defer();
+        let turn = turn(self.site.clone(), self.key.clone(), self.loaded.take(), task);
+
+        ctx.wait(turn.instrument(span), |runner, turned, _| match turned {
+            Ok((loaded, outcome)) => {
+                runner.loaded = Some(loaded);
+                replier.reply(outcome);
+            }
+            Err(refusal) => replier.reply(Err(refusal)),
+        });
+        reply
+    }
+}
+
+/// Returns the entity with the outcome of the task, or an error if the entity must be loaded again.
+async fn turn(
+    site: Arc<Site>,
+    key: Arc<str>,
+    loaded: Option<Box<Loaded>>,
+    task: Task,
+) -> Result<(Box<Loaded>, Outcome), Refusal> {
+    let mut loaded = match loaded {
+        Some(loaded) => loaded,
+        // State that cannot be decoded can still be deleted.
+        None => Box::new(Loaded::load(site, key, !matches!(task, Task::Erase)).await?),
+    };
+
+    let storage = ShardStorage::of(&loaded.ctx.site);
+    if loaded.ledger.has_expired(&loaded.ctx.alarms, storage.retention, storage.now_ms()) {
+        loaded.reset()?;
+        loaded.save(true).await?;
+    }
+
+    let outcome = match task {
+        Task::Message(message, idempotency_key) => loaded.handle(&message, idempotency_key).await?,
+        Task::Wake(failures) => Ok(loaded.wake(failures).await.map(|()| Bytes::new())?),
+        Task::Erase => {
+            loaded.ctx.delete();
+            Ok(loaded.save(false).await.map(|()| Bytes::new())?)
+        }
+    };
+    Ok((loaded, outcome))
+}
+
+struct Loaded {
+    entity: Box<dyn AnyEntity>,
+    /// The encoding of the entity when it was last loaded or saved. A migration alone is not saved.
+    encoded: Bytes,
+    ledger: Ledger,
+    ctx: Context,
+}
+
+impl Loaded {
+    async fn load(site: Arc<Site>, key: Arc<str>, is_decoded: bool) -> Result<Self, Refusal> {
+        let storage = ShardStorage::of(&site);
+        let unloadable = |error: StorageError| match error {
+            // The next owner can load it, or has begun to.
+            StorageError::Fenced | StorageError::Unavailable(_) => Refusal::Retry(error.to_string()),
+            _ => Refusal::Unavailable(format!("cannot load its state: {error}")),
+        };
+
+        let record = storage.load(&key).await.map_err(unloadable)?.unwrap_or_default();
+        let mut meta = match Meta::decode(&record.meta) {
+            Err(error) if is_decoded => return Err(undecodable(&error)),
+            meta => meta.unwrap_or_default(),
+        };
+        let receipts = storage.load_receipts(&key, &mut meta).await.map_err(unloadable)?;
+
+        let saved = SavedState { version: meta.version, state: record.state.clone() };
+        let (entity, encoded) = create(storage, Some(saved).filter(|saved| is_decoded && !saved.state.is_empty()))?;
+        let ledger = Ledger {
+            state: record.state,
+            version: meta.version,
+            changed_ms: meta.changed_ms,
+            receipts,
+            wake_ms: record.wake_ms,
+        };
+        let encoded = if encoded == ledger.state { ledger.state.clone() } else { encoded };
+        Ok(Self { entity, encoded, ledger, ctx: Context::new(site, key, meta.alarms) })
+    }
+
+    fn storage(&self) -> &ShardStorage {
+        ShardStorage::of(&self.ctx.site)
+    }
+
+    /// Makes it a new entity that still has its receipts.
+    fn reset(&mut self) -> Result<(), Refusal> {
+        (self.entity, self.encoded) = create(self.storage(), None)?;
+        self.ledger.state = Bytes::new();
+        self.ctx.alarms.clear();
+        self.ctx.have_alarms_changed = false;
+        Ok(())
+    }
+
+    async fn handle(&mut self, message: &Packed, idempotency_key: Option<String>) -> Result<Outcome, Refusal> {
+        let options = &self.storage().kind.options;
+        let limit = options.handler_timeout;
+        let window_ms = duration_ms(options.idempotency_window);
+
+        let id = idempotency_key.map(|key| format!("{}/{key}", message.name()));
+        if let Some(id) = &id {
+            if let Some(reply) = self.ledger.receipts.find(id) {
+                let forgotten =
+                    || Refusal::BadReply("it was handled before, and its reply was too large to keep".into());
+                return Ok(reply.clone().ok_or_else(forgotten));
+            }
+            if self.ledger.receipts.is_full() {
+                // That drops the receipts that have expired.
+                self.save(true).await?;
+            }
+            if self.ledger.receipts.is_full() {
+                return Ok(Err(Refusal::Busy("it remembers too many idempotent calls within its window".into())));
+            }
+        }
+
+        let outcome = match self.entity.handle(message, &mut self.ctx) {
+            Ok(handling) => timeout(limit, handling).await.map_err(|_| overdue(message.name(), limit))?,
+            Err(unreadable) => return Ok(Err(unreadable)),
+        };
+
+        // Also without a change, or a late copy of this call could succeed after its caller has seen it rejected.
+        let has_receipt = id.is_some();
+        if let Some(id) = id {
+            let until_ms = self.storage().now_ms() + window_ms;
+            self.ledger.receipts.add(Receipt { id, until_ms, reply: outcome.clone().ok() });
+        }
+        self.save(has_receipt).await?;
+        Ok(outcome)
+    }
+
+    /// Runs one alarm that is due, and removes what has expired.
+    async fn wake(&mut self, failures: u32) -> Result<(), Refusal> {
+        let now_ms = self.storage().now_ms();
+        let mut due: Vec<_> = self.ctx.alarms.iter().filter(|(_, alarm)| alarm.at_ms <= now_ms).collect();
+        due.sort_by_key(|(_, alarm)| alarm.at_ms);
+
+        // An alarm that panics must not keep the entity's others from firing.
+        let chosen = (failures as usize).checked_rem(due.len()).map(|at| (due[at].0.clone(), *due[at].1));
+        if let Some((name, alarm)) = chosen {
+            self.fire(name, alarm).await?;
+        }
+        self.save(self.ledger.wake_ms.is_some_and(|wake_ms| wake_ms <= now_ms)).await?;
+
+        // The schedule has taken out a wake, perhaps this one.
+        if let Some(wake_ms) = self.ledger.wake_ms {
+            self.storage().wakes.add(&self.ctx.key, wake_ms);
+        }
+        Ok(())
+    }
+
+    async fn fire(&mut self, name: String, alarm: Alarm) -> Result<(), Refusal> {
+        let limit = self.storage().kind.options.handler_timeout;
+        self.ctx.cancel_alarm(&name);
+        self.ctx.site.counters.count_alarm();
+
+        let fired = timeout(limit, self.entity.alarm(&name, &mut self.ctx)).await;
+        let Err(error) = fired.map_err(|_| overdue(&format!("the alarm {name:?}"), limit))? else { return Ok(()) };
+
+        let actor = &self.ctx.site.kind.name;
+        tracing::warn!(actor, key = self.ctx.key(), alarm = name, %error, "an alarm failed; retrying");
+        let at_ms = self.storage().now_ms() + duration_ms(ALARM_RETRY.delay(alarm.failures, 0.0));
+        self.ctx.alarms.entry(name).or_insert(Alarm { at_ms, failures: alarm.failures.saturating_add(1) });
+        Ok(())
+    }
+
+    /// Saves the entity if it has changed or `is_forced` is set, and then publishes its events.
+    async fn save(&mut self, is_forced: bool) -> Result<(), Refusal> {
+        let events = std::mem::take(&mut self.ctx.events);
+        let has_changed = self.note_changes()?;
+
+        let must_write = has_changed || is_forced || self.ledger.lacks_wake(&self.ctx.alarms, self.storage().retention);
+        let saved = if must_write { self.write().await } else { Ok(()) };
+
+        let actors = &self.ctx.site.actors;
+        for (topic, event) in events {
+            match event.filter(|_| saved.is_ok()) {
+                Some(event) => actors.publish_encoded(&topic, event),
+                // A write that has failed may still have been applied.
+                None => actors.topics().report_loss(Some(&topic)),
+            }
+        }
+        saved
+    }
+
+    /// Moves what the handler has done into the ledger. Returns whether that is anything.
+    fn note_changes(&mut self) -> Result<bool, Refusal> {
+        if std::mem::take(&mut self.ctx.is_deleted) {
+            let had_state = !self.ledger.state.is_empty();
+            self.reset()?;
+            self.ledger.changed_ms = self.storage().now_ms();
+            return Ok(had_state);
+        }
+
+        let encoded =
+            self.entity.encode().map_err(|error| Refusal::NotSaved(StateError::Encoding(error.to_string())))?;
+        let have_alarms_changed = std::mem::take(&mut self.ctx.have_alarms_changed);
+        if !have_alarms_changed && encoded == self.encoded {
+            return Ok(false);
+        }
+
+        self.ledger.state = encoded.clone();
+        self.ledger.version = self.storage().kind.version;
+        self.ledger.changed_ms = self.storage().now_ms();
+        self.encoded = encoded;
+
+        let bytes = self.ledger.bytes(&self.ctx.alarms);
+        let limit = self.storage().state_bytes_max();
+        if bytes > limit { Err(Refusal::NotSaved(StateError::OverLimit { bytes, limit })) } else { Ok(true) }
+    }
+
+    async fn write(&mut self) -> Result<(), Refusal> {
+        let Context { site, key, alarms, .. } = &self.ctx;
+        let storage = ShardStorage::of(site);
+        let wake_before = self.ledger.wake_ms;
+        let write = self.ledger.write(key, alarms, storage.retention, storage.now_ms());
+
+        let saved = storage.save(write).await;
+        // Also after a failure, since the write may have been applied.
+        if let Some(wake_ms) = self.ledger.wake_ms.filter(|wake_ms| Some(*wake_ms) != wake_before) {
+            storage.wakes.add(key, wake_ms);
+        }
+        saved.map_err(|error| match error {
+            StorageError::Fenced => Refusal::Failed(StateError::Fenced.to_string()),
+            StorageError::Full(reason) => Refusal::NotSaved(StateError::Full(reason)),
+            other => Refusal::NotSaved(StateError::Unavailable(other.to_string())),
+        })?;
+
+        if let Some(outdated_ms) = wake_before.filter(|_| self.ledger.wake_ms != wake_before) {
+            storage.wakes.remove(key, outdated_ms);
+        }
+        site.counters.count_save();
+        Ok(())
+    }
+}
+
+/// Creates an entity, and returns it with its encoding.
+fn create(storage: &ShardStorage, saved: Option<SavedState>) -> Result<(Box<dyn AnyEntity>, Bytes), Refusal> {
+    let entity = (storage.kind.create)(saved).map_err(|error| undecodable(&error))?;
+    let encoded = entity.encode().map_err(|error| Refusal::Unavailable(format!("cannot encode its state: {error}")))?;
+    Ok((entity, encoded))
+}
+
+fn undecodable(error: &dyn std::fmt::Display) -> Refusal {
+    Refusal::Unavailable(format!("cannot decode its saved state: {error}; deploy code that can, or delete the state"))
+}
+
+fn overdue(what: &str, limit: std::time::Duration) -> Refusal {
+    let reason = format!("its handler of {what} was canceled after {limit:?}");
+    tracing::warn!("{reason}");
+    Refusal::Exited(Exit::Error(reason))
+}

@@ -1,0 +1,240 @@
+//! What a host reports about its actors, for its health, its metrics and `phalanx why`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use phalanx_actors::STUCK_THREADS;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::clock::duration_ms;
+use crate::cycles;
+use crate::host::Shared;
+use crate::shard::{Shard, actor_at};
+use crate::table::{describe, name_of};
+
+/// An actor counts as stuck if it has calls, and has begun none for this long.
+const STALL_LIMIT: Duration = Duration::from_secs(5);
+/// A report lists at most this many stuck actors, the oldest first.
+const STUCK_LISTED_MAX: usize = 20;
+/// A lease may lapse for this long before that is a problem, because an election takes less.
+const LAPSE_TOLERATED: Duration = Duration::from_secs(3);
+
+/// The state of one node's actors.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HostReport {
+    /// The text of the node's [`HostProblem`].
+    pub problem: Option<String>,
+    /// One entry for each registration.
+    pub actors: Vec<ActorReport>,
+    /// The actors that make no progress, the oldest first.
+    pub stuck: Vec<StuckActor>,
+    /// The node's subscriptions to topics.
+    pub subscribers: u64,
+}
+
+/// The actors of one name on one node. The totals count from the node's start.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ActorReport {
+    /// The registered name.
+    pub name: String,
+    /// `sharded`, `singleton` or `replicated`.
+    pub placement: String,
+    /// The running shards.
+    pub shards: u64,
+    /// The keys that are not idle.
+    pub instances: u64,
+    /// The calls that are queued or being handled.
+    pub unanswered: u64,
+    /// The calls that were admitted and have ended.
+    pub calls_total: u64,
+    /// Those of them that got no reply.
+    pub failures_total: u64,
+    /// The time from their arrival to their end.
+    pub call_seconds_total: f64,
+    /// The calls that were rejected as busy.
+    pub rejections_total: u64,
+    /// The saves of entities.
+    pub saves_total: u64,
+    /// The alarms that have fired, including repetitions.
+    pub alarms_total: u64,
+}
+
+/// An actor that makes no progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StuckActor {
+    /// The registered name.
+    pub name: String,
+    /// Empty for a singleton or a replica.
+    pub key: String,
+    /// For how long it has been stuck.
+    pub for_ms: u64,
+    /// What is wrong, as a sentence that names the actor.
+    pub description: String,
+    /// Whether it blocks a thread. Otherwise it awaits something.
+    pub blocks_thread: bool,
+}
+
+/// What keeps a node from running or calling actors.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum HostProblem {
+    /// A handler does not return. The other actors of its thread have started again on a new one.
+    #[error("{actor} blocks a thread in {doing}; fix the handler, and restart the program to free the thread")]
+    Blocked {
+        /// The actor's name and key.
+        actor: String,
+        /// The type of its message, or its other activity.
+        doing: String,
+    },
+    /// So many handlers do not return that no further thread can be replaced.
+    #[error("{STUCK_THREADS} threads are blocked by handlers, one by {actor}; restart the program")]
+    OutOfThreads {
+        /// The name and key of one of the actors.
+        actor: String,
+    },
+    /// The leader grants no lease, so the node runs no entity or singleton, and cannot call any actor.
+    #[error("this node gets no lease for its actors; check its connection to the leader, and the leader's log")]
+    NoLease,
+}
+
+impl HostProblem {
+    /// Returns whether the node must be restarted.
+    pub fn is_fatal(&self) -> bool {
+        matches!(self, Self::OutOfThreads { .. })
+    }
+}
+
+/// The totals of one name on one node.
+#[derive(Default)]
+pub(crate) struct Counters {
+    calls: AtomicU64,
+    failures: AtomicU64,
+    call_micros: AtomicU64,
+    rejections: AtomicU64,
+    saves: AtomicU64,
+    alarms: AtomicU64,
+}
+
+impl Counters {
+    pub fn count_call(&self, has_replied: bool, took: Duration) {
+        self.calls.fetch_add(1, Relaxed);
+        self.failures.fetch_add(u64::from(!has_replied), Relaxed);
+        self.call_micros.fetch_add(took.as_micros() as u64, Relaxed);
+    }
+
+    pub fn count_rejection(&self) {
+        self.rejections.fetch_add(1, Relaxed);
+    }
+
+    pub fn count_save(&self) {
+        self.saves.fetch_add(1, Relaxed);
+    }
+
+    pub fn count_alarm(&self) {
+        self.alarms.fetch_add(1, Relaxed);
+    }
+
+    fn report(&self, kind: &str) -> ActorReport {
+        ActorReport {
+            name: name_of(kind).to_owned(),
+            placement: kind.split('.').next().unwrap_or_default().to_owned(),
+            calls_total: self.calls.load(Relaxed),
+            failures_total: self.failures.load(Relaxed),
+            call_seconds_total: Duration::from_micros(self.call_micros.load(Relaxed)).as_secs_f64(),
+            rejections_total: self.rejections.load(Relaxed),
+            saves_total: self.saves.load(Relaxed),
+            alarms_total: self.alarms.load(Relaxed),
+            ..ActorReport::default()
+        }
+    }
+}
+
+impl Shared {
+    pub fn problem(&self) -> Option<HostProblem> {
+        let stuck = self.system.stuck();
+        if let Some((path, current)) = stuck.last() {
+            let actor = actor_at(path).map_or_else(|| path.clone(), |(kind, key)| describe(kind, &key));
+            if stuck.len() >= STUCK_THREADS {
+                return Some(HostProblem::OutOfThreads { actor });
+            }
+            return Some(HostProblem::Blocked { actor, doing: current.doing.clone() });
+        }
+
+        // A node that may not take part, or that has never used actors, lacks nothing.
+        let lapsed_for = match &*self.session.read() {
+            _ if self.actors.forbidden_node().is_some() => return None,
+            Some(session) => session.lease.lapsed_for(),
+            None if self.kinds.is_empty() => return None,
+            None => self.started.elapsed().saturating_sub(self.lease),
+        };
+        (lapsed_for > LAPSE_TOLERATED).then_some(HostProblem::NoLease)
+    }
+
+    pub fn report(&self) -> HostReport {
+        let mut shards: Vec<Arc<Shard>> = self.replicas.read().values().cloned().collect();
+        shards.extend(self.session.read().iter().flat_map(|session| session.shards()));
+        shards.retain(|shard| shard.is_alive());
+
+        let counters = self.counters.iter();
+        let mut actors: BTreeMap<_, _> = counters.map(|(kind, counters)| (kind, counters.report(kind))).collect();
+        for shard in &shards {
+            let Some(report) = actors.get_mut(&shard.site.shard.kind) else { continue };
+            let gate = shard.gate.lock();
+            report.shards += 1;
+            report.instances += gate.instances() as u64;
+            report.unanswered += gate.in_flight() as u64;
+        }
+
+        let mut stuck = self.blocking_actors();
+        stuck.extend(shards.iter().flat_map(|shard| stalled_actors(shard)));
+        stuck.sort_by_key(|actor| std::cmp::Reverse((actor.blocks_thread, actor.for_ms)));
+        stuck.truncate(STUCK_LISTED_MAX);
+
+        HostReport {
+            problem: self.problem().map(|problem| problem.to_string()),
+            actors: actors.into_values().collect(),
+            stuck,
+            subscribers: self.actors.topics().subscriber_count() as u64,
+        }
+    }
+
+    fn blocking_actors(&self) -> Vec<StuckActor> {
+        let blocking = self.system.stuck().into_iter().filter_map(|(path, current)| {
+            let (kind, key) = actor_at(&path)?;
+            Some(StuckActor {
+                name: name_of(kind).to_owned(),
+                description: format!("{} blocks a thread in {}", describe(kind, &key), current.doing),
+                key,
+                for_ms: current.for_ms,
+                blocks_thread: true,
+            })
+        });
+        blocking.collect()
+    }
+}
+
+fn stalled_actors(shard: &Shard) -> Vec<StuckActor> {
+    let site = &shard.site;
+    let stalled = shard.gate.lock().stalled(STALL_LIMIT, site.storage.is_some(), Instant::now());
+
+    let stuck = stalled.into_iter().map(|stalled| {
+        let awaited = cycles::waits_of(shard, &stalled.key).first().map(|wait| describe(&wait.kind, &wait.key));
+        let awaited = awaited.unwrap_or_else(|| "its storage, or something in its own code".into());
+        let actor = describe(&site.shard.kind, &stalled.key);
+        StuckActor {
+            name: site.kind.name.clone(),
+            key: stalled.key.to_string(),
+            for_ms: duration_ms(stalled.since.elapsed()),
+            description: format!("{actor} is waiting for {awaited}; unanswered calls: {}", stalled.calls),
+            blocks_thread: false,
+        }
+    });
+    stuck.collect()
+}

@@ -1,0 +1,186 @@
+//! The host's side of the built-in storage. It sends the requests of all entities to the leader in batches, so that
+//! many saves share one request and one entry of the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::sync::{Mutex, mpsc, oneshot};
+
+use super::server::{Answer, Batch, Operation};
+use super::{Claim, Record, Storage, StorageError, Wake, Write};
+use crate::instance::STATE_BYTES_MAX;
+use crate::link::Link;
+
+/// The [name](Storage::name) of the built-in storage.
+pub const BUILT_IN: &str = "built-in";
+
+/// How many reads, and again writes, may be queued. Further ones wait; an entity has one write at a time.
+const QUEUED_MAX: usize = 1_024;
+const BATCH_OPERATIONS_MAX: usize = 256;
+/// A batch is closed once it has this many bytes.
+const BATCH_BYTES: usize = 512 << 10;
+/// How many batches of reads, and again of writes, are in flight. Fewer would leave the leader idle between them.
+const BATCHES_MAX: usize = 2;
+const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Queued = (Claim, Operation, oneshot::Sender<Result<Answer, StorageError>>);
+
+pub(crate) struct BuiltIn {
+    link: Arc<Link>,
+    /// Reads are apart from writes, because they need not wait for a disk.
+    reads: Queue,
+    writes: Queue,
+}
+
+struct Queue {
+    sender: mpsc::Sender<Queued>,
+    /// Held by the supervised task that sends the batches.
+    receiver: Mutex<mpsc::Receiver<Queued>>,
+}
+
+impl Queue {
+    fn new() -> Self {
+        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
+        Self { sender, receiver: Mutex::new(receiver) }
+    }
+
+    async fn request(&self, claim: &Claim, operation: Operation) -> Result<Answer, StorageError> {
+        let (reply_to, answer) = oneshot::channel();
+        // The receiver lives as long as the sender.
+        let _ = self.sender.send((claim.clone(), operation, reply_to)).await;
+        answer.await.unwrap_or_else(|_| Err(StorageError::Unavailable("the request was dropped".into())))
+    }
+
+    async fn send_batches(&self, link: &Link) {
+        let mut receiver = self.receiver.lock().await;
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = in_flight.next() => {}
+                Some(first) = receiver.recv(), if in_flight.len() < BATCHES_MAX => {
+                    in_flight.push(send(link, fill(first, &mut receiver)));
+                }
+            }
+        }
+    }
+}
+
+/// Returns a batch of `first` and of what is queued behind it.
+fn fill(first: Queued, receiver: &mut mpsc::Receiver<Queued>) -> Vec<Queued> {
+    let mut bytes = first.1.bytes();
+    let mut batch = vec![first];
+    while batch.len() < BATCH_OPERATIONS_MAX
+        && bytes < BATCH_BYTES
+        && let Ok(next) = receiver.try_recv()
+    {
+        bytes += next.1.bytes();
+        batch.push(next);
+    }
+    batch
+}
+
+async fn send(link: &Link, queued: Vec<Queued>) {
+    let split = queued.into_iter().map(|(claim, operation, reply_to)| ((claim, operation), reply_to));
+    let (operations, reply_to): (Vec<_>, Vec<_>) = split.unzip();
+
+    let answers = link.ask(&Batch { operations, quota: link.quota }, BATCH_TIMEOUT).await;
+    let answers = answers.unwrap_or_else(|denial| vec![Err(denial.into()); reply_to.len()]);
+    for (reply_to, answer) in reply_to.into_iter().zip(answers) {
+        // The entity may have been stopped.
+        let _ = reply_to.send(answer);
+    }
+}
+
+impl BuiltIn {
+    pub fn new(link: Arc<Link>) -> Self {
+        Self { link, reads: Queue::new(), writes: Queue::new() }
+    }
+
+    pub async fn send_reads(&self) {
+        self.reads.send_batches(&self.link).await;
+    }
+
+    pub async fn send_writes(&self) {
+        self.writes.send_batches(&self.link).await;
+    }
+
+    /// Succeeds if the entities have only ever run on a storage with this name.
+    pub async fn choose(&self, claim: &Claim, storage: &str) -> Result<(), StorageError> {
+        self.reads.request(claim, Operation::Choose(storage.to_owned())).await.map(drop)
+    }
+}
+
+fn unexpected<T>(_: Answer) -> Result<T, StorageError> {
+    Err(StorageError::Failed("the leader has answered another request".into()))
+}
+
+impl Storage for BuiltIn {
+    fn name(&self) -> &str {
+        BUILT_IN
+    }
+
+    fn state_bytes_max(&self) -> usize {
+        STATE_BYTES_MAX
+    }
+
+    /// The store has recorded the token when it assigned the shard.
+    fn claim<'a>(&'a self, _: &'a Claim) -> BoxFuture<'a, Result<(), StorageError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn load<'a>(&'a self, claim: &'a Claim, key: &'a str) -> BoxFuture<'a, Result<Option<Record>, StorageError>> {
+        Box::pin(async move {
+            match self.reads.request(claim, Operation::Load(key.to_owned())).await? {
+                Answer::Record(record) => Ok(record),
+                other => unexpected(other),
+            }
+        })
+    }
+
+    fn load_part<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        part: u64,
+    ) -> BoxFuture<'a, Result<Option<Bytes>, StorageError>> {
+        Box::pin(async move {
+            match self.reads.request(claim, Operation::LoadPart(key.to_owned(), part)).await? {
+                Answer::Part(part) => Ok(part),
+                other => unexpected(other),
+            }
+        })
+    }
+
+    fn save<'a>(&'a self, claim: &'a Claim, write: &'a Write) -> BoxFuture<'a, Result<(), StorageError>> {
+        Box::pin(async move { self.writes.request(claim, Operation::Save(write.clone())).await.map(drop) })
+    }
+
+    fn wakes<'a>(
+        &'a self,
+        claim: &'a Claim,
+        after: Option<&'a Wake>,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<Wake>, StorageError>> {
+        Box::pin(async move {
+            match self.reads.request(claim, Operation::Wakes(after.cloned(), limit)).await? {
+                Answer::Wakes(wakes) => Ok(wakes),
+                other => unexpected(other),
+            }
+        })
+    }
+
+    /// An [`Inspector`](crate::Inspector) reads the keys from its server's store instead.
+    fn keys<'a>(
+        &'a self,
+        _: &'a Claim,
+        _: Option<&'a str>,
+        _: usize,
+    ) -> BoxFuture<'a, Result<Vec<(String, u64)>, StorageError>> {
+        Box::pin(std::future::ready(Err(StorageError::Failed("only servers list the built-in store".into()))))
+    }
+}

@@ -1,0 +1,270 @@
+//! The server's side of the built-in storage. Only the node that has a shard may read or write its keys.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use phalanx_store::{Compare, Consistency, Op, RangeRequest, Store, StoreError, Txn};
+use serde::{Deserialize, Serialize};
+
+use super::{BUILT_IN, Claim, Quota, Record, StorageError, Wake, Write};
+use crate::client::KEY_BYTES_MAX;
+use crate::entity::PARTS_DELETED_MAX;
+use crate::instance::STATE_BYTES_MAX;
+use crate::records::{self, EPOCH_KEY, RecordError, StateRecord};
+use crate::state::check_owner;
+use crate::table::Mode;
+use crate::wire::{Denial, Save, ShardToken, requests};
+
+/// The most that one write may have: a state, its meta data and a part.
+const WRITE_BYTES_MAX: usize = 3 * STATE_BYTES_MAX;
+/// Once the answers to a batch have this many bytes, its remaining reads must be repeated.
+const ANSWER_BYTES_MAX: usize = 2 << 20;
+const WAKES_MAX: usize = 1_024;
+
+/// Requests of one host. Each is answered by itself.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Batch {
+    pub(super) operations: Vec<(Claim, Operation)>,
+    /// See [`Save::quota`].
+    pub(super) quota: u64,
+}
+
+requests!(Batch => Result<Vec<Result<Answer, StorageError>>, Denial>);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Operation {
+    /// Records the name of the entities' storage, unless they have another.
+    Choose(String),
+    Load(String),
+    LoadPart(String, u64),
+    Wakes(Option<Wake>, usize),
+    Save(Write),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    Done,
+    Record(Option<Record>),
+    Part(Option<Bytes>),
+    Wakes(Vec<Wake>),
+}
+
+impl Operation {
+    pub fn bytes(&self) -> usize {
+        let Self::Save(write) = self else { return 0 };
+        let record = write.record.as_ref().map_or(0, |record| record.state.len() + record.meta.len());
+        record + write.put_part.as_ref().map_or(0, |(_, part)| part.len())
+    }
+}
+
+impl Answer {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Record(Some(record)) => record.state.len() + record.meta.len(),
+            Self::Part(Some(part)) => part.len(),
+            Self::Wakes(wakes) => wakes.iter().map(|wake| wake.key.len() + 16).sum(),
+            Self::Done | Self::Record(None) | Self::Part(None) => 0,
+        }
+    }
+}
+
+impl From<Denial> for StorageError {
+    fn from(denial: Denial) -> Self {
+        match denial {
+            Denial::Retry(reason) => Self::Unavailable(reason),
+            Denial::Failed(reason) => Self::Failed(reason),
+            Denial::Forbidden | Denial::Ended | Denial::Conflict => Self::Fenced,
+        }
+    }
+}
+
+impl From<StoreError> for StorageError {
+    fn from(error: StoreError) -> Self {
+        Denial::from(error).into()
+    }
+}
+
+impl From<RecordError> for StorageError {
+    fn from(error: RecordError) -> Self {
+        Denial::from(error).into()
+    }
+}
+
+pub(crate) struct Server {
+    store: Arc<dyn Store>,
+    quota: Quota,
+}
+
+/// What an operation needs after its reads.
+enum Step {
+    Answer(Answer),
+    Write(Txn),
+}
+
+impl Server {
+    pub fn new(store: Arc<dyn Store>) -> Self {
+        Self { store, quota: Quota::default() }
+    }
+
+    pub async fn answer(&self, node: &str, batch: Batch) -> Result<Vec<Result<Answer, StorageError>>, Denial> {
+        // After this, local reads see every acknowledged write. A save compares revisions instead.
+        if batch.operations.iter().any(|(_, operation)| !matches!(operation, Operation::Save(_))) {
+            self.store.get(EPOCH_KEY, Consistency::Linearizable).await?;
+        }
+
+        let mut answers = Vec::new();
+        let mut answer_bytes = 0;
+        let mut txns = Vec::new();
+        let mut writers = Vec::new();
+        for (claim, operation) in batch.operations {
+            if answer_bytes > ANSWER_BYTES_MAX {
+                answers.push(Err(StorageError::Unavailable("too much state is loaded at once".into())));
+                continue;
+            }
+            answers.push(match self.prepare(node, claim, operation, batch.quota).await {
+                Ok(Step::Answer(answer)) => {
+                    answer_bytes += answer.bytes();
+                    Ok(answer)
+                }
+                Ok(Step::Write(txn)) => {
+                    txns.push(txn);
+                    writers.push(answers.len());
+                    // The next attempt finds out what has changed.
+                    Err(StorageError::Unavailable("the state or its owner changed during the write".into()))
+                }
+                Err(error) => Err(error),
+            });
+        }
+
+        if !txns.is_empty() {
+            let results = self.store.txn_many(txns).await?;
+            for (at, _) in writers.into_iter().zip(results).filter(|(_, result)| result.succeeded) {
+                answers[at] = Ok(Answer::Done);
+            }
+        }
+        Ok(answers)
+    }
+
+    async fn prepare(&self, node: &str, claim: Claim, operation: Operation, quota: u64) -> Result<Step, StorageError> {
+        let shard = ShardToken { kind: Mode::Sharded.kind(&claim.name), number: claim.shard, token: claim.token };
+        check_owner(&*self.store, node, &shard).await?;
+
+        let answer = match operation {
+            Operation::Choose(storage) => self.choose(&shard, &claim.name, &storage).await.map(|()| Answer::Done)?,
+            Operation::Load(key) => Answer::Record(self.state(&shard, &key).await?.map(|(_, found)| found.into())),
+            Operation::LoadPart(key, part) => {
+                let (found, _) = self.store.get(&records::part_key(&shard, &key, part), Consistency::Local).await?;
+                Answer::Part(found.map(|kv| kv.value))
+            }
+            Operation::Wakes(after, limit) => Answer::Wakes(self.wakes(&shard, after, limit).await?),
+            Operation::Save(_) if operation.bytes() > WRITE_BYTES_MAX => return Err(beyond_limits()),
+            Operation::Save(write) => return self.save(&shard, write, quota).await,
+        };
+        Ok(Step::Answer(answer))
+    }
+
+    /// Two versions of a program with different storages would each see the other's entities as new.
+    async fn choose(&self, shard: &ShardToken, name: &str, wanted: &str) -> Result<(), StorageError> {
+        let key = records::storage_key(&shard.kind);
+        let (mut chosen, _) = self.store.get(&key, Consistency::Local).await?;
+
+        if chosen.is_none() {
+            // Actors that use an `Instance` have saved state without a choice.
+            let saved = RangeRequest::prefix(&records::states_of(&shard.kind)).limit(1);
+            let has_state = !self.store.range(saved, Consistency::Local).await?.kvs.is_empty();
+            let first = if has_state { BUILT_IN } else { wanted };
+            chosen = self.store.txn(Txn::create(key, first.to_owned())).await?.first().cloned();
+        }
+
+        let chosen = chosen.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()).unwrap_or_default();
+        if chosen == wanted {
+            return Ok(());
+        }
+        Err(StorageError::Failed(format!(
+            "{name} keeps its state in the storage {chosen}, not in {wanted}; to change that, give the entity a new name"
+        )))
+    }
+
+    async fn state(&self, shard: &ShardToken, key: &str) -> Result<Option<(u64, StateRecord)>, StorageError> {
+        let (found, _) = self.store.get(&records::state_key(shard, key), Consistency::Local).await?;
+        let Some(found) = found else { return Ok(None) };
+        Ok(Some((found.mod_revision, records::decode(&found)?)))
+    }
+
+    async fn wakes(&self, shard: &ShardToken, after: Option<Wake>, limit: usize) -> Result<Vec<Wake>, StorageError> {
+        if !(1..=WAKES_MAX).contains(&limit) {
+            return Err(beyond_limits());
+        }
+
+        let prefix = records::wakes_of(shard);
+        let mut range = RangeRequest::prefix(&prefix).limit(limit);
+        if let Some(after) = after {
+            range = range.after(&records::wake_key(shard, &after.key, after.at_ms));
+        }
+
+        let page = self.store.range(range, Consistency::Local).await?;
+        let wakes = page.kvs.iter().filter_map(|kv| {
+            let (at_ms, key) = kv.key[prefix.len()..].split_once('/')?;
+            Some(Wake { at_ms: at_ms.parse().ok()?, key: key.to_owned() })
+        });
+        Ok(wakes.collect())
+    }
+
+    async fn save(&self, shard: &ShardToken, write: Write, quota: u64) -> Result<Step, StorageError> {
+        let Write { key, sequence, record, put_part, delete_parts } = write;
+        if key.len() > KEY_BYTES_MAX || delete_parts.end.saturating_sub(delete_parts.start) > PARTS_DELETED_MAX {
+            return Err(beyond_limits());
+        }
+
+        let (revision, before) = self.state(shard, &key).await?.unzip();
+        match before.as_ref().map(|before| (before.token, before.write).cmp(&(shard.token, sequence))) {
+            Some(Ordering::Equal) => return Ok(Step::Answer(Answer::Done)),
+            Some(Ordering::Greater) => return Err(StorageError::Fenced),
+            Some(Ordering::Less) | None => {}
+        }
+        let bytes_before = before.as_ref().map_or(0, |before| before.value.len());
+        if record.as_ref().is_some_and(|record| record.state.len() > bytes_before) {
+            self.quota.check(&*self.store, quota).await?;
+        }
+
+        let mut success = Vec::new();
+        let wake_before = before.and_then(|before| before.wake_ms);
+        let wake = record.as_ref().and_then(|record| record.wake_ms);
+        if wake != wake_before {
+            success.extend(wake_before.map(|at_ms| Op::Delete { key: records::wake_key(shard, &key, at_ms) }));
+            success
+                .extend(wake.map(|at_ms| Op::Put { key: records::wake_key(shard, &key, at_ms), value: Bytes::new() }));
+        }
+        success.extend(delete_parts.map(|part| Op::Delete { key: records::part_key(shard, &key, part) }));
+        success.extend(put_part.map(|(part, value)| Op::Put { key: records::part_key(shard, &key, part), value }));
+
+        let state_key = records::state_key(shard, &key);
+        success.push(match record {
+            Some(Record { state, meta, wake_ms }) => {
+                let record = StateRecord { token: shard.token, write: sequence, value: state, meta, wake_ms };
+                Op::Put { key: state_key.clone(), value: records::encode(&record) }
+            }
+            None => Op::Delete { key: state_key.clone() },
+        });
+        let compares = vec![
+            Compare::ModRevision { key: records::shard_key(&shard.kind, shard.number), equals: shard.token },
+            Compare::ModRevision { key: state_key, equals: revision.unwrap_or(0) },
+        ];
+        Ok(Step::Write(Txn { compares, success, failure: Vec::new() }))
+    }
+
+    /// Fails if the save of an [`Instance`](crate::Instance) would grow its state beyond the quota.
+    pub async fn check_quota(&self, save: &Save) -> Result<(), Denial> {
+        let Some((quota, value)) = save.quota.zip(save.value.as_ref()) else { return Ok(()) };
+        let Err(StorageError::Full(reason)) = self.quota.check(&*self.store, quota).await else { return Ok(()) };
+
+        let before = self.state(&save.shard, &save.key).await.ok().flatten();
+        let has_grown = value.len() > before.map_or(0, |(_, before)| before.value.len());
+        if has_grown { Err(Denial::Failed(reason)) } else { Ok(()) }
+    }
+}
+
+fn beyond_limits() -> StorageError {
+    StorageError::Failed("the request exceeds the limits of the leader's version".into())
+}
