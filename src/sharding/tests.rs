@@ -1,4 +1,8 @@
 //! Tests of the pure cores, and of hosts on loopback with a store of one server.
 
+mod calls;
+mod entities;
 mod hosts;
 mod placement;
+mod topics;
+mod world;

@@ -1,4 +1,4 @@
-//! Hosts with real transports on loopback. The node `server` has the store and the coordinator.
+//! Actors that use an [`Instance`], on hosts that come and go.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -8,17 +8,14 @@ use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Handler, Reply};
-use phalanx_store::{ReplicatedStore, Store, store_of_one};
-use phalanx_test_support::Poller;
-use phalanx_transport::{AskError, Direction, Packed, Target, Transport, TransportConfig};
-use phalanx_transport_sim::Authority;
+use phalanx_store::Store;
+use phalanx_transport::{AskError, Direction, Packed, Target};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::world::{Node, TIMEOUT, World, until};
 use crate::wire::{COORDINATOR_PATH, Deliver, Denial, HOST_PATH, Load, Refusal, Save, ShardToken};
 use crate::*;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
 struct Add(u64);
@@ -34,9 +31,9 @@ struct Relay(String);
 
 /// The live instances, by key. Records a key that has two.
 #[derive(Clone, Default)]
-struct Census {
+pub(super) struct Census {
     live: Arc<Mutex<HashMap<String, Instance>>>,
-    doubled: Arc<Mutex<Vec<String>>>,
+    pub doubled: Arc<Mutex<Vec<String>>>,
     /// How many `Relay` messages have arrived, and whether they may go on.
     relays: watch::Sender<(usize, bool)>,
 }
@@ -114,42 +111,7 @@ impl Handler<Relay> for Counter {
     }
 }
 
-struct World {
-    authority: Authority,
-    store: ReplicatedStore,
-    transports: Vec<Transport>,
-    census: Census,
-    _dir: tempfile::TempDir,
-}
-
-struct Node {
-    host: Host,
-    actors: Actors,
-    transport: Transport,
-}
-
 impl World {
-    async fn new() -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = store_of_one(dir.path()).await.expect("a store");
-        let (authority, census) = (Authority::new("test"), Census::default());
-        let mut world = Self { authority, store, transports: Vec::new(), census, _dir: dir };
-        let access =
-            |node: String| async move { if node == "outsider" { Access::Denied } else { Access::Allowed } }.boxed();
-        let server = world.transport("server");
-        tokio::spawn(Coordinator::serve(&server, Arc::new(world.store.clone()), access).run());
-        world
-    }
-
-    fn transport(&mut self, name: &str) -> Transport {
-        let (identity, roots) = (self.authority.identity(name), vec![self.authority.root()]);
-        let config = TransportConfig::new("test", name, 1, ([127, 0, 0, 1], 0).into(), identity, roots);
-        let transport = Transport::start(config).expect("a transport");
-        self.transports.iter().for_each(|other| transport.set_peer(other.node(), other.local_addr()));
-        self.transports.push(transport.clone());
-        transport
-    }
-
     /// Starts a node that has the test's actors, with a lease that a busy machine does not lose.
     async fn host(&mut self, name: &str) -> Node {
         let node = self.start(name, self.registrations(), Duration::from_secs(30)).await;
@@ -170,23 +132,6 @@ impl World {
         });
         registrations
     }
-
-    async fn start(&mut self, name: &str, registrations: Registrations, lease: Duration) -> Node {
-        let (transport, actors) = (self.transport(name), Actors::default());
-        let leader = watch::channel(Some("server".to_owned())).1;
-        let config = HostConfig { lease, ..HostConfig::new(transport.clone(), leader, registrations, actors.clone()) };
-        Node { host: Host::start(config).await.expect("a host"), actors, transport }
-    }
-
-    async fn caller(&mut self, name: &str) -> Node {
-        self.start(name, Registrations::default(), Duration::from_secs(30)).await
-    }
-
-    async fn end(self) {
-        assert_eq!(*self.census.doubled.lock(), Vec::<String>::new(), "keys that had two live instances");
-        self.transports.iter().for_each(Transport::abort);
-        self.store.shutdown().await;
-    }
 }
 
 impl Node {
@@ -197,11 +142,6 @@ impl Node {
     fn shards_on(&self, node: &str) -> usize {
         self.actors.shards().iter().filter(|shard| shard.name == "counter" && shard.node == node).count()
     }
-}
-
-#[track_caller]
-fn until(check: impl FnMut() -> bool) -> impl Future<Output = ()> {
-    Poller::new(TIMEOUT, 2).until("the condition", check)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
