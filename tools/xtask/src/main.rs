@@ -94,10 +94,10 @@ fn lint() -> Result {
 }
 
 /// A cargo command for the whole workspace. The `containerd` feature needs `protoc`, so it is only enabled if no test
-/// may be skipped.
+/// may be skipped. The `postgres` feature costs nothing here, because its crate is a member of the workspace.
 fn workspace(args: &str) -> Command {
     let mut command = cargo(args);
-    command.args(["--workspace", "--locked"]);
+    command.args(["--workspace", "--locked", "--features", "postgres"]);
     if env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|value| value == "1") {
         command.args(["--features", "containerd"]);
     }

@@ -15,7 +15,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const TREE: &str = "tree --package phalanx --edges normal,build --prefix none --format {p}";
 const LEAN_TREE: &str = "tree --no-default-features --edges normal --prefix none --format {p}";
 
-/// Crates that only the default features need.
+/// Crates that only features need.
 const NOT_IN_LIBRARY: &[&str] = &[
     // cli, ui
     "clap",
@@ -39,6 +39,8 @@ const NOT_IN_LIBRARY: &[&str] = &[
     // s3
     "object_store",
     "reqwest",
+    // postgres
+    "tokio-postgres",
 ];
 
 /// Compares the dependencies that a dependent crate gets with ours. Then builds it without our lock file and runs it,
