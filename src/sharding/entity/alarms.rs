@@ -27,8 +27,10 @@ pub(super) const ALARM_RETRY: Backoff = Backoff::doubling(Duration::from_secs(1)
 const PAGE_WAKES: usize = 512;
 /// How many entities of a shard are woken at a time.
 const WAKING_MAX: usize = 256;
-/// The time of day can jump, so a sleep ends after this long.
-const SLEEP_MAX: Duration = Duration::from_secs(10);
+/// The time of day can jump, also by a suspend, so a sleep ends after this long.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+/// The longest delay before a page is read again.
+const READ_RETRY_MAX: Duration = Duration::from_secs(10);
 /// The delay before an entity is woken again that was stopping.
 const REFUSED_DELAY: Duration = Duration::from_millis(20);
 
@@ -81,7 +83,7 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         schedule.trim();
         if let Err(error) = schedule.read_page().await {
             tracing::warn!(actor = shard.site.kind.name, %error, "cannot read the alarms of a shard; retrying");
-            sleep(ALARM_RETRY.delay(failed_reads, 0.0).min(SLEEP_MAX)).await;
+            sleep(ALARM_RETRY.delay(failed_reads, 0.0).min(READ_RETRY_MAX)).await;
             failed_reads += 1;
             continue;
         }

@@ -136,12 +136,11 @@ impl Node {
     async fn remind(&self, key: impl std::fmt::Display, name: &str, seconds: u64) {
         self.account(key).ask(Remind(name.into(), Some(seconds))).timeout(TIMEOUT).await.expect("a reply");
     }
+}
 
-    /// Moves the time of day ahead, and ends the sleep of the shard's schedule with an alarm that is due.
-    async fn skip(&self, world: &World, seconds: u64) {
-        world.clock.time_of_day.fetch_add(seconds, Ordering::SeqCst);
-        self.remind("nudge", "nudge", 0).await;
-    }
+/// Moves the time of day ahead.
+fn skip(world: &World, seconds: u64) {
+    world.clock.time_of_day.fetch_add(seconds, Ordering::SeqCst);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -181,13 +180,13 @@ async fn alarms_wake_idle_entities_and_survive_a_crash() {
     first.account("k").ask(Remind("canceled".into(), None)).await.expect("a reply");
     until(|| first.host.report().actors[0].instances == 0).await;
 
-    first.skip(&world, 1_500).await;
+    skip(&world, 1_500);
     until(|| fired.count("idle") > 0).await;
     assert_eq!(first.balance("k").await, 100);
 
     let second = world.node("b", idle()).await;
     first.kill();
-    world.clock.time_of_day.fetch_add(1_000, Ordering::SeqCst);
+    skip(&world, 1_000);
     until(|| fired.count("moved") > 0).await;
     assert_eq!(second.balance("k").await, 200);
     assert_eq!(fired.count("canceled") + fired.count("postponed"), 0);
@@ -202,7 +201,7 @@ async fn a_failing_alarm_is_repeated_and_holds_up_no_other() {
     node.remind("error", "fails once", 0).await;
     node.remind("panic", "always panics", 100).await;
     node.remind("panic", "later", 200).await;
-    node.skip(&world, 300).await;
+    skip(&world, 300);
 
     until(|| fired.count("fails once") == 2 && fired.count("later") == 1 && fired.count("always panics") >= 2).await;
     assert_eq!([node.balance("error").await, node.balance("panic").await], [100, 100]);
@@ -218,7 +217,7 @@ async fn more_alarms_than_a_shard_keeps_in_memory_all_fire_once() {
     stream::iter(0..KEYS).for_each_concurrent(200, |key| node.remind(key, "due", 10_000 - key)).await;
     assert_eq!(world.stored("wakes") as u64, KEYS);
 
-    node.skip(&world, 20_000).await;
+    skip(&world, 20_000);
     until(|| world.stored("wakes") == 0).await;
     assert_eq!(fired.count("due") as u64, KEYS);
     world.end().await;
@@ -251,9 +250,9 @@ async fn idempotent_calls_survive_a_crash_and_count_once() {
     assert_eq!(add(1).await, replies[1]);
     assert_eq!(second.balance("k").await, 0);
 
-    // After the window, only the entity that has ended the schedule's sleep is left.
-    second.skip(&world, 400).await;
-    until(|| ["state", "parts", "wakes"].map(|folder| world.stored(folder)) == [1, 0, 0]).await;
+    // After the window, nothing of the entity is left.
+    skip(&world, 400);
+    until(|| ["state", "parts", "wakes"].map(|folder| world.stored(folder)) == [0, 0, 0]).await;
     assert_eq!(add(1).await, Ok(1));
     world.end().await;
 }
@@ -282,11 +281,11 @@ async fn unchanged_entities_expire_unless_they_have_an_alarm() {
         node.account(key).ask(Add(1)).await.expect("a reply");
     }
     node.remind("reminded", "far", 9_000).await;
-    node.skip(&world, 600).await;
+    skip(&world, 600);
     node.account("touched").ask(Add(1)).await.expect("a reply");
 
-    node.skip(&world, 600).await;
-    until(|| world.stored("state") == 3).await;
+    skip(&world, 600);
+    until(|| world.stored("state") == 2).await;
     assert_eq!([node.balance("old").await, node.balance("touched").await, node.balance("reminded").await], [0, 2, 1]);
     world.end().await;
 }
