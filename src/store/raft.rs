@@ -121,6 +121,8 @@ pub(super) struct Inner {
     free_bytes: AtomicU64,
     /// The running query for free space.
     space_query: tokio::sync::Mutex<Option<JoinHandle<Option<u64>>>>,
+    /// Held during a membership change, because Raft rejects one while another is in progress.
+    changing_members: tokio::sync::Mutex<()>,
     /// This leader is searching for a fitter server (see `fitness`). Writes that lack space wait for the result.
     seeks_heir: AtomicBool,
     /// A leadership transfer is in progress, so this server performs no leader duties.
@@ -259,6 +261,7 @@ impl ReplicatedStore {
             budget: Mutex::default(),
             free_bytes: AtomicU64::new(u64::MAX),
             space_query: tokio::sync::Mutex::default(),
+            changing_members: tokio::sync::Mutex::default(),
             seeks_heir: AtomicBool::new(false),
             handing_over: AtomicBool::new(false),
             writes_paused: AtomicBool::new(false),

@@ -1,6 +1,7 @@
 //! Membership changes: bootstrapping, adding, demoting and removing servers, and requested leadership transfers.
 //!
-//! Any server accepts a request and forwards it to the leader. Every change is idempotent.
+//! Any server accepts a request and forwards it to the leader. Every change is idempotent. The leader makes one change
+//! at a time, but several new servers can catch up at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
+use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
 use super::{Inner, ReplicatedStore, refused};
@@ -18,6 +20,8 @@ use crate::{ServerId, StoreError};
 
 /// Timeout for a membership change, including the catch-up.
 const ADMIN_DEADLINE: Duration = Duration::from_secs(30);
+/// How long a change waits for another one. It is then retried, perhaps on another leader.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ReplicatedStore {
     /// Creates a cluster with this single server. Does nothing if it already belongs to one.
@@ -67,43 +71,23 @@ impl Inner {
     /// Performs a membership change as the leader. It is bounded by [`ADMIN_DEADLINE`], because a new server that has
     /// died never catches up. Idempotent.
     pub async fn admin_here(&self, admin: Admin) -> Result<(), Refusal> {
-        tokio::time::timeout(ADMIN_DEADLINE, self.change_servers(admin)).await.unwrap_or(Err(Refusal::Undecided))
+        // Boxed, or the futures of its callers would exceed the compiler's depth limit.
+        let change = Box::pin(self.change_servers(admin));
+        tokio::time::timeout(ADMIN_DEADLINE, change).await.unwrap_or(Err(Refusal::Undecided))
     }
 
     async fn change_servers(&self, admin: Admin) -> Result<(), Refusal> {
         match admin {
             Admin::AddServer(peer) => {
                 let id = peer.id;
-                let membership = self.raft.metrics().borrow_watched().membership_config.clone();
-                match membership.membership().get_node(&id) {
-                    None => self.raft.add_learner(id, peer, true).await.map(drop).map_err(refused)?,
-                    Some(known) if known.name != peer.name => {
-                        let reason = format!("server {id} is already {}; an ID is never reused", known.name);
-                        return Err(Refusal::Final(StoreError::Invalid { reason }));
-                    }
-                    Some(known) if *known == peer => {}
-                    Some(_) => {
-                        // Record the address first, because this server may never learn whether the change succeeded.
-                        self.addresses.note(peer.clone());
-                        let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
-                        self.raft.change_membership(moved, true).await.map(drop).map_err(refused)?;
-                    }
+                if self.record_server(peer).await? {
+                    self.wait_for_replication_to(id).await?;
                 }
-                // An earlier attempt may have lost leadership between the two steps of the change. The configuration is
-                // then still joint, which also needs a quorum of the old servers, and this completes it.
-                let joint = membership.membership().get_joint_config().len() > 1;
-                let votes = membership.membership().voter_ids().any(|voter| voter == id);
-                if !joint && !votes && self.needs_one_more() {
-                    self.wait_for_log_of(id).await?;
-                }
-                if joint || !votes {
-                    let changes = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-                    self.raft.change_membership(changes, true).await.map_err(refused)?;
-                }
-                Ok(())
+                self.promote(id).await
             }
             Admin::RemoveServer(id) | Admin::TakeVote(id) => {
                 let stays = matches!(admin, Admin::TakeVote(_));
+                let _turn = self.turn().await?;
                 let membership = self.raft.metrics().borrow_watched().membership_config.clone();
                 if membership.membership().voter_ids().any(|voter| voter == id) {
                     if id == self.me.id {
@@ -127,6 +111,71 @@ impl Inner {
         }
     }
 
+    async fn turn(&self) -> Result<MutexGuard<'_, ()>, Refusal> {
+        tokio::time::timeout(TURN_TIMEOUT, self.changing_members.lock()).await.map_err(|_| Refusal::Undecided)
+    }
+
+    /// Adds a server as a learner, or updates its address. Returns whether it is new.
+    async fn record_server(&self, peer: Peer) -> Result<bool, Refusal> {
+        let _turn = self.turn().await?;
+        let id = peer.id;
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+
+        match membership.membership().get_node(&id) {
+            None => {
+                let added = self.raft.add_learner(id, peer, false).await.map_err(refused)?.log_id;
+                // The next steps read the metrics, which may lag.
+                let mut metrics = self.raft.metrics();
+                let reported = metrics.wait_until(move |now| *now.membership_config.log_id() >= Some(added));
+                reported.await.map(|_| true).map_err(|_| Refusal::Undecided)
+            }
+            Some(known) if known.name != peer.name => {
+                let reason = format!("server {id} is already {}; an ID is never reused", known.name);
+                Err(Refusal::Final(StoreError::Invalid { reason }))
+            }
+            Some(known) if *known == peer => Ok(false),
+            Some(_) => {
+                // Record the address first, because this server may never learn whether the change succeeded.
+                self.addresses.note(peer.clone());
+                let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
+                self.raft.change_membership(moved, true).await.map(|_| false).map_err(refused)
+            }
+        }
+    }
+
+    /// Makes a learner a voter.
+    async fn promote(&self, id: ServerId) -> Result<(), Refusal> {
+        let mut turn = self.turn().await?;
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+
+        // An earlier attempt may have lost leadership between the two steps of the change. The configuration is then
+        // still joint, which also needs a quorum of the old servers, and this completes it.
+        let joint = membership.membership().get_joint_config().len() > 1;
+        let votes = membership.membership().voter_ids().any(|voter| voter == id);
+        if votes && !joint {
+            return Ok(());
+        }
+
+        if !joint && self.needs_one_more() {
+            // A learner that has died must not hold up other changes.
+            drop(turn);
+            self.wait_for_log_of(id).await?;
+            turn = self.turn().await?;
+        }
+
+        let changes = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
+        let changed = self.raft.change_membership(changes, true).await;
+        drop(turn);
+        changed.map(drop).map_err(refused)
+    }
+
+    /// Waits until a new learner is near enough to the end of the log to need no snapshot.
+    async fn wait_for_replication_to(&self, id: ServerId) -> Result<(), Refusal> {
+        let lag_max = self.raft.config().replication_lag_threshold;
+        let last = self.raft.metrics().borrow_watched().last_log_index;
+        self.wait_for_index(id, last.and_then(|last| last.checked_sub(lag_max))).await
+    }
+
     /// Whether the responsive voters would not be a quorum after adding one more. Writes would then stall until the new
     /// voter has the whole log, or forever if it died while joining.
     fn needs_one_more(&self) -> bool {
@@ -139,8 +188,13 @@ impl Inner {
 
     /// Waits until a server has persisted everything that is in this leader's log now.
     async fn wait_for_log_of(&self, id: ServerId) -> Result<(), Refusal> {
+        let last = self.raft.metrics().borrow_watched().last_log_index;
+        self.wait_for_index(id, last).await
+    }
+
+    /// Waits until a server has persisted the log up to the index `last`.
+    async fn wait_for_index(&self, id: ServerId, last: Option<u64>) -> Result<(), Refusal> {
         let mut metrics = self.raft.metrics();
-        let last = metrics.borrow_watched().last_log_index;
         let has_all = metrics.wait_until(move |now| {
             let is_member = now.membership_config.membership().get_node(&id).is_some();
             let replicated = now.replication.as_ref().map(|all| log_index(all.get(&id).copied().flatten()));
