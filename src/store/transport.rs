@@ -50,10 +50,17 @@ impl QuicTransport {
     /// Passes the peer's address to the transport, and fails at once if there is no connection. Raft retries soon, and
     /// waiting for a dead server would delay an election.
     fn connected(&self, peer: &Peer) -> Result<(), TransportError> {
-        if let Ok(addr) = peer.addr.parse::<SocketAddr>()
-            && self.addresses.lock().insert(peer.name.clone(), addr) != Some(addr)
-        {
-            self.transport.set_peer(&peer.name, addr);
+        if let Ok(addr) = peer.addr.parse::<SocketAddr>() {
+            let mut addresses = self.addresses.lock();
+            let is_news = match addresses.get(&peer.name) {
+                Some(known) => *known != addr,
+                // After a restart, the log may have an older address than the connection that the node has found.
+                None => !self.transport.is_connected(&peer.name),
+            };
+            if is_news {
+                addresses.insert(peer.name.clone(), addr);
+                self.transport.set_peer(&peer.name, addr);
+            }
         }
         match self.transport.is_connected(&peer.name) {
             true => Ok(()),

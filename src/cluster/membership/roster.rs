@@ -197,7 +197,7 @@ impl Roster {
         near.map(|one| one.name.clone()).collect()
     }
 
-    /// Dials disconnected voters at the addresses that another agent reported. The addresses are not saved: the peer
+    /// Dials disconnected voters at addresses that were found in another way. The addresses are not saved: the peer
     /// authenticates with its certificate and then reports its own address.
     pub fn look_at(&self, places: &[(String, String)]) {
         let voters = self.voters();
@@ -261,7 +261,10 @@ impl Roster {
             }
             // Setting an address again ends the pause between dials, which is too much work for thousands of peers. The
             // address is empty until the member has reported it.
-            if (is_small || is_voter || known.as_ref() != Some(&member.transport))
+            let is_unchanged = known.as_ref() == Some(&member.transport);
+            // An outdated record must not close a connection to an address from `look_at`.
+            let redials = (is_small || is_voter) && !self.transport.is_connected(&member.name);
+            if (redials || !is_unchanged)
                 && let Ok(addr) = member.transport.parse::<SocketAddr>()
             {
                 self.transport.set_peer(&member.name, addr);
