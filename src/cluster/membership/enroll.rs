@@ -278,11 +278,7 @@ fn certify_names(
     }
     let places = ports::places(config, &node.member);
     let announced_ip = ports::announced(places[0], &config.dir.members()?).ip();
-    let here = places
-        .into_iter()
-        .filter_map(reached)
-        .chain([announced_ip])
-        .filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    let here = places.into_iter().filter_map(reached).chain([announced_ip]).filter(|ip| !ip.is_unspecified());
     let always = [Ipv4Addr::LOCALHOST, node.network.api_service()].map(IpAddr::from);
     let mut wanted: Vec<String> = here.chain(always).map(|ip| ip.to_string()).collect();
     wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));
