@@ -90,8 +90,8 @@ pub use k8s_openapi;
 pub use kube;
 pub use phalanx_cluster::embedded::actors::remote_actor;
 pub use phalanx_cluster::embedded::{
-    App, Cluster, ClusterBuilder, ClusterError, Health, LogOptions, Member, MemberBuilder, MemberError, MemberInfo,
-    MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors,
+    App, Cluster, ClusterBuilder, ClusterError, Health, LeaveError, LogOptions, Member, MemberBuilder, MemberError,
+    MemberInfo, MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors,
 };
 pub use phalanx_runtime::task::{TaskContext, TaskRegistry};
 pub use phalanx_scheduler::profiles::Candidate;

@@ -232,11 +232,12 @@ impl Member {
         let (me, entry, transport) = appear(&config, advertised, settings.cluster_domain.as_deref(), clock).await?;
         let unfinished = Unfinished::new(&transport);
         let outcome = Self::assemble(config, &settings, me, entry, transport).await;
-        let member = unfinished.over(outcome).await?;
-        if entry == Entry::Founds {
+        if let Ok(member) = &outcome
+            && entry == Entry::Founds
+        {
             member.shared().bootstrapped().await;
         }
-        Ok(member)
+        unfinished.over(outcome).await
     }
 
     async fn assemble(

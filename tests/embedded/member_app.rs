@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use phalanx::actors::{Actor, ActorRef, Ctx, Exit, Handler, Instance, Reply, ShardOptions};
+use phalanx::actors::{Actor, ActorRef, Actors, CallError, Ctx, Exit, Handler, Instance, Reply, ShardOptions};
 use phalanx::k8s_openapi::api::apps::v1::Deployment;
 use phalanx::k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod};
 use phalanx::kube::api::{Patch, PatchParams};
@@ -12,7 +12,7 @@ use phalanx::kube::{Api, Client, ResourceExt};
 use phalanx::{App, Cluster, Member, Role, TaskContext, TaskDeployment};
 use serde::{Deserialize, Serialize};
 
-use super::member::eventually;
+use super::member::{Peers, eventually};
 use super::{WITHIN, config_map, is_ready, ready, serve};
 
 /// A saved counter.
@@ -95,6 +95,30 @@ async fn a_controller_reconciles_again_after_a_panic() {
     let seen = |map: &ConfigMap| map.data.as_ref().is_some_and(|data| data.contains_key("seen"));
     cluster.wait_for("default", "wanted", seen, WITHIN).await.expect("reconciled");
     cluster.shutdown().await.expect("shut down");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tasks_and_controllers_call_actors_in_a_cluster_and_in_a_member() {
+    async fn task(context: TaskContext, actors: Actors) -> Result<(), CallError> {
+        actors.entity::<Counter>("counter", "task").ask(Raise(1)).await?;
+        context.stopped().await;
+        Ok(())
+    }
+    async fn reconcile(_: Arc<Node>, _: Client, actors: Actors) -> Result<Action, CallError> {
+        actors.entity::<Counter>("counter", "controller").ask(Raise(1)).await?;
+        Ok(Action::await_change())
+    }
+    let app = counters().task_with_actors("caller", task).deployment(TaskDeployment::new("caller"));
+    let app = app.controller_with_actors("nodes", |controller, _| controller, reconcile);
+
+    let peers = Peers::new(1);
+    let member = peers.start(&app).await.remove(0);
+    let cluster = Cluster::builder().app(app).start().await.expect("started");
+    for actors in [member.actors(), cluster.actors("n1").expect("a node")] {
+        for key in ["task", "controller"] {
+            eventually(key, async || raise(&actors.entity("counter", key), 0).await.0 == 1).await;
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

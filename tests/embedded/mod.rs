@@ -16,6 +16,7 @@ mod dependent;
 mod helm;
 mod member;
 mod member_app;
+mod member_lifecycle;
 mod member_operations;
 mod recordings;
 mod released;

@@ -85,7 +85,8 @@ pub(crate) fn sources(old: IpAddr, members: &[MemberRecord]) -> Vec<IpAddr> {
     targets.filter_map(source_for).chain(default_route_address()).collect()
 }
 
-fn source_for(to: SocketAddr) -> Option<IpAddr> {
+/// Returns the source address of the route to `to`.
+pub(crate) fn source_for(to: SocketAddr) -> Option<IpAddr> {
     route_source(if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, to)
 }
 

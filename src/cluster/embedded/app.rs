@@ -23,7 +23,7 @@ use crate::member::{Member as NodeMember, MemberError as NodeError};
 /// How often a starting node checks whether it has been given the right to take part in actors.
 const ACCESS_POLL: Duration = Duration::from_millis(20);
 
-type RegisterTask = Arc<dyn Fn(&TaskRegistry) + Send + Sync>;
+type RegisterTask = Arc<dyn Fn(&TaskRegistry, &Actors) + Send + Sync>;
 
 /// The tasks, Deployments, actors and controllers of a program.
 ///
@@ -60,16 +60,29 @@ impl App {
     /// Registers an async function that pods can run as a container, with `image: task/NAME`.
     ///
     /// An `Err` becomes exit code 1 and a panic exit code 101; the pod's `restartPolicy` then applies.
-    pub fn task<F, Fut, E>(mut self, name: impl Into<String>, task: F) -> Self
+    pub fn task<F, Fut, E>(self, name: impl Into<String>, task: F) -> Self
     where
         F: Fn(TaskContext) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<(), E>> + Send + 'static,
         E: Display,
     {
-        let (name, task): (String, _) = (name.into(), Arc::new(task));
-        self.tasks.push(Arc::new(move |registry: &TaskRegistry| {
+        self.task_with_actors(name, move |context, _| task(context))
+    }
+
+    /// Like [`App::task`], for a function that also gets its node's [`Actors`]. A task can start before its node takes
+    /// part in actors, and its calls then wait.
+    pub fn task_with_actors<F, Fut, E>(mut self, name: impl Into<String>, task: F) -> Self
+    where
+        F: Fn(TaskContext, Actors) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display,
+    {
+        let name: String = name.into();
+        let task = Arc::new(task);
+        self.tasks.push(Arc::new(move |registry: &TaskRegistry, actors: &Actors| {
             let task = task.clone();
-            registry.register(name.clone(), move |context: TaskContext| task(context));
+            let actors = actors.clone();
+            registry.register(name.clone(), move |context: TaskContext| task(context, actors.clone()));
         }));
         self
     }
@@ -148,7 +161,7 @@ impl App {
 
     /// Like [`App::controller`], and lets `configure` add watches, for example with [`Controller::owns`].
     pub fn controller_with<K, F, Fut, E>(
-        mut self,
+        self,
         name: impl Into<String>,
         configure: impl Fn(Controller<K>, Client) -> Controller<K> + Send + Sync + 'static,
         reconcile: F,
@@ -156,6 +169,22 @@ impl App {
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
         F: Fn(Arc<K>, Client) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Action, E>> + Send + 'static,
+        E: Display + 'static,
+    {
+        self.controller_with_actors(name, configure, move |object, client, _| reconcile(object, client))
+    }
+
+    /// Like [`App::controller_with`], for a function that also gets its node's [`Actors`].
+    pub fn controller_with_actors<K, F, Fut, E>(
+        mut self,
+        name: impl Into<String>,
+        configure: impl Fn(Controller<K>, Client) -> Controller<K> + Send + Sync + 'static,
+        reconcile: F,
+    ) -> Self
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+        F: Fn(Arc<K>, Client, Actors) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Action, E>> + Send + 'static,
         E: Display + 'static,
     {
@@ -168,8 +197,8 @@ impl App {
         !self.actors.is_empty() || !self.controllers.is_empty()
     }
 
-    pub(super) fn register_tasks(&self, registry: &TaskRegistry) {
-        self.tasks.iter().for_each(|register| register(registry));
+    pub(super) fn register_tasks(&self, registry: &TaskRegistry, actors: &Actors) {
+        self.tasks.iter().for_each(|register| register(registry, actors));
         if let Some(version) = &self.version {
             registry.set_version(version.clone());
         }
@@ -207,9 +236,13 @@ impl App {
         // Only a server can issue an administrator's certificate.
         if member.server.is_some() {
             for (name, run) in &self.controllers {
-                let (run, member, runtime) = (run.clone(), member.clone(), runtime.clone());
-                let make = move |_: Instance| ControllerActor::new(run.clone(), member.clone(), runtime.clone());
-                registrations.singleton(name.clone(), make);
+                let setup = controller::Setup {
+                    run: run.clone(),
+                    member: member.clone(),
+                    actors: actors.clone(),
+                    runtime: runtime.clone(),
+                };
+                registrations.singleton(name.clone(), move |_: Instance| ControllerActor::new(setup.clone()));
             }
         }
         // Any member may call any other.

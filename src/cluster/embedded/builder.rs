@@ -22,7 +22,7 @@ use phalanx_runtime::process::ProcessRuntime;
 use phalanx_runtime::shim::has_missed_call;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
 use phalanx_runtime::{Runtime, Runtimes};
-use phalanx_sharding::LEASE_DEFAULT;
+use phalanx_sharding::{Actors, LEASE_DEFAULT};
 
 /// Clusters of at least this size default to three servers, the fewest that tolerate a failure.
 const NODES_FOR_THREE_SERVERS: u32 = 3;
@@ -43,7 +43,8 @@ pub struct ClusterBuilder {
 /// The runtimes and schedulers of every node.
 #[derive(Clone)]
 pub(super) struct Settings {
-    tasks: TaskRegistry,
+    /// The apps whose tasks are registered, in order.
+    tasks: Vec<App>,
     shared: Vec<Arc<dyn Runtime>>,
     processes: Option<PathBuf>,
     default_runtime: String,
@@ -66,7 +67,7 @@ pub(super) struct Home {
 impl Default for ClusterBuilder {
     fn default() -> Self {
         let settings = Settings {
-            tasks: TaskRegistry::new(),
+            tasks: Vec::new(),
             shared: Vec::new(),
             processes: None,
             default_runtime: DEFAULT_RUNTIME.into(),
@@ -118,20 +119,20 @@ impl ClusterBuilder {
     ///
     /// The function runs on its node's threads and is canceled when that node is killed. An `Err` becomes exit code 1
     /// and a panic exit code 101; the pod's `restartPolicy` then applies.
-    pub fn task<F, Fut, E>(self, name: impl Into<String>, task: F) -> Self
+    pub fn task<F, Fut, E>(mut self, name: impl Into<String>, task: F) -> Self
     where
         F: Fn(TaskContext) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<(), E>> + Send + 'static,
         E: Display,
     {
-        self.settings.tasks.register(name, task);
+        self.settings.tasks.push(App::new().task(name, task));
         self
     }
 
     /// Runs a program's tasks, Deployments, actors and controllers, as a [`Member`](super::Member) on every node would.
     /// Agents get the right to take part in actors.
     pub fn app(mut self, app: App) -> Self {
-        app.register_tasks(&self.settings.tasks);
+        self.settings.tasks.push(app.clone());
         self.settings.app = app;
         self
     }
@@ -310,8 +311,10 @@ impl Settings {
     }
 
     /// Creates a node's runtime for the registered tasks.
-    pub fn tasks(&self, on: tokio::runtime::Handle) -> Arc<TaskRuntime> {
-        Arc::new(TaskRuntime::new(self.tasks.clone(), on))
+    pub fn tasks(&self, on: tokio::runtime::Handle, actors: &Actors) -> Arc<TaskRuntime> {
+        let registry = TaskRegistry::new();
+        self.tasks.iter().for_each(|app| app.register_tasks(&registry, actors));
+        Arc::new(TaskRuntime::new(registry, on))
     }
 
     /// Returns the custom schedulers.

@@ -13,6 +13,7 @@ use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt};
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Backoff, Ctx, Exit, Retry, spawn_linked};
+use phalanx_sharding::Actors;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -25,32 +26,40 @@ const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a controller with a client.
-pub(super) type Run = Arc<dyn Fn(Client) -> BoxFuture<'static, ()> + Send + Sync>;
+pub(super) type Run = Arc<dyn Fn(Client, Actors) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The retry state of each object whose last reconcile has failed, by namespace and name.
 type Delays = Mutex<HashMap<(Option<String>, String), Retry>>;
 
+/// What a node needs to run a controller.
+#[derive(Clone)]
+pub(super) struct Setup {
+    pub run: Run,
+    pub member: Shared,
+    pub actors: Actors,
+    pub runtime: Handle,
+}
+
 /// The singleton that owns a controller. The controller and its reconciles are canceled when it stops or is killed.
 pub(super) struct ControllerActor {
-    run: Run,
-    member: Shared,
-    runtime: Handle,
+    setup: Setup,
     running: Option<AbortOnDropHandle<()>>,
 }
 
 impl ControllerActor {
-    pub fn new(run: Run, member: Shared, runtime: Handle) -> Self {
-        Self { run, member, runtime, running: None }
+    pub fn new(setup: Setup) -> Self {
+        Self { setup, running: None }
     }
 }
 
 impl Actor for ControllerActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        let (run, member, pid) = (self.run.clone(), self.member.clone(), ctx.pid());
-        let running = spawn_linked(&self.runtime, async move {
+        let Setup { run, member, actors, runtime } = self.setup.clone();
+        let pid = ctx.pid();
+        let running = spawn_linked(&runtime, async move {
             let why = match super::client::administrator(&member).await {
                 Ok(client) => {
-                    run(client).await;
+                    run(client, actors).await;
                     "the controller has ended".to_owned()
                 }
                 Err(why) => why,
@@ -75,17 +84,19 @@ pub(super) fn erase<K, F, Fut, E>(
 ) -> Run
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
-    F: Fn(Arc<K>, Client) -> Fut + Send + Sync + 'static,
+    F: Fn(Arc<K>, Client, Actors) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<Action, E>> + Send + 'static,
     E: Display + 'static,
 {
     let reconcile = Arc::new(reconcile);
-    Arc::new(move |client: Client| {
+    Arc::new(move |client: Client, actors: Actors| {
         let controller = Controller::new(Api::<K>::all(client.clone()), watcher::Config::default());
         let (controller, reconcile) = (configure(controller, client.clone()), reconcile.clone());
         let guarded = move |object: Arc<K>, _: Arc<Delays>| {
             let (reconcile, client) = (reconcile.clone(), client.clone());
-            let attempt = async move { reconcile(object, client).await.map_err(|error| Failed(error.to_string())) };
+            let actors = actors.clone();
+            let attempt =
+                async move { reconcile(object, client, actors).await.map_err(|error| Failed(error.to_string())) };
             // One object that causes a panic must not keep the others from being reconciled.
             let caught = AssertUnwindSafe(attempt).catch_unwind();
             caught.map(|caught| caught.unwrap_or_else(|_| Err(Failed("it panicked".into())))).boxed()

@@ -10,12 +10,12 @@
 //! join in any role, so the secret is equivalent to an administrator's credentials.
 //!
 //! A member records on disk that it is no longer new before it founds or joins. So as long as one listed peer has its
-//! directory, no second cluster is founded.
+//! directory, no second cluster is founded. A member that has its directory asks its peers only for their addresses.
 
+mod client;
 mod decision;
 mod tls;
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,9 +23,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::select_ok;
+use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use phalanx_security::{JoinToken, TokenRole, fingerprint};
 use phalanx_sys::errors::in_one_line;
@@ -36,8 +35,10 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
+pub(super) use self::client::Peers;
 use self::decision::{Answer, Decision, Identity, State, decide};
 use self::tls::Tls;
+use super::departure;
 use super::member::Role;
 use super::member_builder::Progress;
 use super::member_error::MemberError;
@@ -66,9 +67,7 @@ const JOINING: &[u8] = b"joining\n";
 /// A member's discovery listener and client.
 pub(super) struct Discovery {
     listener: TcpListener,
-    tls: Tls,
-    /// Sorted, without duplicates.
-    peers: Vec<String>,
+    pub peers: Arc<Peers>,
     state_file: PathBuf,
     me: Mutex<Identity>,
 }
@@ -93,6 +92,19 @@ enum Request {
     Token { role: Role },
     /// Gives a node the right to take part in actors. Servers only.
     AllowActors { node: String },
+    /// Returns a [`Location`].
+    Locate,
+    /// Removes a member that has stopped. Servers only.
+    Remove { node: String },
+}
+
+/// Where a running member can be reached.
+#[derive(Serialize, Deserialize)]
+struct Location {
+    cluster_id: String,
+    name: String,
+    /// The advertised `IP:PORT` of its transport.
+    transport: String,
 }
 
 impl Discovery {
@@ -108,7 +120,9 @@ impl Discovery {
         let tls = tls.map_err(|error| MemberError::Invalid(format!("cannot derive a key from the secret: {error}")))?;
         let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
         let listener = retry((REBIND_TIMEOUT, POLL_MIN), in_use, || TcpListener::bind(listen)).await;
-        let listener = listener.map_err(|source| MemberError::Listen { address: listen, setting: "listen", source })?;
+        let cannot_listen = |source| MemberError::Listen { address: listen, setting: "listen", source };
+        let listener = listener.map_err(cannot_listen)?;
+        let own = listener.local_addr().map_err(cannot_listen)?;
         let state_file = dir.0.join(STATE_FILE);
         let state = match std::fs::read(&state_file) {
             _ if role == Role::Agent => State::Agent,
@@ -119,7 +133,8 @@ impl Discovery {
         };
         let (id, list) = (uuid::Uuid::new_v4().to_string(), fingerprint(peers.join(",").as_bytes()));
         let me = Mutex::new(Identity { id, name: name.to_owned(), list, state });
-        Ok(Arc::new(Self { listener, tls, peers, state_file, me }))
+        let peers = Arc::new(Peers { tls, list: peers, own });
+        Ok(Arc::new(Self { listener, peers, state_file, me }))
     }
 
     /// Polls the peers until this member can join or found the cluster.
@@ -130,7 +145,7 @@ impl Discovery {
             match decide(&me, &answers) {
                 Decision::Join(peer) => {
                     self.begin_joining()?;
-                    let token = self.ask::<String>(peer, &Request::Token { role }).await;
+                    let token = self.peers.ask::<String>(peer, &Request::Token { role }).await;
                     match token.and_then(|(token, _)| JoinToken::parse(&token).map_err(|error| error.to_string())) {
                         Ok(token) => return Ok(Outcome::Join(token)),
                         Err(why) => progress.waiting_for(format!("a join token from {peer} ({why})")),
@@ -168,8 +183,8 @@ impl Discovery {
     /// Asks all peers who they are, and returns the answers in the order of the list. Returns early if one is a server.
     async fn poll(&self) -> Vec<(&str, Result<Answer, String>)> {
         let (mut pending, mut answers) = (FuturesUnordered::new(), Vec::new());
-        for peer in &self.peers {
-            pending.push(async move { (peer.as_str(), self.ask::<Identity>(peer, &Request::Identify).await) });
+        for peer in &self.peers.list {
+            pending.push(async move { (peer.as_str(), self.peers.ask::<Identity>(peer, &Request::Identify).await) });
         }
         while let Some((entry, answer)) = pending.next().await {
             let answer = answer.map(|(peer, (local_ip, is_ambiguous))| Answer { peer, local_ip, is_ambiguous });
@@ -186,40 +201,13 @@ impl Discovery {
     pub async fn request_actors(self: Arc<Self>) {
         let (request, begun) = (Request::AllowActors { node: self.me.lock().name.clone() }, Instant::now());
         loop {
-            for peer in &self.peers {
-                match self.ask::<()>(peer, &request).await {
+            for peer in &self.peers.list {
+                match self.peers.ask::<()>(peer, &request).await {
                     Ok(_) => return,
                     Err(why) => tracing::debug!(peer, why, "cannot get the right to take part in actors; retrying"),
                 }
             }
             sleep((begun.elapsed() / 10).clamp(POLL_MIN, POLL_MAX)).await;
-        }
-    }
-
-    /// Sends one request. Also returns the connection's local address, and whether `peer` may name several machines.
-    async fn ask<T: DeserializeOwned>(&self, peer: &str, request: &Request) -> Result<(T, (IpAddr, bool)), String> {
-        let exchange = async {
-            let mut addresses: BTreeSet<SocketAddr> = tokio::net::lookup_host(peer).await?.collect();
-            if addresses.is_empty() {
-                return Err(io::Error::other("the name has no address"));
-            }
-            let count = |v4: bool| addresses.iter().filter(|at| at.is_ipv4() == v4 && !at.ip().is_loopback()).count();
-            let is_ambiguous = count(true) > 1 || count(false) > 1;
-            add_own(&mut addresses, self.listener.local_addr()?);
-            let attempts: Vec<_> = addresses.iter().map(|at| TcpStream::connect(*at).boxed()).collect();
-            let (stream, _) = select_ok(attempts).await?;
-            stream.set_nodelay(true)?;
-            let local_ip = stream.local_addr()?.ip().to_canonical();
-            let mut stream = self.tls.connect(stream).await?;
-            write_line(&mut stream, request).await?;
-            let response: Result<T, String> = read_line(&mut stream).await?;
-            Ok::<_, io::Error>(response.map(|response| (response, (local_ip, is_ambiguous))))
-        };
-        match timeout(EXCHANGE_TIMEOUT, exchange).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(error)) if tls::is_other_key(&error) => Err("it has a different secret or cluster name".into()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("no response within {} s", EXCHANGE_TIMEOUT.as_secs())),
         }
     }
 
@@ -250,7 +238,7 @@ impl Discovery {
 
     async fn respond(&self, stream: TcpStream, member: Option<&Shared>) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        let mut stream = self.tls.accept(stream).await?;
+        let mut stream = self.peers.tls.accept(stream).await?;
         let response = match read_line(&mut stream).await {
             Ok(request) => self.execute(request, member).await,
             Err(error) => Err(format!("the request is not valid: {error}")),
@@ -281,16 +269,17 @@ impl Discovery {
                 sharding::allow(&registry, &node).await.map_err(|status| status.to_string())?;
                 Ok(serde_json::Value::Null)
             }
+            Request::Locate => {
+                let me = &member()?.me;
+                let record = me.record();
+                let cluster_id = me.node.cluster_id.clone();
+                Ok(serde_json::json!(Location { cluster_id, name: record.name, transport: record.transport }))
+            }
+            Request::Remove { node } => {
+                departure::remove(member()?, &node).await.map_err(|error| error.to_string())?;
+                Ok(serde_json::Value::Null)
+            }
         }
-    }
-}
-
-/// Adds the listen address `own` if `addresses` are probably those of this machine's name. Debian resolves that name to
-/// 127.0.1.1, where this member may not listen.
-fn add_own(addresses: &mut BTreeSet<SocketAddr>, own: SocketAddr) {
-    let is_own_name = addresses.iter().all(|at| at.ip().is_loopback() && at.port() == own.port());
-    if is_own_name && !own.ip().is_loopback() && !own.ip().is_unspecified() {
-        addresses.insert(own);
     }
 }
 
@@ -323,34 +312,22 @@ mod tests {
         let (server, other) = (bound(&dir, "one secret").await, bound(&dir, "another secret").await);
         let address = server.listener.local_addr().expect("an address").to_string();
         let clients = async {
-            let refused = other.ask::<Identity>(&address, &Request::Identify).await.expect_err("refused");
-            assert!(refused.contains("different secret"), "{refused}");
+            for request in [Request::Identify, Request::Locate, Request::Remove { node: "a".into() }] {
+                let refused = other.peers.ask::<serde_json::Value>(&address, &request).await.expect_err("refused");
+                assert!(refused.contains("different secret"), "{refused}");
+            }
             // A client that accepts the server, but has no key of its own.
             let stream = TcpStream::connect(&address).await.expect("connected");
-            let mut stream = server.tls.without_client_key().connect(stream).await.expect("its half of the handshake");
+            let mut stream =
+                server.peers.tls.without_client_key().connect(stream).await.expect("its half of the handshake");
             let _ = write_line(&mut stream, &Request::Identify).await;
             assert!(read_line::<serde_json::Value>(&mut stream).await.is_err());
-            let (identity, _) = server.ask::<Identity>(&address, &Request::Identify).await.expect("answered");
+            let (identity, _) = server.peers.ask::<Identity>(&address, &Request::Identify).await.expect("answered");
             assert_eq!(identity.state, State::New);
         };
         tokio::select! {
             never = server.serve(None) => match never {},
             () = clients => {}
-        }
-    }
-
-    #[test]
-    fn a_member_reaches_itself_if_its_name_resolves_to_loopback() {
-        for (resolved, listen, is_added) in [
-            ("127.0.1.1:7443", "192.0.2.1:7443", true),
-            ("127.0.1.1:7443", "0.0.0.0:7443", false),
-            ("127.0.1.1:7444", "192.0.2.1:7443", false),
-            ("192.0.2.2:7443", "192.0.2.1:7443", false),
-        ] {
-            let [resolved, own] = [resolved, listen].map(|at| at.parse::<SocketAddr>().expect("an address"));
-            let mut addresses = BTreeSet::from([resolved]);
-            add_own(&mut addresses, own);
-            assert_eq!(addresses.contains(&own), is_added, "{resolved} on {own}");
         }
     }
 

@@ -2,14 +2,13 @@
 //!
 //! ```text
 //! Member ── driver task: owns the node, publishes its health, and stops it
-//!             ├── node     the tree of any node, plus `member/endpoints` and `member/discovery`
-//!             ├── tasks    on the program's runtime
+//!             ├── node     the tree of any node, plus `member/endpoints` and `member/discovery`; see `node_runtime`
+//!             ├── tasks    on the program's runtime, like the controllers
 //!             └── host     the program's actors, on threads of their own
 //! ```
-//! `member_builder` starts it.
+//! `member_builder` starts it, and `departure` takes it out of its cluster.
 
 use std::fmt;
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,14 +26,16 @@ use phalanx_security::join::MemberRecord;
 use phalanx_sharding::{Actors, Host};
 use phalanx_sys::errors::in_one_line;
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::discovery::Peers;
 use super::health::{self, Health, MemberInfo};
 use super::member_builder::MemberBuilder;
 use super::member_error::MemberError;
+use super::node_runtime::{KeepAlive, NodeRuntime};
 use crate::member::{Member as NodeMember, Shared};
 
 /// The lifetime of a token from [`Member::create_token`].
@@ -54,8 +55,8 @@ const TASK_GRACE: Duration = Duration::from_secs(2);
 /// signal handler or tracing subscriber. It can share a cluster with nodes of the `phalanx` binary, and
 /// `phalanx status` and `kubectl` work with its directory and its [`kubeconfig`](Member::kubeconfig).
 ///
-/// The store, the API server and the tasks run on the tokio runtime that starts the member, which may have a single
-/// thread. Code that blocks all of that runtime's threads also stalls the node.
+/// Tasks and controllers run on the tokio runtime that starts the member, which may have a single thread. The store, the
+/// leases and the API server have threads of their own, so a busy or blocked program does not stall the node.
 ///
 /// # Examples
 ///
@@ -86,12 +87,19 @@ const TASK_GRACE: Duration = Duration::from_secs(2);
 #[must_use = "dropping a member stops it"]
 pub struct Member {
     pub(super) parts: Parts,
+    /// `None` without the secret.
+    pub(super) peers: Option<Arc<Peers>>,
     actors: Actors,
-    health: watch::Receiver<Health>,
-    members: watch::Receiver<Vec<MemberInfo>>,
-    grace: Duration,
     drained: OnceCell<()>,
-    driver: JoinHandle<()>,
+    runtime: NodeRuntime,
+}
+
+/// The runtimes of a member.
+pub(super) struct Placement {
+    pub node: NodeRuntime,
+    pub keep_alive: KeepAlive,
+    /// Runs the tasks and controllers.
+    pub program: Handle,
 }
 
 /// What the handle shares with the driver task.
@@ -102,6 +110,9 @@ pub(super) struct Parts {
     pub host: Arc<Host>,
     system: System,
     tasks: Arc<TaskRuntime>,
+    health: watch::Receiver<Health>,
+    members: watch::Receiver<Vec<MemberInfo>>,
+    grace: Duration,
     stop: CancellationToken,
     killed: CancellationToken,
 }
@@ -125,30 +136,46 @@ impl Member {
         MemberBuilder::default()
     }
 
+    /// Takes over a node that has started. Call it on the node's runtime.
     pub(super) fn new(
         node: NodeMember,
         tasks: Arc<TaskRuntime>,
         (host, actors): (Arc<Host>, Actors),
+        peers: Option<Arc<Peers>>,
         grace: Duration,
-        lock: File,
+        placement: &Placement,
     ) -> Self {
+        let (set_health, health) = watch::channel(Health::NoQuorum);
+        let (set_members, members) = watch::channel(health::list(node.shared()));
         let parts = Parts {
             shared: node.shared().clone(),
             agent: node.agent().clone(),
             host,
             system: node.system().guest_handle(),
             tasks,
+            health,
+            members,
+            grace,
             stop: CancellationToken::new(),
             killed: CancellationToken::new(),
         };
-        let (set_health, health) = watch::channel(Health::NoQuorum);
-        let (set_members, members) = watch::channel(health::list(&parts.shared));
-        let drive = parts.clone().drive(node, set_health, set_members);
-        let driver = tokio::spawn(async move {
-            drive.await;
-            drop(lock);
+
+        // A runtime drops its tasks when it shuts down.
+        let program_ended = CancellationToken::new();
+        let on_program_end = program_ended.clone().drop_guard();
+        let killed = parts.killed.clone();
+        placement.program.spawn(async move {
+            killed.cancelled().await;
+            drop(on_program_end);
         });
-        Self { parts, actors, health, members, grace, drained: OnceCell::new(), driver }
+
+        let drive = parts.clone().drive(node, program_ended, set_health, set_members);
+        let keep_alive = placement.keep_alive.clone();
+        tokio::spawn(async move {
+            drive.await;
+            drop(keep_alive);
+        });
+        Self { parts, peers, actors, drained: OnceCell::new(), runtime: placement.node.clone() }
     }
 
     /// Returns the node's name.
@@ -176,20 +203,18 @@ impl Member {
 
     /// Subscribes to the member's health.
     pub fn health(&self) -> watch::Receiver<Health> {
-        self.health.clone()
+        self.parts.health.clone()
     }
 
     /// Subscribes to the members of the cluster, including this one.
     pub fn members(&self) -> watch::Receiver<Vec<MemberInfo>> {
-        self.members.clone()
+        self.parts.members.clone()
     }
 
     /// Resolves when the member stops by itself: it has failed or was removed, or `phalanx down` was run for its
     /// directory. It is not restarted, so the program should call [`Member::shutdown`] and exit.
     pub async fn stopped(&self) -> Health {
-        let mut health = self.health();
-        let last = health.wait_for(Health::is_final).await.map(|health| health.clone());
-        last.unwrap_or_else(|_| Health::Failed("the member's runtime has shut down".into()))
+        self.parts.stopped().await
     }
 
     /// Returns an administrator's kubeconfig for `kubectl` and other clients. It points to this server.
@@ -216,10 +241,13 @@ impl Member {
     /// # Errors
     /// Fails on an agent, or without a quorum.
     pub async fn create_token(&self, role: Role) -> Result<String, MemberError> {
-        let shared = &self.parts.shared;
-        let server = shared.as_server().map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
-        let token = server.create_token(&shared.me.credentials, role.into(), TOKEN_TTL_S).await;
-        token.map_err(|error| MemberError::Unavailable(in_one_line(&error)))
+        let shared = self.parts.shared.clone();
+        self.on_node(async move {
+            let server = shared.as_server().map_err(|_| MemberError::NotServer(shared.name().to_owned()))?;
+            let token = server.create_token(&shared.me.credentials, role.into(), TOKEN_TTL_S).await;
+            token.map_err(|error| MemberError::Unavailable(in_one_line(&error)))
+        })
+        .await
     }
 
     /// Moves this node's work to other nodes. Its pods are removed from their Services, stopped gracefully and
@@ -232,70 +260,33 @@ impl Member {
     /// most [`MemberBuilder::shutdown_grace`] plus 5 seconds, and is cut short without a quorum. Later calls return at
     /// once.
     pub async fn drain(&self) {
-        self.drained.get_or_init(|| self.hand_over()).await;
-    }
-
-    async fn hand_over(&self) {
-        let Parts { shared, agent, host, system, .. } = &self.parts;
-        shared.shut_down.store(true, Ordering::Relaxed);
-        let is_successor = |other: &MemberInfo| other.name != self.name() && other.role != Role::Witness;
-        let has_successor = self.members.borrow().iter().any(is_successor);
-        let handover = if has_successor { self.grace / 2 } else { Duration::ZERO };
-        let pods = async {
-            agent.drain(system, self.grace, handover).await;
-            if let Some(registry) = shared.registry()
-                && let Err(status) = delete_terminated(&registry).await
-            {
-                tracing::warn!(%status, "cannot delete the pods that were stopped");
-            }
-        };
-        let moved = futures::future::join(pods, host.drain());
-        tokio::select! {
-            biased;
-            _ = self.stopped() => {}
-            moved = timeout(self.grace.saturating_add(DRAIN_MARGIN), moved) => {
-                if moved.is_err() {
-                    tracing::warn!("the member's tasks and actors did not stop within the grace period");
-                }
-            }
-            () = self.isolated() => tracing::info!("there is no quorum, so no other node can take over"),
-        }
-    }
-
-    /// Resolves when the member has had no quorum for [`DRAIN_WITHOUT_QUORUM`].
-    async fn isolated(&self) {
-        let mut health = self.health();
-        loop {
-            let is_isolated = *health.borrow_and_update() == Health::NoQuorum;
-            tokio::select! {
-                () = sleep(DRAIN_WITHOUT_QUORUM) => if is_isolated {
-                    return;
-                },
-                Ok(()) = health.changed() => {}
-            }
-        }
+        let hand_over = || async { self.runtime.run(self.parts.clone().hand_over()).await.unwrap_or_default() };
+        self.drained.get_or_init(hand_over).await;
     }
 
     /// Stops the member gracefully: calls [`Member::drain`], transfers leadership, and closes the store and all ports.
-    /// The member stays in the cluster, and takes pods and actors again at its next start. If it has not stopped 30
-    /// seconds after the drain, it is stopped abruptly.
+    /// The member stays in the cluster, unlike with [`Member::leave`], and takes pods and actors again at its next
+    /// start. If it has not stopped 30 seconds after the drain, it is stopped abruptly.
     ///
     /// # Errors
     /// Returns [`MemberError::Failed`] if the member had already failed or been removed. It is stopped in any case.
-    pub async fn shutdown(mut self) -> Result<(), MemberError> {
+    pub async fn shutdown(self) -> Result<(), MemberError> {
         self.drain().await;
         self.parts.stop.cancel();
-        (&mut self.driver).await.map_err(|error| MemberError::Failed(format!("the member did not stop: {error}")))?;
+        self.runtime.ended().await;
         match self.stopped().await {
             Health::Stopped => Ok(()),
             health => Err(self.failure(health)),
         }
     }
 
-    /// Stops the member abruptly, and waits until its store and ports are released.
-    pub(super) async fn kill(mut self) {
-        self.parts.kill();
-        let _ = (&mut self.driver).await;
+    /// Runs a request on the node's runtime, so that a blocked program cannot leave the store waiting for it.
+    pub(super) async fn on_node<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = Result<T, MemberError>> + Send + 'static,
+    ) -> Result<T, MemberError> {
+        let stopped = || Err(MemberError::Unavailable(format!("{} has stopped", self.name())));
+        self.runtime.run(request).await.unwrap_or_else(stopped)
     }
 
     /// Returns the error for a final `health`.
@@ -332,7 +323,7 @@ impl fmt::Debug for Member {
         f.debug_struct("Member")
             .field("name", &self.name())
             .field("role", &self.role())
-            .field("health", &*self.health.borrow())
+            .field("health", &*self.parts.health.borrow())
             .finish_non_exhaustive()
     }
 }
@@ -344,6 +335,53 @@ impl Drop for Member {
 }
 
 impl Parts {
+    async fn stopped(&self) -> Health {
+        let mut health = self.health.clone();
+        let last = health.wait_for(Health::is_final).await.map(|health| health.clone());
+        last.unwrap_or_else(|_| Health::Failed("the member's runtime has shut down".into()))
+    }
+
+    async fn hand_over(self) {
+        let Self { shared, agent, host, system, .. } = &self;
+        shared.shut_down.store(true, Ordering::Relaxed);
+        let is_successor = |other: &MemberInfo| other.name != shared.name() && other.role != Role::Witness;
+        let has_successor = self.members.borrow().iter().any(is_successor);
+        let handover = if has_successor { self.grace / 2 } else { Duration::ZERO };
+        let pods = async {
+            agent.drain(system, self.grace, handover).await;
+            if let Some(registry) = shared.registry()
+                && let Err(status) = delete_terminated(&registry).await
+            {
+                tracing::warn!(%status, "cannot delete the pods that were stopped");
+            }
+        };
+        let moved = futures::future::join(pods, host.drain());
+        tokio::select! {
+            biased;
+            _ = self.stopped() => {}
+            moved = timeout(self.grace.saturating_add(DRAIN_MARGIN), moved) => {
+                if moved.is_err() {
+                    tracing::warn!("the member's tasks and actors did not stop within the grace period");
+                }
+            }
+            () = self.isolated() => tracing::info!("there is no quorum, so no other node can take over"),
+        }
+    }
+
+    /// Resolves when the member has had no quorum for [`DRAIN_WITHOUT_QUORUM`].
+    async fn isolated(&self) {
+        let mut health = self.health.clone();
+        loop {
+            let is_isolated = *health.borrow_and_update() == Health::NoQuorum;
+            tokio::select! {
+                () = sleep(DRAIN_WITHOUT_QUORUM) => if is_isolated {
+                    return;
+                },
+                Ok(()) = health.changed() => {}
+            }
+        }
+    }
+
     /// Stops all that can be stopped without waiting. The driver task does the rest.
     fn kill(&self) {
         if self.killed.is_cancelled() {
@@ -357,13 +395,20 @@ impl Parts {
     }
 
     /// Publishes the node's health until it has to stop, and then stops it.
-    async fn drive(self, node: NodeMember, health: watch::Sender<Health>, members: watch::Sender<Vec<MemberInfo>>) {
+    async fn drive(
+        self,
+        node: NodeMember,
+        program_ended: CancellationToken,
+        health: watch::Sender<Health>,
+        members: watch::Sender<Vec<MemberInfo>>,
+    ) {
         let last = tokio::select! {
             biased;
             () = self.killed.cancelled() => Health::Stopped,
             _ = node.stop_requested() => if node.removed().is_some() { Health::Removed } else { Health::Stopped },
             error = node.failure() => Health::Failed(in_one_line(&error)),
             () = self.stop.cancelled() => Health::Stopped,
+            () = program_ended.cancelled() => Health::Failed("the program's tokio runtime has shut down".into()),
             address = node.moved() => {
                 Health::Failed(format!("the machine's address has changed to {address}; start the member again"))
             }
@@ -393,8 +438,6 @@ impl Parts {
             server.abort().await;
         }
         self.shared.transport.close().await;
-        // The process lives on, so the file would keep another one from using the directory.
-        let _ = std::fs::remove_file(self.shared.me.dir.run_file());
     }
 }
 

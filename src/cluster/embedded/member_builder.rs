@@ -1,12 +1,12 @@
 //! Configures an embedded member, and starts it: finds its cluster, starts its node, and waits until it is ready.
 
 use std::fs::{File, TryLockError};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use phalanx_actors::Restart;
@@ -25,17 +25,18 @@ use tokio::time::{Instant, sleep, timeout};
 use super::app::{self, App};
 use super::apply::Intent;
 use super::calls::is_transient;
-use super::discovery::{Discovery, Outcome};
+use super::discovery::{Discovery, Outcome, Peers};
 use super::health::Health;
 use super::is_ready;
-use super::member::{Member, Role};
+use super::member::{Member, Placement, Role};
 use super::member_error::MemberError;
+use super::node_runtime::NodeRuntime;
 use super::settings::{Checked, MemberSettings};
-use crate::addresses::{API_PORT, Advertised, TRANSPORT_PORT};
-use crate::layout::make_directory;
+use crate::addresses::{API_PORT, Advertised, TRANSPORT_PORT, ports};
+use crate::layout::{NodeDir, make_directory};
 use crate::member::containers::Containers;
 use crate::member::sharding::ACCESS_LABEL;
-use crate::member::{Member as NodeMember, MemberConfig, MemberError as NodeError, Unfinished, tree};
+use crate::member::{Member as NodeMember, MemberConfig, MemberError as NodeError, Unfinished, identity, tree};
 use crate::membership::enroll::read_identity;
 use crate::retry::retry;
 
@@ -124,7 +125,8 @@ impl MemberBuilder {
     ///
     /// Give every machine the same list, in which each entry names one machine, and start them in any order. The
     /// cluster is founded once all listed peers are running. From then on, one server is enough to join through, also
-    /// for a machine that is not listed.
+    /// for a machine that is not listed. The names are resolved again whenever the member has no leader, so the cluster
+    /// returns even if all machines have new addresses.
     pub fn peers(mut self, peers: impl IntoIterator<Item = impl ToString>) -> Self {
         self.settings.peers = peers.into_iter().map(|peer| peer.to_string()).collect();
         self
@@ -176,8 +178,10 @@ impl MemberBuilder {
         self
     }
 
-    /// Starts the member on the current tokio runtime, and returns once its node is Ready and its app is installed. The
-    /// member that founds the cluster also waits until all listed peers are voters.
+    /// Starts the member, and returns once its node is Ready and its app is installed. The member that founds the
+    /// cluster also waits until all listed peers are voters.
+    ///
+    /// Its tasks and controllers run on the current tokio runtime. If this future is dropped, the member stops.
     ///
     /// # Errors
     /// Fails if a setting or the app is invalid, the cluster rejects the member, or the start timeout elapses. Nothing
@@ -191,38 +195,22 @@ impl MemberBuilder {
         Box::pin(async move {
             let (settings, app) = (self.settings.check()?, self.app);
             let declared = app.declared().map_err(MemberError::App)?;
-            let (after, begun) = (settings.start_timeout, Instant::now());
-            let progress = Progress(Mutex::new((String::new(), begun)));
-            let timed_out = || MemberError::TimedOut { after, waiting_for: progress.0.lock().0.clone() };
-            let (member, voters) =
-                timeout(after, start(&settings, &app, &progress)).await.map_err(|_| timed_out())??;
-            let ready = async {
-                let has_secret = settings.secret.is_some();
-                until_ready(&member, &voters, has_secret, &progress).await;
-                declare(&member, &declared, &progress).await?;
-                progress.waiting_for("the actors' coordinator".into());
-                // Without actors, a member can also join servers of a version that has no coordinator.
-                if app.has_actors() {
-                    if has_secret || settings.role == Role::Server {
-                        app::until_admitted(&member.parts.host).await;
-                    } else if !member.parts.host.ready().await {
-                        tracing::warn!("this agent runs no actors until its Node has the label {ACCESS_LABEL}=true");
-                    }
-                }
-                Ok::<(), MemberError>(())
-            };
-            let left = after.saturating_sub(begun.elapsed());
-            let ready = tokio::select! {
-                ready = timeout(left, ready) => ready.unwrap_or_else(|_| Err(timed_out())),
-                health = member.stopped() => Err(member.failure(health)),
-            };
-            match ready {
-                Ok(()) => Ok(member),
-                Err(error) => {
-                    member.kill().await;
-                    Err(error)
-                }
+            let begun = Instant::now();
+
+            make_directory(&settings.dir.0).map_err(|error| MemberError::Start(Box::new(error)))?;
+            let lock = lock(&settings.dir.0).await?;
+            let dir = settings.dir.clone();
+            let threads = NodeRuntime::start(&settings.name, move || release(&dir, lock));
+            let (node, keep_alive) = threads.map_err(|error| MemberError::Start(Box::new(error)))?;
+
+            let placement = Placement { node: node.clone(), keep_alive, program: Handle::current() };
+            let left = settings.start_timeout.saturating_sub(begun.elapsed());
+            let starting = async move { start_until_ready(&settings, &app, &declared, left, &placement).await };
+            let started = node.run(starting).await.expect("invariant: the start keeps its runtime alive");
+            if started.is_err() {
+                node.ended().await;
             }
+            started
         })
     }
 }
@@ -238,13 +226,57 @@ impl Progress {
     }
 }
 
+/// Starts the member, and waits until it is ready, for at most `left`.
+async fn start_until_ready(
+    settings: &Checked,
+    app: &App,
+    declared: &[Intent],
+    left: Duration,
+    placement: &Placement,
+) -> Result<Member, MemberError> {
+    let progress = Progress(Mutex::new((String::new(), Instant::now())));
+    let started = async {
+        let (member, voters) = start(settings, app, placement, &progress).await?;
+        let ready = async {
+            let has_secret = settings.secret.is_some();
+            until_ready(&member, &voters, has_secret, &progress).await;
+            declare(&member, declared, &progress).await?;
+            progress.waiting_for("the actors' coordinator".into());
+            // Without actors, a member can also join servers of a version that has no coordinator.
+            if app.has_actors() {
+                if has_secret || settings.role == Role::Server {
+                    app::until_admitted(&member.parts.host).await;
+                } else if !member.parts.host.ready().await {
+                    tracing::warn!("this agent runs no actors until its Node has the label {ACCESS_LABEL}=true");
+                }
+            }
+            Ok::<(), MemberError>(())
+        };
+        tokio::select! {
+            ready = ready => ready?,
+            health = member.stopped() => return Err(member.failure(health)),
+        }
+        Ok(member)
+    };
+
+    let timed_out =
+        || MemberError::TimedOut { after: settings.start_timeout, waiting_for: progress.0.lock().0.clone() };
+    timeout(left, Box::pin(started)).await.unwrap_or_else(|_| Err(timed_out()))
+}
+
 /// Starts the node and its app. Also returns the names of the listed peers, if this member has founded the cluster.
-async fn start(settings: &Checked, app: &App, progress: &Progress) -> Result<(Member, Vec<String>), MemberError> {
-    make_directory(&settings.dir.0).map_err(|error| MemberError::Start(Box::new(error)))?;
-    let lock = lock(&settings.dir.0).await?;
+async fn start(
+    settings: &Checked,
+    app: &App,
+    placement: &Placement,
+    progress: &Progress,
+) -> Result<(Member, Vec<String>), MemberError> {
+    let actors = Actors::default();
     let registry = TaskRegistry::new();
-    app.register_tasks(&registry);
-    let tasks = Arc::new(TaskRuntime::new(registry, Handle::current()).only_tasks());
+    app.register_tasks(&registry, &actors);
+    let tasks = Arc::new(TaskRuntime::new(registry, placement.program.clone()).only_tasks());
+
+    let mut peers = None;
     let mut children = Vec::new();
     let (node, voters) = match settings.secret.clone().zip(settings.listen) {
         None => start_node(settings, &tasks, None, progress).await?,
@@ -260,6 +292,9 @@ async fn start(settings: &Checked, app: &App, progress: &Progress) -> Result<(Me
             children.push(tree::task("discovery", state, |(discovery, member)| async move {
                 match discovery.serve(Some(&member)).await {}
             }));
+            let state = (discovery.peers.clone(), started.0.shared().clone());
+            children.push(tree::task("peers", state, |(peers, member)| Peers::follow_addresses(peers, member)));
+            peers = Some(discovery.peers.clone());
             if settings.role == Role::Agent {
                 let request = tree::task("actors-access", discovery, Discovery::request_actors);
                 children.push(request.restart(Restart::Transient));
@@ -267,18 +302,19 @@ async fn start(settings: &Checked, app: &App, progress: &Progress) -> Result<(Me
             started
         }
     };
-    let (actors, unfinished) = (Actors::default(), Unfinished::new(&node.shared().transport));
+
+    let unfinished = Unfinished::new(&node.shared().transport);
     let installed = async {
         if node.shared().server.is_some() {
             node.shared().write_kubeconfig().map_err(|error| NodeError::Agent(error.into()))?;
         }
         node.supervise(children).await?;
         let leader = app::connect(&node, &tasks).await?;
-        app.start_host(&node, leader, (actors.clone(), settings.actor_lease), Handle::current()).await
+        app.start_host(&node, leader, (actors.clone(), settings.actor_lease), placement.program.clone()).await
     };
     let installed = unfinished.over(installed.await).await;
     match installed {
-        Ok(host) => Ok((Member::new(node, tasks, (host, actors), settings.shutdown_grace, lock), voters)),
+        Ok(host) => Ok((Member::new(node, tasks, (host, actors), peers, settings.shutdown_grace, placement), voters)),
         Err(error) => {
             node.abort().await;
             Err(MemberError::of_start(error))
@@ -298,6 +334,15 @@ async fn lock(dir: &Path) -> Result<File, MemberError> {
     }
 }
 
+/// Frees the directory of a member that has stopped.
+fn release(dir: &NodeDir, lock: File) {
+    // The process lives on, so the file would keep another one from using the directory.
+    if matches!(identity::running(dir), Ok(Some((pid, _))) if pid == std::process::id().cast_signed()) {
+        let _ = std::fs::remove_file(dir.run_file());
+    }
+    drop(lock);
+}
+
 /// Restarts the node from its directory, or else joins or founds a cluster.
 async fn start_node(
     settings: &Checked,
@@ -309,6 +354,9 @@ async fn start_node(
         let known = settings.dir.load(&settings.name).map_err(|error| MemberError::Start(Box::new(error)))?;
         let (mut join, mut voters) = (settings.join.clone(), Vec::new());
         let mut advertised = Advertised { address: settings.advertise, ..Advertised::default() };
+        if known.is_some() && advertised.address.is_none() {
+            advertised.address = address_after_move(settings).await;
+        }
         let discovery = discovery.filter(|_| known.is_none() || is_expired_agent(settings));
         match discovery {
             None => {}
@@ -334,6 +382,20 @@ async fn start_node(
         }
         sleep(RETRY).await;
     }
+}
+
+/// Returns the address that reaches the peers, if the member listens on all addresses and has lost its previous one.
+/// The routes to the recorded servers, which decide otherwise, may be outdated too.
+async fn address_after_move(settings: &Checked) -> Option<IpAddr> {
+    let listen = settings.listen.filter(|listen| listen.ip().is_unspecified())?;
+    let me = settings.dir.members().ok()?.into_iter().find(|member| member.name == settings.name)?;
+    if !ports::is_elsewhere(me.transport.parse::<SocketAddr>().ok()?.ip()) {
+        return None;
+    }
+
+    let peers = join_all(settings.peers.iter().map(|peer| ports::resolve(peer))).await;
+    let mut sources = peers.iter().filter_map(|peer| ports::source_for(peer.parse().ok()?));
+    sources.find(|source| !source.is_loopback() && source.is_ipv4() == listen.is_ipv4())
 }
 
 /// Returns whether the member needs a token to return. A server renews an expired certificate with its own CA key.

@@ -1,4 +1,4 @@
-//! The error type of an embedded member.
+//! The error types of an embedded member.
 
 use std::error::Error;
 use std::io;
@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use phalanx_sys::errors::in_one_line;
 
+use super::member::Member;
 use crate::member::MemberError as NodeError;
 
-/// An error from a [`Member`](super::Member). It displays as a single line that includes its causes.
+/// An error from a [`Member`]. It displays as a single line that includes its causes.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
@@ -49,6 +50,46 @@ pub enum MemberError {
     /// The member has stopped by itself. Holds the reason.
     #[error("{0}")]
     Failed(String),
+    /// The cluster has never had a member of this name.
+    #[error("the cluster has no member {0}")]
+    UnknownMember(String),
+    /// The member cannot be removed, because the leader has not declared it lost.
+    #[error("{0} is running, or still has time to come back; stop it and try again, or call `leave` on it")]
+    StillAlive(String),
+    /// The member is the only voting server.
+    #[error("{0} is the only voting server; add another server first")]
+    LastServer(String),
+    /// Without the member, too few voters would be running.
+    #[error("the cluster would have no quorum without {name}; first start or remove {}", .down.join(", "))]
+    QuorumAtRisk {
+        /// The member's name.
+        name: String,
+        /// The voters that are not running.
+        down: Vec<String>,
+    },
+}
+
+/// An error from [`Member::leave`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeaveError {
+    /// The member has not left, and is still running. If the cluster changed during the call, it may be drained and
+    /// without its vote until its next start.
+    #[error("the member cannot leave: {reason}")]
+    Refused {
+        /// The member. Dropping it stops it like a crash.
+        member: Box<Member>,
+        /// The cause.
+        reason: MemberError,
+    },
+    /// The member has stopped and no longer votes, but no server has confirmed its removal.
+    #[error("{name} has stopped, but may still be a member: {reason}; call `remove` for it on a server")]
+    Unfinished {
+        /// The member's name.
+        name: String,
+        /// The error of the last attempt.
+        reason: String,
+    },
 }
 
 impl MemberError {

@@ -207,7 +207,7 @@ impl Node {
         let threads = |name| Threads::start(name).map_err(|e| failed(format!("cannot start its threads: {e}")));
         let (control, on) = threads(self.name.clone())?;
         let (tasks, tasks_on) = threads(format!("{}-tasks", self.name))?;
-        let task_runtime = self.settings.tasks(tasks_on.clone());
+        let task_runtime = self.settings.tasks(tasks_on.clone(), &self.actors);
         let config = MemberConfig {
             name: self.name.clone(),
             dir: self.dir.clone(),

@@ -113,9 +113,10 @@ pub(super) async fn appear(
     if entry == Entry::Founds {
         announced.set_ip(ports::reached_at_founding(announced).unwrap_or(announced.ip()));
     }
-    // An embedded founder knows which of its addresses reaches its peers, while the default route may use another.
-    let is_embedded_founder = entry == Entry::Founds && matches!(config.containers, Containers::Given(_));
-    if is_embedded_founder && transport.local_addr().ip().is_unspecified() {
+    // An embedded member that founds or has moved knows which of its addresses reaches its peers, while the default
+    // route may use another.
+    let knows_address = entry != Entry::Joins && matches!(config.containers, Containers::Given(_));
+    if knows_address && transport.local_addr().ip().is_unspecified() {
         announced.set_ip(advertised.address.filter(|ip| !ports::is_elsewhere(*ip)).unwrap_or(announced.ip()));
     }
     if announced.ip().is_unspecified() && advertised.address.is_none() {

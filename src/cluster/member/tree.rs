@@ -21,7 +21,7 @@
 //! ├── virtual-ip (S)        follows the setting, and holds the address on the leader
 //! ├── images (P)            the catalog of loaded images, their copies, and warm images
 //! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
-//! └── endpoints, discovery, actors-access     only in embedding programs; see `embedded`
+//! └── endpoints, discovery, peers, actors-access     only in embedding programs; see `embedded`
 //! agent (P)                 pods and their containers; see `phalanx_node`
 //! ```
 //! Loops run on the node's tokio runtime, not on the actors' thread, so a busy actor cannot delay them. State that a restart must not lose is

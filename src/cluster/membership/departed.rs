@@ -59,24 +59,41 @@ pub(super) fn key(name: &str) -> String {
     format!("{REMOVED_PREFIX}{name}")
 }
 
+/// Why a member cannot be removed safely. The message has the remedy.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("there is no member {name}; the cluster has {}", .members.join(", "))]
+    Unknown { name: String, members: Vec<String> },
+    #[error(
+        "{0} is the only voting server, and nothing can be written without it. Add another server first, or promote one with `phalanx server promote`"
+    )]
+    OnlyServer(String),
+    #[error(
+        "without {name} too few servers are alive: {alive} of {}, and writes need more than half; start {} again first, or remove the servers that are permanently gone",
+        .alive + .down.len(),
+        .down.join(", ")
+    )]
+    Quorum { name: String, alive: usize, down: Vec<String> },
+    #[error(
+        "{0} is alive, or still has time to come back. Stop its pods gracefully with `phalanx shutdown` on its machine, stop its process, and remove it once `phalanx status` shows it as Lost; --force removes it at once, and its pods are replaced as if it had died"
+    )]
+    Alive(String),
+}
+
 /// Checks that the member `name` can be removed safely, and returns its record.
 ///
 /// `lost` has the members that the leader has declared lost; a member that never reported an address also counts as
 /// down. `voteless` has the [non-voters](votes::without_vote), which no quorum needs.
-///
-/// # Errors
-/// Returns a message with the reason and the remedy.
 pub fn may_go<'a>(
     name: &str,
     members: &'a [MemberRecord],
     voteless: &[String],
     lost: &[String],
     force: bool,
-) -> Result<&'a MemberRecord, String> {
-    let names = |of: &[&MemberRecord]| of.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
+) -> Result<&'a MemberRecord, Obstacle> {
     let Some(member) = members.iter().find(|member| member.name == name) else {
-        let all: Vec<&MemberRecord> = members.iter().collect();
-        return Err(format!("there is no member {name}; the cluster has {}", names(&all)));
+        let members = members.iter().map(|member| member.name.clone()).collect();
+        return Err(Obstacle::Unknown { name: name.to_owned(), members });
     };
     let lives = |member: &MemberRecord| lives(member, lost);
     let votes = |one: &&MemberRecord| one.raft_id().is_some() && !voteless.contains(&one.name);
@@ -85,23 +102,15 @@ pub fn may_go<'a>(
         let (living, dead): (Vec<&MemberRecord>, Vec<&MemberRecord>) = others.iter().partition(|other| lives(other));
         // Witnesses hold no data.
         if others.iter().all(|other| other.server_id.is_none()) {
-            return Err(format!(
-                "{name} is the only voting server, and nothing can be written without it. Add another server first, or promote one with `phalanx server promote`"
-            ));
+            return Err(Obstacle::OnlyServer(name.to_owned()));
         }
         if living.len() * 2 <= others.len() {
-            return Err(format!(
-                "without {name} too few servers are alive: {} of {}, and writes need more than half; start {} again first, or remove the servers that are permanently gone",
-                living.len(),
-                others.len(),
-                names(&dead)
-            ));
+            let down = dead.iter().map(|member| member.name.clone()).collect();
+            return Err(Obstacle::Quorum { name: name.to_owned(), alive: living.len(), down });
         }
     }
     if lives(member) && !force {
-        return Err(format!(
-            "{name} is alive, or still has time to come back. Stop its pods gracefully with `phalanx shutdown` on its machine, stop its process, and remove it once `phalanx status` shows it as Lost; --force removes it at once, and its pods are replaced as if it had died"
-        ));
+        return Err(Obstacle::Alive(name.to_owned()));
     }
     Ok(member)
 }
@@ -241,7 +250,8 @@ mod tests {
     fn judge_without(voteless: &[&str], servers: usize, lost: &[&str], name: &str, force: bool) -> Result<(), String> {
         let members: Vec<MemberRecord> = (1..=servers + 1).map(|n| member(&format!("n{n}"), n <= servers)).collect();
         let [voteless, lost] = [voteless, lost].map(|of| of.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
-        may_go(name, &members, &voteless, &lost, force).map(|found| assert_eq!(found.name, name))
+        let found = may_go(name, &members, &voteless, &lost, force).map_err(|obstacle| obstacle.to_string());
+        found.map(|found| assert_eq!(found.name, name))
     }
 
     #[test]
@@ -288,7 +298,7 @@ mod tests {
         let members = [member("n1", true), member("n2", true), witness];
         let may = |name: &str, lost: &[&str]| {
             let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
-            may_go(name, &members, &[], &lost, true).map(|found| found.name.clone())
+            may_go(name, &members, &[], &lost, true).map(|found| found.name.clone()).map_err(|why| why.to_string())
         };
         for (name, lost) in [("n1", &[][..]), ("n1", &["n1"]), ("n3", &[]), ("n3", &["n3"])] {
             assert_eq!(may(name, lost), Ok(name.into()), "without {lost:?}");
@@ -296,7 +306,7 @@ mod tests {
         assert!(may("n3", &["n2"]).unwrap_err().contains("1 of 2"));
         assert!(may("n1", &["n2"]).unwrap_err().contains("1 of 2"));
         let few = [members[0].clone(), members[2].clone()];
-        assert!(may_go("n1", &few, &[], &[], true).unwrap_err().contains("is the only voting server"));
+        assert!(may_go("n1", &few, &[], &[], true).unwrap_err().to_string().contains("is the only voting server"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use phalanx_transport::{NodeName, PeerEvent, Refusal, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
 
-use super::departed::{Outdated, REMOVED_PREFIX, lives, may_go};
+use super::departed::{Obstacle, Outdated, REMOVED_PREFIX, lives, may_go};
 use super::roster::MEMBERSHIP_PATH;
 use super::votes::without_vote;
 use super::{Membership, MembershipError};
@@ -76,7 +76,8 @@ impl Removal {
         }
         let lost = self.membership.lost().await?;
         let voteless = without_vote(&members, &self.store.status().members);
-        let member = may_go(name, &members, &voteless, &lost, force).map_err(MembershipError::Refused)?;
+        let member = may_go(name, &members, &voteless, &lost, force);
+        let member = member.map_err(|obstacle| MembershipError::Refused(obstacle.to_string()))?;
         if name == self.me {
             let why = format!("{name} cannot remove itself; ask another server, with its --dir");
             return Err(MembershipError::Refused(why));
@@ -103,6 +104,24 @@ impl Removal {
         self.membership.strike(member).await?;
         tracing::info!(node = name, force, "removed from the cluster");
         Ok(())
+    }
+
+    /// Returns why [`Removal::remove`] would refuse, if the members in `down` were lost as well. Changes nothing.
+    pub async fn obstacle(
+        &self,
+        name: &str,
+        force: bool,
+        down: Vec<String>,
+    ) -> Result<Option<Obstacle>, MembershipError> {
+        let members = self.membership.members(Consistency::Linearizable).await?;
+        let voteless = without_vote(&members, &self.store.status().members);
+        let mut lost = self.membership.lost().await?;
+        lost.extend(down);
+
+        match may_go(name, &members, &voteless, &lost, force) {
+            Err(Obstacle::Unknown { .. }) if self.membership.last_of(name).await?.revision > 0 => Ok(None),
+            checked => Ok(checked.err()),
+        }
     }
 
     /// Frees a name for a joining machine if its previous owner is lost and an administrator has deleted the Node.

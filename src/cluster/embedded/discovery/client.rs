@@ -1,0 +1,136 @@
+//! Sends discovery requests to the listed peers. It owns no socket, so it can outlive its member.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use futures::future::select_ok;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use serde::de::DeserializeOwned;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::tls::{self, Tls};
+use super::{EXCHANGE_TIMEOUT, Location, POLL_MAX, POLL_MIN, Request, read_line, write_line};
+use crate::member::Shared;
+
+/// The listed peers, and the key for talking to them.
+pub struct Peers {
+    pub(super) tls: Tls,
+    /// Sorted, without duplicates.
+    pub(super) list: Vec<String>,
+    /// This member's listen address.
+    pub(super) own: SocketAddr,
+}
+
+impl Peers {
+    /// Looks up the servers whenever the member has no leader, because all of them may have new addresses. Never
+    /// returns.
+    ///
+    /// An answer only decides where the transport dials. The server there must still present its certificate, and then
+    /// reports its address to the cluster itself.
+    pub async fn follow_addresses(self: Arc<Self>, member: Shared) {
+        let mut leaderless_since = Instant::now();
+        loop {
+            if member.leases.status().borrow().leader.is_some() && !member.leases.is_cut_off() {
+                sleep(POLL_MAX).await;
+                leaderless_since = Instant::now();
+                continue;
+            }
+
+            self.locate(&member).await;
+            sleep((leaderless_since.elapsed() / 2).clamp(POLL_MIN, POLL_MAX)).await;
+        }
+    }
+
+    async fn locate(&self, member: &Shared) {
+        let mut answers = FuturesUnordered::new();
+        for peer in &self.list {
+            answers.push(self.ask::<Location>(peer, &Request::Locate));
+        }
+
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok((at, _)) if at.cluster_id == member.me.node.cluster_id => {
+                    member.roster.look_at(&[(at.name, at.transport)]);
+                }
+                Ok((at, _)) => tracing::debug!(peer = at.name, "a peer belongs to another cluster"),
+                // Older versions do not know this request.
+                Err(why) => tracing::debug!(why, "cannot get the address of a peer"),
+            }
+        }
+    }
+
+    /// Returns the entries of the list.
+    pub fn list(&self) -> &[String] {
+        &self.list
+    }
+
+    /// Asks `peer` to remove the stopped member `node` from the cluster.
+    pub async fn remove(&self, peer: &str, node: &str) -> io::Result<()> {
+        let removed = self.ask::<()>(peer, &Request::Remove { node: node.to_owned() }).await;
+        removed.map(drop).map_err(io::Error::other)
+    }
+
+    /// Sends one request. Also returns the connection's local address, and whether `peer` may name several machines.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        peer: &str,
+        request: &Request,
+    ) -> Result<(T, (IpAddr, bool)), String> {
+        let exchange = async {
+            let mut addresses: BTreeSet<SocketAddr> = tokio::net::lookup_host(peer).await?.collect();
+            if addresses.is_empty() {
+                return Err(io::Error::other("the name has no address"));
+            }
+            let count = |v4: bool| addresses.iter().filter(|at| at.is_ipv4() == v4 && !at.ip().is_loopback()).count();
+            let is_ambiguous = count(true) > 1 || count(false) > 1;
+            add_own(&mut addresses, self.own);
+            let attempts: Vec<_> = addresses.iter().map(|at| TcpStream::connect(*at).boxed()).collect();
+            let (stream, _) = select_ok(attempts).await?;
+            stream.set_nodelay(true)?;
+            let local_ip = stream.local_addr()?.ip().to_canonical();
+            let mut stream = self.tls.connect(stream).await?;
+            write_line(&mut stream, request).await?;
+            let response: Result<T, String> = read_line(&mut stream).await?;
+            Ok::<_, io::Error>(response.map(|response| (response, (local_ip, is_ambiguous))))
+        };
+        match timeout(EXCHANGE_TIMEOUT, exchange).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) if tls::is_other_key(&error) => Err("it has a different secret or cluster name".into()),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(format!("no response within {} s", EXCHANGE_TIMEOUT.as_secs())),
+        }
+    }
+}
+
+/// Adds the listen address `own` if `addresses` are probably those of this machine's name. Debian resolves that name to
+/// 127.0.1.1, where this member may not listen.
+fn add_own(addresses: &mut BTreeSet<SocketAddr>, own: SocketAddr) {
+    let is_own_name = addresses.iter().all(|at| at.ip().is_loopback() && at.port() == own.port());
+    if is_own_name && !own.ip().is_loopback() && !own.ip().is_unspecified() {
+        addresses.insert(own);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_reaches_itself_if_its_name_resolves_to_loopback() {
+        for (resolved, listen, is_added) in [
+            ("127.0.1.1:7443", "192.0.2.1:7443", true),
+            ("127.0.1.1:7443", "0.0.0.0:7443", false),
+            ("127.0.1.1:7444", "192.0.2.1:7443", false),
+            ("192.0.2.2:7443", "192.0.2.1:7443", false),
+        ] {
+            let [resolved, own] = [resolved, listen].map(|at| at.parse::<SocketAddr>().expect("an address"));
+            let mut addresses = BTreeSet::from([resolved]);
+            add_own(&mut addresses, own);
+            assert_eq!(addresses.contains(&own), is_added, "{resolved} on {own}");
+        }
+    }
+}
