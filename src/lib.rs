@@ -6,7 +6,7 @@
 //! - [`Member`] makes a service one node: the same binary on three machines is a self-healing cluster.
 //! - [`Cluster`] runs all nodes in one process, where a test can kill and partition them.
 //! - [`App`] lists what either of them runs: [tasks](TaskContext), [Deployments](TaskDeployment),
-//!   [controllers](App::controller), and [`actors`] as sharded entities, singletons or replicas.
+//!   [controllers](App::controller), durable [entities](actors::Entity), and other [`actors`].
 //!
 //! A task is an async function that pods run as a container:
 //!
@@ -48,8 +48,8 @@
 //! }
 //! ```
 //!
-//! In the repository, `docs/embedding.md` leads from `cargo new` to three machines, and `docs/actors.md` states the
-//! guarantees of actors. The [`runtime`] module has the traits for custom container runtimes.
+//! In the repository, `docs/embedding.md` leads from `cargo new` to three machines, and `docs/entities.md` states the
+//! guarantees of entities. The [`runtime`] module has the traits for custom container runtimes.
 //! The supervision and transport layers are also available on their own, as `phalanx-actors` and `phalanx-transport`.
 //!
 //! # Features
@@ -88,7 +88,7 @@ pub use compat::{
 pub use compat::{image, rootless};
 pub use k8s_openapi;
 pub use kube;
-pub use phalanx_cluster::embedded::actors::remote_actor;
+pub use phalanx_cluster::embedded::actors::{handles, remote_actor};
 pub use phalanx_cluster::embedded::{
     App, Cluster, ClusterBuilder, ClusterError, Health, LeaveError, LogOptions, Member, MemberBuilder, MemberError,
     MemberInfo, MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors,
@@ -107,6 +107,10 @@ mod controllers_guide {}
 #[cfg(doctest)]
 #[doc = include_str!("../docs/embedding.md")]
 mod embedding_guide {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/entities.md")]
+mod entities_guide {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../docs/tasks.md")]

@@ -9,7 +9,7 @@ use kube::{Client, Resource};
 use phalanx_api::{Kinds, Status};
 use phalanx_objects::Registry;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
-use phalanx_sharding::{Actors, Host, HostConfig, Instance, Registrations, ShardOptions};
+use phalanx_sharding::{Actors, Entity, EntityOptions, Host, HostConfig, Instance, Registrations, ShardOptions};
 use phalanx_transport::RemoteActor;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
@@ -103,7 +103,18 @@ impl App {
         self
     }
 
-    /// Registers entities: at most one actor for each key in the cluster, started by its first message and stopped when
+    /// Registers an [`Entity`]: a durable actor for each key. Call it through [`Actors::get`].
+    pub fn entity<E: Entity>(self) -> Self {
+        self.entity_with::<E>(EntityOptions::default())
+    }
+
+    /// Like [`App::entity`], with other options.
+    pub fn entity_with<E: Entity>(mut self, options: EntityOptions) -> Self {
+        self.actors.entity::<E>(options);
+        self
+    }
+
+    /// Registers actors that manage their own state: at most one for each key in the cluster, started by its first message and stopped when
     /// it is idle. Call them through [`Actors::entity`].
     pub fn sharded<A: RemoteActor>(
         self,
