@@ -67,6 +67,7 @@
 //! | `ui` | yes | The terminal UI and the `console` command |
 //! | `demo` | yes | The demo and the benchmarks |
 //! | `containerd` | no | A runtime that uses the host's containerd; building it requires `protoc` |
+//! | `postgres` | no | `Postgres`, which keeps the state of entities in PostgreSQL |
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cli")]
@@ -93,6 +94,8 @@ pub use phalanx_cluster::embedded::{
     App, Cluster, ClusterBuilder, ClusterError, Health, LeaveError, LogOptions, Member, MemberBuilder, MemberError,
     MemberInfo, MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors,
 };
+#[cfg(feature = "postgres")]
+pub use phalanx_postgres::{Postgres, PostgresError};
 pub use phalanx_runtime::task::{TaskContext, TaskRegistry};
 pub use phalanx_scheduler::profiles::Candidate;
 

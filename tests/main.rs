@@ -13,3 +13,5 @@ mod gateway;
 mod hosts;
 mod oci_runtime;
 mod pod_network;
+#[cfg(feature = "postgres")]
+mod postgres;

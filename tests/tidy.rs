@@ -49,6 +49,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ),
     ("src/node/", 5, "per plugin, log stream or finished pod; the start of the resolver"),
     ("src/objects/", 1, "per cleanup of old versions"),
+    ("src/postgres/", 2, "per connection or request"),
     ("src/runtime/", 9, "per container, exec or stream"),
     ("src/scheduler/", 1, "per batch of bindings"),
     ("src/security/", 1, "per connection"),
