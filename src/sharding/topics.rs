@@ -44,11 +44,13 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An event, or `None` for a loss.
 type Item = Option<Bytes>;
+/// The inboxes of a topic's subscribers, by their numbers.
+type Inboxes = BTreeMap<u64, Arc<Mutex<Inbox>>>;
 
 #[derive(Default)]
 pub(crate) struct Topics {
-    /// The subscribers on this node, by topic and number.
-    subscribers: Mutex<BTreeMap<String, BTreeMap<u64, Arc<Mutex<Inbox>>>>>,
+    /// The subscribers on this node, by topic.
+    subscribers: Mutex<BTreeMap<String, Inboxes>>,
     /// The other nodes that have subscribers.
     listeners: Mutex<HashMap<String, Vec<Listener>>>,
     arrivals: Mutex<Arrivals>,
