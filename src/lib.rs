@@ -104,6 +104,10 @@ pub use phalanx_scheduler::profiles::Candidate;
 mod readme {}
 
 #[cfg(doctest)]
+#[doc = include_str!("../docs/actors.md")]
+mod actors_guide {}
+
+#[cfg(doctest)]
 #[doc = include_str!("../docs/controllers.md")]
 mod controllers_guide {}
 

@@ -54,6 +54,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/scheduler/", 1, "per batch of bindings"),
     ("src/security/", 1, "per connection"),
     ("src/sessions/", 5, "per session or write"),
+    ("src/sharding/", 2, "per peer, on the transport's thread; owned by actors/pipes or by the peer's stream"),
     ("src/store/", 17, "Raft and its log, monitored by infra/store; per request or election"),
     ("transport/src/", 37, "its thread and main loops, monitored by infra/transport; per peer, connection or request"),
 ];
