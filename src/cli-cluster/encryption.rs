@@ -47,7 +47,8 @@ fn texts(list: &Value) -> Vec<&str> {
 }
 
 fn some(names: &[&str]) -> String {
-    let named = names.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
+    // The key of an actor can be any text.
+    let named = names.iter().take(NAMES_MAX).map(|name| name.escape_debug().to_string()).collect::<Vec<_>>().join(", ");
     match names.len() {
         count if count > NAMES_MAX => format!("{named} and {} more", count - NAMES_MAX),
         _ => named,
@@ -71,6 +72,15 @@ fn shown(response: &Value) -> String {
         }
         None => "Nothing is encrypted; configure encryption with encryption.yaml in each server's directory".to_owned(),
     });
+    let waits_for = texts(&response["actors"]["waitsFor"]);
+    if response["actors"]["encrypted"] == true {
+        lines.push("The saved state of actors is encrypted too".to_owned());
+    } else if !resources.is_empty() && !waits_for.is_empty() {
+        lines.push(format!(
+            "The saved state of actors is not encrypted until all servers have the key and run 0.1.4 or later; waiting for {}",
+            waits_for.join(", ")
+        ));
+    }
     if count("behind") > 0 {
         lines.push(format!("Still to be rewritten: {}", text::counted(count("behind"), "object")));
     }

@@ -11,6 +11,9 @@
 //! the other keys. An invalid file keeps a new server from creating or joining a cluster, because plain text stays on
 //! its disk for a long time. An existing server starts regardless, so that a typo cannot take a cluster down.
 //!
+//! The saved state of actors is encrypted whenever anything is. A leader of a version before 0.1.4 would decrypt it
+//! again, so that begins only once every server has announced that it would not.
+//!
 //! The store does the encryption. Keys are never logged.
 
 use std::path::Path;
@@ -21,7 +24,8 @@ use phalanx_api::Kinds;
 use phalanx_api::validate::{dns_label, dns_subdomain};
 use phalanx_objects::VERSIONS_PREFIX;
 use phalanx_security::at_rest::{EncryptionFile, KeyError};
-use phalanx_store::{ReplicatedStore, SecretKey};
+use phalanx_sharding::DATA_PREFIXES;
+use phalanx_store::{Consistency, RangeRequest, ReplicatedStore, SecretKey, Store, StoreError, Txn, is_witness};
 use phalanx_sys::errors::in_one_line;
 use serde_json::{Map, Value, json};
 
@@ -32,6 +36,8 @@ use super::member::{MemberError, Shared};
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Every this many polls, the leader rewrites values from servers that had missed a change.
 const REWRITE_POLLS: u32 = 6;
+/// Exists once the state of actors is to be encrypted. Followed by `/` and an id, it is that server's announcement.
+const ACTORS_KEY: &str = "/phalanx/encrypts-actors";
 const NO_KEYS: &str = "it lists no keys; add one under `keys:`, or set `resources: []` to encrypt nothing";
 
 /// The store prefixes to encrypt (`None` without a file), or the error in the file.
@@ -117,6 +123,9 @@ async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
     let store = &server.store;
     let taken = load_keys(&member.me.dir, store).await;
     *server.encryption.lock() = fault(&taken).cloned();
+    // This precedes the keys, so that a new cluster encrypts everything in one step.
+    let readiness =
+        if encrypts(&taken) { mark(store, &announcement_key(store.status().server_id)).await } else { Ok(()) };
     // Announce first, so that this server is not made leader for a key that it had before a restart.
     let announcement = match taken {
         Ok(_) => store.tell_keys().await,
@@ -127,18 +136,69 @@ async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
         store.give_lead_to_key().await.map_err(|error| error.to_string())?;
     }
     let covered = taken?;
-    announcement.map_err(|error| error.to_string())?;
+    readiness.and(announcement).map_err(|error| error.to_string())?;
     let covered = covered?;
     if !store.is_heard() {
         return Ok(());
     }
     if let Some(prefixes) = covered {
+        let prefixes = with_actors(store, prefixes).await.map_err(|error| error.to_string())?;
         store.encrypt(prefixes).await.map_err(|error| error.to_string())?;
     }
     if rewrites {
         store.rewrite().await.map_err(|error| error.to_string())?;
     }
     Ok(())
+}
+
+/// Returns whether this server's file asks for any encryption.
+fn encrypts(taken: &Result<Covered, String>) -> bool {
+    matches!(taken, Ok(Ok(Some(prefixes))) if !prefixes.is_empty())
+}
+
+/// Adds the prefixes of the actors' state, if anything is encrypted and every server would keep it so.
+async fn with_actors(store: &ReplicatedStore, mut prefixes: Vec<String>) -> Result<Vec<String>, StoreError> {
+    if !prefixes.is_empty() && unannounced_servers(store).await?.is_empty() {
+        mark(store, ACTORS_KEY).await?;
+        prefixes.extend(DATA_PREFIXES.map(str::to_owned));
+    }
+    Ok(prefixes)
+}
+
+/// Returns the servers for which the encryption of the actors' state waits.
+async fn unannounced_servers(store: &ReplicatedStore) -> Result<Vec<String>, StoreError> {
+    let marks = store.range(RangeRequest::prefix(ACTORS_KEY), Consistency::Linearizable).await?.kvs;
+    let is_marked = |key: &str| marks.iter().any(|mark| &*mark.key == key);
+    if is_marked(ACTORS_KEY) {
+        return Ok(Vec::new());
+    }
+
+    let servers = store.status().members.into_iter().filter(|server| !is_witness(server.id));
+    Ok(servers.filter(|server| !is_marked(&announcement_key(server.id))).map(|server| server.name).collect())
+}
+
+fn announcement_key(server_id: u64) -> String {
+    format!("{ACTORS_KEY}/{server_id}")
+}
+
+/// Creates an empty key, unless it exists.
+async fn mark(store: &ReplicatedStore, key: &str) -> Result<(), StoreError> {
+    if store.get(key, Consistency::Local).await?.0.is_none() {
+        store.txn(Txn::put(key, "")).await?;
+    }
+    Ok(())
+}
+
+/// Returns `{"encrypted", "waitsFor"}` for the saved state of actors. Null if there is none.
+async fn actors_report(store: &ReplicatedStore, prefixes: &[String]) -> Result<Value, StoreError> {
+    let [states, _] = DATA_PREFIXES;
+    let first = RangeRequest { keys_only: true, ..RangeRequest::prefix(states).limit(1) };
+    if store.range(first, Consistency::Local).await.is_ok_and(|page| page.kvs.is_empty()) {
+        return Ok(Value::Null);
+    }
+
+    let is_encrypted = prefixes.iter().any(|prefix| prefix == states);
+    Ok(json!({"encrypted": is_encrypted, "waitsFor": unannounced_servers(store).await?}))
 }
 
 /// Returns the store prefixes of these resources and of their previous versions.
@@ -180,7 +240,8 @@ pub(super) async fn encryption_report(member: &Shared, forget: bool) -> Result<V
         (true, Ok(_)) => store.forget_closed().await.map_err(|error| in_one_line(&error))?,
     };
     let now = store.encryption().await.map_err(|error| in_one_line(&error))?;
-    let wants = matches!(&taken, Ok(Ok(Some(prefixes))) if !prefixes.is_empty());
+    let actors = actors_report(store, &now.prefixes).await.map_err(|error| in_one_line(&error))?;
+    let wants = encrypts(&taken);
     let next = now.held.first().filter(|first| wants && now.key.as_ref() != Some(*first));
     // Decrypted values stay in memory, even if their key is gone.
     let is_held = |key: &&String| now.held.contains(*key) || now.closed.contains_key(*key) || now.encrypted == 0;
@@ -188,8 +249,10 @@ pub(super) async fn encryption_report(member: &Shared, forget: bool) -> Result<V
     let closed: Map<String, Value> = now.closed.iter().map(|(key, of)| (key.clone(), json!(names(of)))).collect();
     let holders: Map<String, Value> = now.closed.keys().map(|key| (key.clone(), json!(store.holders(key)))).collect();
     let prefixes = now.prefixes.iter().filter(|prefix| !prefix.starts_with(VERSIONS_PREFIX));
+    let prefixes = prefixes.filter(|prefix| !DATA_PREFIXES.contains(&prefix.as_str()));
     Ok(json!({
         "prefixes": prefixes.collect::<Vec<_>>(),
+        "actors": actors,
         "key": now.key,
         "next": next,
         "leaves": leaves,
@@ -217,7 +280,6 @@ mod tests {
     use phalanx_objects::ACCOUNT_KEY;
     use phalanx_security::TokenRole;
     use phalanx_security::service_account::AccountKey;
-    use phalanx_store::{Consistency, Store, Txn};
 
     const ONE: &str = r#"{"apiVersion":"v1","kind":"Secret","metadata":{"name":"one","namespace":"default"}}"#;
 
@@ -311,6 +373,48 @@ mod tests {
             poll(n1.shared(), true).await.is_ok() && store.txn(Txn::put(secret, ONE)).await.is_ok()
         })
         .await;
+        n1.stop(true).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_state_of_actors_waits_for_all_servers_and_then_follows_the_file() {
+        let world = World::new();
+        let dir = world.config("n1", TokenRole::Server, None).dir;
+        let n1 = world.found("n1").await;
+        let store = &n1.shared().as_server().expect("a server").store;
+        let keys = DATA_PREFIXES.map(|prefix| format!("{prefix}sharded.a/0/key"));
+        for key in &keys {
+            store.txn(Txn::put(key.clone(), "private")).await.expect("written");
+        }
+
+        // Without a file, the server has announced nothing, like one of an earlier version.
+        let secrets = prefixes(&["secrets".to_owned()]).expect("known");
+        assert_eq!(with_actors(store, secrets.clone()).await.expect("read"), secrets);
+        let report = encryption_report(n1.shared(), false).await.expect("a report");
+        assert_eq!(report["actors"], json!({"encrypted": false, "waitsFor": ["n1"]}));
+
+        let old = "{command: [echo, AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=]}";
+        let new = "{command: [echo, AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=]}";
+        for (file, is_encrypted) in [
+            (format!("keys: [{old}]"), true),
+            (format!("keys: [{new}, {old}]"), true),
+            (format!("{{resources: [], keys: [{new}]}}"), false),
+        ] {
+            let before = store.revision();
+            std::fs::write(dir.encryption(), &file).expect("written");
+            eventually("it is rewritten", || async {
+                poll(n1.shared(), true).await.is_ok() && store.encryption().await.is_ok_and(|now| now.behind == 0)
+            })
+            .await;
+
+            for key in &keys {
+                let found = store.get(key, Consistency::Local).await.expect("read").0.expect("it exists");
+                assert!(found.value == "private" && found.mod_revision > before, "{file}");
+            }
+            let report = encryption_report(n1.shared(), false).await.expect("a report");
+            assert_eq!(report["actors"], json!({"encrypted": is_encrypted, "waitsFor": []}));
+            assert_eq!(report["encrypted"] != 0, is_encrypted);
+        }
         n1.stop(true).await;
     }
 

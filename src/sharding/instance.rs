@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::poll_fn;
+use std::hash::{DefaultHasher, Hasher};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,16 +36,32 @@ pub struct Instance(Arc<Inner>);
 struct Inner {
     site: Arc<Site>,
     key: Arc<str>,
-    /// The revision of the state that was last loaded or saved, or 0 if there was none. The lock orders the requests.
-    revision: Mutex<u64>,
+    /// The lock orders the requests.
+    known: Mutex<Known>,
     /// How many loads have found state that this instance did not know. A save from before such a load is outdated.
     reloads: AtomicU64,
+}
+
+/// The state that was last loaded or saved.
+#[derive(Clone, Copy, Default)]
+struct Known {
+    /// 0 if there was none.
+    revision: u64,
+    digest: Option<u64>,
+}
+
+impl Known {
+    fn new(revision: u64, value: &[u8]) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(value);
+        Self { revision, digest: (!value.is_empty()).then(|| hasher.finish()) }
+    }
 }
 
 impl Instance {
     pub(crate) fn new(site: Arc<Site>, key: Arc<str>) -> Self {
         site.is_ready.store(true, Ordering::Relaxed);
-        Self(Arc::new(Inner { site, key, revision: Mutex::new(0), reloads: 0.into() }))
+        Self(Arc::new(Inner { site, key, known: Mutex::default(), reloads: 0.into() }))
     }
 
     /// Returns the instance that a restart of the actor would get.
@@ -143,15 +160,15 @@ impl Instance {
 
     /// Reads the saved state, with a linearizable read.
     pub async fn load<T: DeserializeOwned>(&self) -> Result<Option<T>, StateError> {
-        let mut revision = self.0.revision.lock().await;
+        let mut known = self.0.known.lock().await;
         let load = Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() };
         let loaded = self.request(load, &mut false).await?;
         // A leader of an earlier version returns a tombstone as if it were state.
         let saved = loaded.as_ref().filter(|(_, value)| !value.is_empty());
         let state = saved.map(|(_, value)| rmp_serde::from_slice(value)).transpose();
         let state = state.map_err(|error| StateError::Encoding(error.to_string()))?;
-        let found = loaded.map_or(0, |(revision, _)| revision);
-        if std::mem::replace(&mut *revision, found) != found {
+        let found = loaded.map_or_else(Known::default, |(revision, value)| Known::new(revision, &value));
+        if std::mem::replace(&mut *known, found).revision != found.revision {
             self.0.reloads.fetch_add(1, Ordering::Relaxed);
         }
         Ok(state)
@@ -178,26 +195,53 @@ impl Instance {
     }
 
     async fn write(&self, value: Option<Bytes>, reloads: u64) -> Result<(), StateError> {
-        let (mut revision, site) = (self.0.revision.lock().await, &self.0.site);
+        let mut known = self.0.known.lock().await;
         if self.0.reloads.load(Ordering::Relaxed) != reloads {
             return Err(StateError::Conflict);
         }
+
+        loop {
+            match self.replace(known.revision, value.clone()).await {
+                Err(StateError::Conflict) => *known = self.rewritten(*known).await?,
+                saved => {
+                    *known = Known::new(saved?, value.as_deref().unwrap_or_default());
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    /// Returns the known state with its new revision, if only that has changed. Encryption at rest rewrites values when
+    /// it is turned on or off, or its key is rotated.
+    async fn rewritten(&self, known: Known) -> Result<Known, StateError> {
+        if known.digest.is_none() {
+            return Err(StateError::Conflict);
+        }
+
+        let load = Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() };
+        let found = self.request(load, &mut false).await?.map(|(revision, value)| Known::new(revision, &value));
+        found
+            .filter(|found| found.digest == known.digest && found.revision != known.revision)
+            .ok_or(StateError::Conflict)
+    }
+
+    /// Replaces the state that has the revision `expected`, and returns the new revision.
+    async fn replace(&self, expected: u64, value: Option<Bytes>) -> Result<u64, StateError> {
+        let site = &self.0.site;
         let (key, write) = (self.key().to_owned(), site.link.writes.fetch_add(1, Ordering::Relaxed));
         let entry = |write: u64| (self.0.key.clone(), write);
         // A first save expects no state, so a late attempt would undo a delete unless that leaves a tombstone.
-        if *revision == 0 && value.is_some() {
+        if expected == 0 && value.is_some() {
             site.unanswered.lock().insert(entry(write));
         }
         let value = value.or_else(|| site.unanswered.lock().range(entry(0)..entry(write)).next().map(|_| Bytes::new()));
-        let save =
-            Save { shard: site.shard.clone(), key, expected: *revision, write, value, quota: Some(site.link.quota) };
+        let save = Save { shard: site.shard.clone(), key, expected, write, value, quota: Some(site.link.quota) };
         let mut is_unanswered = false;
         let saved = self.request(save, &mut is_unanswered).await;
         if !is_unanswered {
             site.unanswered.lock().remove(&entry(write));
         }
-        *revision = saved?;
-        Ok(())
+        saved
     }
 
     /// Repeats a request until it is answered. Sets `is_unanswered` if the outcome of an attempt is unknown.
